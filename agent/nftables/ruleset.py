@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from agent.state.store import Record
 
 _NOTHING = ServiceContent()
-#: What a set of clients may hold: a limit for the kernel's memory.
-_MOST_CLIENTS = 65535
 
 
 class TableContent:
@@ -247,10 +245,8 @@ class _Commands:
     def write(self, new: TableContent, old: TableContent) -> None:
         """Create sets and chains, and write rules and elements that the old content lacks."""
         for name in new.clients.keys() - old.clients.keys():
-            self.declare(
-                f"set {name} {{ type {self._address} ; size {_MOST_CLIENTS} ;"
-                " flags dynamic,timeout ; }"
-            )
+            # The kernel's own limit is 65,535 clients. With a size, it allocates 2 MB in advance.
+            self.declare(f"set {name} {{ type {self._address} ; flags dynamic,timeout ; }}")
         written = {
             name: chain for name, chain in new.chains.items() if old.chains.get(name) != chain
         }

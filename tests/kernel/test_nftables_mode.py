@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import json
+import socket
 import sys
 from typing import TYPE_CHECKING
 
@@ -188,3 +190,29 @@ def test_cleanup_keeps_the_rules_of_a_kube_proxy_that_took_over(host: Host) -> N
     ]
     assert again == "nothing to remove\n"
     assert tables(host.namespace, "nft")["nat"]["KUBE-SERVICES"] == ["-j RETURN"]
+
+
+def test_affinity_remembers_10000_clients_and_has_a_limit(host: Host) -> None:
+    """After a restart, each client reaches the endpoint that it had before."""
+    pods = [f"10.64.0.{number}" for number in (97, 98, 99)]
+    udp = [{"name": "", "port": 80, "protocol": "UDP"}]
+    host.api.put(
+        service("web", WEB, sessionAffinity="ClientIP", ports=udp),
+        endpoint_slice("web", *map(endpoint, pods), ports=udp),
+    )
+    host.namespace.run(["ip", "route", "add", "local", "10.0.0.0/8", "dev", "lo"])
+
+    def send() -> None:
+        for number in range(10_000):
+            with socket.socket(type=socket.SOCK_DGRAM) as client:
+                client.bind((f"10.200.{number // 250}.{number % 250 + 1}", 0))
+                client.sendto(b"", (WEB, 80))
+
+    for _ in range(2):
+        host.agent(backend=NFTABLES).start().stop()
+        host.namespace.call(send)
+
+    listed = json.loads(host.namespace.run(["nft", "-j", "list", "ruleset"]).stdout)["nftables"]
+    sets = [item["set"] for item in listed if "endpoint-" in item.get("set", {}).get("name", "")]
+    assert sum(len(clients["elem"]) for clients in sets) == 10_000
+    assert [clients["size"] for clients in sets] == [65_535] * 3
