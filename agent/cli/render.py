@@ -37,7 +37,7 @@ _WARNINGS = ("LoadBalancerOpen", "AddressConflict")
     "--node-address",
     multiple=True,
     metavar="CIDR",
-    help="Address of the node, if nodePortAddresses has ranges.",
+    help="Address of the node, for node ports. Default: those of the Node.",
 )
 @click.option(
     "--tcp-be-liberal",
@@ -97,7 +97,7 @@ def render(
         random_fully=not no_random_fully,
         count_invalid=nfacct,
         count_localhost=nfacct,
-        addresses=node_address,
+        addresses=node_address or (*settings.ips, *info.ips),
     )
     for ip_family in [Family(family)] if family else Family:
         view = node_view(ip_family, settings, info, facts)
