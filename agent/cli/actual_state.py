@@ -15,23 +15,24 @@ import msgspec
 
 from agent.cli.common import BLIND, Failure, backend_option, family_option
 from agent.inspect.kernel_settings import KernelQueries
-from agent.inspect.nft_ruleset import NftRuleset
+from agent.inspect.nft_ruleset import NftRuleset, NftTable
 from agent.inspect.nft_services import TABLES as SERVICE_TABLES
-from agent.inspect.nft_services import dispatch_rules, pod_traffic
+from agent.inspect.nft_services import index_services, service_table
 from agent.inspect.packet import Host
 from agent.inspect.rule_index import RuleIndex
+from agent.inspect.simulator import TooLongError
 from agent.inspect.tables import Tables, read_tables
-from agent.iptables.attached_rules import as_save
+from agent.iptables.attached_rules import read_attached, without_surroundings
 from agent.iptables.tokenizer import ParseError
 from agent.kernel.addresses import list_addresses
 from agent.kernel.backend_choice import Backend, choose, installed
 from agent.kernel.errors import HostError, KernelError, ToolMissingError
 from agent.kernel.iptables_leftovers import IptablesLeftovers
 from agent.kernel.kernel_queries import THIS_KERNEL
-from agent.kernel.leftovers import KernelLeftovers
-from agent.kernel.nft_ruleset import read_ruleset
+from agent.kernel.leftovers import KUBE_PROXY_TABLE, KernelLeftovers
 from agent.kernel.nftables_netlink import has_table
 from agent.kernel.routes import interface_towards, source_towards
+from agent.kernel.ruleset_reader import is_ruleset, parse_ruleset, read_ruleset
 from agent.kernel.save_by_chain import UNREADABLE
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET, TCP_BE_LIBERAL, is_settable, read_int
@@ -66,7 +67,8 @@ class ActualTables(msgspec.Struct, frozen=True):
         other: the other backend's tables, if they contain Kubernetes chains.
         warning: warning about rules in the other backend; empty for none.
         unreadable: warning about rules that iptables cannot show; empty for none.
-        ruleset: the other tables of nftables; None for a file.
+        ruleset: the other tables of nftables; None for a file of iptables.
+        proxy_table: the table of nftables whose Services are in the index.
     """
 
     index: RuleIndex
@@ -76,6 +78,7 @@ class ActualTables(msgspec.Struct, frozen=True):
     warning: str = ""
     unreadable: str = ""
     ruleset: NftRuleset | None = None
+    proxy_table: NftTable | None = None
 
     @property
     def tables(self) -> Tables:
@@ -146,8 +149,8 @@ def table_options(command: Callable[..., None]) -> Callable[..., None]:
             metavar="FILE",
             default="",
             type=click.Path(allow_dash=True),
-            help="Output of iptables-save, or iptables -S, to read instead of this node's kernel."
-            " - is the standard input.",
+            help="Output of iptables-save, iptables -S, iptables -L -n -v or nft list ruleset, to"
+            " read instead of this node's kernel. - is the standard input.",
         ),
     ):
         run = option(run)
@@ -160,7 +163,7 @@ def reading_errors() -> Iterator[None]:
     gc.disable()  # rules contain no cycles, and searching hundreds of thousands takes long
     try:
         yield
-    except (InspectionError, KernelError) as error:
+    except (InspectionError, KernelError, ReadError, ParseError, TooLongError) as error:
         raise Failure(f"cannot inspect the rules: {error}", BLIND) from error
     finally:
         gc.enable()
@@ -174,14 +177,14 @@ def read_actual(options: TableSelection) -> list[ActualTables]:
         HostError: iptables or a privilege is missing.
     """
     if options.file:
-        return [_from_file(options)]
+        return _from_file(options)
     runner = SubprocessRunner()
     try:
         backend, saved = _save(options, runner)
         families = [family for family in options.families if (backend, family) in saved]
         actual = [_from_kernel(backend, family, saved) for family in families]
     except ToolMissingError:  # nftables mode does not need iptables
-        if not has_nftables_services(options):
+        if not any(has_service_table(options, name) for name in SERVICE_TABLES):
             raise
         actual = [ActualTables(RuleIndex(Tables(f)), f.value) for f in options.families]
     except ParseError as error:
@@ -200,42 +203,58 @@ def _with_ruleset(actual: ActualTables, runner: Runner) -> ActualTables:
 
 
 def with_nftables_services(actual: ActualTables) -> ActualTables:
-    """Return the tables with the Services of nftables mode, if iptables has none."""
-    if actual.index.has_proxy_rules or actual.ruleset is None:
+    """Return the tables with the Services of nftables mode, if a proxy uses that mode.
+
+    Beside rules of iptables mode, kube-proxy's table is a leftover.
+    """
+    table = service_table(actual.ruleset)
+    if table is None or (actual.index.has_proxy_rules and not table.name.endswith(TABLE)):
         return actual
-    rules = list(dispatch_rules(actual.ruleset))
-    if not rules:
-        return actual
-    index = RuleIndex(actual.tables)
-    index.has_proxy_rules, index.dispatch_rules = True, rules
-    index.pod_traffic = pod_traffic(actual.ruleset)
-    return msgspec.structs.replace(actual, index=index, where=f"{actual.family.value}, nftables")
+    where = f"{actual.family.value}, nftables"
+    index = index_services(actual.tables, table)
+    return msgspec.structs.replace(actual, index=index, where=where, proxy_table=table)
 
 
-def has_nftables_services(options: TableSelection) -> bool:
-    """Return whether onenth or kube-proxy runs in nftables mode on this node."""
-    return any(has_table(family, name) for family in options.families for name in SERVICE_TABLES)
+def has_service_table(options: TableSelection, name: str) -> bool:
+    """Return whether the rules are this node's, and it has the table of a proxy's nftables mode."""
+    return not options.file and any(has_table(family, name) for family in options.families)
 
 
-def has_onenth_table(options: TableSelection) -> bool:
-    """Return whether onenth runs in nftables mode on this node. A file has iptables rules."""
-    return not options.file and any(has_table(family, TABLE) for family in options.families)
-
-
-def _from_file(options: TableSelection) -> ActualTables:
+def _from_file(options: TableSelection) -> list[ActualTables]:
     name = "the standard input" if options.file == "-" else options.file
     try:
         is_stdin = options.file == "-"
         data = sys.stdin.buffer.read() if is_stdin else Path(options.file).read_bytes()
-        tables = read_tables(as_save(data.decode()), options.family, first_line=0)
+        text = without_surroundings(data.decode("utf-8-sig"))
+        if is_ruleset(text):
+            return list(_from_nft_output(text, name, options.families))
+        return [_from_iptables_output(text, name, options.family)]
     except OSError as error:
         raise InspectionError(f"{name} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
         raise InspectionError(f"{name} is not text: byte {error.start} is not UTF-8") from error
-    except ParseError as error:
+    except (ParseError, ReadError) as error:
+        command = "iptables-save" if isinstance(error, ParseError) else "nft -j list ruleset"
         raise InspectionError(
-            f"{name}: {error}. 'iptables-save > rules.txt' on the node writes a readable file"
+            f"{name}: {error}. '{command} > rules.txt' on the node writes a readable file"
         ) from error
+
+
+def _from_nft_output(text: str, name: str, families: Sequence[Family]) -> Iterator[ActualTables]:
+    rulesets = parse_ruleset(text, families, SubprocessRunner())
+    if chain_names.SERVICES in text and not any(map(service_table, rulesets)):
+        raise ParseError("the Services are in tables of iptables, which nft prints incompletely")
+    for family, ruleset in zip(families, rulesets, strict=True):
+        where, skipped = f"{family.value}, {name}", ", ".join(ruleset.iptables_numbers)
+        warning = skipped and (
+            f"{where}: tables of iptables ({skipped}) are not checked, because nft prints them"
+            " incompletely; 'iptables-save' prints them"
+        )
+        yield ActualTables(RuleIndex(Tables(family)), where, unreadable=warning, ruleset=ruleset)
+
+
+def _from_iptables_output(text: str, name: str, family: Family | None) -> ActualTables:
+    tables = read_tables(read_attached(text), family)
     if tables.unreadable:
         raise InspectionError(
             f"{name} lacks the table {', '.join(tables.unreadable)}: iptables-save cannot print it,"
@@ -327,7 +346,11 @@ def chosen_tool(options: TableSelection, runner: Runner) -> Tool | None:
         InspectionError: the rules cannot be read.
         HostError: iptables or a privilege is missing.
     """
-    if has_onenth_table(options):
+    if has_service_table(options, TABLE):
+        return None
+    if has_service_table(options, KUBE_PROXY_TABLE) and not any(
+        tables.index.has_proxy_rules for tables in read_actual(options)
+    ):
         return None
     tool = installed(runner)[_save(options, runner)[0]]
     if tool is None:

@@ -228,11 +228,15 @@ def compile_table(
     config: Config, objects: Objects, family: Family, node: NodeFacts
 ) -> NftablesRuleSet:
     """Compile the desired nftables table of an IP family, whatever the configured mode is."""
-    facts = KernelFacts(tcp_liberal=bool(node.tcp_be_liberal), addresses=node.cidrs)
-    config = dataclasses.replace(config, mode="nftables")
-    rules = NftablesRuleSet(_node_config(config, objects, family, facts))
+    rules = NftablesRuleSet(nftables_node(config, objects, family, node))
     rules.update(objects.store)
     return rules
+
+
+def nftables_node(config: Config, objects: Objects, family: Family, node: NodeFacts) -> NodeConfig:
+    """Return the settings and facts that the rules of nftables mode depend on."""
+    facts = KernelFacts(tcp_liberal=bool(node.tcp_be_liberal), addresses=node.cidrs)
+    return _node_config(dataclasses.replace(config, mode="nftables"), objects, family, facts)
 
 
 def _node_config(

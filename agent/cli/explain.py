@@ -113,6 +113,7 @@ def run(question: Question, options: TableSelection, config: Config) -> list[Exp
         print_notes(f"warning: {error}")
         actual, objects = read_actual(options), None
     actual = [with_nftables_services(tables) for tables in actual]
+    print_notes(*(f"warning: {tables.unreadable}" for tables in actual if tables.unreadable))
     node = this_node(options)
     desired: list[DesiredState] = []
     if objects is not None:

@@ -56,7 +56,7 @@ def _no_proxy_rules(actual: Sequence[ActualTables]) -> str:
         return ""
     return (
         f"there are no rules of a Service proxy in {' and '.join(t.where for t in actual)}."
-        " onenth, or kube-proxy in its iptables mode, writes them in the node's network namespace"
+        " onenth or kube-proxy writes them in the node's network namespace"
     )
 
 

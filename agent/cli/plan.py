@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from agent.cli.actual_state import (
+    InspectionError,
     TableSelection,
     find_leftovers,
     read_actual,
@@ -102,6 +103,8 @@ def run(options: TableSelection, config: Config) -> Plans:
         InspectionError: the rules or the objects cannot be read.
         HostError: iptables or a privilege is missing.
     """
+    if options.file and config.mode == "nftables":
+        raise InspectionError("a plan for mode nftables needs the node; for a file, use verify")
     objects, node = read_objects(config), this_node(options)
     if config.mode == "nftables":
         plans = list(_nftables_plans(options, config, objects, node))

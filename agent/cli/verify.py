@@ -11,12 +11,12 @@ import click
 import msgspec
 
 from agent.cli.actual_state import (
-    InspectionError,
     TableSelection,
     find_leftovers,
-    has_onenth_table,
+    has_service_table,
     table_options,
     this_node,
+    with_nftables_services,
 )
 from agent.cli.common import (
     COMPARED,
@@ -32,12 +32,13 @@ from agent.cli.common import (
 from agent.cli.desired_state import (
     compile_desired,
     compile_table,
-    has_source,
+    nftables_node,
     node_warning,
     read_actual_and_desired,
-    read_objects,
 )
 from agent.config.loader import settings_options
+from agent.inspect.check_destinations import check_destinations
+from agent.inspect.check_foreign_rules import check_firewalls
 from agent.inspect.checks import check_other_backend
 from agent.inspect.checks import verify as check_rules
 from agent.inspect.findings import Finding, FindingKind
@@ -47,21 +48,27 @@ from agent.inspect.kernel_settings import (
     check_kernel_settings,
     endpoint_addresses,
 )
+from agent.inspect.nft_services import translated_addresses
 from agent.inspect.nftables_diff import diff_table, table_finding
 from agent.inspect.sender import OUTSIDE
 from agent.inspect.services_from_rules import node_from
+from agent.inspect.simulator import TooLongError
+from agent.iptables.tokenizer import ParseError
+from agent.kernel.agent_socket import kube_proxy_is_running
 from agent.kernel.nft_program import list_table
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.nftables.chains import NODE_PORTS, SERVICES
+from agent.nftables.chains import TABLE
 from agent.nftables.listing import Listing
 from agent.text import counted, indented
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from agent.cli.actual_state import ActualTables
+    from agent.cli.actual_state import ActualTables, NodeFacts
+    from agent.cli.desired_state import Objects
     from agent.config.loader import LoadedConfig
     from agent.config.settings import Config
+    from agent.inspect.kernel_settings import KernelQueries
     from agent.state.model import Family
 
 #: The agent collects changes for at most a second, and then writes them.
@@ -137,75 +144,69 @@ def _identity(finding: Finding) -> tuple[object, ...]:
 
 
 def _check(options: TableSelection, config: Config) -> Report:
-    if has_onenth_table(options):
-        return _check_nftables(options, config)
     actual, objects = read_actual_and_desired(options, config)
+    actual = [with_nftables_services(tables) for tables in actual]
     node = this_node(options)
     findings: list[Finding] = []
     warnings = [node_warning(config, objects)] if objects else []
     # A node can have Services of one family only.
     for tables in [t for t in actual if t.index.has_proxy_rules] or actual[:1]:
-        desired = None
-        if objects and tables.index.has_proxy_rules:
-            desired = compile_desired(config, objects, tables, node).rules
-        findings += check_rules(tables.index, desired, tcp_be_liberal=node.tcp_be_liberal)
-        if tables.other and tables.backend:
+        findings += _check_proxy_rules(tables, config, objects, node)
+        if tables.other and tables.backend and not tables.proxy_table:
             other = tables.backend.other.value
             findings += check_other_backend(tables.index, tables.other, other)
+        try:
+            firewalls, warning = check_firewalls(tables.index, tables.ruleset, node.host)
+        except (ParseError, TooLongError) as error:
+            firewalls, warning = [], f"{tables.where}: firewalls are not checked: {error}"
+        findings += firewalls
         if node.kernel:
-            family, endpoints = tables.family, endpoint_addresses(tables.index)
-            findings += check_kernel_settings(node.kernel, family, endpoints, OUTSIDE[family])
-            if not node_from(tables.tables).masquerade_all:
-                findings += check_bridges(node.kernel, family, endpoints)
-            chains = tables.tables.tables.get("nat", {})
-            services = ((chain, tables.index.service_of(chain)) for chain in chains)
-            findings += check_client_lists(node.kernel, family, services)
-        warnings += [tables.warning, tables.unreadable]
-    leftovers, warning = find_leftovers(options)
+            findings += _check_kernel(node.kernel, tables, config)
+        warnings += [tables.warning, tables.unreadable, warning]
+    mode = "nftables" if has_service_table(options, TABLE) else "iptables"
+    leftovers, warning = find_leftovers(options, mode)
+    if leftovers and kube_proxy_is_running():
+        in_use = tuple(tables.proxy_table.name for tables in actual if tables.proxy_table)
+        leftovers = [(family, name) for family, name in leftovers if not name.endswith(in_use)]
     findings += (_leftover(family, name) for family, name in leftovers)
-    warnings.append(warning)
     return Report(
         tuple(map(_summary_of, actual)),
         objects.source if objects else "",
         tuple(findings),
         objects.problems if objects else (),
-        tuple(filter(None, warnings)),
+        tuple(filter(None, [*warnings, warning])),
     )
 
 
-def _check_nftables(options: TableSelection, config: Config) -> Report:
-    """Compare the tables of nftables mode with the Services."""
-    if not has_source(config):
-        raise InspectionError(
-            "in mode nftables the rules can only be compared with Services; use --kubeconfig,"
-            " --api-server or --manifests"
-        )
-    objects, node, runner = read_objects(config), this_node(options), SubprocessRunner()
-    families: list[FamilySummary] = []
-    findings: list[Finding] = []
-    for family in options.families:
-        if text := list_table(family, runner):
-            rules, listing = compile_table(config, objects, family, node), Listing(text)
-            endpoints = {
-                endpoint.ip
-                for record in objects.store
-                for of_port in record.endpoints(family).values()
-                for endpoint in of_port
-            }
-            services = sum(len(listing.elements.get(name, ())) for name in (SERVICES, NODE_PORTS))
-            where = f"{family.value}, nftables"
-            families.append(FamilySummary(where, listing.size, services, has_proxy_rules=True))
-            findings += (table_finding(family, change) for change in diff_table(rules, listing))
-            if node.kernel:
-                findings += check_kernel_settings(node.kernel, family, endpoints, OUTSIDE[family])
-                if not config.iptables.masquerade_all:
-                    findings += check_bridges(node.kernel, family, endpoints)
-    leftovers, warning = find_leftovers(options, "nftables")
-    findings += (_leftover(family, name) for family, name in leftovers)
-    warnings = filter(None, [node_warning(config, objects), warning])
-    return Report(
-        tuple(families), objects.source, tuple(findings), objects.problems, tuple(warnings)
-    )
+def _check_proxy_rules(
+    actual: ActualTables, config: Config, objects: Objects | None, node: NodeFacts
+) -> list[Finding]:
+    """Compare the rules one by one if onenth can compile their layout, otherwise their effect."""
+    index, family = actual.index, actual.family
+    if actual.proxy_table is None:
+        desired = None
+        if objects and index.has_proxy_rules:
+            desired = compile_desired(config, objects, actual, node).rules
+        if index.has_proxy_rules and index.has_old_layout:
+            cluster = (objects.store, desired.node) if objects and desired else None
+            return check_destinations(index, None, cluster)
+        return check_rules(index, desired, tcp_be_liberal=node.tcp_be_liberal)
+    if objects and node.live and actual.proxy_table.name.endswith(TABLE):
+        listing = Listing(list_table(family, SubprocessRunner()))
+        changes = diff_table(compile_table(config, objects, family, node), listing)
+        return [table_finding(family, change) for change in changes]
+    cluster = (objects.store, nftables_node(config, objects, family, node)) if objects else None
+    return check_destinations(index, actual.ruleset, cluster)
+
+
+def _check_kernel(kernel: KernelQueries, actual: ActualTables, config: Config) -> Iterator[Finding]:
+    index, family, table = actual.index, actual.family, actual.proxy_table
+    endpoints = translated_addresses(table) if table else endpoint_addresses(index)
+    yield from check_kernel_settings(kernel, family, endpoints, OUTSIDE[family])
+    if not (config.iptables if table else node_from(actual.tables)).masquerade_all:
+        yield from check_bridges(kernel, family, endpoints)
+    services = ((chain, index.service_of(chain)) for chain in actual.tables.tables.get("nat", {}))
+    yield from check_client_lists(kernel, family, services)
 
 
 def _leftover(family: Family, name: str) -> Finding:
@@ -216,9 +217,13 @@ def _leftover(family: Family, name: str) -> Finding:
 
 def _summary_of(actual: ActualTables) -> FamilySummary:
     index = actual.index
+    rules = sum(len(c.entries) for chains in index.tables.tables.values() for c in chains.values())
+    if table := actual.proxy_table:
+        elements = (content.get("elem", ()) for content in table.sets.values())
+        rules = sum(map(len, (*table.chains.values(), *elements)))
     return FamilySummary(
         actual.where,
-        sum(len(c.entries) for chains in index.tables.tables.values() for c in chains.values()),
+        rules,
         len({rule.service for rule in index.dispatch_rules if rule.service}),
         index.has_proxy_rules,
         index.unused_endpoint_chains,

@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.inspect.findings import Finding, FindingKind
-from agent.inspect.packet import Host, Packet
-from agent.inspect.sender import OUTSIDE, node_address
+from agent.inspect.packet import Host, Packet, contains, split_endpoint
+from agent.inspect.sender import OUTSIDE, node_address, pod_detection
 from agent.inspect.simulator import TooLongError, trace
 from agent.inspect.tables import is_goto, is_unconditional, target_name
 from agent.inspect.target_effects import NOT_TRACKED
@@ -20,17 +20,19 @@ from agent.iptables.rule_parser import canonical
 from agent.iptables.tokenizer import ParseError
 from agent.rules import chain_names
 from agent.rules.base_chains import BASE_CHAINS, JUMPS, localnet_guard
+from agent.state.model import DetectLocal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
-    from agent.inspect.rule_index import RuleIndex
+    from agent.inspect.nft_ruleset import NftRuleset
+    from agent.inspect.rule_index import DispatchRule, RuleIndex
     from agent.inspect.tables import Tables
-    from agent.inspect.trace import Trace
+    from agent.inspect.trace import Outcome, RuleLocation, Trace
     from agent.iptables.save_parser import Entry
     from agent.rules.dispatch import ChainId
 
-_PROXY_CHAINS = {chain for chains in BASE_CHAINS.values() for chain in chains}
+PROXY_CHAINS = {chain for chains in BASE_CHAINS.values() for chain in chains}
 #: Targets from which no packet returns to the table.
 _FINAL_TARGETS = {
     *("ACCEPT", "DROP", "REJECT", "DNAT", "SNAT", "MASQUERADE", "REDIRECT", "NETMAP"),
@@ -38,6 +40,8 @@ _FINAL_TARGETS = {
 }
 #: The kernel rejects deeper jumps.
 _MAX_DEPTH = 64
+#: Number of destinations that are traced through firewalls.
+_SAMPLES = 20
 
 
 def check_foreign_rules(index: RuleIndex, mark: int) -> Iterator[Finding]:
@@ -58,7 +62,7 @@ def _check_jumps(tables: Tables) -> Iterator[Finding]:
     """Find rules in front of the proxy's jumps that no packet passes."""
     for chain in dict.fromkeys((jump.table, jump.source) for jump in JUMPS):
         entries = tables.entries(*chain)
-        jumps = [entry for entry in entries if target_name(entry.rule.target) in _PROXY_CHAINS]
+        jumps = [entry for entry in entries if target_name(entry.rule.target) in PROXY_CHAINS]
         if jumps and (entry := _blocking_rule(tables, chain, jumps[-1])):
             name = target_name(entry.rule.target)
             text = f"no packet gets past this {name} to the jumps of the Service proxy"
@@ -80,7 +84,7 @@ def _blocking_rule(tables: Tables, chain: ChainId, protected: Entry) -> Entry | 
     """Return the first rule in front of another one that no packet gets past."""
     for entry in tables.entries(*chain)[: protected.number - 1]:
         name = target_name(entry.rule.target)
-        if name in _PROXY_CHAINS or not is_unconditional(entry.rule):
+        if name in PROXY_CHAINS or not is_unconditional(entry.rule):
             continue
         leaves = name == "RETURN" or is_goto(entry.rule.target)
         if leaves or not _can_return(tables, chain[0], name, {}):
@@ -171,3 +175,64 @@ def _harmful_steps(result: Trace, mark: int) -> Iterator[tuple[FindingKind, str,
                 if was_marked and not is_marked and not outcome.masqueraded:
                     text = f"it removes the mark {mark:#x}, by which packets are masqueraded"
                     yield FindingKind.MARK_LOST, text, step
+
+
+# Firewalls -----------------------------------------------------------------------------------
+
+
+def check_firewalls(
+    index: RuleIndex, ruleset: NftRuleset | None, host: Host
+) -> tuple[list[Finding], str]:
+    """Find a rule of any table that stops all forwarded connections to a sample of Services.
+
+    Returns:
+        A finding if the rule stops pods. Otherwise a warning if it stops an external client, which
+        can be the purpose of a firewall.
+
+    Raises:
+        ParseError: a rule contains an invalid value.
+        TooLongError: the rules have too many paths.
+    """
+    family, node = index.tables.family, node_address(index, host)
+    host = Host(host.addresses | {node}, host.route)
+    detect, pods = pod_detection(index)
+
+    def outcomes(rule: DispatchRule, source: str) -> list[Outcome]:
+        target = rule.address or node, rule.port
+        packet = Packet(family, rule.protocol, source, *target, host.route(source))
+        result = trace(index.tables, packet, host, ruleset)
+        return [outcome for outcome in result.outcomes if outcome.endpoint and not outcome.local]
+
+    def from_endpoint(rule: DispatchRule) -> list[Outcome]:
+        """Trace from an endpoint, because that is a real pod with a real interface."""
+        for source in (split_endpoint(o.endpoint)[0] for o in outcomes(rule, OUTSIDE[family])):
+            if detect is not DetectLocal.CIDR or contains(pods, source):
+                results = outcomes(rule, source)
+                return [o for o in results if split_endpoint(o.endpoint)[0] != source] or results
+        return []
+
+    rules = [r for r in index.dispatch_rules if r.port and r.protocol and "/" not in r.address]
+    internal = [r for r in rules if r.address and not (r.is_external or r.is_refusal)][:_SAMPLES]
+    if stop := _common_stop((r, outcome) for r in internal for outcome in from_endpoint(r)):
+        text = f"this rule stops connections from pods to Services, such as {stop[0].service}"
+        fix = "a rule in front of it that accepts forwarded packets of pods"
+        table, chain, number = stop[1].table, stop[1].chain, stop[1].number
+        kind = FindingKind.FIREWALL
+        return [Finding(kind, family, table, chain, text, number=number, expected=fix)], ""
+    external = [r for r in rules if r.is_external or not r.address][:_SAMPLES]
+    if stop := _common_stop((r, o) for r in external for o in outcomes(r, OUTSIDE[family])):
+        return [], f"{stop[1]} stops external clients, for example of {stop[0].destination}"
+    return [], ""
+
+
+def _common_stop(
+    outcomes: Iterable[tuple[DispatchRule, Outcome]],
+) -> tuple[DispatchRule, RuleLocation] | None:
+    """Return the first destination and the rule that stops it; None if any packet can pass."""
+    stops: dict[RuleLocation, DispatchRule] = {}
+    for rule, outcome in outcomes:
+        if outcome.by is None or outcome.end is End.UNKNOWN:
+            return None
+        if outcome.probability and outcome.by.chain not in PROXY_CHAINS:
+            stops.setdefault(outcome.by, rule)
+    return next(((rule, location) for location, rule in stops.items()), None)

@@ -64,6 +64,7 @@ class FindingKind(enum.Enum):
     GUARD_SHADOWED = "guard-shadowed"
     UNTRACKED = "untracked"
     MARK_LOST = "mark-lost"
+    FIREWALL = "firewall"
     # The node has rules of several proxies, or none.
     BOTH_BACKENDS = "both-backends"
     LEFTOVER = "leftover"

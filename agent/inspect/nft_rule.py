@@ -85,16 +85,12 @@ class _RulePass:
             ((name, argument),) = statement.items()
             if name in _INERT:
                 continue
-            size = random_size(argument)
             paths = [
                 after
                 for before in paths
-                for selected in range(size)
+                for selected, share in _selections(argument)
                 for after in self._pass_statement(
-                    name,
-                    argument,
-                    before.times(Fraction(1, size)) if size > 1 else before,
-                    selected,
+                    name, argument, before.times(share) if share else before, selected
                 )
             ]
         return self._moves + [Move(path) for path in paths]
@@ -160,6 +156,17 @@ class _RulePass:
             return [path]
         self._moves.append(Move(path, action.next, action.detail))
         return []
+
+
+def _selections(argument: Any) -> list[tuple[int, Fraction | None]]:
+    """Return the random numbers to try for a statement, each with its probability if below 1."""
+    size = random_size(argument)
+    if size == 1:
+        return [(0, None)]
+    match argument:
+        case {"left": {"numgen": _}, "op": "==", "right": 0}:  # all other numbers are alike
+            return [(0, Fraction(1, size)), (1, Fraction(size - 1, size))]
+    return [(number, Fraction(1, size)) for number in range(size)]
 
 
 # Statements that change a packet -------------------------------------------------------------

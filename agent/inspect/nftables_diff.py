@@ -15,7 +15,7 @@ from agent.nftables.chains import FIRST_LOCAL, TABLE
 from agent.nftables.listing import canonical
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Container, Iterable, Iterator, Mapping
 
     from agent.nftables.listing import Listing
     from agent.nftables.ruleset import NftablesRuleSet
@@ -41,7 +41,9 @@ def diff_table(rules: NftablesRuleSet, actual: Listing) -> Iterator[Change]:
         name: [canonical(rule) for rule in (chain.hook, *chain.rules) if rule]
         for name, chain in content.chains.items()
     }
-    existing, desired = _lines(actual.chains, actual.elements), _lines(chains, content.elements)
+    listed = {name: map(canonical, rules) for name, rules in actual.chains.items()}
+    existing = _lines(listed, actual.elements, content.elements)
+    desired = _lines(chains, content.elements)
     owners = _owners(rules)
     for name in sorted(existing.keys() | desired.keys()):
         if existing.get(name) == desired.get(name):
@@ -51,19 +53,15 @@ def diff_table(rules: NftablesRuleSet, actual: Listing) -> Iterator[Change]:
         if name not in desired:
             change_type = ChangeType.DELETE
         removed, added = _without(before, after), _without(after, before)
-        services = {owners.get((name, line.key), "") for line in (*removed, *added)}
-        for service in sorted(services or {owners.get((name, ""), "")}):
-            keys = {line.key for line in (*removed, *added)}
-            keys = {key for key in keys if owners.get((name, key), "") == service}
-            yield Change(
-                change_type,
-                TABLE,
-                name,
-                service,
-                removed=tuple(RuleText(line.text) for line in removed if line.key in keys),
-                added=tuple(RuleText(line.text) for line in added if line.key in keys),
-                moved=not services and bool(before),
-            )
+        by_service: dict[str, tuple[list[RuleText], list[RuleText]]] = {}
+        for side, lines in enumerate((removed, added)):
+            for line in lines:
+                service = owners.get((name, line.key), "")
+                by_service.setdefault(service, ([], []))[side].append(RuleText(line.text))
+        if not by_service:
+            yield Change(change_type, TABLE, name, owners.get((name, ""), ""), moved=bool(before))
+        for service, (old, new) in sorted(by_service.items()):
+            yield Change(change_type, TABLE, name, service, tuple(old), tuple(new))
 
 
 def table_finding(family: Family, change: Change) -> Finding:
@@ -134,19 +132,25 @@ def _without(lines: Iterable[_Line], others: Iterable[_Line]) -> list[_Line]:
 
 
 def _lines(
-    chains: Mapping[str, Iterable[str]], elements: Mapping[str, Mapping[str, str]]
+    chains: Mapping[str, Iterable[str]],
+    elements: Mapping[str, Mapping[str, str]],
+    desired: Mapping[str, Container[str]] | None = None,
 ) -> dict[str, list[_Line]]:
     """Return rules and elements by the name of their chain, set or map."""
     lines = {name: [_Line("", rule) for rule in rules] for name, rules in chains.items()}
     for name, values in elements.items():
         if name not in lines:  # a set of clients has the name of its chain
-            lines[name] = sorted(_element(name, key, value) for key, value in values.items())
+            keys = (desired or elements).get(name, ())
+            lines[name] = sorted(_element(name, *element, keys) for element in values.items())
     return lines
 
 
-def _element(name: str, key: str, value: str) -> _Line:
-    """Return an element without the number of an endpoint, which depends on earlier changes."""
-    if name.endswith("endpoints"):
-        key, _, number = key.rpartition(" . ")
-        value += " on this node" if int(number) >= FIRST_LOCAL else ""
-    return _Line(key, f"{key} : {value}" if value else key)
+def _element(name: str, key: str, value: str, desired: Container[str]) -> _Line:
+    """Return an element. Which of the desired numbers an endpoint has is irrelevant."""
+    if not name.endswith("endpoints"):
+        return _Line(key, f"{key} : {value}" if value else key)
+    destination, _, number = key.rpartition(" . ")
+    if key not in desired:
+        return _Line(destination, f"{key} : {value}")
+    where = " on this node" if int(number) >= FIRST_LOCAL else ""
+    return _Line(destination, f"{destination} : {value}{where}")

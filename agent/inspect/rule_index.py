@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from agent.iptables.save_parser import Chain, Entry
     from agent.state.model import DetectLocal
 
-_SERVICE = re.compile(r"(?:^|\s)([a-z0-9][a-z0-9.-]*/[a-z0-9][a-z0-9.-]*(?::[a-z0-9-]+)?)(?:\s|$)")
+#: Before 1.19, kube-proxy writes the colon also for a port without a name.
+_SERVICE = re.compile(r"(?<!\S)([a-z0-9][a-z0-9.-]*/[a-z0-9][a-z0-9.-]*(?::[a-z0-9-]+)?):?(?!\S)")
 _HASH_LENGTH = 16
 #: An endpoint's chain is at most this many jumps behind a dispatch rule: FW, EXT, SVC, SEP.
 _MAX_JUMPS = 4
@@ -65,6 +66,11 @@ class DispatchRule(NamedTuple):
     is_external: bool
 
     @property
+    def is_refusal(self) -> bool:
+        """Whether the rule rejects or drops connections."""
+        return self.target.lower().startswith(("reject", "drop"))
+
+    @property
     def destination(self) -> str:
         """Address, port and protocol as text."""
         if not self.address or self.address.startswith("127."):
@@ -80,11 +86,13 @@ class RuleIndex:
         has_proxy_rules: whether a Service proxy has chains.
         has_tree: whether packets find their Service through a tree of chains.
         pod_traffic: how rules of nftables detect packets of pods; None for rules of iptables.
+        node_port_ips: addresses at which rules of nftables accept node ports; empty for all.
     """
 
     def __init__(self, tables: Tables) -> None:
         self.tables = tables
         self.pod_traffic: tuple[DetectLocal | None, str] | None = None
+        self.node_port_ips: list[str] = []
         self.has_proxy_rules = any(
             chain_names.SERVICES in chains or chain_names.NODEPORTS in chains
             for chains in tables.tables.values()
@@ -104,6 +112,21 @@ class RuleIndex:
         for rule in self.dispatch_rules:
             if rule.service and chain_names.is_service_chain(rule.target):
                 self._services.setdefault(name_hash(rule.target), rule.service)
+
+    @property
+    def has_old_layout(self) -> bool:
+        """Whether the rules are those of kube-proxy 1.25 or older.
+
+        The kubelet of these versions writes KUBE-MARK-DROP, which may stay after an upgrade.
+        """
+        nat = self.tables.tables.get("nat", {})
+        return "KUBE-MARK-DROP" in nat and (
+            self.tables.chain("filter", chain_names.PROXY_FIREWALL) is None
+            or any(
+                name.startswith(chain_names.FW) and all(e.rule.target for e in chain.entries)
+                for name, chain in nat.items()
+            )
+        )
 
     def _with_branches(self, table: str, root: str) -> Iterator[Chain]:
         """Yield a dispatch chain and the branches of its tree, in the order of the jumps."""
@@ -190,12 +213,14 @@ def read_dispatch_rule(table: str, root: str, chain: str, entry: Entry) -> Dispa
         chain,
         entry,
         service,
-        comment.removeprefix(service).strip(),
+        comment.removeprefix(service).strip(": "),
         protocol.protocol if protocol else "",
         address.cidr if address and not address.negated else "",
         port.port if port else 0,
         target_name(rule.target),
-        target_name(rule.target).startswith((chain_names.EXT, chain_names.FW)),
+        target_name(rule.target).startswith((chain_names.EXT, chain_names.FW))
+        or root == chain_names.EXTERNAL_SERVICES
+        or comment.endswith("external IP"),
     )
 
 
@@ -217,9 +242,6 @@ def is_balancing_chain(chain: str) -> bool:
 
 def service_from_comment(comment: str) -> str:
     """Return the service port that a comment contains; empty if there is none."""
-    first, _, rest = comment.partition(" ")
-    if "/" in first and not rest.startswith("->") and _SERVICE.fullmatch(first):
-        return first
     match = _SERVICE.search(comment)
     return match[1] if match else ""
 

@@ -51,7 +51,11 @@ def node_address(index: RuleIndex, host: Host) -> str:
             match = find_match(entry.rule, Destination)
             if match and not match.negated and "/" not in match.cidr:
                 return match.cidr
-    usable = [address for address in sorted(host.addresses) if _is_usable(family, address)]
+    usable = [
+        address
+        for address in index.node_port_ips or sorted(host.addresses)
+        if _is_usable(family, address)
+    ]
     default = host.source(OUTSIDE[family]) if host.source else None
     return default if default in usable else next(iter(usable), NODE[family])
 
@@ -79,17 +83,14 @@ def find_sender(
     if text == "node":
         return _node(index, host, destination)
     if text in {"pod", "outside"}:
-        node = node_from(index.tables)
-        detect, pods = index.pod_traffic or (node.detect_local, node.detect_value)
-        pods += "+" * (detect is DetectLocal.PREFIX)
-        has_range = detect is DetectLocal.CIDR
+        detect, pods = pod_detection(index)
         if text == "outside":
             source = OUTSIDE[family]
-            avoids = (pods,) if pods and not (has_range or interface) else ()
+            pods += "+" * (detect is DetectLocal.PREFIX)
+            avoids = (pods,) if pods and not (detect is DetectLocal.CIDR or interface) else ()
             return Sender(f"outside ({source})", source, interface or host.route(source), avoids)
-        source = _address_in(pods) if has_range else _POD[family]
-        interface = interface or ("" if has_range else pods.replace("+", "0"))
-        return Sender(f"a pod ({source})", source, interface or host.route(source))
+        source, usual = pod_sender(family, detect, pods)
+        return Sender(f"a pod ({source})", source, interface or usual or host.route(source))
     parsed = parse_ip(text)
     if parsed is None:
         raise SenderError(f"{text!r} is not pod, node, outside or an address")
@@ -120,6 +121,15 @@ def _node(index: RuleIndex, host: Host, destination: str) -> Sender:
     return Sender(f"this node ({source})", source, "", assumed=assumed)
 
 
-def _address_in(cidr: str) -> str:
-    network = ipaddress.ip_network(cidr, strict=False)
-    return str(network[min(_POD_OFFSET, network.num_addresses - 1)])
+def pod_detection(index: RuleIndex) -> tuple[DetectLocal | None, str]:
+    """Return how the rules detect packets of pods, and the range, bridge or interface prefix."""
+    node = node_from(index.tables)
+    return index.pod_traffic or (node.detect_local, node.detect_value)
+
+
+def pod_sender(family: Family, detect: DetectLocal | None, value: str) -> tuple[str, str]:
+    """Return an address and an interface that count as a pod's. The interface is empty for any."""
+    if detect is not DetectLocal.CIDR:
+        return _POD[family], value + "0" * (detect is DetectLocal.PREFIX)
+    network = ipaddress.ip_network(value, strict=False)
+    return str(network[min(_POD_OFFSET, network.num_addresses - 1)]), ""

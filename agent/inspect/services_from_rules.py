@@ -150,6 +150,9 @@ def _marking_rules(tables: Tables) -> tuple[list[Rule], list[Rule]]:
                 marking.append(first.rule)
         elif name.startswith(chain_names.EXT) and comment_of(first.rule).startswith("pod traffic"):
             pods.append(first.rule)
+        elif name == chain_names.SERVICES:  # before 1.22, kube-proxy marks packets here
+            rules = (e.rule for e in chain.entries if e.text.endswith(chain_names.MARK_MASQ))
+            marking += (rule for rule in rules if comment_of(rule).endswith("cluster IP"))
     return marking, pods
 
 

@@ -43,15 +43,15 @@ class Tables(msgspec.Struct):
         return chain.entries if chain is not None else []
 
 
-def read_tables(text: str, family: Family | None = None, *, first_line: int = 1) -> Tables:
+def read_tables(text: str | Saved, family: Family | None = None) -> Tables:
     """Parse the output of ``iptables-save``, with or without counters.
 
-    The family is detected if it is None. ``first_line`` is the number of the first line in errors.
+    The family is detected if it is None.
 
     Raises:
         ParseError: the text is something else; names the line.
     """
-    saved = read_save(text, first_line)
+    saved = read_save(text) if isinstance(text, str) else text
     for chains in saved.tables.values():
         for name, chain in chains.items():
             if not name.startswith(_ENDPOINT_CHAINS):

@@ -6,12 +6,15 @@ host's network, needs no volume, and disappears with the process, however that e
 
 from __future__ import annotations
 
+import re
 import secrets
 import socket
 from pathlib import Path
 
 _PREFIX = "onenth-agent-"
 _SOCKETS = Path("/proc/thread-self/net/unix")
+#: A socket that listens on port 10249 or 10256, in hexadecimal (proc_net_tcp(5)).
+_KUBE_PROXY_SOCKET = re.compile(r":28(?:09|10) 0+:0000 0A ")
 
 
 def announce() -> socket.socket:
@@ -25,3 +28,9 @@ def announce() -> socket.socket:
 def agent_is_running() -> bool:
     """Return whether an agent runs in this network namespace."""
     return f" @{_PREFIX}" in _SOCKETS.read_text("utf-8", "replace")
+
+
+def kube_proxy_is_running() -> bool:
+    """Return whether another program than the agent has kube-proxy's metrics or health port."""
+    tables = (path.read_text("ascii") for path in _SOCKETS.parent.glob("tcp*"))
+    return any(map(_KUBE_PROXY_SOCKET.search, tables)) and not agent_is_running()

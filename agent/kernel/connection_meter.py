@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.inspect.connection_stats import ConnectionStats, Destination, Row
-from agent.inspect.table_counters import read_table
+from agent.inspect.table_counters import TableCounters, TrackedConnections, read_table
 from agent.iptables.tokenizer import ParseError
-from agent.kernel.conntrack import translated
+from agent.kernel.conntrack import all_translated, translated
 from agent.kernel.errors import KernelError
+from agent.kernel.leftovers import KUBE_PROXY_TABLE
 from agent.kernel.nft_program import list_table
 from agent.nftables.listing import Listing
 from agent.state.model import Family
@@ -67,6 +68,7 @@ class ConnectionMeter:
             family: ConnectionStats(family.value, since_written=since_written)
             for family in families
         }
+        self._tracked = {family: TrackedConnections() for family in self._stats}
         self._last: float | None = None
 
     def read(self) -> Reading:
@@ -79,7 +81,7 @@ class ConnectionMeter:
         for family, stats in self._stats.items():
             try:
                 if self._tool is None:
-                    stats.update(*read_table(Listing(list_table(family, self._runner))))
+                    stats.update(*self._read_table(family))
                 else:
                     stats.read(self._tool.save(family, self._runner, counters=True))
             except ParseError as error:
@@ -90,6 +92,13 @@ class ConnectionMeter:
         not_counted = self._count(self._connections) if self._connections else "not requested"
         rows = [row for stats in self._stats.values() for row in stats.rows(seconds)]
         return Reading(seconds, rows, not_counted)
+
+    def _read_table(self, family: Family) -> TableCounters:
+        """Read onenth's table, or else kube-proxy's."""
+        if text := list_table(family, self._runner):
+            return read_table(Listing(text))
+        text = list_table(family, self._runner, KUBE_PROXY_TABLE)
+        return self._tracked[family].read(Listing(text), all_translated(family) if text else ())
 
     def _count(self, connections: Connections) -> str:
         """Count established connections and return the error, if any."""

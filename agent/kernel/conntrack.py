@@ -35,7 +35,7 @@ from agent.kernel.netlink import (
     messages,
     values,
 )
-from agent.state.model import Family
+from agent.state.model import Endpoint, Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -136,6 +136,15 @@ def translated(family: Family) -> Iterator[tuple[tuple[str, str, int], tuple[str
         if connection.destination != connection.endpoint and _is_established(connection):
             protocol = connection.protocol
             yield (protocol, *connection.destination), (protocol, *connection.endpoint)
+
+
+def all_translated(family: Family) -> Iterator[tuple[bytes, tuple[str, str, int], str]]:
+    """Stream identity, destination and ``ip:port`` of the entries with DNAT, in any state."""
+    end = ATTRIBUTES + _LAYOUTS[family][0].size
+    for entry in connections(family):
+        if entry.destination != entry.endpoint:
+            endpoint = Endpoint(*entry.endpoint).address
+            yield entry.message[ATTRIBUTES:end], (entry.protocol, *entry.destination), endpoint
 
 
 def unanswered(family: Family) -> Iterator[Connection]:

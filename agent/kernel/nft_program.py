@@ -188,16 +188,16 @@ class Nft:
         raise RestoreError(text, kind, line=None, stderr=stderr)
 
 
-def list_table(family: Family, runner: Runner) -> str:
-    """Return onenth's table as ``nft list table`` prints it. Empty if it does not exist.
+def list_table(family: Family, runner: Runner, name: str = TABLE) -> str:
+    """Return a table as ``nft list table`` prints it. Empty if it does not exist.
 
     Raises:
         ReadError: nft failed.
         HostError: nft is not installed, or a privilege is missing.
     """
-    if not nftables_netlink.has_table(family, TABLE):
+    if not nftables_netlink.has_table(family, name):
         return ""
-    argv = [str(find_program()), "list", "table", ip_keyword(family), TABLE]
+    argv = [str(find_program()), "list", "table", ip_keyword(family), name]
     finished = runner.run(argv, timeout=TIMEOUT)
     if finished.status != 0:
         raise ReadError(f"{' '.join(argv)} failed: {' '.join(finished.err.split())}")

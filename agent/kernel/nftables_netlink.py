@@ -93,18 +93,18 @@ def set_names(family: Family, table: str) -> set[str]:
     return {name for name in names if not name.startswith("__")}
 
 
-def table_names(family: Family) -> set[str]:
-    """Return the names of all tables for an IP family; none if the kernel has no nftables."""
+def has_other_tables(family: Family, known: Iterable[str]) -> bool:
+    """Return whether there is an ``inet`` table, or a table of the family with another name."""
     try:
         with Channel() as channel:
-            data = [
+            own, inet = (
                 channel.dump_whole("listing tables", number, _GET_TABLE)
                 for number in (FAMILIES[family], _INET)
-            ]
+            )
     except UnsupportedError:
-        return set()
-    tables = (values(message) for part in data for message in messages(part))
-    return {table[_TABLE_NAME].rstrip(b"\0").decode() for table in tables if _TABLE_NAME in table}
+        return False
+    names = {values(message)[_TABLE_NAME] for message in messages(own)}
+    return bool(inet or names - {f"{name}\0".encode() for name in known})
 
 
 def has_table(family: Family, table: str) -> bool:

@@ -18,6 +18,7 @@ _SECONDS = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
 _HEXADECIMAL = re.compile(r"\b0x[0-9a-f]+\b")
 _HOST = re.compile(r"/(?:32|128)\b")
 _REPLACEMENTS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], str]], ...] = (
+    (re.compile(r" packets \d+ bytes \d+"), lambda _: ""),
     (_BRACES, lambda match: ",".join(sorted(match[1].split(", ")))),
     (_HEXADECIMAL, lambda match: str(int(match[0], 16))),
     (_DURATION, lambda match: f"{_in_seconds(match[0])}s"),
@@ -43,7 +44,7 @@ class Listing:
     """The content of a table.
 
     Attributes:
-        chains: rules of each chain, in canonical form. A base chain begins with its hook.
+        chains: rules of each chain. A base chain begins with its hook.
         elements: values of each set or map by key, which includes the comment. In a set they are
             empty.
         packets: packets that elements counted, by set or map and key.
@@ -58,16 +59,11 @@ class Listing:
             head, _, body = f"{block}\n".partition(" {\n\t\t" if " {\n\t\t" in block else " {\n")
             kind, _, name = head.rpartition("\t")[2].partition(" ")
             if kind == "chain":
-                self.chains[name] = [canonical(line.strip()) for line in body.splitlines()]
+                self.chains[name] = [line.strip() for line in body.splitlines()]
             elif kind in {"set", "map"}:
                 elements = list(_read_elements(body))
                 self.elements[name] = {key: value for key, value, _ in elements}
                 self.packets[name] = {key: packets for key, _, packets in elements}
-
-    @property
-    def size(self) -> int:
-        """Number of rules and elements."""
-        return sum(map(len, (*self.chains.values(), *self.elements.values())))
 
 
 def _read_elements(body: str) -> Iterator[tuple[str, str, int]]:

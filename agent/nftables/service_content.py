@@ -215,10 +215,11 @@ class _PortCompiler:
         for policy, slots in (("everywhere", self.cluster), ("here", self.local)):
             if slots:
                 names = [self._endpoint_name(slot) for slot in slots]
-                draws = ", ".join(f"{number} : goto {name}" for number, name in enumerate(names))
+                # As in iptables mode, rule i of n matches with probability 1/(n-i).
+                shares = [*(f"numgen random mod {n} 0 " for n in range(len(names), 1, -1)), ""]
                 content.chains[f"{policy}-{self.id}"] = (
-                    *(f"{ip} saddr @{name} goto {name}" for name in names),
-                    f"numgen random mod {len(slots)} vmap {{ {draws} }}",
+                    *(f"{ip} saddr @{name} counter goto {name}" for name in names),
+                    *map("{}counter goto {}".format, shares, names),
                 )
 
     def _endpoint_name(self, slot: str) -> str:

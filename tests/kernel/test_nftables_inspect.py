@@ -103,3 +103,13 @@ def test_connections_are_counted_by_endpoint(namespace: Namespace) -> None:
     assert chain.endpoints == ("10.64.1.1:8080", "10.64.1.2:8080")
     assert min(chain.counters[:2]) > 0
     assert sum(chain.counters) == 30
+
+
+def test_an_endpoint_with_a_number_that_is_never_selected_differs(namespace: Namespace) -> None:
+    world = World()
+    world.put(service("a"), endpoint_slice("a", "10.64.1.1", "10.64.1.2"))
+    namespace.run(["nft", "-f", "-"], stdin=world.rules.everything().replace(" . 1 :", " . 7 :"))
+
+    (change,) = changes(namespace, world.rules)
+
+    assert [rule.text for rule in change.removed] == ["10.96.0.1 . 80 . 7 : 10.64.1.2 . 8080"]

@@ -1,0 +1,120 @@
+"""Read the nftables rules of all programs, from the kernel or from the output of ``nft list``.
+
+Only nft can parse its own text, and it prints JSON only for rules in a kernel. So this module, run
+as a program in a new network namespace, loads the text and lists it again. The namespace has no
+interfaces and ends with the program.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.inspect.nft_ruleset import NftRuleset
+from agent.kernel.nft_program import TIMEOUT, find_program
+from agent.kernel.nftables_netlink import has_other_tables
+from agent.kernel.subprocess_runner import SubprocessRunner, find
+from agent.nftables.chains import ip_keyword
+from agent.sync.kernel_interface import ReadError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from agent.kernel.subprocess_runner import Runner
+    from agent.state.model import Family
+
+_PROGRAM = f"import sys; sys.path = sys.argv[1:]; from {__name__} import relist; relist()"
+_BEGINNING = re.compile(r'^table \w+ \S+ \{|\A\s*\{\s*"nftables"', re.MULTILINE)
+_TABLE = re.compile(r"^table (\w+) (\S+) \{.*?(?:^\}|\Z)", re.MULTILINE | re.DOTALL)
+#: Tables of iptables-nft. nft prints their rules without comments and without some matches.
+_IPTABLES = ("raw", "mangle", "nat", "filter", "security")
+_IPTABLES_CHAIN = re.compile(
+    r'chain"?:? "?(?:KUBE-|(?:(?:PRE|POST)ROUTING|INPUT|FORWARD|OUTPUT)\b)'
+)
+#: ``iif`` and ``oif`` need an existing interface, except in a route lookup. Names do not.
+_INTERFACE = re.compile(r"\bfib \w+(?: \. \w+)* \w+|(?<!\S)([io]if)(?!\S)")
+#: The program that owns a table, devices of a flowtable, and the remaining time of elements.
+_MACHINE_STATE = re.compile(r"\bflags (?:owner|persist)[a-z, ]*|devices = \{[^}]*\}|expires \d\w+")
+
+
+def read_ruleset(family: Family, iptables: Collection[str], runner: Runner) -> NftRuleset:
+    """Read the tables for an IP family, without those that are read with iptables-save.
+
+    Raises:
+        ReadError: nft failed.
+        HostError: a privilege is missing, or there are tables, but nft is not installed.
+    """
+    if not has_other_tables(family, iptables):
+        return NftRuleset([], "", family)
+    nft = str(find_program())
+    listings = [_run(runner, nft, "-j", "list", "tables")]
+    texts = []
+    for item in msgspec.json.decode(listings[0])["nftables"]:
+        table = item.get("table", {"family": ""})
+        is_printed = table["family"] != "inet" and table.get("name") in iptables
+        if table["family"] in {ip_keyword(family), "inet"} and not is_printed:
+            name = table["family"], table["name"]
+            listings.append(_run(runner, nft, "-j", "list", "table", *name))
+            texts.append(_run(runner, nft, "-t", "-a", "list", "table", *name))
+    return NftRuleset(listings, "".join(texts), family, iptables)
+
+
+def is_ruleset(text: str) -> bool:
+    """Return whether a text is the output of ``nft list``, with or without ``-j``."""
+    return _BEGINNING.search(text) is not None
+
+
+def parse_ruleset(text: str, families: Iterable[Family], runner: Runner) -> list[NftRuleset]:
+    """Return the tables in the output of ``nft list`` for each IP family, without iptables' tables.
+
+    Raises:
+        ReadError: the text is invalid, or it is not JSON and nft cannot load it on this machine.
+    """
+    iptables = _IPTABLES if _IPTABLES_CHAIN.search(text) else ()
+    listing, rules = text, ""
+    if not text.lstrip().startswith("{"):
+        if re.search(r'\binclude(?:\s|\\)*"', text):
+            raise ReadError("it includes another file")
+        if not (find("nft") and find("unshare")):
+            raise ReadError("the programs nft and unshare are needed to parse it")
+        unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
+        argv = *unshare, sys.executable, "-c", _PROGRAM, *map(os.path.abspath, sys.path)
+        listing, rules = _run(runner, *argv, stdin=_loadable(text, iptables)).split("\0")
+    try:
+        return [NftRuleset([listing], rules, family, iptables) for family in families]
+    except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError) as error:
+        raise ReadError(f"it is not the complete output of nft ({error})") from error
+
+
+def _loadable(text: str, iptables: Collection[str]) -> str:
+    """Return the tables for IP packets in a form that loads on any machine."""
+    text = "\n".join(
+        f"table {table[1]} {table[2]}" if table[1] != "inet" and table[2] in iptables else table[0]
+        for table in _TABLE.finditer(text)
+        if table[1] in {"ip", "ip6", "inet"}
+    )
+    text = _INTERFACE.sub(lambda match: match[0] + "name" * bool(match[1]), text)
+    return _MACHINE_STATE.sub("", text.replace("iface_index", "ifname")) + "\n"
+
+
+def relist() -> None:
+    """Load the standard input into this network namespace, and print it as JSON and as text."""
+    nft, runner = str(find_program()), SubprocessRunner()
+    try:
+        _run(runner, nft, "-f", "-", stdin=sys.stdin.read())
+        listings = [_run(runner, nft, flags, "list", "ruleset") for flags in ("-j", "-ta")]
+    except ReadError as error:
+        sys.exit(str(error))
+    sys.stdout.write("\0".join(listings))
+
+
+def _run(runner: Runner, *argv: str, stdin: str = "") -> str:
+    finished = runner.run(argv, stdin=stdin, timeout=TIMEOUT)
+    if finished.status:
+        error = " ".join(finished.err.split())[:400] or f"exit status {finished.status}"
+        raise ReadError(error if argv[0] == "unshare" else f"{' '.join(argv)} failed: {error}")
+    return finished.out

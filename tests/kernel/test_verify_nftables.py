@@ -1,0 +1,204 @@
+"""``verify`` and ``top`` on nodes in the nftables mode of kube-proxy and of onenth."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from agent.inspect.check_destinations import check_destinations
+from agent.inspect.nft_services import index_services, service_table
+from agent.inspect.tables import Tables
+from agent.kernel.connection_meter import ConnectionMeter
+from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.nftables.chains import ip_keyword
+from agent.state.model import Family
+from tests.given import given
+from tests.kernel.test_explain_nftables import FIREWALLD, onenth
+from tests.kernel.test_nftables_parity import (
+    RECORDED,
+    compile_case,
+    kube_proxy_commands,
+    load,
+    node_of,
+)
+from tests.parity.case import build, load_cases
+from tests.parity.test_parity import golden_file
+from tests.unit.cli.test_inspect import onenth as invoke
+from tests.unit.inspect.test_old_kube_proxy import DATA, SERVICES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from agent.inspect.connection_stats import Row
+    from agent.testbed.namespaces import Namespace
+
+KUBE_PROXY = (DATA / "nftables-1.34.txt").read_text()
+PARTS = 4
+
+
+@pytest.fixture(name="node")
+def _node(namespace: Namespace) -> Iterator[Namespace]:
+    """A node with routes, on which a program has kube-proxy's health port."""
+    commands = """
+        link add eth0 up type veth peer name peer
+        link set peer up
+        address add 192.168.0.2/24 dev eth0
+        route add default dev eth0
+    """
+    namespace.run(["ip", "-batch", "-"], stdin=commands.strip())
+    namespace.run(["tee", "/proc/sys/net/ipv4/ip_forward"], stdin="1")
+    with namespace.call(lambda: socket.create_server(("", 10256))):
+        yield namespace
+
+
+def verify(node: Namespace, rules: str, *flags: str) -> dict[str, Any]:
+    node.run(["nft", "-f", "-"], stdin=rules)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("agent.cli.verify.SETTLE_SECONDS", 0)
+        return dict(json.loads(node.call(lambda: invoke("verify", "-4", "-ojson", *flags)).stdout))
+
+
+def rules_of(proxy: str) -> str:
+    if proxy == "kube-proxy":
+        return KUBE_PROXY
+    return invoke("render", "-4", "--proxy-mode", "nftables", *SERVICES).stdout
+
+
+@pytest.mark.parametrize("part", range(PARTS))
+def test_recorded_states_are_sound(namespace: Namespace, part: int) -> None:
+    """In the tables of both proxies, with the Services and without."""
+    share = 1 if given("ONENTH_ALL_STATES") else 20
+    recorded = {case["name"]: case["expected"] for case in load_cases(RECORDED)}
+    for case in load_cases(golden_file())[part * share :: PARTS * share]:
+        node = node_of(case)
+        kube_proxy = kube_proxy_commands(ip_keyword(node.family), recorded[case["name"]])
+        for commands in (kube_proxy, compile_case(case).everything()):
+            ruleset = load(namespace, node.family, commands)
+            table = service_table(ruleset)
+            assert table
+            index = index_services(Tables(node.family), table)
+
+            assert check_destinations(index, ruleset, (build(case)[0], node)) == [], case["name"]
+            assert check_destinations(index, ruleset) == [], case["name"]
+
+
+@pytest.mark.parametrize("proxy", ["kube-proxy", "onenth"])
+@pytest.mark.parametrize("flags", [(), SERVICES], ids=["alone", "with Services"])
+def test_a_node_is_sound(node: Namespace, proxy: str, flags: tuple[str, ...]) -> None:
+    report = verify(node, rules_of(proxy), *flags)
+
+    assert report["findings"] == []
+    assert report["families"][0]["services"] == 5
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "flags", "text"),
+    [
+        ("random mod 3", "random mod 4", (), "has probability 1/4 instead of 1/3"),
+        ("random mod 3", "random mod 2", (), "only 2 of 3 endpoints get connections"),
+        ("masquerade fully-random", "", (), "from 192.168.0.2 should be masqueraded"),
+        ("ip daddr . meta l4proto . th dport vmap @service-ips", "", (), "reach no endpoint"),
+        ("\t\treject\n", "", (), "neither translated nor rejected"),
+        ("ct state new jump cluster-ips-check", "drop", (), "dropped by ip kube-proxy filter-"),
+        ("to 10.64.2.13", "to 10.64.2.99", SERVICES, "10.64.2.99:8080 gets connections, but"),
+        ("to 10.64.2.13", "to 10.64.2.99", SERVICES, "10.64.2.13:8080 gets no connections"),
+        ("tcp . 30080", "tcp . 30099", SERVICES, "node port 30080/tcp: has no rule"),
+        ("tcp . 30080", "tcp . 30099", SERVICES, "30099/tcp: has rules, but belongs to no"),
+        ("timeout 10m", "timeout 1m", SERVICES, "for 60 s, but the Service has 600 s"),
+        ("192.0.2.128/25 drop", "192.0.2.128/25", SERVICES, "in none of the source ranges"),
+        ("goto local-", "goto service-", SERVICES, "10.64.2.32:8080 gets connections, but"),
+        ("!= 10.64.0.0/16", "!= 10.65.0.0/16", SERVICES, "should not be masqueraded"),
+        ("saddr 10.64.1.11", "saddr 10.64.1.99", SERVICES, "10.64.1.11 should be masqueraded"),
+    ],
+)
+def test_a_changed_rule_of_kube_proxy_is_found(
+    node: Namespace, old: str, new: str, flags: tuple[str, ...], text: str
+) -> None:
+    assert text in str(verify(node, KUBE_PROXY.replace(old, new), *flags)["findings"])
+
+
+def test_the_table_of_a_stopped_kube_proxy_is_a_leftover(namespace: Namespace) -> None:
+    assert "leftover" in [finding["kind"] for finding in verify(namespace, KUBE_PROXY)["findings"]]
+
+
+@pytest.mark.parametrize("proxy", ["kube-proxy", "onenth"])
+def test_a_missing_route_is_found(node: Namespace, proxy: str) -> None:
+    node.run(["ip", "route", "add", "unreachable", "10.64.2.13"])
+
+    (finding,) = verify(node, rules_of(proxy))["findings"]
+
+    assert finding["text"] == "no route to 10.64.2.13"
+
+
+@pytest.mark.parametrize("mode", ["iptables", "nftables"])
+def test_a_firewall_that_stops_pods_is_a_finding(node: Namespace, mode: str) -> None:
+    """The firewall's table has the name of a table of iptables, as on Debian."""
+    if mode == "iptables":
+        node.run(["iptables-nft-restore"], stdin=(DATA / "iptables-1.29.txt").read_text())
+    rules = KUBE_PROXY * (mode == "nftables") + FIREWALLD.replace("firewalld", "filter")
+
+    (finding,) = verify(node, rules)["findings"]
+
+    assert (finding["kind"], finding["table"], finding["number"]) == ("firewall", "inet filter", 3)
+
+
+def test_a_firewall_that_stops_only_external_clients_is_a_warning(node: Namespace) -> None:
+    report = verify(node, KUBE_PROXY + FIREWALLD.replace('iifname "lo"', "ip saddr 10.64.0.0/16"))
+
+    assert report["findings"] == []
+    assert "filter_FORWARD rule 3 stops external clients" in report["warnings"][0]
+
+
+# top -----------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def connecting(node: Namespace, address: str, count: int) -> Iterator[None]:
+    """Send the first packet of some connections."""
+    with contextlib.ExitStack() as stack:
+        for _ in range(count):
+            client = stack.enter_context(node.call(socket.socket))
+            client.settimeout(0)
+            client.connect_ex((address, 80))
+        yield
+
+
+def read_row(node: Namespace, meter: ConnectionMeter, service: str) -> tuple[Row, list[int]]:
+    """Return a Service's row, and the new connections of its endpoints."""
+    reading = node.call(meter.read)
+    (row,) = (row for row in reading.rows if row.service == service)
+    return row, sorted(round(each.per_second * reading.seconds) for each in row.endpoints)
+
+
+@pytest.mark.parametrize("proxy", ["kube-proxy", "onenth"])
+def test_top_has_a_row_for_each_service_and_policy(node: Namespace, proxy: str) -> None:
+    node.run(["nft", "-f", "-"], stdin=rules_of(proxy))
+    with connecting(node, "10.96.0.1", 30):
+        rows = json.loads(onenth(node, "top", "--once", "--interval", "0", "-ojson"))["rows"]
+
+    assert sorted((r["service"], r["local"], r["expected"], r["total"]) for r in rows) == [
+        ("shop/cart", False, "1/2", 0),
+        ("shop/gate", False, "1/2", 0),
+        ("shop/gate", True, "1/1", 0),
+        ("shop/remote", False, "1/1", 0),
+        ("shop/web:http", False, "1/3", 30),
+    ]
+
+
+@pytest.mark.parametrize("proxy", ["kube-proxy", "onenth"])
+def test_a_client_with_affinity_counts_once_and_is_no_uneven_split(
+    node: Namespace, proxy: str
+) -> None:
+    node.run(["nft", "-f", "-"], stdin=rules_of(proxy))
+    meter = ConnectionMeter(None, [Family.V4], SubprocessRunner(), since_written=True)
+    node.call(meter.read)
+    with connecting(node, "10.96.0.2", 30):
+        (row, first), (_, second) = (read_row(node, meter, "shop/cart") for _ in range(2))
+
+    assert (first, second) == ([0, 30], [0, 0])
+    assert [each.endpoint for each in row.endpoints] == ["10.64.1.21:8080", "10.64.2.22:8080"]
+    assert row.fair is None
