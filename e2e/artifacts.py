@@ -18,6 +18,7 @@ _COMMANDS = {
     "nft-ipv6.rules": ("xtables-nft-multi", "ip6tables-save", "-c"),
     "legacy-ipv4.rules": ("xtables-legacy-multi", "iptables-save", "-c"),
     "legacy-ipv6.rules": ("xtables-legacy-multi", "ip6tables-save", "-c"),
+    "nftables.rules": ("nft", "list", "ruleset"),
     "addresses.txt": ("cat", "/proc/net/fib_trie", "/proc/net/if_inet6", "/proc/net/dev"),
     "routes.txt": ("cat", "/proc/net/route", "/proc/net/ipv6_route"),
 }

@@ -1,10 +1,12 @@
-"""Read the rules of a node from iptables-save."""
+"""Read the rules of a node from iptables-save or nft."""
 
 from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING
 
+from agent.inspect.table_counters import read_table
+from agent.nftables.listing import Listing
 from agent.rules import chain_names
 from e2e.shell import run, wait_for
 
@@ -27,6 +29,9 @@ def endpoints_of(cluster: Cluster, service: Service, node: str, family: Family) 
     0 as long as packets to its address and its node port do not meet its chains: these have the
     same names as those of another Service of the same name, a moment before.
     """
+    argv = "nft", "list", "table", "ip" if family == "IPv4" else "ip6", "onenth"
+    if table := run(*cluster.node(node).prefix, *argv, check=False).stdout:
+        return _endpoints_in_table(table, service, family)
     text = save(cluster, node, family)
     found = []
     for port in service.ports:
@@ -43,6 +48,16 @@ def endpoints_of(cluster: Cluster, service: Service, node: str, family: Family) 
             )
         found.append(len(targets) if met else 0)
     return found
+
+
+def _endpoints_in_table(text: str, service: Service, family: Family) -> list[int]:
+    """Return the number of endpoints of each port in nftables mode."""
+    counters, names = read_table(Listing(text))
+    ports = [names.get((p.protocol.lower(), service.ips[family], p.port)) for p in service.ports]
+    return [
+        len({e for chain in counters.values() if chain.service == port for e in chain.endpoints})
+        for port in ports
+    ]
 
 
 def _leads(text: str, match: str, *chains: str) -> bool:

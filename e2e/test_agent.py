@@ -84,6 +84,18 @@ def test_killed_under_load(cluster: Cluster, web: Workload, service: Service) ->
     flawless(one, two)
 
 
+def test_the_last_node_serves_through_a_kill_and_a_restart(
+    cluster: Cluster, service: Service
+) -> None:
+    """With the provider local, that node is in nftables mode."""
+    node = cluster.nodes[-1]
+    with load(cluster.node(node), next(iter(service.ips.values())), 80, held=5) as traffic:
+        cluster.agents.kill(node)
+        wait_for(f"agent on {node} is back", lambda: cluster.agents.probe(node, "readyz") == 200)
+        cluster.agents.restart()
+    flawless(traffic)
+
+
 def test_restarted_under_load(cluster: Cluster, web: Workload, service: Service) -> None:
     """A rolling restart of all agents breaks no connection, and changes no Service rule."""
     ip = next(iter(service.ips.values()))

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import ssl
 from typing import TYPE_CHECKING
 
 import pytest
@@ -22,8 +21,8 @@ PROTOCOLS = pytest.mark.parametrize("protocol", ["tcp", "udp"])
 
 @pytest.fixture(scope="module", name="web")
 def _web(cluster: Cluster) -> Iterator[Workload]:
-    """Three pods, on both nodes."""
-    made = cluster.workload("web", 3, nodes=cluster.nodes[:2])
+    """Three pods, on up to three nodes."""
+    made = cluster.workload("web", 3, nodes=cluster.nodes[:3])
     yield made
     cluster.delete(made)
 
@@ -57,8 +56,8 @@ def fair(answers: dict[str, int], web: Workload) -> bool:
 def test_cluster_ip_from_a_pod(
     cluster: Cluster, web: Workload, service: Service, family: str, protocol: str
 ) -> None:
-    """A pod's connections to a ClusterIP reach the pods of both nodes, a third each."""
-    assert {pod.node for pod in web.pods()} == set(cluster.nodes[:2])
+    """A pod's connections to a ClusterIP reach the pods of all nodes, a third each."""
+    assert {pod.node for pod in web.pods()} == set(cluster.nodes[:3])
     port = 80 if protocol == "tcp" else 81
     for client in {pod.node: pod for pod in web.pods()}.values():
         tally = connect(client, address(service, family), port, COUNT, protocol=protocol)
@@ -81,8 +80,8 @@ def test_a_pod_reaches_itself_through_its_service(
 def test_cluster_ip_from_a_node(
     cluster: Cluster, web: Workload, service: Service, family: str
 ) -> None:
-    """A node's own connections to a ClusterIP reach pods of both nodes, a third each."""
-    for name in cluster.nodes[:2]:
+    """A node's own connections to a ClusterIP reach pods of all nodes, a third each."""
+    for name in cluster.nodes[:3]:
         tally = connect(cluster.node(name), address(service, family), 80, COUNT)
         assert tally.failures == {}
         assert fair(dict(tally.answers), web), tally.answers
@@ -96,7 +95,7 @@ def test_node_port_from_outside(
     """From outside, the node port of every node leads to the pods of all nodes."""
     address(service, family)
     port = service.node_ports[80 if protocol == "tcp" else 81]
-    for name in cluster.nodes[:2]:
+    for name in cluster.nodes[:3]:
         ip = cluster.node(name).ips[family]  # type: ignore[index]
         tally = connect(cluster.outside, ip, port, COUNT, protocol=protocol)
         assert tally.failures == {}
@@ -116,7 +115,6 @@ def test_the_api_server_answers_through_its_service(cluster: Cluster, web: Workl
     )
     for pod in web.pods():
         assert run(*pod.command("-c", program)).stdout.startswith("TLS")
-    assert ssl.HAS_TLSv1_3
 
 
 def test_the_agent_finds_its_own_rules_sound(
@@ -159,7 +157,7 @@ def test_a_service_without_endpoints_refuses_at_once(cluster: Cluster) -> None:
 
 def test_affinity_keeps_a_client_on_one_pod(cluster: Cluster, web: Workload) -> None:
     """With sessionAffinity ClientIP all connections of a client reach the same pod."""
-    sticky = cluster.workload("sticky", 3, nodes=cluster.nodes[:2])
+    sticky = cluster.workload("sticky", 3, nodes=cluster.nodes[:3])
     service = cluster.expose(
         sticky,
         kind="NodePort",

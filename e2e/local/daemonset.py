@@ -63,6 +63,7 @@ def _environment(
     fields = {"spec.nodeName": node.name, "status.hostIP": node.ips["IPv4"]}
     found: dict[str, str] = {"KUBERNETES_SERVICE_HOST": "10.96.0.1"}
     found["KUBERNETES_SERVICE_PORT"] = "443"
+    found["ONENTH_PROXY_MODE"] = node.mode
     for source in container["envFrom"]:
         name = source["configMapRef"]["name"]
         (config,) = (

@@ -65,6 +65,7 @@ class Node:
     ips: Mapping[Family, str]
     pod_cidrs: Mapping[Family, str]
     backend: str
+    mode: str
     #: A folder of this machine that holds what hostPath mounts need, such as the lock.
     folder: Path
 
@@ -83,7 +84,7 @@ class Pod:
 class Machines:
     """The network, its nodes and their pods."""
 
-    def __init__(self, docker: Docker, folder: Path, backends: Sequence[str]) -> None:
+    def __init__(self, docker: Docker, folder: Path, kinds: Sequence[tuple[str, str]]) -> None:
         self._docker = docker
         self._folder = folder
         self.id = secrets.token_hex(3)
@@ -92,14 +93,14 @@ class Machines:
         self.gateways: dict[Family, str] = {}
         self.nodes: list[Node] = []
         self.pods: dict[str, Pod] = {}
-        self._backends = backends
+        self._kinds = kinds
         self._serial = 0
 
     def create(self) -> None:
         """Make the network and the nodes."""
         self._make_network()
-        for number, backend in enumerate(self._backends, 1):
-            self.nodes.append(self._make_node(number, backend))
+        for number, (backend, mode) in enumerate(self._kinds, 1):
+            self.nodes.append(self._make_node(number, backend, mode))
         for node in self.nodes:
             self._set_up_node(node)
 
@@ -125,7 +126,7 @@ class Machines:
             return
         raise CommandError("20 networks of Docker, and each overlaps with one that is there")
 
-    def _make_node(self, number: int, backend: str) -> Node:
+    def _make_node(self, number: int, backend: str, mode: str) -> Node:
         ips: dict[Family, str] = {
             family: str(ipaddress.ip_network(subnet)[10 + number])
             for family, subnet in self._subnets.items()
@@ -134,7 +135,7 @@ class Machines:
             "IPv4": f"10.244.{number}.0/24", "IPv6": f"fd00:10:244:{number}::/64"
         }  # fmt: skip
         name = f"node-{number}"
-        node = Node(name, f"{self._network}-{name}", ips, cidrs, backend, self._folder / name)
+        node = Node(name, f"{self._network}-{name}", ips, cidrs, backend, mode, self._folder / name)
         (node.folder / "run").mkdir(parents=True)
         (node.folder / "run/xtables.lock").touch(0o600)
         self._docker(

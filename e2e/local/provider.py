@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 _DNS_IP = {"IPv4": "10.96.0.10", "IPv6": "fd00:10:96::a"}
 _DEFAULT_SPEC = {"sessionAffinity": "None", "internalTrafficPolicy": "Cluster"}
+#: The kubelet's iptables backend and the proxy mode of each node.
+NODES = (("nft", "iptables"), ("legacy", "iptables"), ("nft", "nftables"))
 
 
 class LocalCluster:
@@ -46,7 +48,7 @@ class LocalCluster:
         self._docker = docker
         self._folder = folder
         self.families: list[Family] = ["IPv4", "IPv6"] if has_ipv6() else ["IPv4"]
-        self._machines = Machines(docker, folder, ("nft", "legacy"))
+        self._machines = Machines(docker, folder, NODES)
         self._workloads: dict[str, LocalWorkload] = {}
         self._dns: tuple[Service, LocalWorkload] | None = None
         self._serial = 10
@@ -120,7 +122,9 @@ class LocalCluster:
     @property
     def description(self) -> str:
         """See ``Cluster``."""
-        nodes = ", ".join(f"{node.name} ({node.backend})" for node in self._machines.nodes)
+        nodes = ", ".join(
+            f"{node.name} ({node.backend}, mode {node.mode})" for node in self._machines.nodes
+        )
         return f"local: containers {nodes}; {self._control.description}"
 
     @property

@@ -66,7 +66,7 @@ def test_only_the_local_init_container_is_privileged(tmp_path: Path) -> None:
     """Docker gets the machine's way to be privileged for it, and capabilities for the agent."""
     objects = agent_objects("kind", {}, IMAGE)
     spec = daemonset(objects)["spec"]["template"]["spec"]
-    node = Node("node-1", "c", {"IPv4": "192.0.2.1"}, {}, "nft", tmp_path)
+    node = Node("node-1", "c", {"IPv4": "192.0.2.1"}, {}, "nft", "iptables", tmp_path)
     init, agent = (
         container_options(objects, container, node, tmp_path, ["--cap-add", "ALL"])
         for container in (*spec["initContainers"], *spec["containers"])
