@@ -23,6 +23,7 @@ from bench import (
     packets,
     startup,
     storm,
+    verify,
 )
 from bench.bed import store, tool
 from bench.daemon import Clusters
@@ -44,6 +45,7 @@ MEASUREMENTS: dict[str, Callable[[Scale, Clusters], Iterator[Figure]]] = {
     "endpoint": endpoint.measure,
     "nftables": nftables.measure,
     "packets": packets.measure,
+    "verify": verify.measure,
     "large": large.measure,
 }
 IN_CLUSTERS = {"start", "memory", "storm"}

@@ -31,8 +31,9 @@ _TUNABLES = {
 class Cluster:
     """A made-up cluster's API server in a namespace, and the daemon on it once somebody asks."""
 
-    def __init__(self, services: int, endpoints: int) -> None:
+    def __init__(self, services: int, endpoints: int, backend: str = "nft") -> None:
         """Start the server, and do not wait for it."""
+        self._backend = backend
         self._stack = contextlib.ExitStack()
         self.bed = self._stack.enter_context(Bed(Backend.NFT))
         argv = [sys.executable, "-m", "bench.server"]
@@ -90,7 +91,7 @@ class Cluster:
             None,
             *("--kubeconfig", str(self.kubeconfig), "--cluster-cidr", objects.CLUSTER_CIDR),
             *("--iptables-min-sync-period", f"{MIN_SYNC_PERIOD:g}s"),
-            backend=self.bed.backend.value,
+            backend=self._backend,
             environment=self.bed.environment | _TUNABLES,
             node=objects.NODE,
         )

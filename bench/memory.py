@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING
 
-from bench.daemon import peak, resident
+from bench.daemon import Cluster, peak, resident
 from bench.figures import Figure
+from tests.kernel.running import NFTABLES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -42,6 +44,10 @@ def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
     )
     if scale.quick:
         return
+    with contextlib.closing(Cluster(scale.services, scale.endpoints, NFTABLES)) as other:
+        nftables, iptables = resident(other.agent()), resident(agent)
+    name = f"resident, nftables mode over iptables mode, {size}"
+    yield Figure(name, nftables / iptables, "x", 1.0, note=f"{nftables:.0f} MB")
     agent = cluster.restart()
     yield Figure(
         f"resident after a start over live rules, {size}",

@@ -73,6 +73,8 @@ if TYPE_CHECKING:
 
 #: The agent collects changes for at most a second, and then writes them.
 SETTLE_SECONDS = 2.0
+#: Of more endpoints, the routes of an evenly spread sample are checked.
+_MOST_ROUTES = 10_000
 
 
 class FamilySummary(msgspec.Struct, frozen=True):
@@ -201,7 +203,8 @@ def _check_proxy_rules(
 
 def _check_kernel(kernel: KernelQueries, actual: ActualTables, config: Config) -> Iterator[Finding]:
     index, family, table = actual.index, actual.family, actual.proxy_table
-    endpoints = translated_addresses(table) if table else endpoint_addresses(index)
+    endpoints = sorted(translated_addresses(table) if table else endpoint_addresses(index))
+    endpoints = endpoints[:: len(endpoints) // _MOST_ROUTES + 1]
     yield from check_kernel_settings(kernel, family, endpoints, OUTSIDE[family])
     if not (config.iptables if table else node_from(actual.tables)).masquerade_all:
         yield from check_bridges(kernel, family, endpoints)

@@ -71,12 +71,15 @@ def is_source_accepted(source: str, interface: str, destination: str) -> bool:
 
 
 def _packed(address: str) -> bytes:
-    return ipaddress.ip_address(address).packed
+    return socket.inet_pton(_family(address), address)
+
+
+def _family(address: str) -> int:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
 def _route(channel: Channel, request: bytes, destination: str) -> dict[int, bytes]:
     """Return the attributes of a route."""
-    family = socket.AF_INET6 if ":" in destination else socket.AF_INET
     action = f"route to {destination}"
-    (answer,) = channel.request(action, family, _GET_ROUTE, _ANY_ROUTE + request)
+    (answer,) = channel.request(action, _family(destination), _GET_ROUTE, _ANY_ROUTE + request)
     return values(answer, ATTRIBUTES + len(_ANY_ROUTE))
