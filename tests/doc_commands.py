@@ -12,7 +12,7 @@ from hack.render import ROOT
 
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 #: Programs that are run for real.
-RUN = ("onenth", "python", "iptables", "iptables-save", "ss")
+RUN = ("onenth", "python", "iptables", "iptables-save", "nft", "ss")
 #: Programs that are not run, and why.
 NOT_RUN = {
     "kubectl": "needs a cluster",
