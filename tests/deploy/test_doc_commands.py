@@ -39,6 +39,7 @@ OPTIONS = {
     "kubectl rollout undo": "",
     "kubectl set image": "",
     "kubectl wait": "--for --all --timeout",
+    "helm upgrade": "--namespace --reset-then-reuse-values --set",
     "helm uninstall": "--namespace",
     "docker exec kind-control-plane kubeadm init phase addon kube-proxy": "--config",
     "docker push": "",
