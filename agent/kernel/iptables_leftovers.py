@@ -64,7 +64,8 @@ class IptablesLeftovers:
             tools = self._present()
         except KernelError as error:
             raise LeftoverError(f"cannot look for iptables rules: {error}") from error
-        run_all([self._others.remove, *(partial(self._remove_rules, tool) for tool in tools)])
+        # Rules first, because the kernel keeps an IP set while a rule matches it.
+        run_all([*(partial(self._remove_rules, tool) for tool in tools), self._others.remove])
 
     def _remove_rules(self, tool: Tool) -> None:
         iptables = Iptables(tool, self._family, runner=self._runner)

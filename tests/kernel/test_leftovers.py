@@ -230,17 +230,18 @@ def sets_and_interfaces() -> tuple[set[str], bool]:
         return names, bool(route.link_lookup(ifname="kube-ipvs0"))
 
 
+@pytest.mark.parametrize("mode", ["iptables", "nftables"])
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_the_agent_removes_the_ipvs_mode(host: Host, backend: str) -> None:
+def test_the_agent_removes_the_ipvs_mode(host: Host, backend: str, mode: str) -> None:
     """Its IP sets, interface, chains and jumps are removed; a set of kube-router stays."""
     host.namespace.call(start_ipvs_mode)
     restore(host.namespace, backend, "filter", *IPVS_FILTER)
     restore(host.namespace, backend, "nat", *IPVS_NAT)
-    agent = host.agent(backend=backend).start()
+    agent = host.agent(backend=backend if mode == "iptables" else mode).start()
 
     assert host.namespace.call(sets_and_interfaces) == ({"KUBE-SRC-NOTOURS"}, False)
     rules = iptables(host.namespace, backend, "save")
-    assert "KUBE-SERVICES" in rules
+    assert ("KUBE-SERVICES" in rules) is (mode == "iptables")
     for word in ("IPVS", "KUBE-NODE-PORT", "KUBE-LOAD-BALANCER", "kube-proxy firewall rules"):
         assert word not in rules
     assert agent.logged("cannot remove leftovers of kube-proxy, retrying") == []
