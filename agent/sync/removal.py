@@ -140,10 +140,12 @@ def ipvs_removal(saved: Saved) -> list[TableUpdate]:
         update = TableUpdate(table)
         present = saved.get(table, {})
         for chain, rules in present.items():
+            is_shared = chain in BASE_CHAINS[table]
             update.lines += [
                 f"-D {chain} {text}"
                 for text in rules
                 if (table, chain, parse_canonical(text)) in _IPVS_JUMPS
+                or (is_shared and ("--match-set KUBE-" in text or _target(text) in chains))
             ]
         for chain in chains:
             if (table, chain) not in referenced:

@@ -67,13 +67,16 @@ IPVS_FILTER = (
     ":KUBE-IPVS-FILTER - [0:0]", ":KUBE-NODE-PORT - [0:0]", ":KUBE-PROXY-FIREWALL - [0:0]",
     '-A INPUT -m comment --comment "kubernetes ipvs access filter" -j KUBE-IPVS-FILTER',
     '-A INPUT -m comment --comment "kube-proxy firewall rules" -j KUBE-PROXY-FIREWALL',
+    ":KUBE-SOURCE-RANGES-FIREWALL - [0:0]", "-A KUBE-PROXY-FIREWALL -j KUBE-SOURCE-RANGES-FIREWALL",
     "-A KUBE-IPVS-FILTER -m set --match-set KUBE-CLUSTER-IP dst,dst -j RETURN",
     "-A KUBE-IPVS-FILTER -m conntrack --ctstate NEW -m set --match-set KUBE-IPVS-IPS dst -j REJECT",
 )  # fmt: skip
 IPVS_NAT = (
     ":KUBE-SERVICES - [0:0]", ":KUBE-LOAD-BALANCER - [0:0]", ":KUBE-MARK-MASQ - [0:0]",
     "-A KUBE-SERVICES -m set --match-set KUBE-CLUSTER-IP dst,dst -j KUBE-LOAD-BALANCER",
-    "-A KUBE-LOAD-BALANCER -j KUBE-MARK-MASQ",
+    "-A KUBE-LOAD-BALANCER -j KUBE-MARK-MASQ", ":KUBE-NODE-PORT - [0:0]",
+    "-A KUBE-SERVICES -m addrtype --dst-type LOCAL -j KUBE-NODE-PORT",
+    "-A KUBE-SERVICES -m set --match-set KUBE-CLUSTER-IP dst,dst -j ACCEPT",
 )  # fmt: skip
 
 
@@ -270,13 +273,15 @@ def test_a_foreign_rule_keeps_only_what_it_uses(host: Host) -> None:
 def test_commands_show_and_remove_leftovers(namespace: Namespace) -> None:
     """verify names each with the command that removes it; cleanup shows and removes the same."""
     namespace.call(start_ipvs_mode)
+    restore(namespace, "nft", "filter", *IPVS_FILTER)
+    restore(namespace, "nft", "nat", *IPVS_NAT)
     namespace.run(["nft", "-f", "-"], stdin=NFTABLES % ("10.64.0.11", "10.64.0.12"))
     verified = onenth(namespace, "verify", "-o", "json")
     planned = onenth(namespace, "cleanup", "--dry-run")
     before = nft_tables(namespace)
     cleaned = onenth(namespace, "cleanup", "--leftovers")
     after = namespace.call(sets_and_interfaces)
-    again = onenth(namespace, "cleanup")
+    again = onenth(namespace, "cleanup", "--leftovers")
 
     findings = [one for one in json.loads(verified.stdout)["findings"] if one["kind"] == "leftover"]
     assert verified.returncode == 1
