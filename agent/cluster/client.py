@@ -19,7 +19,7 @@ import time
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import unquote, urlencode, urlsplit
 
 import msgspec
 from urllib3 import Timeout, exceptions
@@ -244,7 +244,8 @@ class Client:
             if configuration.proxy and proxy.scheme not in {"http", "https"}:
                 raise ValueError(f"{proxy.scheme} is not supported")  # noqa: TRY301  same advice
             if proxy.auth:
-                configuration.proxy_headers = make_headers(proxy_basic_auth=proxy.auth)
+                login = unquote(proxy.auth, "latin-1")  # urllib3 encodes it to the same bytes
+                configuration.proxy_headers = make_headers(proxy_basic_auth=login)
             configuration.proxy_ssl_context = credentials.tls
             configuration.ssl_ca_cert = configuration.cert_file = configuration.key_file = None
             configuration.retries = False  # only watches retry, because they can be stopped

@@ -346,8 +346,8 @@ class _Tunnel(socketserver.StreamRequestHandler):
 
     def handle(self) -> None:
         self.server.asked.append(self.rfile.readline().split()[1].decode())
-        while self.rfile.readline().strip():
-            pass
+        while header := self.rfile.readline().strip():
+            self.server.headers.append(header)
         self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
         with socket.create_connection(self.server.destination) as upstream:
             other = {self.connection: upstream, upstream: self.connection}
@@ -365,6 +365,7 @@ class _Proxy(socketserver.ThreadingTCPServer):
         super().__init__(("127.0.0.1", 0), _Tunnel)
         self.destination = ("127.0.0.1", int(server.url.rpartition(":")[2]))
         self.asked: list[str] = []
+        self.headers: list[bytes] = []
 
 
 def test_requests_use_the_proxy_of_the_environment(
@@ -374,7 +375,9 @@ def test_requests_use_the_proxy_of_the_environment(
     with _Proxy(secure) as proxy:
         thread = threading.Thread(target=proxy.serve_forever, args=(0.05,))
         thread.start()
-        monkeypatch.setenv("HTTPS_PROXY", f"http://127.0.0.1:{proxy.server_address[1]}")
+        monkeypatch.setenv(
+            "HTTPS_PROXY", f"http://me:p%40%C3%A4@127.0.0.1:{proxy.server_address[1]}"
+        )
         for name, trusted in ((_NAME, True), ("other.example", False)):
             client = make_client(api_server=f"https://{name}", service_account=pod)
             with nullcontext() if trusted else pytest.raises(UnreachableError, match="Hostname"):
@@ -382,6 +385,7 @@ def test_requests_use_the_proxy_of_the_environment(
         proxy.shutdown()
         thread.join()
 
+    assert b"proxy-authorization: Basic bWU6cEDDpA==" in proxy.headers  # me:p@ä
     assert proxy.asked[0] == f"{_NAME}:443"
     assert set(proxy.asked[1:]) == {"other.example:443"}
 
