@@ -9,13 +9,12 @@ that they reject:
   certificate type, and it does not accept the extended key usage "any". ``ssl`` has no setting for
   this check, so ``_check_purpose_as_go`` replaces it.
 - OpenSSL selects the issuer by name, serial number and key identifier, which change when an
-  authority is renewed. Go tries every authority with that name, and so does ``_try_all_issuers``.
+  authority is renewed. Go tries every authority with that name, and so does ``_issuer_check``.
 - OpenSSL reads no authority from a file with one invalid certificate. Go skips that certificate.
 - The host name is compared with subject alternative names only.
+- OpenSSL accepts fewer wildcards, and no server with its authority's name: see ``_chain_check``.
 
-One difference remains, because ``ssl`` compares the names: OpenSSL does not accept ``*.local`` or
-another wildcard for a top-level domain, nor a wildcard for a name with an underscore. Certificates
-of API servers list full names and addresses. For an underscore, ``--tls-server-name`` helps.
+One difference remains: of several certificates of one intermediate authority, OpenSSL tries one.
 
 This module needs nothing but the standard library, so that tests can run it on every Python.
 """
@@ -41,9 +40,11 @@ _X509_PURPOSE_SSL_SERVER = 2
 _X509_TRUST_SSL_SERVER = 3
 _XKU_SSL_SERVER = 0x1
 _XKU_ANYEKU = 0x100
+_MBSTRING_ASC = 0x1001
 #: Results of X509_check_ca: by its basic constraints, and a root of version 1, which has none.
 _AUTHORITIES = (1, 3)
 _ISSUER_CHECK = ctypes.CFUNCTYPE(ctypes.c_int, *[ctypes.c_void_p] * 3)
+_CHAIN_CHECK = ctypes.CFUNCTYPE(ctypes.c_int, *[ctypes.c_void_p] * 2)
 _CHECK = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int)
 
 _ISSUE_AGAIN = "issue a new certificate for the API server"
@@ -102,7 +103,7 @@ def client_context(
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.hostname_checks_common_name = False
-    _try_all_issuers(context)
+    _verify_as_go(context)
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -172,12 +173,9 @@ def _check_purpose_as_go() -> Any:
 def _issuer_check() -> Any:
     """Return a function for OpenSSL: whether the issuer's name and key match a certificate."""
     openssl, pointer = _openssl(), ctypes.c_void_p
-    functions = []
-    for name in ("X509_get_issuer_name", "X509_get_subject_name", "X509_get0_pubkey"):
-        function = getattr(openssl, name)
-        function.argtypes, function.restype = [pointer], pointer
-        functions.append(function)
-    issuer_name, subject_name, public_key = functions
+    issuer_name, subject_name, public_key = map(
+        _getter, ("X509_get_issuer_name", "X509_get_subject_name", "X509_get0_pubkey")
+    )
     compare, verify = openssl.X509_NAME_cmp, openssl.X509_verify
     compare.argtypes = verify.argtypes = [pointer, pointer]
 
@@ -192,15 +190,51 @@ def _issuer_check() -> Any:
     return _ISSUER_CHECK(check)
 
 
-def _try_all_issuers(context: ssl.SSLContext) -> None:
-    """Select issuers by name and key, unless this Python's OpenSSL cannot be called."""
+@functools.cache
+def _chain_check() -> Any:
+    """Return a function that prepares OpenSSL's verification of a chain, and then runs it.
+
+    The function must not raise an exception, because its result would be undefined.
+    """
+    openssl, is_issuer = _openssl(), _issuer_check()
+    parameters, server = map(_getter, ("X509_STORE_CTX_get0_param", "X509_STORE_CTX_get0_cert"))
+    issuer_name, subject_name = map(_getter, ("X509_get_issuer_name", "X509_get_subject_name"))
+    openssl.X509_VERIFY_PARAM_get0_host.restype = ctypes.c_char_p
+
+    def check(address: int, _argument: int) -> int:
+        chain = ctypes.c_void_p(address)
+        # OpenSSL does not expand *.local, or a wildcard to x_y. It does compare them literally.
+        host = openssl.X509_VERIFY_PARAM_get0_host(parameters(chain), 0) or b""
+        if domain := host.partition(b".")[2]:
+            openssl.X509_VERIFY_PARAM_add1_host(parameters(chain), b"*." + domain, None)
+        # Equal names without key identifiers mean self-signed to OpenSSL. So the decoded subject
+        # gets one more part. The signature is still checked, against the bytes that arrived.
+        leaf, authority = server(chain), ctypes.c_void_p()
+        name = subject_name(leaf)
+        if not openssl.X509_NAME_cmp(name, issuer_name(leaf)) and not is_issuer(chain, leaf, leaf):
+            openssl.X509_STORE_CTX_get1_issuer(ctypes.byref(authority), chain, leaf)
+        if authority.value:
+            openssl.X509_free(authority)
+            openssl.X509_NAME_add_entry_by_txt(name, b"OU", _MBSTRING_ASC, b"server", -1, -1, 0)
+        return int(openssl.X509_verify_cert(chain))
+
+    return _CHAIN_CHECK(check)
+
+
+def _verify_as_go(context: ssl.SSLContext) -> None:
+    """Install the checks of issuers and chains, unless this Python's OpenSSL cannot be called."""
     with contextlib.suppress(AttributeError, OSError):
         openssl, check = _openssl(), _issuer_check()
         # CPython's object begins with its header and the pointer to the SSL_CTX.
         pointer = ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
-        openssl.SSL_CTX_get_cert_store.restype = ctypes.c_void_p
-        store = ctypes.c_void_p(openssl.SSL_CTX_get_cert_store(pointer))
-        openssl.X509_STORE_set_check_issued(store, check)
+        openssl.X509_STORE_set_check_issued(_getter("SSL_CTX_get_cert_store")(pointer), check)
+        openssl.SSL_CTX_set_cert_verify_callback(pointer, _chain_check(), None)
+
+
+def _getter(name: str) -> Any:
+    """Return a function of OpenSSL that takes a pointer and returns a pointer."""
+    function = ctypes.CFUNCTYPE(ctypes.c_void_p, ctypes.c_void_p)((name, _openssl()))
+    return lambda pointer: ctypes.c_void_p(function(pointer))
 
 
 def _openssl() -> ctypes.CDLL:

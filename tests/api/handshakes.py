@@ -16,7 +16,7 @@ from pathlib import Path
 from agent.cluster.tls import client_context, describe_failure
 
 
-def connect(certificates: Path) -> str:
+def connect(certificates: Path, host: str = "127.0.0.1") -> str:
     """Return why the certificate is rejected; empty if it is accepted."""
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(certificates / "leaf.pem", certificates / "leaf.key")
@@ -32,7 +32,7 @@ def connect(certificates: Path) -> str:
         try:
             with (
                 socket.create_connection(listener.getsockname()) as connection,
-                client.wrap_socket(connection, server_hostname="127.0.0.1"),
+                client.wrap_socket(connection, server_hostname=host),
             ):
                 return ""
         except ssl.SSLError as error:

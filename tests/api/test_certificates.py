@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING
 import pytest
 import yaml
 from click.testing import CliRunner
+from cryptography import x509
 
 from agent.cli import cli
 from agent.cluster.client import make_client
 from agent.cluster.event_recorder import EventRecorder, NodeEvent
+from tests.api import handshakes
 from tests.fakes import certificates
 from tests.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.fakes.dumps import rules_for, sample_store, saved
@@ -72,9 +74,30 @@ def test_each_python_decides_as_go(chains: Path, python: str) -> None:
 
     assert {name: problem for name, problem in accepted.items() if problem} == {}
     assert [name for name, problem in rejected.items() if not problem] == []
-    assert (len(accepted), len(rejected)) == (12, 13)
+    assert (len(accepted), len(rejected)) == (14, 14)
     for name, parts in _PROBLEMS.items():
         assert all(part in rejected[name] for part in parts), rejected[name]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matching"),
+    [
+        ("*.local", ["api.local"]),
+        ("*.api.local", ["xy.api.local", "x_y.api.local"]),
+        ("x*.api.local", []),
+        ("*.*.local", []),
+        ("*.0.0.1", []),
+        ("*", []),
+    ],
+)
+def test_wildcards_match_as_in_go(tmp_path: Path, pattern: str, matching: list[str]) -> None:
+    """A wildcard stands for the whole first label of a name, and never for a part of an address."""
+    root, folder = certificates.make_authority(), tmp_path / "chain"
+    names = x509.SubjectAlternativeName([x509.DNSName(pattern)])
+    certificates.write(folder, root, certificates.Certificate("server", root, names))
+    hosts = ("local", "api.local", "xy.api.local", "x_y.api.local", "api.other", "127.0.0.1")
+
+    assert [host for host in hosts if not handshakes.connect(folder, host)] == matching
 
 
 @pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")

@@ -138,6 +138,9 @@ def write_accepted(folder: Path) -> None:
         [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE]
     )
     write(folder / "for any use", root, make_server(root, both))
+    same_name = Certificate("authority", root, _LOCALHOST, key_ids=False)
+    write(folder / "subject of its authority", root, same_name)
+    write(folder / "subject of its authority, trusted itself", same_name, same_name)
     alone = make_server(None)
     write(folder / "self-signed and trusted", alone, alone)
     renewed = Certificate("authority", None, _AUTHORITY, key_ids=False, key=root.key)
@@ -160,6 +163,8 @@ def write_rejected(folder: Path) -> None:
     root = make_authority()
     write(folder / "unknown authority", make_authority("other"), make_server(root))
     write(folder / "unknown authority of that name", make_authority(), make_server(root))
+    forged = Certificate("authority", make_authority(), _LOCALHOST, key_ids=False)
+    write(folder / "subject of the authority, forged", root, forged)
     write(folder / "self-signed", root, make_server(None))
     write(folder / "expired", root, make_server(root, expired=True))
     old = Certificate("old", None, _AUTHORITY, expired=True)
