@@ -1,0 +1,12 @@
+from __future__ import annotations
+
+from agent.serve.health import ApiFailure
+from agent.serve.status import FamilyStatus, summarize
+
+
+def test_other_problems_do_not_hide_rejected_credentials() -> None:
+    """The summary is the only part of the status that shows a failure of the API server."""
+    family = FamilyStatus("IPv4", failures=1, contested=True, kernel_problems=("no route",))
+    failure = ApiFailure(is_denied=True, seconds=9, error="401")
+
+    assert summarize([family], failure) == "No changes from the API server for 9 s: 401"
