@@ -102,8 +102,8 @@ def _slice_reason(endpoint_slice: EndpointSlice, services: Mapping[Key, Service]
     if not is_ours(endpoint_slice):
         return f"it has the label {LABEL_PROXY_NAME} or {LABEL_HEADLESS}"
     name = (endpoint_slice.metadata.labels or {}).get(LABEL_SERVICE_NAME)
-    if not name or not endpoint_slice.endpoints:
-        return ""  # state/ reports the first; a Service without endpoints is normal
+    if not name:
+        return ""  # state/ reports this
     key = Key(key_of(endpoint_slice).namespace, name)
     service = services.get(key)
     if service is None or _service_reason(service):
@@ -112,7 +112,7 @@ def _slice_reason(endpoint_slice: EndpointSlice, services: Mapping[Key, Service]
     if endpoint_slice.address_type not in {"IPv6" if ":" in ip else "IPv4" for ip in addresses}:
         return f"Service {key} has no {endpoint_slice.address_type} address"
     wanted, present = _ports(service.spec.ports), _ports(endpoint_slice.ports)
-    if wanted & present:
+    if wanted & present or not endpoint_slice.endpoints:  # a Service without endpoints is normal
         return ""
     return f"it has {_text(present)}, but Service {key} has {_text(wanted)}"
 

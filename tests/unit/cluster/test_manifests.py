@@ -50,6 +50,7 @@ def test_objects_with_rules_have_no_reason() -> None:
         ([changed(WEB, ports=[])], ["it has no ports"]),
         ([labelled(WEB, LABEL_PROXY_NAME)], ["assigns it to another proxy"]),
         ([SLICE], [ELSEWHERE]),
+        ([changed(SLICE, endpoints=None)], [ELSEWHERE]),
         ([changed(WEB, clusterIP=None), SLICE], ["it has no clusterIP", ELSEWHERE]),
         ([WEB, labelled(SLICE, LABEL_HEADLESS)], [LABEL_HEADLESS]),
         ([WEB, changed(SLICE, addressType="IPv6")], ["default/web has no IPv6 address"]),
