@@ -11,6 +11,7 @@ name and its hash.
 
 from __future__ import annotations
 
+import _socket
 import ctypes
 import hashlib
 import os
@@ -42,6 +43,9 @@ def main(folder: str, family: str, table: str) -> None:
     util.load_kernel = lambda _: None
     util.find_libc = lambda: ctypes.CDLL(None)
     util.find_library = lambda name, *_: _load_library(folder, name)
+    # python-iptables needs re and shlex only for rules as text, and they are slow to import.
+    util.compile = str
+    sys.modules.update(re=util, shlex=util, socket=_socket)
     if family == "IPv4":
         from iptc.ip4tc import ipt_entry as entry  # noqa: PLC0415
         from iptc.ip4tc import iptc as library  # noqa: PLC0415
