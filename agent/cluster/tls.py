@@ -27,6 +27,7 @@ import ctypes
 import functools
 import re
 import ssl
+import traceback
 from pathlib import Path
 from typing import Any
 
@@ -160,7 +161,7 @@ def _check_purpose_as_go() -> Any:
                 return 0
             return int(not is_issuer or check_ca(certificate) in _AUTHORITIES)
 
-        function = _CHECK(check)
+        function = _CHECK(_rejecting_on_error(check))
         add = openssl.X509_PURPOSE_add
         add.argtypes = [*[ctypes.c_int] * 3, _CHECK, *[ctypes.c_char_p] * 2, ctypes.c_void_p]
         names = (b"SSL server", b"sslserver")
@@ -187,15 +188,12 @@ def _issuer_check() -> Any:
         openssl.ERR_pop_to_mark()
         return int(is_signed)
 
-    return _ISSUER_CHECK(check)
+    return _ISSUER_CHECK(_rejecting_on_error(check))
 
 
 @functools.cache
 def _chain_check() -> Any:
-    """Return a function that prepares OpenSSL's verification of a chain, and then runs it.
-
-    The function must not raise an exception, because its result would be undefined.
-    """
+    """Return a function that prepares OpenSSL's verification of a chain, and then runs it."""
     openssl, is_issuer = _openssl(), _issuer_check()
     parameters, server = map(_getter, ("X509_STORE_CTX_get0_param", "X509_STORE_CTX_get0_cert"))
     issuer_name, subject_name = map(_getter, ("X509_get_issuer_name", "X509_get_subject_name"))
@@ -218,7 +216,7 @@ def _chain_check() -> Any:
             openssl.X509_NAME_add_entry_by_txt(name, b"OU", _MBSTRING_ASC, b"server", -1, -1, 0)
         return int(openssl.X509_verify_cert(chain))
 
-    return _CHAIN_CHECK(check)
+    return _CHAIN_CHECK(_rejecting_on_error(check))
 
 
 def _verify_as_go(context: ssl.SSLContext) -> None:
@@ -229,6 +227,19 @@ def _verify_as_go(context: ssl.SSLContext) -> None:
         pointer = ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
         openssl.X509_STORE_set_check_issued(_getter("SSL_CTX_get_cert_store")(pointer), check)
         openssl.SSL_CTX_set_cert_verify_callback(pointer, _chain_check(), None)
+
+
+def _rejecting_on_error(check: Any) -> Any:
+    """Wrap a check for OpenSSL. After an exception, ctypes would return an undefined value."""
+
+    def run(*arguments: int) -> int:
+        try:
+            return int(check(*arguments))
+        except BaseException:  # noqa: BLE001  it cannot pass through OpenSSL
+            traceback.print_exc()
+            return 0
+
+    return run
 
 
 def _getter(name: str) -> Any:
