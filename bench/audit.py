@@ -29,7 +29,9 @@ _ROUNDS = 5
 _LAP = 21
 #: On legacy, an audit with python-iptables may take this part of one that reads the rules as text.
 #: With fewer Services, most of it is the start of the library, so a quick run leaves it out.
-_LEGACY_SHARE = 1 / 3
+#: The goal is a third of the audit before python-iptables (1.23 s). Since then, reading the text
+#: has become faster, too (0.75 s), so a half of that is slightly stricter.
+_LEGACY_SHARE = 1 / 2
 _LEGACY_ENDPOINTS = 5
 
 

@@ -141,6 +141,8 @@ class Iptables:
         """Return the names of the table's chains."""
         if self.tool.backend is Backend.NFT:
             return self._read(nftables_netlink.chain_names, self.family, table)
+        if names := self.hashes(table, ()):
+            return set(names)
         lines = self.save(table).splitlines()
         return {line[1:].split(" ", 1)[0] for line in lines if line.startswith(":")}
 

@@ -30,7 +30,8 @@ class LibraryError(KernelError):
 def hashes(family: Family, table: str, chains: Iterable[str], runner: Runner) -> dict[str, bytes]:
     """Return a hash of the rules of each chain that exists.
 
-    Equal hashes mean equal rules. Counters do not change a hash.
+    Equal hashes mean equal rules. Counters do not change a hash. Without chains, the result has
+    all chains of the table, with empty hashes.
 
     Raises:
         LibraryError: python-iptables cannot be used.
@@ -46,5 +47,5 @@ def hashes(family: Family, table: str, chains: Iterable[str], runner: Runner) ->
     if result.status:
         reason = result.err.strip().rpartition("\n")[2] or f"exit status {result.status}"
         raise LibraryError(f"python-iptables cannot read {family.value} table {table}: {reason}")
-    lines = (line.split(" ") for line in result.out.splitlines())
+    lines = (line.rsplit(" ", 1) for line in result.out.splitlines())
     return {chain: bytes.fromhex(digest) for chain, digest in lines}

@@ -6,7 +6,7 @@ imports nothing else of the agent, so that it starts quickly.
 
 Arguments: the folder of python-iptables, ``IPv4`` or ``IPv6``, and the table. Standard input has
 the name of one chain per line. Standard output has a line for each of them that exists, with its
-name and its hash.
+name and its hash. Without input, it has the names of all chains, each with an empty hash.
 """
 
 from __future__ import annotations
@@ -55,7 +55,12 @@ def main(folder: str, family: str, table: str) -> None:
     handle = library.iptc_init(table.encode())
     if not handle:
         sys.exit("cannot open the table")
-    for chain in sys.stdin.read().split():
+    chains = sys.stdin.read().split()
+    name = None if chains else library.iptc_first_chain(handle)
+    while name:
+        sys.stdout.buffer.write(name + b" \n")
+        name = library.iptc_next_chain(handle)
+    for chain in chains:
         if library.iptc_is_chain(chain.encode(), handle):
             sys.stdout.write(f"{chain} {_hash(library, entry, handle, chain.encode())}\n")
     sys.stdout.flush()

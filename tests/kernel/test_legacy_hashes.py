@@ -180,3 +180,12 @@ def _synced(namespace: Namespace) -> Syncer:
     syncer = Syncer(RuleSet(NodeConfig(Family.V4, NODE)), iptables, lambda: 0.0)
     namespace.call(syncer.sync, store)
     return syncer
+
+
+@pytest.mark.parametrize("family", Family)
+def test_the_library_lists_all_chains(namespace: Namespace, family: Family) -> None:
+    _restore(namespace, family, {"KUBE-A": [], "KUBE-B": ["-j KUBE-A"]})
+
+    names = namespace.call(legacy_hashes.hashes, family, "nat", (), SubprocessRunner())
+
+    assert list(names) == ["PREROUTING", "INPUT", "OUTPUT", "POSTROUTING", "KUBE-A", "KUBE-B"]
