@@ -49,28 +49,19 @@ _BACKOFF_FACTOR = 1.5
 
 
 class WatchSettings(msgspec.Struct, frozen=True):
-    """Sizes and times; all times in seconds.
+    """Sizes and times; all times in seconds."""
 
-    Attributes:
-        page_limit: objects per page of a list.
-        connect_timeout: for a new connection.
-        read_timeout: without a byte, after which a response is given up. Bookmarks come each
-            minute, so it is longer.
-        watch_min: shortest duration of a watch.
-        watch_max: longest; the duration is random, so that nodes do not reconnect together.
-        backoff_first: shortest delay after a failure. It grows with each failure.
-        backoff_cap: longest delay.
-        healthy_after: duration of a watch after which the next delay is a first one.
-    """
-
-    page_limit: int = 500
-    connect_timeout: float = 10.0
+    page_limit: int = 500  # objects per page of a list
+    connect_timeout: float = 10.0  # for a new connection
+    #: Without a byte, after which a response is given up. Bookmarks come each minute, so it is
+    #: longer.
     read_timeout: float = 90.0
-    watch_min: float = 300.0
+    watch_min: float = 300.0  # shortest duration of a watch
+    #: Longest; the duration is random, so that nodes do not reconnect together.
     watch_max: float = 600.0
-    backoff_first: float = 0.8
-    backoff_cap: float = 30.0
-    healthy_after: float = 30.0
+    backoff_first: float = 0.8  # shortest delay after a failure. It grows with each failure
+    backoff_cap: float = 30.0  # longest delay
+    healthy_after: float = 30.0  # duration of a watch after which the next delay is a first one
 
 
 class ApiSource:

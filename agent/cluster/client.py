@@ -47,13 +47,10 @@ _MAX_RETRY_AFTER = 300.0
 
 
 class ApiError(Exception):
-    """A request failed. It can be retried after ``retry_after`` seconds.
-
-    Attributes:
-        is_denied: it will fail until the credentials, the permissions or the certificate change.
-    """
+    """A request failed. It can be retried after ``retry_after`` seconds."""
 
     retry_after = 0.0
+    #: It will fail until the credentials, the permissions or the certificate change.
     is_denied = False
     watch_end = WatchEnd.ERROR
 
@@ -77,21 +74,17 @@ class ReadTimeoutError(ApiError):
 
 
 class StatusError(ApiError):
-    """The server answered with an error.
-
-    Attributes:
-        status: HTTP status, or the code of an ERROR event in a watch (``in_stream``).
-        is_expired: the server does not have the requested version any more, or not yet.
-    """
+    """The server answered with an error."""
 
     def __init__(
         self, status: int, message: str, *, retry_after: float = 0.0, in_stream: bool = False
     ) -> None:
         super().__init__(f"{status} {http.client.responses.get(status, '')}: {message}")
-        self.status = status
+        self.status = status  # HTTP status, or the code of an ERROR event in a watch (in_stream)
         self.retry_after = retry_after
         self.in_stream = in_stream
         self.is_denied = status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
+        #: The server does not have the requested version any more, or not yet.
         self.is_expired = status == HTTPStatus.GONE or "Too large resource version" in message
         self.watch_end = WatchEnd.EXPIRED if status == HTTPStatus.GONE else WatchEnd.ERROR
 

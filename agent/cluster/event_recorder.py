@@ -34,19 +34,12 @@ _TIMEOUT = 10.0
 
 
 class NodeEvent(msgspec.Struct, frozen=True):
-    """A problem that an operator has to solve.
+    """A problem that an operator has to solve."""
 
-    Attributes:
-        reason: one CamelCase word, as API conventions ask for.
-        action: what the agent was doing, in CamelCase.
-        note: a sentence.
-        service: the Service that it is about, if it is about one.
-    """
-
-    reason: str
-    action: str
-    note: str
-    service: Key | None = None
+    reason: str  # one CamelCase word, as API conventions ask for
+    action: str  # what the agent was doing, in CamelCase
+    note: str  # a sentence
+    service: Key | None = None  # the Service that it is about, if it is about one
 
 
 class EventRecorder:

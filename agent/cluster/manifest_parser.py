@@ -23,23 +23,14 @@ class ManifestError(SourceError):
 
 
 class ManifestObject(msgspec.Struct, frozen=True):
-    """An object of a manifest file.
+    """An object of a manifest file."""
 
-    Attributes:
-        path: the file.
-        kind: as the file has it.
-        key: namespace and name; None if they cannot be read.
-        object: None if onenth does not use it.
-        reason: why onenth does not use it.
-        is_valid: whether the API server would accept it.
-    """
-
-    path: str
-    kind: str
-    key: Key | None
-    object: Object | None = None
-    reason: str = ""
-    is_valid: bool = True
+    path: str  # the file
+    kind: str  # as the file has it
+    key: Key | None  # namespace and name; None if they cannot be read
+    object: Object | None = None  # None if onenth does not use it
+    reason: str = ""  # why onenth does not use it
+    is_valid: bool = True  # whether the API server would accept it
 
     def __str__(self) -> str:
         return f"{self.path}: {self.kind} {self.key or '(no name)'}: {self.reason}"

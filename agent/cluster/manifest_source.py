@@ -111,17 +111,11 @@ def _unreadable(name: str, reason: str) -> ObjectRejected:
 
 
 class _File(msgspec.Struct, frozen=True):
-    """A watched file as it was last read.
+    """A watched file as it was last read."""
 
-    Attributes:
-        version: times, size and identity; empty if it was never read.
-        objects: from its last valid content.
-        error: why its present content is not used.
-    """
-
-    version: tuple[int, ...] = ()
-    objects: tuple[ManifestObject, ...] = ()
-    error: str = ""
+    version: tuple[int, ...] = ()  # times, size and identity; empty if it was never read
+    objects: tuple[ManifestObject, ...] = ()  # from its last valid content
+    error: str = ""  # why its present content is not used
 
     def read(self, path: Path, version: tuple[int, ...]) -> _File:
         """Return the file with its present content."""

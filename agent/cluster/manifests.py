@@ -31,23 +31,14 @@ _KINDS = {kind.value: kind for kind in Kind}
 
 
 class Manifests(msgspec.Struct, frozen=True):
-    """The objects of a set of files.
+    """The objects of a set of files."""
 
-    Attributes:
-        services: Services for this proxy.
-        slices: EndpointSlices for this proxy.
-        nodes: Nodes.
-        rejected: invalid objects.
-        unreadable: files that are neither YAML nor JSON.
-        unused: valid objects that produce no rules, with the reason.
-    """
-
-    services: tuple[Service, ...] = ()
-    slices: tuple[EndpointSlice, ...] = ()
+    services: tuple[Service, ...] = ()  # Services for this proxy
+    slices: tuple[EndpointSlice, ...] = ()  # EndpointSlices for this proxy
     nodes: tuple[Node, ...] = ()
-    rejected: tuple[ObjectRejected, ...] = ()
-    unreadable: tuple[ObjectRejected, ...] = ()
-    unused: tuple[ManifestObject, ...] = ()
+    rejected: tuple[ObjectRejected, ...] = ()  # invalid objects
+    unreadable: tuple[ObjectRejected, ...] = ()  # files that are neither YAML nor JSON
+    unused: tuple[ManifestObject, ...] = ()  # valid objects that produce no rules, with the reason
 
 
 def merge(

@@ -33,17 +33,11 @@ class Page(msgspec.Struct, frozen=True):
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
-    """A line of a watch.
+    """A line of a watch."""
 
-    Attributes:
-        event: what happened to an object; None for a bookmark or an unknown type.
-        version: to watch from after this line; empty if the line has none.
-        unknown: the type, if the API does not document it.
-    """
-
-    event: Event | None
-    version: str
-    unknown: str = ""
+    event: Event | None  # what happened to an object; None for a bookmark or an unknown type
+    version: str  # to watch from after this line; empty if the line has none
+    unknown: str = ""  # the type, if the API does not document it
 
 
 class _Metadata(msgspec.Struct):

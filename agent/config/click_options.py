@@ -21,18 +21,14 @@ ENV_PREFIX = "ONENTH_"
 
 
 class Setting(click.Option):
-    """A setting as an option of a command.
-
-    Attributes:
-        key: its path in the configuration file.
-    """
+    """A setting as an option of a command."""
 
     name: str
     default: str
     envvar: list[str]
 
     def __init__(self, key: str, annotation: object, declared: Mapping[str, Any]) -> None:
-        self.key = key
+        self.key = key  # its path in the configuration file
         flags, default = declared["flags"], declared["default"]
         name = flags[0].removeprefix("--").replace("-", "_")
         extra: dict[str, Any] = {}

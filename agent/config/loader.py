@@ -41,21 +41,13 @@ _KUBECONFIG, _MANIFESTS = "clientConnection.kubeconfig", "manifests"
 
 @dataclass(frozen=True)
 class LoadedConfig:
-    """A configuration and the origin of its values.
-
-    Attributes:
-        config: the configuration.
-        values: its values by key.
-        sources: where each value was given, by key.
-        ignored: what was given but has no effect.
-        file: the configuration file, if there is one.
-    """
+    """A configuration and the origin of its values."""
 
     config: Config
-    values: dict[str, Any]
-    sources: dict[str, Source]
-    ignored: list[str]
-    file: pathlib.Path | None
+    values: dict[str, Any]  # by key
+    sources: dict[str, Source]  # where each value was given, by key
+    ignored: list[str]  # what was given but has no effect
+    file: pathlib.Path | None  # the configuration file, if there is one
 
     def describe(self) -> list[tuple[str, str, Source]]:
         """Return key, value as text and source of every setting."""

@@ -19,15 +19,11 @@ class Signals:
     Python runs signal handlers in the main thread. They only set a flag and wake the main loop. A
     signal that arrives just before the loop begins to wait does not wake it, so it must check the
     flags at least once per second.
-
-    Attributes:
-        stop: the signal that stops the agent.
-        log_status: SIGUSR1 was received.
     """
 
     def __init__(self, wake: Callable[[], None], *, ignore_hangup: bool) -> None:
-        self.stop: signal.Signals | None = None
-        self.log_status = False
+        self.stop: signal.Signals | None = None  # the signal that stops the agent
+        self.log_status = False  # SIGUSR1 was received
         self._wake = wake
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
             signal.signal(number, self._record)

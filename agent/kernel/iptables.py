@@ -37,23 +37,15 @@ _NO_CHAIN = "No chain/target/match by that name"
 
 @dataclasses.dataclass(frozen=True)
 class Capabilities:
-    """The features of iptables on this node, as detected at the start.
+    """The features of iptables on this node, as detected at the start."""
 
-    Attributes:
-        tool: the chosen backend's program.
-        reason: why that backend was chosen.
-        families: IP families that work.
-        missing: the reason for each other family.
-        counters: families with the nfacct counters that their rules can name.
-        uncounted: the reason for each other counter.
-    """
-
-    tool: Tool
-    reason: str
-    families: tuple[Family, ...]
-    missing: dict[Family, str]
+    tool: Tool  # the chosen backend's program
+    reason: str  # why that backend was chosen
+    families: tuple[Family, ...]  # IP families that work
+    missing: dict[Family, str]  # the reason for each other family
+    #: Families with the nfacct counters that their rules can name.
     counters: frozenset[tuple[Family, str]]
-    uncounted: dict[tuple[Family, str], str]
+    uncounted: dict[tuple[Family, str], str]  # the reason for each other counter
 
     @property
     def backend(self) -> Backend:

@@ -42,19 +42,12 @@ _NOT_PERMITTED = "Operation not permitted"
 
 
 class NftCapabilities(NamedTuple):
-    """What this machine can do in nftables mode, asked once at start.
+    """What this machine can do in nftables mode, asked once at start."""
 
-    Attributes:
-        program: path of ``nft``.
-        version: its version.
-        families: those that work.
-        missing: the error of the program for each of the others.
-    """
-
-    program: Path
+    program: Path  # path of nft
     version: str
-    families: tuple[Family, ...]
-    missing: dict[Family, str]
+    families: tuple[Family, ...]  # those that work
+    missing: dict[Family, str]  # the error of the program for each of the others
 
     @property
     def name(self) -> str:

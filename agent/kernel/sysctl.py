@@ -36,21 +36,13 @@ _ENTRIES_PER_BUCKET = 4
 
 
 class Outcome(NamedTuple):
-    """The result of setting a value.
+    """The result of setting a value."""
 
-    Attributes:
-        name: the setting.
-        wanted: the value that was asked for.
-        before: the previous value; None if it could not be read.
-        result: ``kept`` if the previous value suffices.
-        reason: why it was refused.
-    """
-
-    name: str
-    wanted: int
-    before: int | None
-    result: Literal["kept", "written", "refused"]
-    reason: str = ""
+    name: str  # the setting
+    wanted: int  # the value that was asked for
+    before: int | None  # the previous value; None if it could not be read
+    result: Literal["kept", "written", "refused"]  # kept if the previous value suffices
+    reason: str = ""  # why it was refused
 
 
 def read_int(name: str) -> int | None:

@@ -13,14 +13,10 @@ _AUDITS, _WITH_DRIFT = 10, 3
 
 
 class ConflictDetector:
-    """Counts audits that found drift.
-
-    Attributes:
-        ongoing: another program keeps changing the rules.
-    """
+    """Counts audits that found drift."""
 
     def __init__(self) -> None:
-        self.ongoing = False
+        self.ongoing = False  # another program keeps changing the rules
         self._audits: deque[bool] = deque(maxlen=_AUDITS)
 
     def update(self, *, drift: bool, returned: bool) -> bool:

@@ -63,14 +63,7 @@ class SourceFailedError(Exception):
 
 @dataclass
 class FamilySync:
-    """What the controller keeps for one IP family.
-
-    Attributes:
-        generation: the store's generation of the last sync.
-        node_ips: addresses of this node.
-        cleaned_ips: ``node_ips`` without link-local ones, when ``FlowsChanged`` was last reported.
-        is_view_reported: ``NodeViewChanged`` was reported at least once.
-    """
+    """What the controller keeps for one IP family."""
 
     name: Family
     syncer: FamilySyncer
@@ -78,10 +71,11 @@ class FamilySync:
     triggers: PendingTriggerTimes
     takeover: Takeover
     conflict: ConflictDetector = field(default_factory=ConflictDetector)
-    generation: int = 0
-    node_ips: Sequence[str] = ()
+    generation: int = 0  # the store's generation of the last sync
+    node_ips: Sequence[str] = ()  # addresses of this node
+    #: Node_ips without link-local ones, when FlowsChanged was last reported.
     cleaned_ips: Sequence[str] | None = None
-    is_view_reported: bool = False
+    is_view_reported: bool = False  # NodeViewChanged was reported at least once
 
     def __post_init__(self) -> None:
         self.health_ports = HealthCheckPortState(self.name)

@@ -23,48 +23,29 @@ if TYPE_CHECKING:
 
 
 class RulesSummary(NamedTuple):
-    """Facts about the rules of a family, for metrics and for the status.
+    """Facts about the rules of a family, for metrics and for the status."""
 
-    Attributes:
-        services: Services that have rules.
-        endpoints: number of endpoints of all Service ports.
-        rules: number of rules by table.
-        dispatch: layout of the rules that select a Service.
-        no_local_internal: number of Service ports whose internal traffic is dropped on this node.
-        no_local_external: number of Service ports whose external traffic is dropped on this node.
-        quarantine: Services whose rules the kernel rejected.
-    """
-
-    services: AbstractSet[Key]
-    endpoints: int
-    rules: Mapping[str, int]
-    dispatch: str
-    no_local_internal: int
-    no_local_external: int
-    quarantine: Mapping[Key, QuarantineEntry]
+    services: AbstractSet[Key]  # Services that have rules
+    endpoints: int  # number of endpoints of all Service ports
+    rules: Mapping[str, int]  # number of rules by table
+    dispatch: str  # layout of the rules that select a Service
+    no_local_internal: int  # number of Service ports whose internal traffic is dropped on this node
+    no_local_external: int  # number of Service ports whose external traffic is dropped on this node
+    quarantine: Mapping[Key, QuarantineEntry]  # Services whose rules the kernel rejected
 
 
 class Outcome(msgspec.Struct):
-    """Result of a sync that the kernel accepted.
+    """Result of a sync that the kernel accepted."""
 
-    Attributes:
-        full: all rules were compared with the kernel's, not only those that changed.
-        services: number of Services whose rules changed.
-        transactions: number of transactions.
-        lines: number of lines of input, by table.
-        deleted: number of deleted chains.
-        deletion_error: why unused chains could not be deleted. They are tried again.
-        quarantined: Services that were quarantined in this sync.
-        leftovers: what another proxy had left, and the same transactions deleted.
-    """
-
-    full: bool
-    services: int = 0
+    full: bool  # all rules were compared with the kernel's, not only those that changed
+    services: int = 0  # number of Services whose rules changed
     transactions: int = 0
-    lines: dict[str, int] = {}
-    deleted: int = 0
+    lines: dict[str, int] = {}  # number of lines of input, by table
+    deleted: int = 0  # number of deleted chains
+    #: Why unused chains could not be deleted. They are tried again.
     deletion_error: RestoreError | None = None
-    quarantined: dict[Key, QuarantineEntry] = {}
+    quarantined: dict[Key, QuarantineEntry] = {}  # Services that were quarantined in this sync
+    #: What another proxy had left, and the same transactions deleted.
     leftovers: tuple[str, ...] = ()
 
 
@@ -82,13 +63,9 @@ class Drift(msgspec.Struct, frozen=True):
 
 
 class FamilySyncer(Protocol):
-    """Keeps the rules of one IP family in the kernel.
+    """Keeps the rules of one IP family in the kernel."""
 
-    Attributes:
-        needs_full: the next sync compares all rules with the kernel's.
-    """
-
-    needs_full: bool
+    needs_full: bool  # the next sync compares all rules with the kernel's
 
     @property
     def node(self) -> NodeConfig:

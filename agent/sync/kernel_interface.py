@@ -28,15 +28,6 @@ class RestoreError(Exception):
     """The kernel or the tool rejected restore input.
 
     Each table is a transaction. Tables before the rejected one have changed, all others have not.
-
-    Attributes:
-        refusal: the kind.
-        line: 1-based line of the input in the tool's error message, if any. A COMMIT line stands
-            for the whole table.
-        stderr: the tool's error message, shortened.
-        table: the table that was rejected, empty if unknown.
-        rule: the rejected line of the input, such as ``-A CHAIN ...``; empty if unknown.
-        service: the Service that the rule belongs to.
     """
 
     def __init__(
@@ -44,10 +35,13 @@ class RestoreError(Exception):
     ) -> None:
         super().__init__(message)
         self.refusal = refusal
+        #: 1-based line of the input in the tool's error message, if any. A COMMIT line stands for
+        #: the whole table.
         self.line = line
-        self.stderr = stderr
-        self.table = self.rule = ""
-        self.service: Key | None = None
+        self.stderr = stderr  # the tool's error message, shortened
+        self.table = ""  # the table that was rejected, empty if unknown
+        self.rule = ""  # the rejected line of the input, such as -A CHAIN ...; empty if unknown
+        self.service: Key | None = None  # the Service that the rule belongs to
 
 
 class ReadError(Exception):

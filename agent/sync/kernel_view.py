@@ -25,17 +25,13 @@ if TYPE_CHECKING:
 
 
 class KernelView(msgspec.Struct):
-    """onenth's rules in the kernel, as far as a sync needs them.
+    """onenth's rules in the kernel, as far as a sync needs them."""
 
-    Attributes:
-        chains: existing chains with their rules. None stands for rules that are not the desired
-            ones.
-        rejects: rules of the filter table, by the dispatch chain through which packets reach them.
-        jumps: built-in chains whose jumps are wrong, with the jumps that they have.
-    """
-
+    #: Existing chains with their rules. None stands for rules that are not the desired ones.
     chains: dict[ChainId, tuple[str, ...] | None]
+    #: Rules of the filter table, by the dispatch chain through which packets reach them.
     rejects: dict[str, set[str]]
+    #: Built-in chains whose jumps are wrong, with the jumps that they have.
     jumps: dict[ChainId, list[str]]
 
 

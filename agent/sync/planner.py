@@ -36,31 +36,19 @@ _CANARIES = tuple((table, chain_names.CANARY) for table in CANARY_TABLES)
 
 
 class LastAppliedState(msgspec.Struct):
-    """The rules that the kernel accepted last.
+    """The rules that the kernel accepted last."""
 
-    Attributes:
-        services: chains and portals of each Service.
-        shared: rules of each chain that all Services share.
-        undeletable: unused chains that the kernel did not delete.
-    """
-
-    services: dict[Key, ServiceChains] = {}
-    shared: dict[ChainId, tuple[str, ...]] = {}
-    undeletable: set[ChainId] = set()
+    services: dict[Key, ServiceChains] = {}  # chains and portals of each Service
+    shared: dict[ChainId, tuple[str, ...]] = {}  # rules of each chain that all Services share
+    undeletable: set[ChainId] = set()  # unused chains that the kernel did not delete
 
 
 class Plan(msgspec.Struct):
-    """A transaction, and the state after it.
+    """A transaction, and the state after it."""
 
-    Attributes:
-        updates: what the transaction writes.
-        shared: rules of the compared chains that all Services share.
-        unused: existing chains that are no longer needed.
-    """
-
-    updates: list[TableUpdate]
-    shared: dict[ChainId, tuple[str, ...]]
-    unused: set[ChainId]
+    updates: list[TableUpdate]  # what the transaction writes
+    shared: dict[ChainId, tuple[str, ...]]  # rules of the compared chains that all Services share
+    unused: set[ChainId]  # existing chains that are no longer needed
 
 
 class Planner:

@@ -26,29 +26,17 @@ def retry_delay(failures: int) -> float:
 
 
 class QuarantineEntry(msgspec.Struct, frozen=True):
-    """A quarantined Service.
+    """A quarantined Service."""
 
-    Attributes:
-        reason: the error of the iptables tool.
-        refusals: number of rejections since the Service changed.
-        until: when it is retried, in clock seconds.
-        table: table of the rejected rule.
-        rule: the rejected rule.
-    """
-
-    reason: str
-    refusals: int
-    until: float
-    table: str = ""
-    rule: str = ""
+    reason: str  # the error of the iptables tool
+    refusals: int  # number of rejections since the Service changed
+    until: float  # when it is retried, in clock seconds
+    table: str = ""  # table of the rejected rule
+    rule: str = ""  # the rejected rule
 
 
 class Quarantine:
-    """The quarantined Services of one family.
-
-    Attributes:
-        entries: them, by key.
-    """
+    """The quarantined Services of one family."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.entries: dict[Key, QuarantineEntry] = {}

@@ -32,13 +32,7 @@ DISPATCH_CHAINS = tuple(place.chain for place in DispatchChain if place.table ==
 
 
 class RejectRules:
-    """Writes chains of the filter table into two updates.
-
-    Attributes:
-        before: the update before that of the nat table.
-        after: the update after that of the nat table.
-        kept: old rules that are removed last, by dispatch chain.
-    """
+    """Writes chains of the filter table into two updates."""
 
     def __init__(
         self,
@@ -55,8 +49,9 @@ class RejectRules:
             translated: targets that nat translates after the change.
             new: targets that nat translates only after the change.
         """
-        self.before, self.after = TableUpdate("filter"), TableUpdate("filter")
-        self.kept: dict[str, list[str]] = {}
+        self.before = TableUpdate("filter")  # the update before that of the nat table
+        self.after = TableUpdate("filter")  # the update after that of the nat table
+        self.kept: dict[str, list[str]] = {}  # old rules that are removed last, by dispatch chain
         late: set[Target | None] = set(new)
         for root, rules in desired.items():
             if kept := sorted(t for t in actual[root] - rules if target_of(t) in translated):

@@ -16,28 +16,17 @@ if TYPE_CHECKING:
 
 
 class SyncPeriods(msgspec.Struct, frozen=True):
-    """Periods in seconds.
+    """Periods in seconds."""
 
-    Attributes:
-        min_period: minimum time between the starts of two syncs.
-        audit_period: time between audits, and the longest delay of a retry.
-        first_retry: delay after the first failure. Each further failure doubles it.
-        full_period: time between full syncs that nothing else requires. None for never.
-    """
-
-    min_period: float = 1.0
-    audit_period: float = 30.0
-    first_retry: float = 1.0
+    min_period: float = 1.0  # minimum time between the starts of two syncs
+    audit_period: float = 30.0  # time between audits, and the longest delay of a retry
+    first_retry: float = 1.0  # delay after the first failure. Each further failure doubles it
+    #: Time between full syncs that nothing else requires. None for never.
     full_period: float | None = 3600.0
 
 
 class SyncScheduler:
-    """Schedules the syncs and audits of one family. All times are in clock seconds.
-
-    Attributes:
-        failures: number of failed syncs since the last success.
-        audit_at: when the next audit is due.
-    """
+    """Schedules the syncs and audits of one family. All times are in clock seconds."""
 
     def __init__(
         self, periods: SyncPeriods, clock: Callable[[], float], jitter: Callable[[], float]
@@ -49,8 +38,8 @@ class SyncScheduler:
             clock: monotonic seconds.
             jitter: returns a random number between 0 and 1 for each retry.
         """
-        self.failures = 0
-        self.audit_at = clock() + periods.audit_period
+        self.failures = 0  # number of failed syncs since the last success
+        self.audit_at = clock() + periods.audit_period  # when the next audit is due
         self._periods = periods
         self._clock = clock
         self._jitter = jitter

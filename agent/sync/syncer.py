@@ -36,11 +36,7 @@ if TYPE_CHECKING:
 
 
 class Syncer:
-    """Keeps the iptables rules of one family; implements ``FamilySyncer``.
-
-    Attributes:
-        foreign_changes: the kernel's number of foreign changes before the last full sync.
-    """
+    """Keeps the iptables rules of one family; implements ``FamilySyncer``."""
 
     def __init__(
         self,
@@ -69,6 +65,7 @@ class Syncer:
         self.quarantine = Quarantine(clock)
         rules.quarantined = self.quarantine.entries.keys()
         self.needs_full = True
+        #: The kernel's number of foreign changes before the last full sync.
         self.foreign_changes: int | None = None
         self._clock = clock
         self._max_chains = max_chains

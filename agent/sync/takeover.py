@@ -34,13 +34,10 @@ class Leftovers(Protocol):
 
 
 class Takeover:
-    """Removes leftovers once.
-
-    Attributes:
-        returned: leftovers that exist again: another proxy is running.
-    """
+    """Removes leftovers once."""
 
     def __init__(self, leftovers: Leftovers) -> None:
+        #: Leftovers that exist again: another proxy is running.
         self.returned: frozenset[str] = frozenset()
         self._leftovers = leftovers
         self._remaining: frozenset[str] | None = None

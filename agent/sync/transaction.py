@@ -13,17 +13,12 @@ import msgspec
 
 
 class TableUpdate(msgspec.Struct):
-    """A change of one table. The kernel applies it at one instant.
-
-    Attributes:
-        table: name of the table.
-        chains: chains that are created or emptied, with their new rules.
-        lines: further lines of input, in order.
-    """
+    """A change of one table. The kernel applies it at one instant."""
 
     table: str
+    #: Chains that are created or emptied, with their new rules.
     chains: dict[str, Sequence[str]] = {}
-    lines: list[str] = []
+    lines: list[str] = []  # further lines of input, in order
 
     def __bool__(self) -> bool:
         return bool(self.chains or self.lines)

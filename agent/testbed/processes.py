@@ -18,21 +18,15 @@ if TYPE_CHECKING:
 
 
 class Tally(msgspec.Struct, frozen=True):
-    """The outcomes of some connections.
+    """The outcomes of some connections."""
 
-    Attributes:
-        answers: answered connections by the server's name.
-        peers: answered connections by the source address that the server saw.
-        failures: connections without an answer by reason: ``refused``, ``timeout``, ``reset``,
-            ``unreachable``, or the name of an errno.
-        seconds: from the first connection to the last answer.
-        each: all outcomes in order, if the client was asked for them; ``!reason`` is a failure.
-    """
-
-    answers: dict[str, int]
-    peers: dict[str, int]
+    answers: dict[str, int]  # answered connections by the server's name
+    peers: dict[str, int]  # answered connections by the source address that the server saw
+    #: Connections without an answer by reason: refused, timeout, reset, unreachable, or the name of
+    #: an errno.
     failures: dict[str, int]
-    seconds: float
+    seconds: float  # from the first connection to the last answer
+    #: All outcomes in order, if the client was asked for them; !reason is a failure.
     each: tuple[str, ...] = ()
 
     @property

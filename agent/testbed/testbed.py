@@ -87,12 +87,6 @@ class Testbed(contextlib.ExitStack):
     Args:
         pods: number of pods on the node, at most 99.
         remote_pods: number of pods on a second node, which has no Service rules.
-
-    Attributes:
-        client: an external client.
-        node: where the agent and its rules belong.
-        pods: pods of the node.
-        remote_pods: pods of the second node.
     """
 
     __test__ = False  # pytest collects classes whose names begin like this one
@@ -101,10 +95,10 @@ class Testbed(contextlib.ExitStack):
         super().__init__()
         self._pod_count = pods
         self._remote_count = remote_pods
-        self.pods: tuple[Pod, ...] = ()
-        self.remote_pods: tuple[Pod, ...] = ()
-        self.client: Namespace
-        self.node: Namespace
+        self.pods: tuple[Pod, ...] = ()  # pods of the node
+        self.remote_pods: tuple[Pod, ...] = ()  # pods of the second node
+        self.client: Namespace  # an external client
+        self.node: Namespace  # where the agent and its rules belong
 
     def __enter__(self) -> Self:
         """Build the network.
