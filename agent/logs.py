@@ -41,13 +41,7 @@ class _LazyLogger:
 
 
 def setup(log_format: LogFormat, verbosity: int = 0, stream: TextIO | None = None) -> None:
-    """Configure the logs of this process.
-
-    Args:
-        log_format: ``auto`` selects text on a terminal and JSON elsewhere.
-        verbosity: 4 and higher includes debug events.
-        stream: where to write. Default: standard output.
-    """
+    """Configure the logs with the settings of ``logging``. The default stream is stdout."""
     output = sys.stdout if stream is None else stream
     console = output.isatty() if log_format == "auto" else log_format != "json"
     level = logging.DEBUG if verbosity >= _DEBUG_VERBOSITY else logging.INFO

@@ -55,13 +55,7 @@ def check(argv: Sequence[str], timeout: float = CHECK_SECONDS) -> dict[str, Any]
 
 
 class PeriodicVerifier:
-    """Runs a check at intervals until SIGTERM or SIGINT.
-
-    Args:
-        config: with the addresses for health and metrics.
-        interval: seconds between two checks.
-        argv: the command that checks.
-    """
+    """Runs the command ``argv`` every ``interval`` seconds, until SIGTERM or SIGINT."""
 
     def __init__(self, config: Config, interval: float, argv: Sequence[str]) -> None:
         self._interval = interval

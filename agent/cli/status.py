@@ -37,11 +37,7 @@ class StatusError(Exception):
 
 
 def local_url(address: str, setting: str) -> str:
-    """Return the URL of an agent's server on this machine.
-
-    Args:
-        address: on which it listens.
-        setting: name of the address in the configuration.
+    """Return the local URL of the server that listens on the address of a setting.
 
     Raises:
         StatusError: the server is disabled.
@@ -53,12 +49,7 @@ def local_url(address: str, setting: str) -> str:
 
 
 def fetch(url: str, path: str, timeout: float) -> tuple[int, bytes]:
-    """Return status and body of an agent's answer.
-
-    Args:
-        url: of the agent, such as ``http://127.0.0.1:10249``.
-        path: unless the URL has one.
-        timeout: seconds for the connection, and again for the answer.
+    """Return status and body of an agent's answer. A path in the URL replaces ``path``.
 
     Raises:
         StatusError: the URL is invalid, or nothing answers.

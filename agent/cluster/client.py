@@ -146,12 +146,7 @@ class Client:
     ) -> Iterator[Any]:
         """Send a request and hand out urllib3's response, whose body is still arriving.
 
-        Args:
-            method: GET or POST.
-            path: of the resource.
-            query: parameters.
-            body: object to create.
-            timeouts: seconds for a new connection, and without a byte of the response.
+        ``timeouts`` are the seconds for a new connection, and without a byte of the response.
 
         Raises:
             ApiError: there is no response, the connection broke while the body was read, or the

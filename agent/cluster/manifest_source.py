@@ -139,13 +139,7 @@ def _version(path: Path) -> tuple[int, ...]:
 
 
 class ManifestSource:
-    """Files and folders as a source of objects.
-
-    Args:
-        paths: files and folders.
-        node_name: the only Node to send, as with an API server; None for all.
-        poll_seconds: time between two checks for changes.
-    """
+    """Files and folders as a source of objects. With ``node_name``, only that Node is sent."""
 
     def __init__(
         self,

@@ -24,11 +24,8 @@ class FileWatch:
     """Compares the configuration file with the configuration in use.
 
     As with kube-proxy, the agent must restart if its configuration changes, because it writes some
-    settings to the kernel with privileges that it has only at the start.
-
-    Args:
-        loaded: the configuration in use.
-        check: raises ``click.UsageError`` if the agent cannot use a configuration.
+    settings to the kernel with privileges that it has only at the start. ``check`` raises
+    ``click.UsageError`` if the agent cannot use a configuration.
     """
 
     def __init__(self, loaded: LoadedConfig, check: Callable[[Config], object]) -> None:

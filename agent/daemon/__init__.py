@@ -118,13 +118,7 @@ def find_objects(config: Config) -> Client | None:
 
 
 def run(loaded: LoadedConfig) -> int:
-    """Run until a signal, other settings in the configuration file, or a failure.
-
-    Args:
-        loaded: the configuration.
-
-    Returns:
-        The exit code.
+    """Run until a signal, a changed configuration or a failure, and return the exit code.
 
     Raises:
         click.UsageError: the configuration cannot be used.

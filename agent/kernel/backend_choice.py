@@ -92,14 +92,7 @@ class Tool:
         counters: bool = False,
         timeout: float = _SAVE_SECONDS,
     ) -> str:
-        """Return the output of ``iptables-save``.
-
-        Args:
-            family: IPv4 or IPv6.
-            runner: runs the program.
-            table: only this table. Legacy creates it if it does not exist.
-            counters: include packets and bytes of every rule.
-            timeout: seconds until the program is killed.
+        """Return the output of ``iptables-save``. Legacy creates ``table`` if it does not exist.
 
         Raises:
             PrivilegeError: this process may not read rules.

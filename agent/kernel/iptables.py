@@ -80,20 +80,10 @@ class Iptables:
         family: Family,
         *,
         runner: Runner,
-        lock_wait: int = 5,
+        lock_wait: int = 5,  # seconds to wait for the xtables lock (legacy only)
         timeout: float = TIMEOUT,
-        generations: nftables_netlink.ForeignChangeDetector | None = None,
+        generations: nftables_netlink.ForeignChangeDetector | None = None,  # one for all families
     ) -> None:
-        """Run nothing yet.
-
-        Args:
-            tool: the backend's program.
-            family: IPv4 or IPv6.
-            runner: runs the program.
-            lock_wait: seconds to wait for the xtables lock (legacy only).
-            timeout: seconds until a program is killed.
-            generations: detects changes by other programs on nft; one for all families.
-        """
         self.tool = tool
         self.family = family
         #: python-iptables can hash chains of legacy.
@@ -216,13 +206,7 @@ class Iptables:
 
 
 def probe(tool: Tool, reason: str, *, runner: Runner, counters: Iterable[str] = ()) -> Capabilities:
-    """Detect the features of iptables on this node.
-
-    Args:
-        tool: the chosen backend's program.
-        reason: why it was chosen.
-        runner: runs the program.
-        counters: existing nfacct counters. A rule is tried with each.
+    """Detect the IP families that work, and the existing nfacct counters that rules can name.
 
     Raises:
         HostError: neither family works, for example because this process may not read rules.

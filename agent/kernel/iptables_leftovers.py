@@ -36,12 +36,6 @@ class IptablesLeftovers:
     """
 
     def __init__(self, family: Family, runner: Runner) -> None:
-        """Read nothing yet.
-
-        Args:
-            family: IPv4 or IPv6.
-            runner: runs the programs of iptables and nft.
-        """
         self._family = family
         self._runner = runner
         self._others = KernelLeftovers(family, [], runner, tables=[KUBE_PROXY_TABLE])

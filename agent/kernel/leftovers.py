@@ -70,13 +70,6 @@ class NftablesTables:
     """Tables of one family; implements ``agent.sync.takeover.Leftovers``."""
 
     def __init__(self, family: Family, runner: Runner, names: Sequence[str]) -> None:
-        """Read nothing yet.
-
-        Args:
-            family: IPv4 or IPv6.
-            runner: runs ``nft``.
-            names: names of the tables.
-        """
         self._family = family
         self._runner = runner
         self._names = names
@@ -116,21 +109,12 @@ class KernelLeftovers:
     def __init__(
         self,
         family: Family,
-        backends: Sequence[Iptables],
+        backends: Sequence[Iptables],  # that may have chains of the ipvs mode
         runner: Runner,
         *,
         tables: Sequence[str] = (KUBE_PROXY_TABLE, ONENTH_TABLE),
-        keep_connections: bool = True,
+        keep_connections: bool = True,  # keep virtual servers while they have connections
     ) -> None:
-        """Read nothing yet.
-
-        Args:
-            family: IPv4 or IPv6.
-            backends: the backends that may have chains of the ipvs mode.
-            runner: runs ``nft``.
-            tables: names of the nftables tables that are leftovers.
-            keep_connections: keep virtual servers while they have connections.
-        """
         self._family = family
         self._backends = backends
         self._keep_connections = keep_connections
@@ -231,12 +215,7 @@ def _has_interface() -> bool:
 
 
 def has_connection(table: Path, addresses: Container[str]) -> bool:
-    """Return whether a virtual server of kube-proxy has a connection.
-
-    Args:
-        table: the kernel's list of IPVS connections.
-        addresses: the addresses of the interface.
-    """
+    """Return whether the kernel's IPVS table has a connection of kube-proxy's virtual servers."""
     try:
         with table.open(encoding="ascii") as lines:
             next(lines, "")  # the heading

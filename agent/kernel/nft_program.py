@@ -119,14 +119,6 @@ class Nft:
     def __init__(
         self, program: Path, family: Family, runner: Runner, monitor: TableMonitor | None = None
     ) -> None:
-        """Nothing is run yet.
-
-        Args:
-            program: path of ``nft``.
-            family: IPv4 or IPv6.
-            runner: runs the program.
-            monitor: notices changes by other programs; one for all families.
-        """
         self._program = str(program)
         self._family = family
         self._runner = runner

@@ -212,8 +212,7 @@ class ForeignChangeDetector:
     def foreign_changes(self, *, own: int = 0) -> int:
         """Return the number of times that other programs may have changed a rule.
 
-        Args:
-            own: tables that this process has committed since the last call.
+        ``own`` is the number of tables that this process has committed since the last call.
         """
         try:
             current = generation()

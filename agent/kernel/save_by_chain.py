@@ -60,13 +60,7 @@ def save_by_chain(
 ) -> str:
     """Return the tables as ``iptables-save`` prints them, with ``UNREADABLE`` for some rules.
 
-    Args:
-        restore: the command ``iptables-restore`` of the backend nft.
-        family: IPv4 or IPv6.
-        runner: runs the command.
-        table: only this table.
-        counters: with the packets and bytes of every rule.
-        timeout: seconds until the command is killed.
+    ``restore`` is the command ``iptables-restore``. The options are those of ``Tool.save``.
 
     Raises:
         KernelError: the kernel or the command failed.

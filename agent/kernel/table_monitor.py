@@ -41,11 +41,6 @@ class TableMonitor:
     """Counts changes of a table by other programs, for all families. Owned by one thread."""
 
     def __init__(self, table: str) -> None:
-        """Open the monitor.
-
-        Args:
-            table: its name, which is the same in all families.
-        """
         self._table = table.encode() + b"\0"
         self._changes: Counter[int] = Counter()
         self._socket: socket.socket | None = None

@@ -49,23 +49,16 @@ class FamilyHealth:
 
 
 class HealthState:
-    """The facts that health checks depend on. One thread changes them, and any thread reads them.
-
-    Args:
-        timeout: seconds for which a change may be pending; kube-proxy uses twice ``syncPeriod``.
-        api_failure: returns why changes do not arrive, or None.
-        monotonic: clock for durations.
-        wall: seconds since 1970, for the responses.
-    """
+    """The facts that health checks depend on. One thread changes them, any thread reads them."""
 
     def __init__(
         self,
-        timeout: float,
+        timeout: float,  # seconds for which a change may be pending
         families: Iterable[Family],
         *,
         api_failure: Callable[[], ApiFailure | None] = lambda: None,
         monotonic: Callable[[], float] = time.monotonic,
-        wall: Callable[[], float] = time.time,
+        wall: Callable[[], float] = time.time,  # for times in responses
     ) -> None:
         self.api_failure, self.monotonic, self.wall = api_failure, monotonic, wall
         self.families = {

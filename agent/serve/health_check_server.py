@@ -23,13 +23,7 @@ if TYPE_CHECKING:
 
 
 class HealthCheckServer(HttpThread):
-    """Serves the health check node ports of all Services.
-
-    Args:
-        healthy: returns whether the agent is healthy; called for each request.
-        on_failure: called in the serving thread with a port that cannot be bound and the reason,
-            once until the port is available again.
-    """
+    """Serves the health check node ports of all Services. Each request calls ``healthy``."""
 
     def __init__(
         self, healthy: Callable[[], bool], on_failure: Callable[[Listener, str], None]

@@ -49,19 +49,13 @@ def rejected_items(
 
 def rejected_rules(
     update: TableUpdate,
-    rules: Mapping[Key | None, Sequence[str]],
-    existing: Collection[str],
+    rules: Mapping[Key | None, Sequence[str]],  # the update's lines that add rules, by Service
+    existing: Collection[str],  # chains of its table in the kernel
     restore: Callable[[TableUpdate], None],
 ) -> dict[Key | None, str]:
     """Return one rejected rule of each Service that has any, as ``-A CHAIN ...``.
 
     Rules that belong to no Service have the key None.
-
-    Args:
-        update: the rejected update.
-        rules: its lines that add rules, by Service.
-        existing: chains of its table in the kernel.
-        restore: applies an update.
 
     Raises:
         RestoreError: the rules could not be tried.

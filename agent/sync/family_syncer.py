@@ -75,11 +75,7 @@ class FamilySyncer(Protocol):
         """Replace the facts about the node. The next sync is full."""
 
     def sync(self, store: Store, *, full: bool = False) -> Outcome:
-        """Write the rules of everything that changed in the store since the last call.
-
-        Args:
-            store: the desired state.
-            full: compare all rules with the kernel's, not only those that changed.
+        """Write the rules that changed in the store; with ``full``, all that the kernel lacks.
 
         Raises:
             RestoreError: the kernel did not accept the rules. The next call writes them.

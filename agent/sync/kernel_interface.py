@@ -53,7 +53,7 @@ class UnsupportedFamilyError(ReadError):
 
 
 class Kernel(Protocol):
-    """The iptables tables of one family."""
+    """The iptables tables of one family. Methods that read raise ``ReadError`` if they fail."""
 
     def restore(self, text: str) -> None:
         """Apply restore input, each table atomically, keeping chains that it does not name.
@@ -63,33 +63,18 @@ class Kernel(Protocol):
         """
 
     def save(self, table: str) -> str:
-        """Return the table's chains and rules as ``iptables-save -t TABLE`` prints them.
-
-        Raises:
-            ReadError: they could not be read.
-        """
+        """Return the table's chains and rules as ``iptables-save -t TABLE`` prints them."""
 
     def chains(self, table: str) -> set[str]:
-        """Return the names of the table's chains.
-
-        Raises:
-            ReadError: they could not be read.
-        """
+        """Return the names of the table's chains."""
 
     def chain(self, table: str, chain: str) -> list[str] | None:
-        """Return the chain's rules as ``-A CHAIN ...`` lines, or None if there is no such chain.
-
-        Raises:
-            ReadError: it could not be read.
-        """
+        """Return the chain's rules as ``-A CHAIN ...`` lines, or None if it does not exist."""
 
     def hashes(self, table: str, chains: Collection[str]) -> dict[str, bytes] | None:
         """Return a hash of the rules of each chain that exists.
 
         Equal hashes mean equal rules; counters do not matter. None if the backend has no hashes.
-
-        Raises:
-            ReadError: they could not be read.
         """
 
     def foreign_changes(self) -> int | None:

@@ -1,4 +1,7 @@
-"""Read onenth's rules in the kernel before a full sync, and check the jumps that lead to them."""
+"""Read onenth's rules in the kernel before a full sync, and check the jumps that lead to them.
+
+Functions that read raise ``ReadError`` if they fail.
+"""
 
 from __future__ import annotations
 
@@ -36,11 +39,7 @@ class KernelView(msgspec.Struct):
 
 
 def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
-    """Compare the kernel's rules with the desired ones.
-
-    Raises:
-        ReadError: the kernel's rules could not be read.
-    """
+    """Compare the kernel's rules with the desired ones."""
     tables = {table: read_table(kernel, table) for table in ("filter", "nat")}
     view = KernelView({}, {}, {})
     for table, chains in tables.items():
@@ -67,11 +66,7 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
 
 
 def read_table(kernel: Kernel, table: str) -> dict[str, list[str]]:
-    """Return the rules of each chain of a table without ``-A CHAIN``.
-
-    Raises:
-        ReadError: the table could not be read.
-    """
+    """Return the rules of each chain of a table without ``-A CHAIN``."""
     try:
         tables = parse_save(kernel.save(table))
     except ParseError as error:
@@ -82,11 +77,7 @@ def read_table(kernel: Kernel, table: str) -> dict[str, list[str]]:
 
 
 def read_chain(kernel: Kernel, table: str, chain: str) -> list[str] | None:
-    """Return the rules of a chain without ``-A CHAIN``, or None if there is no such chain.
-
-    Raises:
-        ReadError: the chain could not be read.
-    """
+    """Return the rules of a chain without ``-A CHAIN``, or None if there is no such chain."""
     lines = kernel.chain(table, chain)
     return None if lines is None else [line.removeprefix(f"-A {chain}").strip() for line in lines]
 
@@ -100,11 +91,7 @@ def jumps_by_chain(node: NodeConfig) -> dict[ChainId, list[BaseJump]]:
 
 
 def check_jumps(jumps: Sequence[BaseJump], printed: Sequence[str]) -> tuple[str, list[str]]:
-    """Check the jumps of one built-in chain.
-
-    Args:
-        jumps: the required jumps in their order of insertion, each of which must exist once.
-        printed: the rules of the chain.
+    """Check that the printed rules of a built-in chain have each jump once, in the right order.
 
     Returns:
         The fault (``no jump``, ``jump twice``, ``jump order`` or nothing), and the jumps that the

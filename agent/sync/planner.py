@@ -69,10 +69,7 @@ class Planner:
     ) -> Iterator[TableUpdate]:
         """Plan chains of the nat table that can be written before anything jumps to them.
 
-        Args:
-            services: Services that may differ from the kernel's.
-            view: the kernel's rules.
-            limit: number of chains in one update. If all chains fit in one, nothing is planned.
+        An update has at most ``limit`` chains. If all chains fit in one, nothing is planned.
         """
         base = {chain: rules for (table, chain), rules in self._static().items() if table == "nat"}
         groups = [
@@ -101,10 +98,7 @@ class Planner:
     def plan(self, services: Collection[Key], view: KernelView, *, full: bool) -> Plan:
         """Plan the transaction after which the kernel has the desired rules.
 
-        Args:
-            services: Services that may differ from the kernel's.
-            view: the kernel's rules.
-            full: compare all shared chains, not only those that changed.
+        Only ``services`` may differ from the kernel's. ``full`` compares all shared chains.
         """
         changed = self.rules.take_changed()
         desired = {*self.rules.shared_ids(), *_CANARIES}

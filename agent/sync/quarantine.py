@@ -65,11 +65,7 @@ class Quarantine:
         return due
 
     def changed_records(self, store: Store) -> list[Record]:
-        """Return the records to compile: those that changed since the last call, and released ones.
-
-        Args:
-            store: the desired state.
-        """
+        """Return the records to compile: those changed since the last call, and released ones."""
         snapshot = store.snapshot(self._generation)
         self._generation = snapshot.generation
         changed = {record.key for record in snapshot.records}

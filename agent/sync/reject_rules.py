@@ -36,19 +36,11 @@ class RejectRules:
 
     def __init__(
         self,
-        actual: Mapping[str, set[str]],
+        actual: Mapping[str, set[str]],  # rules by dispatch chain
         desired: Mapping[str, set[str]],
-        translated: set[Target],
-        new: set[Target],
+        translated: set[Target],  # by nat, after the change
+        new: set[Target],  # translated only after the change
     ) -> None:
-        """Decide which rules change first and which last.
-
-        Args:
-            actual: present rules by dispatch chain.
-            desired: desired rules by dispatch chain.
-            translated: targets that nat translates after the change.
-            new: targets that nat translates only after the change.
-        """
         self.before = TableUpdate("filter")  # the update before that of the nat table
         self.after = TableUpdate("filter")  # the update after that of the nat table
         self.kept: dict[str, list[str]] = {}  # old rules that are removed last, by dispatch chain

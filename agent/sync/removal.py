@@ -96,11 +96,7 @@ def _is_jump(table: str, chain: str, text: str) -> bool:
 
 
 def cleanup_transactions(saved: Saved) -> list[list[TableUpdate]]:
-    """Return the transactions that remove all rules of onenth and kube-proxy.
-
-    Args:
-        saved: all tables as ``iptables-save`` printed them.
-    """
+    """Return the transactions that remove all rules of onenth and kube-proxy."""
     referenced = foreign_jumps(saved).keys()
     first: list[TableUpdate] = []
     own: list[str] = []  # chains of Services, and the one that they jump to

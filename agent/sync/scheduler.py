@@ -31,18 +31,11 @@ class SyncScheduler:
     def __init__(
         self, periods: SyncPeriods, clock: Callable[[], float], jitter: Callable[[], float]
     ) -> None:
-        """Start without a request.
-
-        Args:
-            periods: minimum and maximum times.
-            clock: monotonic seconds.
-            jitter: returns a random number between 0 and 1 for each retry.
-        """
         self.failures = 0  # number of failed syncs since the last success
         self.audit_at = clock() + periods.audit_period  # when the next audit is due
         self._periods = periods
         self._clock = clock
-        self._jitter = jitter
+        self._jitter = jitter  # returns a random number between 0 and 1
         self._requested = False
         self._earliest = -math.inf
         self._retry_at: float | None = None
@@ -70,12 +63,7 @@ class SyncScheduler:
         self._earliest = self._clock() + self._periods.min_period
 
     def succeeded(self, *, full: bool, full_at: float | None = None) -> None:
-        """Record a sync that the kernel accepted.
-
-        Args:
-            full: it was a full sync.
-            full_at: when another full sync is due at the latest.
-        """
+        """Record an accepted sync. After a full one, the next is due by ``full_at``."""
         self.failures = 0
         if full:
             period = self._periods.full_period
