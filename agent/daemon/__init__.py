@@ -14,6 +14,7 @@ import os
 import platform
 import queue
 import random
+import threading
 import time
 from typing import TYPE_CHECKING
 
@@ -22,10 +23,10 @@ import msgspec
 
 from agent import __version__, logs
 from agent.cluster.api_source import ApiSource, WatchSettings
-from agent.cluster.client import make_client
+from agent.cluster.client import Client, make_client
 from agent.cluster.event_recorder import EventRecorder
 from agent.cluster.manifest_source import ManifestSource, check_watchable
-from agent.cluster.source import SourceError, SourceFailed
+from agent.cluster.source import Source, SourceError, SourceFailed
 from agent.config.file_watch import FileWatch
 from agent.config.node_settings import address_policy, node_settings
 from agent.daemon import preflight
@@ -68,8 +69,6 @@ from agent.sync.takeover import Takeover
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from agent.cluster.client import Client
-    from agent.cluster.source import Source
     from agent.cluster.watch_observer import WatchObserver
     from agent.config.loader import LoadedConfig
     from agent.config.settings import Config
@@ -181,10 +180,7 @@ class _Agent:
             lambda: self._health.healthy,
             lambda port, reason: self._reporter.port_failed(port, reason),  # noqa: PLW0108  made later
         )
-        self._conntrack = ConntrackCleaner(
-            lambda event: self._reporter(event),  # noqa: PLW0108  created later
-            self._died,
-        )
+        self._conntrack = ConntrackCleaner(lambda event: self._reporter(event))  # noqa: PLW0108  created later
         self._source = self._make_source(client, watch_metrics)
         self._reporter = Reporter(
             metrics=self._metrics,
@@ -318,6 +314,7 @@ class _Agent:
         return 0
 
     def _start(self) -> None:
+        threading.excepthook = self._thread_died
         servers = list(self._servers())
         self._metrics.read(
             "onenth_bind_failures_total",
@@ -341,7 +338,7 @@ class _Agent:
         if level != "off":
             tool = found.tool if isinstance(found, Capabilities) else None
             meter = ConnectionMeter(tool, self._families, self._runner, since_written=False)
-            connections = ConnectionMetrics(self._metrics, meter, self._died, level)
+            connections = ConnectionMetrics(self._metrics, meter, level)
             connections.start()
             self._cleanups.callback(connections.stop)
 
@@ -383,7 +380,6 @@ class _Agent:
             self._signals.log_status = False
             self._log.info("status", status=msgspec.to_builtins(self._reporter.status()))
 
-    # What threads report -----------------------------------------------------------------
-
-    def _died(self, error: BaseException) -> None:
-        self._events.put(SourceFailed(error))
+    def _thread_died(self, failure: threading.ExceptHookArgs) -> None:
+        self._log.error("thread died", exc_info=failure.exc_value)
+        self._events.put(SourceFailed(failure.exc_value or failure.exc_type()))

@@ -20,7 +20,7 @@ from agent.kernel.errors import KernelError
 from agent.sync import events
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from agent.state.model import Family
     from agent.state.udp_flows import Target, UdpTable
@@ -35,15 +35,8 @@ _LONGEST_RETRY = 60.0
 class ConntrackCleaner:
     """Cleans the table of the network namespace in which it was started."""
 
-    def __init__(self, report: Report, died: Callable[[BaseException], None]) -> None:
-        """Prepare the thread.
-
-        Args:
-            report: receives the results, in the thread.
-            died: receives the error that ended the thread.
-        """
+    def __init__(self, report: Report) -> None:
         self._report = report
-        self._died = died
         self._changed = threading.Condition()
         self._endpoints: dict[Family, UdpTable] = {}
         self._new_targets: defaultdict[Family, set[Target]] = defaultdict(set)
@@ -79,14 +72,10 @@ class ConntrackCleaner:
 
     def _run(self) -> None:
         not_before = 0.0
-        try:
-            while (family := self._next(not_before)) is not None:
-                started = time.thread_time()
-                self._clean(family)
-                not_before = time.monotonic() + time.thread_time() - started
-        except BaseException as error:  # a thread must not die unseen
-            self._died(error)
-            raise
+        while (family := self._next(not_before)) is not None:
+            started = time.thread_time()
+            self._clean(family)
+            not_before = time.monotonic() + time.thread_time() - started
 
     def _next(self, not_before: float) -> Family | None:
         """Wait for the next family that is due, and for a time; None at the end."""

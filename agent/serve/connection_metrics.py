@@ -17,7 +17,7 @@ from agent.kernel.errors import HostError
 from agent.sync.kernel_interface import ReadError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
     from agent.kernel.connection_meter import ConnectionMeter, Reading
     from agent.serve.metrics import Metrics
@@ -35,24 +35,12 @@ _ENDPOINT_METRICS = (_ENDPOINT_NEW, _ENDPOINT_ESTABLISHED)
 
 
 class ConnectionMetrics:
-    """Reads in a thread. A scrape gets the values of the last reading.
-
-    Args:
-        metrics: where the values appear.
-        meter: reads them.
-        died: receives the error that ended the thread.
-        level: value of ``metrics.connections``.
-    """
+    """Reads in a thread. A scrape gets the values of the last reading."""
 
     def __init__(
-        self,
-        metrics: Metrics,
-        meter: ConnectionMeter,
-        died: Callable[[BaseException], None],
-        level: Literal["service", "endpoint"],
+        self, metrics: Metrics, meter: ConnectionMeter, level: Literal["service", "endpoint"]
     ) -> None:
         self._meter = meter
-        self._died = died
         self._log = logs.get(component="connections")
         self._values: dict[str, Mapping[tuple[str, ...], float]] = {}
         self._logged = ""
@@ -75,15 +63,11 @@ class ConnectionMetrics:
             self._thread.join()
 
     def _run(self) -> None:
-        try:
-            pause = 0.0
-            while not self._stopping.wait(pause):
-                started = time.monotonic()
-                self.update()
-                pause = max(_PERIOD, _PAUSE * (time.monotonic() - started))
-        except BaseException as error:  # a thread must not die unseen
-            self._died(error)
-            raise
+        pause = 0.0
+        while not self._stopping.wait(pause):
+            started = time.monotonic()
+            self.update()
+            pause = max(_PERIOD, _PAUSE * (time.monotonic() - started))
 
     def update(self) -> None:
         """Read once."""

@@ -4,7 +4,6 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import pytest
 import structlog.testing
 from prometheus_client import generate_latest
 
@@ -20,6 +19,8 @@ from tests.unit.inspect.test_connection_stats import ENDPOINTS, WEB, counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+
+    import pytest
 
     from agent.inspect.connection_stats import Destination
 
@@ -42,11 +43,6 @@ class Printer:
         )
 
 
-def never(error: BaseException) -> None:
-    """No thread fails in most tests."""
-    raise AssertionError(repr(error))
-
-
 def flows(_: Family) -> Iterator[tuple[Destination, Destination]]:
     yield from FLOWS
 
@@ -55,11 +51,10 @@ def export(
     level: str,
     *texts: str,
     connections: Callable[[Family], Iterator[tuple[Destination, Destination]]] = flows,
-    died: Callable[[BaseException], None] = never,
 ) -> tuple[Metrics, ConnectionMetrics]:
     metrics = Metrics([Family.V4])
     meter = ConnectionMeter(TOOL, [Family.V4], Printer(*texts), connections, since_written=False)
-    return metrics, ConnectionMetrics(metrics, meter, died, level)  # type: ignore[arg-type]  # a level
+    return metrics, ConnectionMetrics(metrics, meter, level)  # type: ignore[arg-type]  # a level
 
 
 def test_services_are_counted_from_the_start_of_the_agent() -> None:
@@ -122,20 +117,20 @@ def test_a_failure_is_logged_once_and_keeps_the_last_values() -> None:
     assert metrics.registry.get_sample_value("onenth_service_new_connections_total", LABELS) == 0
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_an_unexpected_error_in_the_thread_is_reported() -> None:
-    """It ends the agent."""
-    died: list[BaseException] = []
+def test_an_unexpected_error_in_the_thread_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It reaches the hook for threads, in which the agent exits."""
+    died: list[BaseException | None] = []
     ended = threading.Event()
 
     def fail(_: Family) -> Iterator[tuple[Destination, Destination]]:
         raise ZeroDivisionError
 
-    def note(error: BaseException) -> None:
-        died.append(error)
+    def note(failure: threading.ExceptHookArgs) -> None:
+        died.append(failure.exc_value)
         ended.set()
 
-    _, connections = export("service", counted(WEB, []), connections=fail, died=note)
+    _, connections = export("service", counted(WEB, []), connections=fail)
+    monkeypatch.setattr(threading, "excepthook", note)
     connections.start()
     assert ended.wait(5)
     connections.stop()
