@@ -45,7 +45,8 @@ class RuleSet:
         self.comments = True  # in rules of endpoints
         self.total_endpoints = 0  # of all service ports, ready or not
         self.own_count = 0  # number of chains that belong to one Service
-        self._own_rules = self._no_local_internal = self._no_local_external = 0
+        self.no_local_internal = self.no_local_external = 0  # Service ports that drop such traffic
+        self._own_rules = 0
         self._layout = layout
         self._endpoints: dict[Key, int] = {}
         self._changed: set[ChainId] = set()
@@ -114,8 +115,8 @@ class RuleSet:
             for port in ports.values():
                 self.own_count += sign * len(port.chains)
                 self._own_rules += sign * sum(map(len, dict(port.chains).values()))
-                self._no_local_internal += sign * port.no_local_internal
-                self._no_local_external += sign * port.no_local_external
+                self.no_local_internal += sign * port.no_local_internal
+                self.no_local_external += sign * port.no_local_external
         for owner in before.keys() | compiled.keys():
             self.dispatch.put(owner, compiled[owner].dispatch_rules if owner in compiled else ())
         return True
@@ -151,10 +152,6 @@ class RuleSet:
             counts[table] += len(rules)
         counts["nat"] += self._own_rules + len(node_port_jumps(self.node))
         return counts
-
-    def without_local_endpoints(self) -> tuple[int, int]:
-        """Return the numbers of Service ports whose internal and external traffic is dropped."""
-        return self._no_local_internal, self._no_local_external
 
     def tables(self) -> Tables:
         """Return all rules by table and chain."""

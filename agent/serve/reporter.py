@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from agent.serve.http_server import Listener
     from agent.serve.metrics import Metrics
     from agent.state.udp_flows import UdpTable
-    from agent.sync.family_syncer import RulesSummary
+    from agent.sync.family_syncer import FamilySyncer
 
 #: Differences in a log line, and events in the status.
 _MOST_DIFFERENCES, _MOST_EVENTS = 10, 30
@@ -59,7 +59,6 @@ class _Family:
 
     status: FamilyStatus
     why: Counter[str] = field(default_factory=Counter)
-    rules: RulesSummary | None = None
     node_port_ips: tuple[str, ...] | None = None
     takeover_error: str = ""  # logged last
 
@@ -84,6 +83,7 @@ class Reporter:
         self._log = logs.get()
         self._lock = threading.Lock()
         self._started = self.health.wall()
+        self._syncers: set[FamilySyncer] = set()
         self._listed: set[Kind] = set()
         self._events: deque[LoggedEvent] = deque(maxlen=_MOST_EVENTS)
         self._counts: Counter[str] = Counter()
@@ -215,8 +215,7 @@ class Reporter:
 
     @_report.register
     def _synced(self, event: events.Synced) -> None:
-        outcome, rules, now = event.outcome, event.rules, self.health.wall()
-        family = event.family
+        family, outcome, now = event.family, event.outcome, self.health.wall()
         self._measure_duration(family, event.seconds, full=outcome.full)
         self._record(
             self._log.info,
@@ -234,13 +233,11 @@ class Reporter:
         self.health.set_synced(family)
         known = self._families[family]
         known.why.clear()
-        known.rules = rules
+        self._syncers.add(event.syncer)
         known.status.last_sync, known.status.failures = rfc3339(now), 0
-        known.status.set_rules(rules, clock_offset=now - self.health.monotonic())
+        known.status.set_rules(event.syncer, clock_offset=now - self.health.monotonic())
         self._measure_pending()
-        measure_sync(
-            self.metrics, event, now, [one.rules for one in self._families.values() if one.rules]
-        )
+        measure_sync(self.metrics, event, now, known.status.rules, self._syncers)
         for key, entry in outcome.quarantined.items():
             if entry.refusals > 1:
                 continue  # a retry was rejected again

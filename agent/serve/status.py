@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from agent.serve.health import ApiFailure
-    from agent.sync.family_syncer import RulesSummary
+    from agent.sync.family_syncer import FamilySyncer
 
 #: Length of an error, and number of quarantined Services in a family.
 LONGEST_ERROR, _MOST_QUARANTINED = 500, 100
@@ -60,10 +60,10 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     quarantined: tuple[QuarantinedService, ...] = ()
     kernel_problems: tuple[str, ...] = ()  # settings and missing routes that stop connections
 
-    def set_rules(self, rules: RulesSummary, clock_offset: float) -> None:
+    def set_rules(self, syncer: FamilySyncer, clock_offset: float) -> None:
         """Take over the rules of a sync. The offset turns monotonic seconds into Unix time."""
-        self.services, self.endpoints = len(rules.services), rules.endpoints
-        self.rules, self.dispatch = dict(rules.rules), rules.dispatch
+        self.services, self.endpoints = len(syncer.rules.services), syncer.rules.total_endpoints
+        self.rules, self.dispatch = syncer.rules.counts(), syncer.layout
         self.quarantined = tuple(
             QuarantinedService(
                 str(service),
@@ -71,7 +71,7 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
                 entry.refusals,
                 rfc3339(entry.until + clock_offset),
             )
-            for service, entry in sorted(rules.quarantine.items())[:_MOST_QUARANTINED]
+            for service, entry in sorted(syncer.quarantine.entries.items())[:_MOST_QUARANTINED]
         )
 
 

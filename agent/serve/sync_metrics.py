@@ -7,12 +7,12 @@ import time
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Collection, Iterator, Mapping
 
     from agent.serve.metrics import Metrics
     from agent.state.model import Family
     from agent.sync.events import Synced
-    from agent.sync.family_syncer import RulesSummary
+    from agent.sync.family_syncer import FamilySyncer
 
 SYNC = "kubeproxy_sync_proxy_rules"
 
@@ -35,24 +35,28 @@ def measure_restore(metrics: Metrics, family: Family, text: str) -> Iterator[Non
 
 
 def measure_sync(
-    metrics: Metrics, event: Synced, now: float, families: Sequence[RulesSummary]
+    metrics: Metrics,
+    event: Synced,
+    now: float,
+    counts: Mapping[str, int],
+    syncers: Collection[FamilySyncer],
 ) -> None:
-    """Measure a successful sync; ``families`` are the rules of all families."""
-    rules, outcome = event.rules, event.outcome
+    """Measure a successful sync; ``counts`` are the numbers of rules by table."""
+    rules, outcome = event.syncer.rules, event.outcome
     family = event.family.value
     update = metrics.update
     update(f"{SYNC}_last_timestamp_seconds", now, family)
     for moment in event.triggers:
         seconds = max(now - moment, 0.0)
         update("kubeproxy_network_programming_duration_seconds", seconds, family)
-    for table, total in rules.rules.items():
+    for table, total in counts.items():
         update(f"{SYNC}_iptables_total", total, table, family)
         update(f"{SYNC}_iptables_last", outcome.lines.get(table, 0), table, family)
     update(f"{SYNC}_no_local_endpoints_total", rules.no_local_internal, "internal", family)
     update(f"{SYNC}_no_local_endpoints_total", rules.no_local_external, "external", family)
-    update("onenth_set_aside_services", len(rules.quarantine), family)
-    services = [each.services for each in families]
+    update("onenth_set_aside_services", len(event.syncer.quarantine.entries), family)
+    services = [syncer.rules.services.keys() for syncer in syncers]
     largest = max(services, key=len)  # so that a family without Services costs nothing
-    others = sum(len(keys - largest) for keys in services if keys is not largest)
-    update("onenth_services", len(largest) + others)
-    update("onenth_endpoints", sum(each.endpoints for each in families))
+    additional = sum(len(keys - largest) for keys in services if keys is not largest)
+    update("onenth_services", len(largest) + additional)
+    update("onenth_endpoints", sum(syncer.rules.total_endpoints for syncer in syncers))

@@ -235,7 +235,7 @@ class Controller:
             family.node_ips = [ip for ip in ips if (":" in ip) == is_v6]
             config = node_view(family.name, self._settings, self._node or NodeInfo(), facts)
             claims = self.store.set_node_ips(family.name, node_port_ips(config, facts))
-            is_changed = config != family.syncer.node
+            is_changed = config != family.syncer.rules.node
             if is_changed:
                 family.syncer.set_node(self.store, config)
             if is_changed or not family.is_view_reported:
@@ -320,7 +320,7 @@ class Controller:
             self._take_over(family)
         seconds = self._clock() - started
         triggers = family.triggers.take()
-        self._report(events.Synced(family.name, outcome, syncer.summary(), seconds, triggers))
+        self._report(events.Synced(family.name, outcome, syncer, seconds, triggers))
         snapshot = self.store.snapshot(family.generation)
         family.health_ports.update(snapshot.records)
         family.udp.update(snapshot.records)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from agent.state.node import NodeInfo
     from agent.state.services import Problem
     from agent.state.udp_flows import UdpTable
-    from agent.sync.family_syncer import Drift, Outcome, RulesSummary
+    from agent.sync.family_syncer import Drift, FamilySyncer, Outcome
     from agent.sync.kernel_interface import ReadError, RestoreError
     from agent.sync.takeover import LeftoverError
 
@@ -73,7 +73,7 @@ class Synced(NamedTuple):
 
     family: Family
     outcome: Outcome
-    rules: RulesSummary
+    syncer: FamilySyncer  # only the sync thread may read it
     seconds: float
     triggers: Sequence[float]
 

@@ -6,32 +6,25 @@ The controller decides when to sync and to audit. A proxy mode decides what to w
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.cluster.objects import Key
 from agent.sync.kernel_interface import RestoreError
-from agent.sync.quarantine import QuarantineEntry
+from agent.sync.quarantine import Quarantine, QuarantineEntry
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from collections.abc import Set as AbstractSet
-
+    from agent.nftables.ruleset import NftablesRuleSet
+    from agent.rules.ruleset import RuleSet
     from agent.state.model import NodeConfig
     from agent.state.store import Store
 
-
-class RulesSummary(NamedTuple):
-    """Facts about the rules of a family, for metrics and for the status."""
-
-    services: AbstractSet[Key]  # Services that have rules
-    endpoints: int  # number of endpoints of all Service ports
-    rules: Mapping[str, int]  # number of rules by table
-    dispatch: str  # layout of the rules that select a Service
-    no_local_internal: int  # number of Service ports whose internal traffic is dropped on this node
-    no_local_external: int  # number of Service ports whose external traffic is dropped on this node
-    quarantine: Mapping[Key, QuarantineEntry]  # Services whose rules the kernel rejected
+#: Takes the input of a transaction, which then runs in its context.
+Measure = Callable[[str], AbstractContextManager[object]]
 
 
 class Outcome(msgspec.Struct):
@@ -62,18 +55,30 @@ class Drift(msgspec.Struct, frozen=True):
     service: Key | None = None
 
 
-class FamilySyncer(Protocol):
+class FamilySyncer(ABC):
     """Keeps the rules of one IP family in the kernel."""
 
-    needs_full: bool  # the next sync compares all rules with the kernel's
+    def __init__(
+        self, rules: RuleSet | NftablesRuleSet, clock: Callable[[], float], measure: Measure
+    ) -> None:
+        self.rules = rules
+        self.needs_full = True  # the next sync compares all rules with the kernel's
+        self.foreign_changes: int | None = None  # the kernel's number before the last full sync
+        self.quarantine = Quarantine(clock)
+        rules.quarantined = self.quarantine.entries.keys()
+        self._measure = measure
 
     @property
-    def node(self) -> NodeConfig:
-        """Facts about the node that rules depend on."""
+    @abstractmethod
+    def layout(self) -> str:
+        """Layout of the rules that select a Service."""
 
     def set_node(self, store: Store, node: NodeConfig) -> None:
         """Replace the facts about the node. The next sync is full."""
+        self.rules.recompile(store, node)
+        self.needs_full = True
 
+    @abstractmethod
     def sync(self, store: Store, *, full: bool = False) -> Outcome:
         """Write the rules that changed in the store; with ``full``, all that the kernel lacks.
 
@@ -82,6 +87,7 @@ class FamilySyncer(Protocol):
             ReadError: the kernel's rules could not be read. The next call writes them.
         """
 
+    @abstractmethod
     def audit(self) -> list[Drift]:
         """Compare the next part of the kernel's rules with those that it accepted.
 
@@ -91,6 +97,4 @@ class FamilySyncer(Protocol):
 
     def due_at(self) -> float | None:
         """Return when a full sync is due although nothing changes, in clock seconds."""
-
-    def summary(self) -> RulesSummary:
-        """Return facts about the rules."""
+        return self.quarantine.next_due()

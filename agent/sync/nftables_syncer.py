@@ -16,98 +16,57 @@ from typing import TYPE_CHECKING
 
 from agent.nftables.chains import TABLE, ip_keyword
 from agent.sync.bisect import rejected_items
-from agent.sync.family_syncer import Drift, Outcome, RulesSummary
+from agent.sync.family_syncer import Drift, FamilySyncer, Measure, Outcome
 from agent.sync.kernel_interface import RestoreError, RestoreErrorKind
-from agent.sync.quarantine import Quarantine
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from contextlib import AbstractContextManager
 
     from agent.cluster.objects import Key
     from agent.nftables.ruleset import NftablesRuleSet
-    from agent.state.model import NodeConfig
     from agent.state.store import Store
     from agent.sync.nftables_kernel import NftablesKernel
 
 KUBE_PROXY_TABLE = "kube-proxy"
 
 
-class NftablesSyncer:
-    """Keeps onenth's table of one family; implements ``agent.sync.family_syncer.FamilySyncer``."""
+class NftablesSyncer(FamilySyncer):
+    """Keeps onenth's table of one family."""
+
+    rules: NftablesRuleSet
+    layout = "map"
 
     def __init__(
         self,
         rules: NftablesRuleSet,
         kernel: NftablesKernel,
         clock: Callable[[], float],
-        measure: Callable[[str], AbstractContextManager[object]] = contextlib.nullcontext,
+        measure: Measure = contextlib.nullcontext,
     ) -> None:
-        """Start with a full sync.
-
-        Args:
-            rules: the desired content of the table.
-            kernel: the table.
-            clock: returns monotonic seconds.
-            measure: called with the commands of each transaction, which is applied in its context.
-        """
-        self.needs_full = True
-        self._rules = rules
+        super().__init__(rules, clock, measure)
         self._kernel = kernel
-        self._measure = measure
-        self._quarantine = Quarantine(clock)
-        rules.quarantined = self._quarantine.entries.keys()
-        #: The kernel's number of changes by other programs before the last full sync.
-        self._foreign_changes: int | None = None
         self._replaced_kube_proxy = False
-
-    @property
-    def node(self) -> NodeConfig:
-        """Facts about the node that rules depend on."""
-        return self._rules.node
 
     def sync(self, store: Store, *, full: bool = False) -> Outcome:
         """Implement ``FamilySyncer``. A full sync replaces the content of the whole table."""
         outcome, foreign_changes = Outcome(full or self.needs_full), self._kernel.foreign_changes()
-        self._rules.update(self._quarantine.changed_records(store))
+        self.rules.update(self.quarantine.changed_records(store))
         self.needs_full = True  # until this attempt has succeeded
-        outcome.services = len(self._rules.pending)
+        outcome.services = len(self.rules.pending)
         if outcome.full:
             self._replace(store, outcome)
-            self._foreign_changes = foreign_changes
-        elif commands := self._rules.changes():
+            self.foreign_changes = foreign_changes
+        elif commands := self.rules.changes():
             self._apply(commands, outcome)
-        self._rules.accept()
+        self.rules.accept()
         self.needs_full = False
         return outcome
 
-    def set_node(self, store: Store, node: NodeConfig) -> None:
-        """Implement ``FamilySyncer``."""
-        self._rules.recompile(store, node)
-        self.needs_full = True
-
     def audit(self) -> list[Drift]:
         """Return a difference if another program may have changed the table."""
-        if self._kernel.foreign_changes() == self._foreign_changes:
+        if self._kernel.foreign_changes() == self.foreign_changes:
             return []
         return [Drift(self._name(TABLE), "", "changed")]
-
-    def summary(self) -> RulesSummary:
-        """Implement ``FamilySyncer``."""
-        rules = self._rules
-        return RulesSummary(
-            services=rules.services.keys(),
-            endpoints=rules.total_endpoints,
-            rules=rules.counts(),
-            dispatch="map",
-            no_local_internal=rules.no_local_internal,
-            no_local_external=rules.no_local_external,
-            quarantine=dict(self._quarantine.entries),
-        )
-
-    def due_at(self) -> float | None:
-        """Return when a quarantined Service is retried, in clock seconds."""
-        return self._quarantine.next_due()
 
     # Writing -----------------------------------------------------------------------------
 
@@ -123,7 +82,7 @@ class NftablesSyncer:
         if not self._replaced_kube_proxy and self._kernel.has_kube_proxy_table():
             takeover = self._deletion(KUBE_PROXY_TABLE)
         existing = self._kernel.existing()
-        commands = self._rules.everything(existing.chains, existing.sets)
+        commands = self.rules.everything(existing.chains, existing.sets)
         while True:
             try:
                 self._apply(takeover + commands, outcome)
@@ -133,7 +92,7 @@ class NftablesSyncer:
                 if commands.startswith(self._deletion(TABLE)):
                     self._quarantine_rejected(store, error, outcome)
                 # Another version, or another program, may have declared a set differently.
-                commands = self._deletion(TABLE) + self._rules.everything()
+                commands = self._deletion(TABLE) + self.rules.everything()
             else:
                 self._replaced_kube_proxy = True
                 if takeover:
@@ -146,7 +105,7 @@ class NftablesSyncer:
         return f"add table {name}\ndelete table {name}\n"
 
     def _name(self, table: str) -> str:
-        return f"{ip_keyword(self.node.family)} {table}"
+        return f"{ip_keyword(self.rules.node.family)} {table}"
 
     def _quarantine_rejected(self, store: Store, error: RestoreError, outcome: Outcome) -> None:
         """Quarantine the Services that the kernel rejects.
@@ -159,7 +118,7 @@ class NftablesSyncer:
         def accepts(services: Sequence[Key]) -> bool:
             tried = [*accepted, *services]
             try:
-                self._kernel.check(self._deletion(TABLE) + self._rules.everything(services=tried))
+                self._kernel.check(self._deletion(TABLE) + self.rules.everything(services=tried))
             except RestoreError as rejection:
                 if rejection.refusal is not RestoreErrorKind.INPUT:
                     raise
@@ -169,12 +128,12 @@ class NftablesSyncer:
             return True
 
         reasons: dict[Key | None, str] = {}
-        services = sorted(self._rules.services)
+        services = sorted(self.rules.services)
         rejected = rejected_items(services, accepts) if services and accepts([]) else []
         if not rejected:
             raise error
         for key in rejected:
             reason = reasons.get(key) or error.stderr.strip()
-            outcome.quarantined[key] = self._quarantine.add(key, reason, TABLE)
+            outcome.quarantined[key] = self.quarantine.add(key, reason, TABLE)
             if record := store.get(key):
-                self._rules.update([record])
+                self.rules.update([record])

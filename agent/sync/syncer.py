@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING
 
 from agent.sync.audit import Audit
 from agent.sync.bisect import rejected_rules
-from agent.sync.family_syncer import Drift, Outcome, RulesSummary
-from agent.sync.kernel_interface import RestoreError, RestoreErrorKind
-from agent.sync.kernel_view import read_view
+from agent.sync.family_syncer import Drift, FamilySyncer, Measure, Outcome
+from agent.sync.kernel_interface import Kernel, RestoreError, RestoreErrorKind
+from agent.sync.kernel_view import KernelView, read_view
 from agent.sync.planner import Planner, delete_chains
-from agent.sync.quarantine import Quarantine, retry_delay
+from agent.sync.quarantine import retry_delay
 from agent.sync.transaction import TableUpdate, restore_input
 
 if TYPE_CHECKING:
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
     from agent.rules.ruleset import RuleSet
     from agent.state.model import NodeConfig
     from agent.state.store import Store
-    from agent.sync.kernel_interface import Kernel
-    from agent.sync.kernel_view import KernelView
 
 
-class Syncer:
-    """Keeps the iptables rules of one family; implements ``FamilySyncer``."""
+class Syncer(FamilySyncer):
+    """Keeps the iptables rules of one family."""
+
+    rules: RuleSet
 
     def __init__(
         self,
@@ -44,32 +44,14 @@ class Syncer:
         kernel: Kernel,
         clock: Callable[[], float],
         *,
-        max_chains: int | None = None,
-        measure: Callable[
-            [str], contextlib.AbstractContextManager[object]
-        ] = contextlib.nullcontext,
+        max_chains: int | None = None,  # per transaction; None if each one copies the whole table
+        measure: Measure = contextlib.nullcontext,
     ) -> None:
-        """Start with rules that may be anything.
-
-        Args:
-            rules: the desired rules.
-            kernel: the actual rules.
-            clock: monotonic seconds.
-            max_chains: number of chains in one transaction. None if each transaction copies the
-                whole table, so that one is cheaper than several.
-            measure: called with each restore input, which is then restored in its context.
-        """
-        self.rules = rules
+        super().__init__(rules, clock, measure)
         self.kernel = kernel
         self.planner = Planner(rules)
-        self.quarantine = Quarantine(clock)
-        rules.quarantined = self.quarantine.entries.keys()
-        self.needs_full = True
-        #: The kernel's number of foreign changes before the last full sync.
-        self.foreign_changes: int | None = None
         self._clock = clock
         self._max_chains = max_chains
-        self._measure = measure
         self._pending: set[Key] = set()
         self._written: set[ChainId] = set()  # by the present sync
         self._deletion_failures = 0  # full syncs in a row that left unused chains
@@ -77,9 +59,9 @@ class Syncer:
         self._audit = Audit(self)
 
     @property
-    def node(self) -> NodeConfig:
-        """Facts about the node that rules depend on."""
-        return self.rules.node
+    def layout(self) -> str:
+        """Layout of the dispatch rules."""
+        return "tree" if self.rules.tree else "flat"
 
     def set_node(self, store: Store, node: NodeConfig) -> None:
         """Implement ``FamilySyncer``."""
@@ -110,23 +92,6 @@ class Syncer:
         """Return when quarantined Services and failed deletions are retried, in clock seconds."""
         times = (self.quarantine.next_due(), self._deletion_at)
         return min((time for time in times if time is not None), default=None)
-
-    def summary(self) -> RulesSummary:
-        """Implement ``FamilySyncer``."""
-        rules = self.rules
-        return RulesSummary(
-            rules.services.keys(),
-            rules.total_endpoints,
-            rules.counts(),
-            "tree" if rules.tree else "flat",
-            *rules.without_local_endpoints(),
-            dict(self.quarantine.entries),
-        )
-
-    @property
-    def pending(self) -> int:
-        """Number of Services whose rules differ from what the kernel accepted last."""
-        return len(self._pending)
 
     def prepare(self, store: Store) -> None:
         """Compile what changed since the last call. ``sync`` begins with it."""

@@ -129,7 +129,7 @@ class Pipeline:
             self._checked[family] = len(kernel.inputs)
         assert self.world.notes.of(SyncFailed) == []
         for synced in self.world.families.values():
-            assert synced.syncer.summary().quarantine == {}
+            assert synced.syncer.quarantine.entries == {}
 
     def named(self) -> list[tuple[str, str]]:
         """Objects that were named so far, with the reason."""

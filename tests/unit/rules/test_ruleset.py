@@ -207,12 +207,12 @@ def test_numbers() -> None:
         assert world.rules.counts() == {
             table: sum(map(len, chains.values())) for table, chains in tables.items()
         }
-        assert world.rules.without_local_endpoints() == (1, 0)
+        assert (world.rules.no_local_internal, world.rules.no_local_external) == (1, 0)
         own = [chain for one in world.rules.services.values() for chain in own_chains(one)]
         assert world.rules.own_count == len(own) == 4
         world.store.replace_services([])
         world.update()
-        assert world.rules.without_local_endpoints() == (0, 0)
+        assert (world.rules.no_local_internal, world.rules.no_local_external) == (0, 0)
         assert world.rules.own_count == 0
         assert world.rules.counts() == {
             table: sum(map(len, chains.values())) for table, chains in world.rules.tables().items()
@@ -229,10 +229,10 @@ def test_traffic_that_is_dropped_here_is_counted() -> None:
         a=1, b=1, c=1,
     )  # fmt: skip
     world.update()
-    assert world.rules.without_local_endpoints() == (1, 3)
+    assert (world.rules.no_local_internal, world.rules.no_local_external) == (1, 3)
     world.store.put_service(service("b", "10.96.0.2"))
     world.update()
-    assert world.rules.without_local_endpoints() == (1, 2)
+    assert (world.rules.no_local_internal, world.rules.no_local_external) == (1, 2)
 
 
 def test_the_layout_by_itself_grows_a_tree_and_is_flat_again() -> None:

@@ -160,7 +160,7 @@ def test_a_service_that_was_set_aside_is_tried_again_without_spinning() -> None:
     world.kernels[V4].refuse(r"10\.0\.0\.66")
     world.now += 5
     world.handle(upsert(cluster.endpoint_slice("10.0.0.66")))
-    while not (quarantine := world.families[V4].syncer.summary().quarantine):
+    while not (quarantine := dict(world.families[V4].syncer.quarantine.entries)):
         world.wait()
     assert world.notes.of(Synced)[-1][1].quarantined.keys() == {cluster.key()}
     due = quarantine[cluster.key()].until

@@ -131,7 +131,7 @@ def test_a_rejected_service_is_quarantined_and_the_rest_is_programmed() -> None:
     assert len(world.kernel.checked) <= 8
     assert due == FIRST_DELAY
     assert BAD in world.kernel.applied[-1]
-    assert world.syncer.summary().quarantine == {}
+    assert world.syncer.quarantine.entries == {}
 
 
 def test_no_service_is_quarantined_if_the_kernel_rejects_the_empty_table() -> None:
@@ -141,8 +141,8 @@ def test_no_service_is_quarantined_if_the_kernel_rejects_the_empty_table() -> No
     with pytest.raises(RestoreError):
         world.syncer.sync(world.store)
 
-    assert world.syncer.summary().quarantine == {}
-    assert len(world.syncer.summary().services) == 8
+    assert world.syncer.quarantine.entries == {}
+    assert len(world.syncer.rules.services) == 8
 
 
 def test_a_table_of_another_version_is_deleted_first() -> None:

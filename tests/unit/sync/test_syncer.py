@@ -306,11 +306,11 @@ def test_a_new_node_view_is_a_full_sync(world: World) -> None:
     """Everything that depends on the node is written again."""
     view = NodeConfig(Family.V4, NODE, masquerade_all=True, masquerade_bit=15)
     world.syncer.set_node(world.store, view)
-    assert world.syncer.pending == 1
+    assert len(world.syncer._pending) == 1
     outcome = world.sync()
 
     assert outcome.full
-    assert world.syncer.pending == 0
+    assert len(world.syncer._pending) == 0
     assert world.kernel.texts("nat")["KUBE-MARK-MASQ"] == ["-j MARK --set-xmark 0x8000/0x8000"]
     assert world.kernel.texts("nat")[SVC][0].endswith("-j KUBE-MARK-MASQ")
     assert world.as_one()
@@ -336,7 +336,7 @@ def test_a_failed_sync_loses_nothing(world: World, refusal: RestoreErrorKind) ->
     with pytest.raises(RestoreError):
         world.sync()
     assert world.kernel.texts("nat") == before
-    assert world.syncer.pending == 1
+    assert len(world.syncer._pending) == 1
     outcome = world.sync()
 
     assert outcome.full
