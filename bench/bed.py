@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar
 
-from agent.daemon import MAX_CHAINS
+from agent.daemon.preflight import MAX_CHAINS
 from agent.kernel.backend_choice import Backend, Tool, installed
 from agent.kernel.iptables import Iptables
 from agent.kernel.nft_program import Nft

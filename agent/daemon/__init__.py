@@ -32,28 +32,22 @@ from agent.config.node_settings import address_policy, node_settings
 from agent.daemon import preflight
 from agent.daemon.event_queue import EventQueue
 from agent.daemon.kernel_check import KernelCheck
-from agent.daemon.nftables_mode import detect_nftables, nftables_parts
 from agent.daemon.shutdown import CancellableRunner, Signals, StoppedError
 from agent.kernel import agent_socket, capabilities, nfacct
-from agent.kernel.backend_choice import Backend
 from agent.kernel.connection_meter import ConnectionMeter
 from agent.kernel.conntrack_cleaner import ConntrackCleaner
-from agent.kernel.iptables import Capabilities, Iptables
-from agent.kernel.leftovers import KernelLeftovers
-from agent.kernel.nft_program import NftCapabilities
-from agent.kernel.nftables_netlink import ForeignChangeDetector, read_counter
+from agent.kernel.nftables_netlink import read_counter
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.kernel.table_monitor import TableMonitor
+from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int
 from agent.nftables.chains import TABLE
 from agent.rules.base_chains import COUNTER_INVALID
-from agent.rules.ruleset import RuleSet
 from agent.rules.service_chains import COUNTER_LOCALHOST
 from agent.serve.connection_metrics import ConnectionMetrics
 from agent.serve.health import HealthState
 from agent.serve.health_check_server import HealthCheckServer
 from agent.serve.http_message import Response
 from agent.serve.http_routes import metrics_route, probe_routes
-from agent.serve.http_server import BindError, HttpServer, Limits
+from agent.serve.http_server import BindError, HttpServer, HttpThread, Limits
 from agent.serve.metrics import Metrics, WatchMetrics
 from agent.serve.reporter import Reporter
 from agent.serve.status_page import status_routes
@@ -63,21 +57,18 @@ from agent.state.programming_latency import PendingTriggerTimes
 from agent.state.store import Store
 from agent.sync.controller import Controller, FamilySync, SourceFailedError
 from agent.sync.scheduler import SyncPeriods, SyncScheduler
-from agent.sync.syncer import Syncer
 from agent.sync.takeover import Takeover
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from agent.cluster.watch_observer import WatchObserver
     from agent.config.loader import LoadedConfig
     from agent.config.settings import Config
-    from agent.state.model import Family, NodeConfig
-    from agent.sync.family_syncer import FamilySyncer
+    from agent.state.model import Family
 
-#: Number of chains in one transaction. The time of iptables-nft-restore grows with the cube of it,
-#: and the kernel checks all other chains at each commit. On legacy each commit copies the table.
-MAX_CHAINS = {Backend.NFT: 1000, Backend.LEGACY: None}
+log = logs.get()
+
 #: Part of a core that scrapes may take: one of many series costs tens of milliseconds.
 SCRAPE_SHARE = 0.25
 #: The status page reads the rules of all Services.
@@ -128,110 +119,99 @@ def run(loaded: LoadedConfig) -> int:
     capabilities.require_net_admin()
     events = EventQueue()
     signals = Signals(lambda: events.put(None), ignore_hangup=loaded.file is not None)
-    log = logs.get()
     node = loaded.config.hostname_override
     log.info("starting", version=__version__, node=node, pid=os.getpid())
     log.info("settings that differ from the defaults", **loaded.changed())
     for remark in loaded.ignored:
         log.warning("setting has no effect", setting=remark)
-    agent = _Agent(loaded, client, events, signals)
-    try:
-        return agent.run()
-    except BindError as error:
-        log.error("cannot bind address, exiting", error=str(error))  # noqa: TRY400  no traceback
-        return 1
-    finally:
-        agent.close()
+    with agent_socket.announce(), contextlib.ExitStack() as cleanups:
+        return _Agent(loaded, client, events, signals, cleanups).run()
 
 
 class _Agent:
-    """The parts, made in order and taken down in reverse."""
+    """The parts of the agent. ``cleanups`` stops them in reverse order; the rules stay."""
 
     def __init__(
-        self, loaded: LoadedConfig, client: Client | None, events: EventQueue, signals: Signals
+        self,
+        loaded: LoadedConfig,
+        client: Client | None,
+        events: EventQueue,
+        signals: Signals,
+        cleanups: contextlib.ExitStack,
     ) -> None:
         self._config = config = loaded.config
-        self._log = logs.get()
         self._events = events
         self._signals = signals
-        self._cleanups = contextlib.ExitStack()
-        self._cleanups.enter_context(agent_socket.announce())
-        self._runner = SubprocessRunner()
-        self._settings = node_settings(config)
-        self._generations = ForeignChangeDetector()
-        self._capabilities = (
-            detect_nftables(self._runner)
+        self._cleanups = cleanups
+        self._settings = settings = node_settings(config)
+        runner = SubprocessRunner()
+        self._mode = mode = (
+            preflight.nftables_mode(runner, cleanups)
             if config.mode == "nftables"
-            else preflight.detect_iptables(config, self._runner)
+            else preflight.iptables_mode(config, runner)
         )
-        self._families = families = preflight.select_families(config, self._capabilities)
-        self._facts = preflight.write_kernel_settings(
-            config, self._settings, self._capabilities, self._runner
-        )
+        self._families = families = preflight.select_families(config, mode)
+        self._facts = preflight.write_kernel_settings(config, mode, runner)
         self._file = FileWatch(loaded, find_objects)
-        self._metrics = self._make_metrics(families)
+        self._metrics = self._make_metrics()
         watch_metrics = WatchMetrics(self._metrics)
-        self._health = HealthState(
-            config.iptables.sync_period * _LATE,
-            families,
-            api_failure=watch_metrics.api_failure,
-        )
+        self._source = self._make_source(client, watch_metrics)
+        timeout = config.iptables.sync_period * _LATE
+        self._health = HealthState(timeout, families, api_failure=watch_metrics.api_failure)
         self._ports = HealthCheckServer(
             lambda: self._health.healthy,
-            lambda port, reason: self._reporter.port_failed(port, reason),  # noqa: PLW0108  made later
+            lambda port, reason: self._reporter.port_failed(port, reason),  # noqa: PLW0108  created later
         )
         self._conntrack = ConntrackCleaner(lambda event: self._reporter(event))  # noqa: PLW0108  created later
-        self._source = self._make_source(client, watch_metrics)
         self._reporter = Reporter(
             metrics=self._metrics,
             health=self._health,
             ports=self._ports,
             flows=self._conntrack.submit,
-            create_event=EventRecorder(client, self._settings.name).record,
+            create_event=EventRecorder(client, settings.name).record,
             facts=self._describe(),
-            node=self._settings.name,
+            node=settings.name,
             watches_node=not config.manifests,
-            unavailable={} if config.ip_families else self._capabilities.missing,
+            unavailable={} if config.ip_families else mode.missing,
         )
-        self._controller = self._make_controller(families)
+        store = Store(settings.name, address_policy(config))
+        self._controller = Controller(
+            store=store,
+            families=[self._family_sync(family) for family in families],
+            settings=settings,
+            facts=self._facts,
+            report=self._reporter,
+            clock=time.monotonic,
+        )
         self._kernel_check = KernelCheck(
-            self._controller.store,
-            families,
-            self._reporter,
-            masquerade_all=config.iptables.masquerade_all,
+            store, families, self._reporter, masquerade_all=settings.masquerade_all
         )
-
-    def close(self) -> None:
-        """Take everything down; rules stay."""
-        self._cleanups.close()
-
-    # Parts -------------------------------------------------------------------------------
 
     def _describe(self) -> dict[str, str]:
         """Return versions and settings for the status."""
-        found = self._capabilities
         return {
             "node": self._settings.name,
             "agent": f"onenth {__version__}, Python {platform.python_version()}",
             "kernel": f"Linux {os.uname().release}",
-            **found.describe(),
+            self._config.mode: self._mode.description,
             "Services from": "manifests" if self._config.manifests else "the API server",
             "capabilities": capabilities.describe(),
         }
 
-    def _make_metrics(self, families: tuple[Family, ...]) -> Metrics:
-        metrics = Metrics(families)
-        found = self._capabilities
-        metrics.update("onenth_iptables_backend_info", 1, found.name, found.version)
+    def _make_metrics(self) -> Metrics:
+        metrics = Metrics(self._families)
+        metrics.update("onenth_iptables_backend_info", 1, self._mode.backend, self._mode.version)
         metrics.update("onenth_build_info", 1, __version__, platform.python_version())
         # A counter that no rule names would be a metric that says 0 whatever happens.
         for counter, name in PACKET_COUNTERS.items():
-            if any(found.counts(family, counter) for family in families):
+            if any((family, counter) in self._mode.counters for family in self._families):
                 metrics.read(name, functools.partial(nfacct.read_packets, counter))
-        if isinstance(found, NftCapabilities):
-            read = functools.partial(read_counter, families, TABLE, COUNTER_INVALID)
+        if self._config.mode == "nftables":
+            read = functools.partial(read_counter, self._families, TABLE, COUNTER_INVALID)
             metrics.read(PACKET_COUNTERS[COUNTER_INVALID], read)
-        metrics.read("onenth_conntrack_tcp_be_liberal", self._facts.tcp_be_liberal)
+        metrics.read("onenth_conntrack_tcp_be_liberal", lambda: read_int(TCP_BE_LIBERAL))
+        metrics.read("onenth_health_check_ports_open", lambda: len(self._ports.sockets))
+        metrics.read("onenth_health_check_ports_failing", lambda: len(self._ports.failed))
         return metrics
 
     def _make_source(self, client: Client | None, observer: WatchObserver) -> Source:
@@ -241,76 +221,38 @@ class _Agent:
         settings = WatchSettings(read_timeout=self._config.api_read_timeout)
         return ApiSource(client, node_name=name, settings=settings, observer=observer)
 
-    def _make_controller(self, families: tuple[Family, ...]) -> Controller:
-        store = Store(self._settings.name, address_policy(self._config))
-        found = self._capabilities
-        if isinstance(found, NftCapabilities):
-            monitor = TableMonitor(TABLE)
-            self._cleanups.callback(monitor.close)
-            parts: Callable[[NodeConfig], tuple[FamilySyncer, Takeover]] = functools.partial(
-                nftables_parts, found, monitor, CancellableRunner(self._signals), self._metrics
-            )
-        else:
-            parts = functools.partial(self._iptables_parts, found)
-        read = self._metrics.read
-        read("onenth_health_check_ports_open", lambda: len(self._ports.sockets))
-        read("onenth_health_check_ports_failing", lambda: len(self._ports.failed))
-        return Controller(
-            store=store,
-            families=[self._family_sync(family, parts) for family in families],
-            settings=self._settings,
-            facts=self._facts,
-            report=self._reporter,
-            clock=time.monotonic,
-        )
-
-    def _iptables_parts(self, found: Capabilities, view: NodeConfig) -> tuple[Syncer, Takeover]:
-        """Return what writes the rules of a family, and what replaces other proxies."""
-        family, runner = view.family, CancellableRunner(self._signals)
-        iptables = Iptables(found.tool, family, runner=runner, generations=self._generations)
-        syncer = Syncer(
-            RuleSet(view, self._config.dispatch),
-            iptables,
-            time.monotonic,
-            max_chains=MAX_CHAINS[found.backend],
-            measure=functools.partial(measure_restore, self._metrics, family),
-        )
-        return syncer, Takeover(KernelLeftovers(family, [iptables], runner))
-
-    def _family_sync(
-        self, family: Family, parts: Callable[[NodeConfig], tuple[FamilySyncer, Takeover]]
-    ) -> FamilySync:
-        periods = self._config.iptables
-        syncer, takeover = parts(node_view(family, self._settings, NodeInfo(), self._facts(family)))
-        scheduler = SyncScheduler(
-            SyncPeriods(periods.min_sync_period, periods.sync_period),
-            time.monotonic,
-            random.random,
-        )
+    def _family_sync(self, family: Family) -> FamilySync:
+        node = node_view(family, self._settings, NodeInfo(), self._facts(family))
+        measure = functools.partial(measure_restore, self._metrics, family)
+        syncer, leftovers = self._mode.create(node, CancellableRunner(self._signals), measure)
+        iptables = self._config.iptables
+        periods = SyncPeriods(iptables.min_sync_period, iptables.sync_period)
+        scheduler = SyncScheduler(periods, time.monotonic, random.random)
         triggers = PendingTriggerTimes(time.time())
-        return FamilySync(family, syncer, scheduler, triggers, takeover)
-
-    # The loop ----------------------------------------------------------------------------
+        return FamilySync(family, syncer, scheduler, triggers, Takeover(leftovers))
 
     def run(self) -> int:
         """Start the threads and work until the agent must exit. Return the exit code."""
-        self._start()
         try:
+            self._start()
             while self._signals.stop is None:
                 self._take_events()
                 if changed := self._file.changed_settings():
-                    self._log.warning("configuration changed, exiting for restart", keys=changed)
+                    log.warning("configuration changed, exiting for restart", keys=changed)
                     return 1
                 self._controller.step()
                 if self._controller.ready:
                     self._kernel_check.step()
+        except BindError as error:
+            log.error("cannot bind address, exiting", error=str(error))  # noqa: TRY400  no traceback
+            return 1
         except StoppedError:
-            self._log.info("sync interrupted between two transactions")
+            log.info("sync interrupted between two transactions")
         except SourceFailedError as error:
-            self._log.error("source of objects failed", error=str(error), refused=error.refused)
+            log.error("source of objects failed", error=str(error), refused=error.refused)  # noqa: TRY400
             return 4 if error.refused else 1
         signal = self._signals.stop
-        self._log.info("stopped, the rules stay in place", signal=signal.name if signal else "")
+        log.info("stopped, the rules stay in place", signal=signal.name if signal else "")
         return 0
 
     def _start(self) -> None:
@@ -320,50 +262,31 @@ class _Agent:
             "onenth_bind_failures_total",
             lambda: {(server.name,): server.bind_failures for server in servers},
         )
-        for server in servers:
-            self._cleanups.callback(server.stop)
-            server.start()
-        self._ports.start()
-        self._cleanups.callback(self._ports.stop)
-        self._conntrack.start()
-        self._cleanups.callback(self._conntrack.stop)
-        self._measure_connections()
+        threads: list[HttpThread | ConntrackCleaner | ConnectionMetrics]
+        threads = [*servers, self._ports, self._conntrack]
+        if (level := self._config.metrics.connections) != "off":
+            runner = SubprocessRunner()
+            meter = ConnectionMeter(self._mode.tool, self._families, runner, since_written=False)
+            threads.append(ConnectionMetrics(self._metrics, meter, level))
+        for thread in threads:
+            self._cleanups.callback(thread.stop)
+            thread.start()
         self._source.start(self._events.put)
         self._cleanups.callback(self._source.stop)
         self._cleanups.callback(self._events.close)
 
-    def _measure_connections(self) -> None:
-        level = self._config.metrics.connections
-        found = self._capabilities
-        if level != "off":
-            tool = found.tool if isinstance(found, Capabilities) else None
-            meter = ConnectionMeter(tool, self._families, self._runner, since_written=False)
-            connections = ConnectionMetrics(self._metrics, meter, level)
-            connections.start()
-            self._cleanups.callback(connections.stop)
-
     def _servers(self) -> Iterator[HttpServer]:
         hard = self._config.bind_address_hard_fail
-        if self._config.healthz_bind_address:
-            yield HttpServer(
-                "health",
-                self._config.healthz_bind_address,
-                probe_routes(self._health, self._metrics),
-                hard_fail=hard,
-            )
-        if self._config.metrics_bind_address:
-            yield HttpServer(
-                "metrics",
-                self._config.metrics_bind_address,
-                {
-                    "/healthz": lambda _: Response(200, b"ok"),
-                    "/metrics": metrics_route(self._metrics.registry),
-                    "/proxyMode": lambda _: Response(200, self._config.mode.encode()),
-                    **status_routes(self._reporter.status),
-                },
-                hard_fail=hard,
-                limits=Limits(seconds=RESPONSE_SECONDS, cpu_share=SCRAPE_SHARE),
-            )
+        if address := self._config.healthz_bind_address:
+            probes = probe_routes(self._health, self._metrics)
+            yield HttpServer("health", address, probes, hard_fail=hard)
+        if address := self._config.metrics_bind_address:
+            routes = status_routes(self._reporter.status)
+            routes["/healthz"] = lambda _: Response(200, b"ok")
+            routes["/metrics"] = metrics_route(self._metrics.registry)
+            routes["/proxyMode"] = lambda _: Response(200, self._config.mode.encode())
+            limits = Limits(seconds=RESPONSE_SECONDS, cpu_share=SCRAPE_SHARE)
+            yield HttpServer("metrics", address, routes, hard_fail=hard, limits=limits)
 
     def _take_events(self) -> None:
         """Wait for an event or for work, at most a second, and process all events."""
@@ -378,8 +301,8 @@ class _Agent:
                     return
         if self._signals.log_status:
             self._signals.log_status = False
-            self._log.info("status", status=msgspec.to_builtins(self._reporter.status()))
+            log.info("status", status=msgspec.to_builtins(self._reporter.status()))
 
     def _thread_died(self, failure: threading.ExceptHookArgs) -> None:
-        self._log.error("thread died", exc_info=failure.exc_value)
+        log.error("thread died", exc_info=failure.exc_value)
         self._events.put(SourceFailed(failure.exc_value or failure.exc_type()))

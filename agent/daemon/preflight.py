@@ -2,84 +2,121 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import contextlib
+import time
+from typing import TYPE_CHECKING, NamedTuple
 
 from agent import logs
+from agent.config.node_settings import node_settings
 from agent.kernel import facts as kernel_facts
-from agent.kernel.backend_choice import choose, require_other_backend_empty
+from agent.kernel import nft_program
+from agent.kernel.backend_choice import Backend, Tool, choose, require_other_backend_empty
 from agent.kernel.errors import HostError
-from agent.kernel.iptables import Capabilities, Iptables
+from agent.kernel.iptables import Iptables
 from agent.kernel.iptables import probe as probe_tool
+from agent.kernel.iptables_leftovers import IptablesLeftovers
+from agent.kernel.leftovers import KernelLeftovers
+from agent.kernel.nft_program import Nft
+from agent.kernel.nftables_netlink import ForeignChangeDetector
 from agent.kernel.route_localnet import enable_route_localnet
-from agent.kernel.sysctl import Outcome, apply_conntrack, shared_node_ports
-from agent.state.model import Family
+from agent.kernel.sysctl import apply_conntrack, shared_node_ports
+from agent.kernel.table_monitor import TableMonitor
+from agent.nftables.chains import TABLE
+from agent.nftables.ruleset import NftablesRuleSet
+from agent.rules.ruleset import RuleSet
+from agent.state.model import Family, NodeConfig
 from agent.state.node import needs_route_localnet
+from agent.sync.nftables_syncer import NftablesSyncer
+from agent.sync.syncer import Syncer
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from agent.config.settings import Config
-    from agent.kernel.nft_program import NftCapabilities
     from agent.kernel.subprocess_runner import Runner
-    from agent.state.node import NodeSettings
+    from agent.sync.family_syncer import FamilySyncer, Measure
+    from agent.sync.takeover import Leftovers
+
+log = logs.get()
+
+#: Number of chains in one transaction. The time of iptables-nft-restore grows with the cube of it,
+#: and the kernel checks all other chains at each commit. On legacy each commit copies the table.
+MAX_CHAINS = {Backend.NFT: 1000, Backend.LEGACY: None}
 
 
-def detect_iptables(config: Config, runner: Runner) -> Capabilities:
+class ProxyMode(NamedTuple):
+    """A proxy mode as this node supports it."""
+
+    backend: str  # legacy, nft or nftables
+    version: str  # of its program
+    description: str  # for the status
+    missing: dict[Family, str]  # IP families that do not work, with the reason
+    #: Returns the writer of a family's rules, and the leftovers that these replace.
+    create: Callable[[NodeConfig, Runner, Measure], tuple[FamilySyncer, Leftovers]]
+    tool: Tool | None = None  # of iptables
+    counters: frozenset[tuple[Family, str]] = frozenset()  # of nfacct, which rules can name
+
+
+def iptables_mode(config: Config, runner: Runner) -> ProxyMode:
     """Select the iptables backend and detect what it supports.
 
     Raises:
         HostError: a tool or a privilege is missing, or no IP family works.
         KernelError: the other backend already contains Service rules.
     """
-    log = logs.get()
     choice = choose(config.iptables.backend, runner)
     require_other_backend_empty(choice, runner)
-    counters, refused = kernel_facts.ensure_counters()
-    for name, reason in refused.items():
-        log.warning("nfacct counter unavailable, its metric is absent", counter=name, reason=reason)
-    capabilities = probe_tool(choice.tool, choice.reason, runner=runner, counters=counters)
+    tool, backend, generations = choice.tool, choice.backend.value, ForeignChangeDetector()
+    features = probe_tool(tool, runner=runner, counters=kernel_facts.ensure_counters())
     log.info(
         "iptables",
-        backend=capabilities.backend.value,
+        backend=backend,
         reason=choice.reason,
-        version=capabilities.tool.version,
-        path=str(capabilities.tool.path),
-        families=[family.value for family in capabilities.families],
+        version=tool.version,
+        path=str(tool.path),
+        families=[family.value for family in features.families],
     )
-    for family, reason in capabilities.missing.items():
+    for (family, name), error in features.uncounted.items():
+        log.warning("rules without nfacct counter", family=family.value, counter=name, reason=error)
+
+    def create(node: NodeConfig, runner: Runner, measure: Measure) -> tuple[Syncer, Leftovers]:
+        iptables = Iptables(tool, node.family, runner=runner, generations=generations)
+        rules, limit = RuleSet(node, config.dispatch), MAX_CHAINS[tool.backend]
+        syncer = Syncer(rules, iptables, time.monotonic, max_chains=limit, measure=measure)
+        return syncer, KernelLeftovers(node.family, [iptables], runner)
+
+    text = f"{backend} {tool.version} ({choice.reason})"
+    return ProxyMode(backend, tool.version, text, features.missing, create, tool, features.counters)
+
+
+def nftables_mode(runner: Runner, cleanups: contextlib.ExitStack) -> ProxyMode:
+    """Detect what nft supports. Raises HostError if it is missing, or it or Linux is too old."""
+    nft = nft_program.probe(runner)
+    families = [family.value for family in nft.families]
+    log.info("nftables", version=nft.version, path=str(nft.program), families=families)
+    monitor = cleanups.enter_context(contextlib.closing(TableMonitor(TABLE)))
+
+    def create(
+        node: NodeConfig, runner: Runner, measure: Measure
+    ) -> tuple[FamilySyncer, Leftovers]:
+        table = Nft(nft.program, node.family, runner, monitor)
+        syncer = NftablesSyncer(NftablesRuleSet(node), table, time.monotonic, measure)
+        return syncer, IptablesLeftovers(node.family, runner)
+
+    return ProxyMode("nftables", nft.version, nft.version, nft.missing, create)
+
+
+def select_families(config: Config, mode: ProxyMode) -> tuple[Family, ...]:
+    """Return the IP families to serve. Raises HostError if a configured one does not work."""
+    for family, reason in mode.missing.items():
         log.warning("IP family unavailable", family=family.value, reason=reason)
-    for (family, name), reason in capabilities.uncounted.items():
-        log.warning(
-            "rules without nfacct counter", family=family.value, counter=name, reason=reason
-        )
-    return capabilities
+        if family in config.ip_families:
+            raise HostError(f"ipFamilies contains {family.value}, which does not work: {reason}")
+    return config.ip_families or tuple(family for family in Family if family not in mode.missing)
 
 
-def select_families(
-    config: Config, capabilities: Capabilities | NftCapabilities
-) -> tuple[Family, ...]:
-    """Return the IP families to serve.
-
-    Raises:
-        HostError: a configured family does not work.
-    """
-    families = config.ip_families or capabilities.families
-    if missing := [family.value for family in families if family not in capabilities.families]:
-        reasons = "; ".join(capabilities.missing.values())
-        raise HostError(f"ipFamilies contains {', '.join(missing)}, which does not work: {reasons}")
-    return families
-
-
-def write_kernel_settings(
-    config: Config,
-    settings: NodeSettings,
-    capabilities: Capabilities | NftCapabilities,
-    runner: Runner,
-) -> kernel_facts.Facts:
-    """Write the configured kernel settings. Those that the kernel refuses are logged.
-
-    Returns:
-        The reader of everything that rules depend on.
-    """
-    log = logs.get()
+def write_kernel_settings(config: Config, mode: ProxyMode, runner: Runner) -> kernel_facts.Facts:
+    """Write the configured kernel settings, log refusals, and return the reader of the kernel."""
     if shared := shared_node_ports():
         log.warning(
             "ephemeral port range overlaps the node port range; outgoing connections may fail",
@@ -90,26 +127,15 @@ def write_kernel_settings(
         )
     outcomes = apply_conntrack(config.conntrack)
     localnet = True
-    if (
-        isinstance(capabilities, Capabilities)
-        and Family.V4 in capabilities.families
-        and needs_route_localnet(Family.V4, settings)
-    ):
-        iptables = Iptables(capabilities.tool, Family.V4, runner=runner)
+    wanted = needs_route_localnet(Family.V4, node_settings(config))
+    if wanted and mode.tool and Family.V4 not in mode.missing:
+        iptables = Iptables(mode.tool, Family.V4, runner=runner)
         outcomes.append(enable_route_localnet(lambda: iptables))
         localnet = outcomes[-1].result != "refused"
     for outcome in outcomes:
-        _log(outcome)
-    return kernel_facts.Facts(
-        capabilities,
-        localnet=localnet,
-        unreadable=lambda error: log.warning("cannot read node addresses", error=str(error)),
-    )
-
-
-def _log(outcome: Outcome) -> None:
-    change = {"name": outcome.name, "before": outcome.before, "wanted": outcome.wanted}
-    if outcome.result == "refused":
-        logs.get().warning("cannot change kernel setting", **change, reason=outcome.reason)
-    elif outcome.result == "written":
-        logs.get().info("kernel setting changed", **change)
+        change = {"name": outcome.name, "before": outcome.before, "wanted": outcome.wanted}
+        if outcome.result == "refused":
+            log.warning("cannot change kernel setting", **change, reason=outcome.reason)
+        elif outcome.result == "written":
+            log.info("kernel setting changed", **change)
+    return kernel_facts.Facts(mode.counters, localnet=localnet)

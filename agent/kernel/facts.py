@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from agent import logs
 from agent.kernel import nfacct
 from agent.kernel.addresses import list_addresses
 from agent.kernel.errors import NetlinkError, PrivilegeError
@@ -17,20 +18,23 @@ from agent.rules.service_chains import COUNTER_LOCALHOST
 from agent.state.node import KernelFacts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Container
 
-    from agent.kernel.iptables import Capabilities
-    from agent.kernel.nft_program import NftCapabilities
     from agent.state.model import Family
 
 COUNTERS = (COUNTER_INVALID, COUNTER_LOCALHOST)
 
 
-def ensure_counters() -> tuple[list[str], dict[str, str]]:
-    """Create the nfacct counters. Return those that exist, and the reason for each other one."""
-    errors = {name: _counter_error(name) for name in COUNTERS}
-    existing = [name for name, error in errors.items() if not error]
-    return existing, {name: error for name, error in errors.items() if error}
+def ensure_counters() -> list[str]:
+    """Create the nfacct counters, and return those that exist."""
+    existing = []
+    for name in COUNTERS:
+        if reason := _counter_error(name):
+            text = "nfacct counter unavailable, its metric is absent"
+            logs.get().warning(text, counter=name, reason=reason)
+        else:
+            existing.append(name)
+    return existing
 
 
 def _counter_error(name: str) -> str:
@@ -44,38 +48,19 @@ def _counter_error(name: str) -> str:
 class Facts:
     """Reads the kernel's state each time it is called."""
 
-    def __init__(
-        self,
-        capabilities: Capabilities | NftCapabilities,
-        *,
-        localnet: bool,
-        unreadable: Callable[[NetlinkError], None],
-    ) -> None:
-        """Read nothing yet.
-
-        Args:
-            capabilities: the detected features of iptables.
-            localnet: packets from 127.0.0.1 can be routed.
-            unreadable: receives the error if the addresses cannot be listed. The last ones are
-                used then.
-        """
-        self._capabilities = capabilities
+    def __init__(self, counters: Container[tuple[Family, str]], *, localnet: bool) -> None:
+        self._counters = counters  # that the rules of a family can name
         self._localnet = localnet
-        self._unreadable = unreadable
-        self._addresses: tuple[str, ...] = ()
-
-    def tcp_be_liberal(self) -> int | None:
-        """Return the sysctl that makes the INVALID rule unnecessary; None if it is unreadable."""
-        return read_int(TCP_BE_LIBERAL)
+        self._addresses: tuple[str, ...] = ()  # the last ones that could be read
 
     def __call__(self, family: Family) -> KernelFacts:
         """Return the present state for the rules of one family."""
         try:
             self._addresses = list_addresses()
         except NetlinkError as error:
-            self._unreadable(error)
+            logs.get().warning("cannot read node addresses", error=str(error))
         return KernelFacts(
-            tcp_liberal=bool(self.tcp_be_liberal()),
+            tcp_liberal=bool(read_int(TCP_BE_LIBERAL)),
             count_invalid=self._can_count(family, COUNTER_INVALID),
             count_localhost=self._can_count(family, COUNTER_LOCALHOST),
             localnet=self._localnet,
@@ -87,4 +72,4 @@ class Facts:
 
         The kernel rejects rules with a missing counter, and with them all Services with node ports.
         """
-        return self._capabilities.counts(family, counter) and not _counter_error(counter)
+        return (family, counter) in self._counters and not _counter_error(counter)

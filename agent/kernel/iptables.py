@@ -39,36 +39,11 @@ _NO_CHAIN = "No chain/target/match by that name"
 class Capabilities:
     """The features of iptables on this node, as detected at the start."""
 
-    tool: Tool  # the chosen backend's program
-    reason: str  # why that backend was chosen
     families: tuple[Family, ...]  # IP families that work
     missing: dict[Family, str]  # the reason for each other family
     #: Families with the nfacct counters that their rules can name.
     counters: frozenset[tuple[Family, str]]
     uncounted: dict[tuple[Family, str], str]  # the reason for each other counter
-
-    @property
-    def backend(self) -> Backend:
-        """The chosen backend."""
-        return self.tool.backend
-
-    @property
-    def name(self) -> str:
-        """What writes the rules."""
-        return self.tool.backend.value
-
-    @property
-    def version(self) -> str:
-        """The version of its program."""
-        return self.tool.version
-
-    def describe(self) -> dict[str, str]:
-        """Return what writes the rules, for the status."""
-        return {"iptables": f"{self.name} {self.version} ({self.reason})"}
-
-    def counts(self, family: Family, counter: str) -> bool:
-        """Whether rules of the family can name the counter."""
-        return (family, counter) in self.counters
 
 
 class Iptables:
@@ -205,7 +180,7 @@ class Iptables:
         return f"{action} with {name} failed with exit status {result.status}: {reason}{remedy}"
 
 
-def probe(tool: Tool, reason: str, *, runner: Runner, counters: Iterable[str] = ()) -> Capabilities:
+def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Capabilities:
     """Detect the IP families that work, and the existing nfacct counters that rules can name.
 
     Raises:
@@ -229,8 +204,6 @@ def probe(tool: Tool, reason: str, *, runner: Runner, counters: Iterable[str] = 
             + f". If this kernel lacks it, set iptables.backend to {tool.backend.other.value}"
         )
     return Capabilities(
-        tool=tool,
-        reason=reason,
         families=tuple(family for family in Family if family not in missing),
         missing=missing,
         counters=frozenset(counter for counter, error in errors.items() if not error),

@@ -42,30 +42,12 @@ _NOT_PERMITTED = "Operation not permitted"
 
 
 class NftCapabilities(NamedTuple):
-    """What this machine can do in nftables mode, asked once at start."""
+    """The features of nft on this node, as detected at the start."""
 
     program: Path  # path of nft
     version: str
     families: tuple[Family, ...]  # those that work
     missing: dict[Family, str]  # the error of the program for each of the others
-
-    @property
-    def name(self) -> str:
-        """What writes the rules."""
-        return "nftables"
-
-    def describe(self) -> dict[str, str]:
-        """Return what writes the rules, for the status."""
-        return {"nftables": self.version}
-
-    @property
-    def random_fully(self) -> bool:
-        """Masquerading may use random ports."""
-        return True
-
-    def counts(self, _family: Family, _counter: str) -> bool:
-        """Return whether rules can name an nfacct counter."""
-        return False
 
 
 def probe(runner: Runner) -> NftCapabilities:

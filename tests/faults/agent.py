@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import os
 
-import agent.daemon
+import agent.daemon.preflight
 from agent.cli import main
 from agent.cluster import api_source
 from agent.kernel import iptables, legacy_hashes, nft_program
@@ -38,7 +38,7 @@ def hurry() -> None:
     impatient = functools.partial(iptables.Iptables, lock_wait=LOCK_WAIT, timeout=TOOL_TIMEOUT)
     for module, name, value in (
         (agent.daemon, "WatchSettings", quick),
-        (agent.daemon, "Iptables", impatient),
+        (agent.daemon.preflight, "Iptables", impatient),
         (nft_program, "TIMEOUT", TOOL_TIMEOUT),
         (legacy_hashes, "_TIMEOUT", TOOL_TIMEOUT),
         (quarantine, "FIRST_DELAY", 1.0),

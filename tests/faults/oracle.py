@@ -107,12 +107,13 @@ class Oracle:
         self, settings: Settings, family: Family, info: NodeInfo, *, counters: bool
     ) -> NodeConfig:
         capabilities = self._probe(settings.backend)
-        if not counters and isinstance(capabilities, Capabilities):
-            capabilities = dataclasses.replace(capabilities, counters=frozenset())
+        usable = (
+            capabilities.counters if counters and isinstance(capabilities, Capabilities) else ()
+        )
 
         def ask() -> Any:
             localnet = bool(read_int(ROUTE_LOCALNET))
-            return kernel_facts.Facts(capabilities, localnet=localnet, unreadable=_raise)(family)
+            return kernel_facts.Facts(usable, localnet=localnet)(family)
 
         return node_view(family, settings.node, info, self._node.call(ask))
 
@@ -123,8 +124,8 @@ class Oracle:
         if backend not in self._capabilities:
             runner = NamespaceRunner(self._scratch)
             choice = choose(backend, runner)
-            made = self._scratch.call(kernel_facts.ensure_counters)[0]
-            found = probe(choice.tool, choice.reason, runner=runner, counters=made)
+            made = self._scratch.call(kernel_facts.ensure_counters)
+            found = probe(choice.tool, runner=runner, counters=made)
             self._capabilities[backend] = found
         for counter in kernel_facts.COUNTERS:
             self._scratch.call(nfacct.ensure, counter)
@@ -190,7 +191,3 @@ def _objects(api: FakeAPIServer) -> list[Any]:
             if stored is not None:
                 found.append(convert(kind, stored.content))
     return found
-
-
-def _raise(error: Exception) -> None:
-    raise error

@@ -252,13 +252,11 @@ def test_writers_beside_each_other_all_succeed(iptables: Iptables) -> None:
 def test_capabilities_are_probed(tool: Tool, namespace: Namespace) -> None:
     """Both families work here, counters are decided one by one, and the version is read."""
     namespace.run(["nfacct", "add", "there"])
-    found = probe(tool, "because", runner=NamespaceRunner(namespace), counters=["there", "missing"])
+    found = probe(tool, runner=NamespaceRunner(namespace), counters=["there", "missing"])
 
-    assert (found.backend, found.families, found.missing) == (tool.backend, tuple(Family), {})
+    assert (found.families, found.missing) == (tuple(Family), {})
     assert found.counters == {(Family.V4, "there"), (Family.V6, "there")}
     assert set(found.uncounted) == {(Family.V4, "missing"), (Family.V6, "missing")}
-    assert found.counts(Family.V4, "there")
-    assert not found.counts(Family.V4, "missing")
     assert PROBE_CHAIN not in namespace.run([tool.command(Family.V4)[0], "iptables-save"]).stdout
 
 
@@ -268,4 +266,4 @@ def test_missing_privilege_is_told_at_start(tool: Tool, namespace: Namespace) ->
     Path(os.environ["XTABLES_LOCKFILE"]).touch()
     Path(os.environ["XTABLES_LOCKFILE"]).chmod(0o666)
     with pytest.raises(HostError, match="NET_ADMIN"):
-        probe(tool, "because", runner=NamespaceRunner(namespace, *unprivileged))
+        probe(tool, runner=NamespaceRunner(namespace, *unprivileged))

@@ -287,18 +287,18 @@ def test_a_list_that_does_not_begin_with_the_chain_is_an_error(said: str) -> Non
 def test_a_machine_without_ipv6_has_one_family() -> None:
     """A family that the kernel lacks is left out with the reason; with none left it is fatal."""
     no = ToolResult(3, "", "ip6tables: can't initialize: Address family not supported\n")
-    found = probe(NFT, "because", runner=Script(LISTED, no))
+    found = probe(NFT, runner=Script(LISTED, no))
 
     assert found.families == (Family.V4,)
     assert "Address family not supported" in found.missing[Family.V6]
     with pytest.raises(HostError, match="neither family"):
-        probe(NFT, "because", runner=Script(no, no))
+        probe(NFT, runner=Script(no, no))
 
 
 def test_a_counter_is_not_used_if_its_rule_cannot_be_tried() -> None:
     """The reason is kept for the log. Other families are not affected."""
     locked = ToolResult(4, "", "Another app is currently holding the xtables lock.\n")
-    capabilities = probe(LEGACY, "", runner=Script(LISTED, locked, LISTED, DONE), counters=["c"])
+    capabilities = probe(LEGACY, runner=Script(LISTED, locked, LISTED, DONE), counters=["c"])
 
     assert capabilities.counters == {(Family.V6, "c")}
     assert "xtables lock" in capabilities.uncounted[Family.V4, "c"]
