@@ -162,7 +162,7 @@ class _Agent:
             lambda: self._health.healthy,
             lambda port, reason: self._reporter.port_failed(port, reason),  # noqa: PLW0108  created later
         )
-        self._conntrack = ConntrackCleaner(lambda event: self._reporter(event))  # noqa: PLW0108  created later
+        self._conntrack = ConntrackCleaner(self._metrics.update)
         self._reporter = Reporter(
             metrics=self._metrics,
             health=self._health,

@@ -15,28 +15,28 @@ from collections import defaultdict
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
+from agent import logs
 from agent.kernel import conntrack
 from agent.kernel.errors import KernelError
-from agent.sync import events
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from agent.state.model import Family
     from agent.state.udp_flows import Target, UdpTable
-    from agent.sync.events import Report
 
 #: Entries in memory at a time, and most deletions in one request.
 _BATCH = 128
 _FIRST_RETRY = 1.0
 _LONGEST_RETRY = 60.0
+_METRIC = "kubeproxy_conntrack_reconciler"
 
 
 class ConntrackCleaner:
     """Cleans the table of the network namespace in which it was started."""
 
-    def __init__(self, report: Report) -> None:
-        self._report = report
+    def __init__(self, measure: Callable[[str, float, str], None]) -> None:
+        self._measure = measure  # updates a metric of a family
         self._changed = threading.Condition()
         self._endpoints: dict[Family, UdpTable] = {}
         self._new_targets: defaultdict[Family, set[Target]] = defaultdict(set)
@@ -103,8 +103,12 @@ class ConntrackCleaner:
                 self._udp_changed.add(family)
                 self._retries[family] = retry
                 self._due.setdefault(family, time.monotonic() + retry)
-            self._report(events.FlowCleanupFailed(family, error, retry))
-        self._report(events.FlowsDeleted(family, deleted, time.monotonic() - started))
+            text = "cannot delete stale conntrack entries, retrying"
+            logs.get().warning(text, family=family.value, error=str(error), retry_seconds=retry)
+        self._measure(f"{_METRIC}_sync_duration_seconds", time.monotonic() - started, family.value)
+        self._measure(f"{_METRIC}_deleted_entries_total", deleted, family.value)
+        if deleted:
+            logs.get().info("stale conntrack entries deleted", family=family.value, number=deleted)
 
     def _delete_unanswered(self, family: Family) -> Iterator[int]:
         """Delete the entries of clients that called a new target before it had rules."""

@@ -311,20 +311,6 @@ class Reporter:
     def _flows_changed(self, event: events.FlowsChanged) -> None:
         self.flows(event.family, event.table)
 
-    @_report.register
-    def _flows_deleted(self, event: events.FlowsDeleted) -> None:
-        family, name = event.family.value, "kubeproxy_conntrack_reconciler"
-        self.metrics.update(f"{name}_sync_duration_seconds", event.seconds, family)
-        self.metrics.update(f"{name}_deleted_entries_total", event.number, family)
-        if event.number:
-            self._log.info("stale conntrack entries deleted", family=family, number=event.number)
-
-    @_report.register
-    def _flow_cleanup_failed(self, event: events.FlowCleanupFailed) -> None:
-        details = {"family": event.family.value, "error": str(event.error)}
-        text, retry = "cannot delete stale conntrack entries, retrying", event.retry_seconds
-        self._log.warning(text, **details, retry_seconds=retry)
-
     # Audits ------------------------------------------------------------------------------
 
     @_report.register

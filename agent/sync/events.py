@@ -144,19 +144,3 @@ class FlowsChanged(NamedTuple):
 
     family: Family
     table: UdpTable
-
-
-class FlowsDeleted(NamedTuple):
-    """A search for stale conntrack entries ended, and this number was deleted."""
-
-    family: Family
-    number: int
-    seconds: float
-
-
-class FlowCleanupFailed(NamedTuple):
-    """Stale UDP flows could not be deleted. The next attempt is in ``retry_seconds``."""
-
-    family: Family
-    error: Exception
-    retry_seconds: float
