@@ -11,15 +11,20 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
-from agent.cluster.objects import LABEL_SERVICE_NAME, Key, key_of
+from agent.cluster.objects import (
+    LABEL_SERVICE_NAME,
+    EndpointSlice,
+    HintTarget,
+    Key,
+    SliceEndpoint,
+    key_of,
+)
 from agent.state.addresses import can_be_endpoint, parse_ip
 from agent.state.model import Endpoint, Family
-from agent.state.services import PROTOCOLS, Problem, Report, is_label, make_problems
+from agent.state.services import Problem, Report, is_label, make_problems, read_port
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
-
-    from agent.cluster.objects import EndpointSlice, HintTarget, SliceEndpoint
 
 PortId = tuple[str, str]
 #: Endpoints by port name and protocol.
@@ -56,7 +61,8 @@ def normalize_slice(
         texts.append(f"its Service is named {service[:80]!r}, no DNS label")
     else:
         family = Family(address_type)
-        ports = _ports(endpoint_slice, texts.append)
+        checked = [read_port(spec, texts.append) for spec in endpoint_slice.ports or ()]
+        ports = tuple(filter(None, checked))
         port = ports[0][2] if ports else 0
         endpoints = tuple(
             _endpoint(entry, ip, port, local=bool(node_name) and entry.node_name == node_name)
@@ -66,22 +72,6 @@ def normalize_slice(
         state = SliceState(Key(key.namespace, service), family, ports, endpoints)
         return state, make_problems(key, texts)
     return None, make_problems(key, texts)
-
-
-def _ports(endpoint_slice: EndpointSlice, report: Report) -> tuple[tuple[str, str, int], ...]:
-    """Return the valid ports as name, protocol and number."""
-    ports: list[tuple[str, str, int]] = []
-    for port in endpoint_slice.ports or ():
-        protocol = PROTOCOLS.get(port.protocol or "TCP")
-        if port.name and not is_label(port.name):
-            report(f"port name {port.name[:80]!r} is not a DNS label")
-        elif protocol is None:
-            report(f"port {port.name!r} has the unknown protocol {str(port.protocol)[:80]!r}")
-        elif not port.port:
-            report(f"port {port.name!r} has no number")
-        else:
-            ports.append((port.name or "", protocol, port.port))
-    return tuple(ports)
 
 
 def _address(entry: SliceEndpoint, family: Family, report: Report) -> str:

@@ -18,13 +18,7 @@ from agent.state.model import Family, ServicePort
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from agent.cluster.objects import (
-        Ingress,
-        LoadBalancerStatus,
-        Service,
-        ServicePortSpec,
-        ServiceSpec,
-    )
+    from agent.cluster.objects import Ingress, Service, ServicePortSpec, ServiceSpec, SlicePort
 
 #: Ports of one Service, in the object's order.
 MOST_PORTS = 1000
@@ -134,31 +128,33 @@ def _family_ports(
     base = _base(service, family, cluster_ip, policy, report)
     ports: dict[tuple[str, str], ServicePort] = {}
     for spec in first(tuple(service.spec.ports or ()), MOST_PORTS, "ports", report):
-        port = _port(base, spec, report)
-        if port is not None:
-            if (port.port_name, port.protocol) in ports:
-                report(f"port {port.port_name!r} is there twice; the last one counts")
-            ports[port.port_name, port.protocol] = port
+        if port := read_port(spec, report):
+            name, protocol, number = port
+            if (name, protocol) in ports:
+                report(f"port {name!r} is there twice; the last one counts")
+            ports[name, protocol] = msgspec.structs.replace(
+                base, port_name=name, protocol=protocol, port=number, node_port=spec.node_port or 0
+            )
     return tuple(ports.values())
 
 
 def _check_words(service: Service, report: Report) -> None:
     """Report values that the API does not allow."""
     spec = service.spec
-    balancer = service.status.load_balancer if service.status else None
     for what, words, texts in (
         ("type", _TYPES, [spec.type]),
         ("external traffic policy", _POLICIES, [spec.external_traffic_policy]),
         ("internal traffic policy", _POLICIES, [spec.internal_traffic_policy]),
         ("session affinity", _AFFINITIES, [spec.session_affinity]),
-        ("load balancer IP mode", _MODES, [ingress.ip_mode for ingress in _ingress(balancer)]),
+        ("load balancer IP mode", _MODES, [ingress.ip_mode for ingress in _ingress(service)]),
     ):
         for text in texts:
             if text and text not in words:
                 report(f"{what} {text[:80]!r} is unknown")
 
 
-def _ingress(balancer: LoadBalancerStatus | None) -> Sequence[Ingress]:
+def _ingress(service: Service) -> Sequence[Ingress]:
+    balancer = service.status.load_balancer if service.status else None
     return (balancer.ingress if balancer else None) or ()
 
 
@@ -192,10 +188,8 @@ def _base(
         return first(tuple(permitted), most, f"{what}s", report)
 
     # Only these addresses are the destination of packets that arrive here (KEP-1860).
-    vips = _ingress(service.status.load_balancer if service.status else None)
-    balanced = read(
-        [vip.ip or "" for vip in vips if vip.ip_mode in {None, "VIP"}], "load balancer IP"
-    )
+    vips = [vip.ip or "" for vip in _ingress(service) if vip.ip_mode in {None, "VIP"}]
+    balanced = read(vips, "load balancer IP")
     ranges = read(spec.load_balancer_source_ranges or (), "load balancer source range", parse_cidr)
     everyone = any(prefix_length(cidr) == 0 for cidr in ranges)
     external_ips = read(spec.external_ips or (), "external IP")
@@ -217,7 +211,8 @@ def _base(
     )
 
 
-def _port(base: ServicePort, spec: ServicePortSpec, report: Report) -> ServicePort | None:
+def read_port(spec: ServicePortSpec | SlicePort, report: Report) -> tuple[str, str, int] | None:
+    """Return name, protocol and number of a port of a Service or a slice; None if it is invalid."""
     name = spec.name or ""
     protocol = PROTOCOLS.get(spec.protocol or "TCP")
     if name and not is_label(name):
@@ -227,9 +222,7 @@ def _port(base: ServicePort, spec: ServicePortSpec, report: Report) -> ServicePo
     elif not spec.port:
         report(f"port {name!r} has no number")
     else:
-        return msgspec.structs.replace(
-            base, port_name=name, protocol=protocol, port=spec.port, node_port=spec.node_port or 0
-        )
+        return name, protocol, spec.port
     return None
 
 

@@ -255,7 +255,7 @@ def test_long_text_is_shown_in_part() -> None:
     assert problems(endpoint_slice(family=long)) == [f"address type '{'X' * 80}' is unknown"]
     assert problems(one) == [
         f"port name '{'X' * 80}' is not a DNS label",
-        f"port None has the unknown protocol '{'X' * 80}'",
+        f"port '' has the unknown protocol '{'X' * 80}'",
     ]
 
 
