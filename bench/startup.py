@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from agent.cluster.api_source import ApiSource
 from agent.cluster.client import make_client
-from agent.cluster.source import SourceFailed
+from agent.cluster.source import Event, SourceFailed
 from agent.kernel.backend_choice import Backend
 from bench import objects
 from bench.bed import NoKernel
@@ -28,7 +28,6 @@ from tests.kernel.running import ROOT
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.cluster.source import Event
     from bench.daemon import Cluster, Clusters
     from bench.scale import Scale
 

@@ -12,13 +12,19 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import logs
-from agent.cli.actual_state import InspectionError, NoAnswerError, read_actual
+from agent.cli.actual_state import (
+    ActualTables,
+    InspectionError,
+    NoAnswerError,
+    NodeFacts,
+    TableSelection,
+    read_actual,
+)
 from agent.cli.common import print_notes
 from agent.cluster.manifest_parser import ManifestError
 from agent.cluster.manifest_source import load
 from agent.cluster.objects import Kind, Node, Service, key_of
-from agent.cluster.source import Event, ListReplaced, SourceFailed
-from agent.cluster.watch_observer import WatchObserver
+from agent.cluster.source import Event, ListReplaced, SourceFailed, WatchObserver
 from agent.config.node_settings import address_policy, node_settings
 from agent.inspect.services_from_rules import node_from
 from agent.kernel import nfacct
@@ -31,7 +37,6 @@ from agent.state.node import KernelFacts, NodeInfo, node_info, node_port_ips, no
 from agent.state.store import Store
 
 if TYPE_CHECKING:
-    from agent.cli.actual_state import ActualTables, NodeFacts, TableSelection
     from agent.config.settings import Config
     from agent.state.model import Family, NodeConfig
 

@@ -27,18 +27,23 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent import logs
-from agent.cluster.client import ApiError, StatusError
+from agent.cluster.client import Client, StatusError
 from agent.cluster.objects import SERVICE_SELECTOR, SLICE_SELECTOR, Key, Kind, Object, key_of
-from agent.cluster.source import ListReplaced, ObjectRejected, SourceError, SourceFailed
+from agent.cluster.source import (
+    ApiError,
+    Event,
+    ListReplaced,
+    ObjectRejected,
+    SourceError,
+    SourceFailed,
+    WatchEnd,
+    WatchObserver,
+)
 from agent.cluster.watch_decoder import MalformedResponseError, read_line, read_page
-from agent.cluster.watch_observer import WatchEnd, WatchObserver
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
-
-    from agent.cluster.client import Client
-    from agent.cluster.source import Event
 
 log = logs.get(component=__name__)
 

@@ -26,16 +26,18 @@ from urllib3 import Timeout, exceptions
 from urllib3.util import make_headers, parse_url
 
 from agent import __version__, logs
-from agent.cluster.credentials import SERVICE_ACCOUNT, read_kubeconfig, read_service_account
+from agent.cluster.credentials import (
+    SERVICE_ACCOUNT,
+    Credentials,
+    read_kubeconfig,
+    read_service_account,
+)
 from agent.cluster.proxy import choose_proxy
-from agent.cluster.source import SourceError
+from agent.cluster.source import ApiError, SourceError, WatchEnd, WatchObserver
 from agent.cluster.tls import describe_failure
-from agent.cluster.watch_observer import WatchEnd, WatchObserver
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
-
-    from agent.cluster.credentials import Credentials
 
 log = logs.get(component=__name__)
 
@@ -44,15 +46,6 @@ _SUCCESS = (HTTPStatus.OK, HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
 _ERROR_BYTES = 64 * 1024
 #: The longest time in seconds that a server may ask to wait.
 _MAX_RETRY_AFTER = 300.0
-
-
-class ApiError(Exception):
-    """A request failed. It can be retried after ``retry_after`` seconds."""
-
-    retry_after = 0.0
-    #: It will fail until the credentials, the permissions or the certificate change.
-    is_denied = False
-    watch_end = WatchEnd.ERROR
 
 
 class UnreachableError(ApiError):

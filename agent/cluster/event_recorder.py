@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent import logs
-from agent.cluster.client import ApiError
 from agent.cluster.objects import Key
+from agent.cluster.source import ApiError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

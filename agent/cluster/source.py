@@ -8,6 +8,7 @@ most one list of each kind on the way.
 
 from __future__ import annotations
 
+import enum
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
@@ -73,3 +74,42 @@ class Source(Protocol):
 
 class SourceError(Exception):
     """Manifests, credentials or the address of the API server cannot be used; says what to do."""
+
+
+class WatchEnd(enum.Enum):
+    """Why a watch ended; the value is for metrics."""
+
+    #: The server closed it normally.
+    CLOSED = "closed"
+    #: No data came within the read timeout.
+    SILENT = "silent"
+    #: 410: the resource version is too old.
+    EXPIRED = "expired"
+    #: The server answered with an error, or sent one in the stream.
+    ERROR = "error"
+    #: The connection failed.
+    BROKEN = "broken"
+    #: The data was not a watch event.
+    GARBLED = "garbled"
+
+
+class ApiError(Exception):
+    """A request failed. It can be retried after ``retry_after`` seconds."""
+
+    retry_after = 0.0
+    #: It will fail until the credentials, the permissions or the certificate change.
+    is_denied = False
+    watch_end = WatchEnd.ERROR
+
+
+class WatchObserver:
+    """Ignores all reports; subclasses use them. Any thread may call the methods."""
+
+    def measure(self, metric: str, value: float, *labels: str) -> None:
+        """Update a metric of ``agent.serve.metrics``."""
+
+    def contact(self, kind: Kind) -> None:
+        """The server accepted a watch, or sent a page of a list, an event or a bookmark."""
+
+    def retrying(self, kind: Kind, error: ApiError) -> None:
+        """A list or a watch failed. Until the next contact, changes do not arrive."""

@@ -9,10 +9,9 @@ from typing import TypeVar
 
 import msgspec
 
-from agent.cluster.client import ApiError, StatusError
+from agent.cluster.client import StatusError
 from agent.cluster.objects import Kind, Object, UnusableObjectError, decode, key_of
-from agent.cluster.source import Deleted, Event, ObjectRejected, Upserted
-from agent.cluster.watch_observer import WatchEnd
+from agent.cluster.source import ApiError, Deleted, Event, ObjectRejected, Upserted, WatchEnd
 
 T = TypeVar("T")
 

@@ -26,7 +26,7 @@ from agent.cluster.api_source import ApiSource, WatchSettings
 from agent.cluster.client import Client, make_client
 from agent.cluster.event_recorder import EventRecorder
 from agent.cluster.manifest_source import ManifestSource, check_watchable
-from agent.cluster.source import Source, SourceError, SourceFailed
+from agent.cluster.source import Source, SourceError, SourceFailed, WatchObserver
 from agent.config.file_watch import FileWatch
 from agent.config.node_settings import address_policy, node_settings
 from agent.daemon import preflight
@@ -62,7 +62,6 @@ from agent.sync.takeover import Takeover
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.cluster.watch_observer import WatchObserver
     from agent.config.loader import LoadedConfig
     from agent.config.settings import Config
     from agent.state.model import Family

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -18,6 +18,7 @@ from prometheus_client import (
     Gauge,
     GCCollector,
     Histogram,
+    Metric,
     PlatformCollector,
     ProcessCollector,
     disable_created_metrics,
@@ -27,15 +28,10 @@ from prometheus_client.registry import Collector
 
 from agent import logs
 from agent.cluster.objects import Kind
-from agent.cluster.watch_observer import WatchEnd, WatchObserver
+from agent.cluster.source import ApiError, WatchEnd, WatchObserver
 from agent.serve.health import ApiFailure
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from prometheus_client import Metric
-
-    from agent.cluster.client import ApiError
     from agent.state.model import Family
 
 Type = Literal["counter", "gauge", "histogram"]

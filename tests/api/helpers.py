@@ -16,8 +16,9 @@ from agent.cluster.source import (
     ObjectRejected,
     SourceFailed,
     Upserted,
+    WatchEnd,
+    WatchObserver,
 )
-from agent.cluster.watch_observer import WatchEnd, WatchObserver
 
 if TYPE_CHECKING:
     from collections.abc import Callable

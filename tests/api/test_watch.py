@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.cluster.objects import LABEL_HEADLESS, LABEL_PROXY_NAME, Key, Kind
-from agent.cluster.source import Deleted, ObjectRejected, Upserted
-from agent.cluster.watch_observer import WatchEnd
+from agent.cluster.source import Deleted, ObjectRejected, Upserted, WatchEnd
 from tests.fakes.apiserver import FakeAPIServer, Fault
 from tests.fakes.objects import endpoint_slice, node, service
 

@@ -6,15 +6,15 @@ the test, as it would end the agent.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from agent.cluster.client import StatusError
 from agent.cluster.manifest_parser import ManifestError, parse_manifest
-from agent.cluster.manifests import merge
-from agent.cluster.objects import Kind
-from agent.cluster.source import ListReplaced, ObjectRejected
+from agent.cluster.manifest_source import merge
+from agent.cluster.objects import Kind, Object
+from agent.cluster.source import Event, ListReplaced, ObjectRejected
 from agent.cluster.watch_decoder import MalformedResponseError, read_line, read_page
 from agent.state.model import Family
 from agent.sync.events import SyncFailed
@@ -25,10 +25,7 @@ from tests.grammar.grammar import check
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from typing import Any
 
-    from agent.cluster.objects import Object
-    from agent.cluster.source import Event
     from agent.rules.ruleset import Layout
 
 API_VERSIONS = {Kind.SERVICE: "v1", Kind.SLICE: "discovery.k8s.io/v1", Kind.NODE: "v1"}

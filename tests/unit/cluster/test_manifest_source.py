@@ -15,15 +15,13 @@ import structlog.testing
 import yaml
 
 from agent.cluster.manifest_parser import ManifestError
-from agent.cluster.manifest_source import ManifestSource, load
+from agent.cluster.manifest_source import Manifests, ManifestSource, load
 from agent.cluster.objects import Key, Kind, key_of
 from agent.cluster.source import Event, ListReplaced, SourceFailed
 from tests.fakes.objects import endpoint_slice, node, service
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-
-    from agent.cluster.manifests import Manifests
 
 
 def _write(path: Path, *objects: dict[str, Any]) -> Path:
