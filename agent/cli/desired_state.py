@@ -25,7 +25,7 @@ from agent.cluster.manifest_parser import ManifestError
 from agent.cluster.manifest_source import load
 from agent.cluster.objects import Kind, Node, Service, key_of
 from agent.cluster.source import Event, ListReplaced, SourceFailed, WatchObserver
-from agent.config.node_settings import address_policy, node_settings
+from agent.config.settings import Config, address_policy, node_settings
 from agent.inspect.services_from_rules import node_from
 from agent.kernel import nfacct
 from agent.nftables.ruleset import NftablesRuleSet
@@ -37,7 +37,6 @@ from agent.state.node import KernelFacts, NodeInfo, node_info, node_port_ips, no
 from agent.state.store import Store
 
 if TYPE_CHECKING:
-    from agent.config.settings import Config
     from agent.state.model import Family, NodeConfig
 
 #: Seconds that the API server has for each list, and seconds until a note says that it is slow.

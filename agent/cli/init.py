@@ -6,25 +6,18 @@ the agent, like kube-proxy's ``--init-only``.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import click
 
 from agent.cli.common import RUNTIME, Failure
-from agent.config.loader import settings_options
-from agent.config.node_settings import node_settings
+from agent.config.loader import LoadedConfig, settings_options
+from agent.config.settings import Config, node_settings
 from agent.kernel.backend_choice import choose
 from agent.kernel.iptables import Iptables
 from agent.kernel.route_localnet import enable_route_localnet
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.kernel.sysctl import apply_conntrack
+from agent.kernel.sysctl import Outcome, apply_conntrack
 from agent.state.model import Family
 from agent.state.node import needs_route_localnet
-
-if TYPE_CHECKING:
-    from agent.config.loader import LoadedConfig
-    from agent.config.settings import Config
-    from agent.kernel.sysctl import Outcome
 
 
 def prepare(config: Config) -> list[Outcome]:

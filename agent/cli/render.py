@@ -12,7 +12,7 @@ from agent.cluster.manifest_parser import ManifestError
 from agent.cluster.manifest_source import load
 from agent.cluster.objects import LABEL_ZONE
 from agent.config.loader import settings_options
-from agent.config.node_settings import address_policy, node_settings
+from agent.config.settings import address_policy, node_settings
 from agent.nftables.ruleset import NftablesRuleSet
 from agent.rules.ruleset import RuleSet
 from agent.state.model import Family

@@ -1,4 +1,7 @@
-"""Loads the configuration. Flags win over variables, the configuration file and the defaults."""
+"""Loads the configuration, and detects changes of its file, onenth's own or kube-proxy's.
+
+Flags win over variables, the configuration file and the defaults.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +11,22 @@ import inspect
 import os
 import pathlib
 import re
+import sys
+import time
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
+import yaml
 from click.core import ParameterSource
 
+from agent import logs
 from agent.config.click_options import ENV_PREFIX, SETTINGS, Setting, build, suggestion
-from agent.config.file import ONENTH, read_file
 from agent.config.value_types import as_text, split_host_port
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from agent.config.settings import Config
 
@@ -37,6 +44,16 @@ _WILDCARDS = {"0.0.0.0", "::"}  # noqa: S104  compared with, not listened on
 #: kube-proxy's defaults on a node with an IPv6 address.
 _IPV6_DEFAULTS = {"healthzBindAddress": "[::]:10256", "metricsBindAddress": "[::1]:10249"}
 _KUBECONFIG, _MANIFESTS = "clientConnection.kubeconfig", "manifests"
+#: apiVersion and kind.
+ONENTH = ("onenth.dev/v1alpha1", "OnenthConfiguration")
+KUBE_PROXY = ("kubeproxy.config.k8s.io/v1alpha1", "KubeProxyConfiguration")
+#: Values that kube-proxy writes for fields that are not set.
+_ZERO = {"", "0", "0s", "false"}
+#: Other settings can be set to zero or false in a KubeProxyConfiguration.
+_ZERO_IS_UNSET = {"iptables.syncPeriod", "iptables.minSyncPeriod"}
+#: Settings that a KubeProxyConfiguration has once for each mode.
+_OF_MODE = ("masqueradeAll", "masqueradeBit", "minSyncPeriod", "syncPeriod")
+_INTERVAL = 1.0
 
 
 @dataclass(frozen=True)
@@ -181,3 +198,120 @@ def _check(values: dict[str, Any]) -> None:
     same_address = len(hosts) == 1 or hosts & _WILDCARDS
     if len(servers) == 2 and len(ports) == 1 and 0 not in ports and same_address:
         raise click.UsageError(f"{' and '.join(_IPV6_DEFAULTS)} use the same port {ports.pop()}")
+
+
+class _TextSafeLoader(yaml.SafeLoader):
+    """Reads every scalar except null as text, like a flag. Rejects duplicate keys."""
+
+    yaml_implicit_resolvers = {  # noqa: RUF012  as in PyYAML
+        first: [resolver for resolver in resolvers if resolver[0].endswith((":null", ":merge"))]
+        for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+    }
+
+    def flatten_mapping(self, node: yaml.MappingNode) -> None:
+        """Check a mapping before it is read."""
+        keys: set[str] = set()
+        for key, _ in node.value:
+            if str(key.value) in keys:
+                raise yaml.MarkedYAMLError(None, None, f"duplicate key {key.value}", key.start_mark)
+            keys.add(str(key.value))
+        super().flatten_mapping(node)
+
+
+def read_file(file: Path) -> tuple[dict[str, str], list[str]]:
+    """Return the settings in a configuration file as text by key, and what has no effect.
+
+    Raises:
+        click.UsageError: the file cannot be used.
+    """
+    try:
+        content = yaml.load(file.read_text("utf-8"), Loader=_TextSafeLoader) or {}  # noqa: S506
+        kube_proxy = _is_kube_proxy(content)
+        values = dict(_flatten(content, ""))
+    except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
+        raise click.UsageError(f"cannot read configuration file {file}: {error}") from error
+    ignored = []
+    if kube_proxy:
+        if values.get("mode") == "nftables":
+            values |= {f"iptables.{name}": values.pop(f"nftables.{name}", "") for name in _OF_MODE}
+        elif values.get("mode") == "ipvs":
+            ignored.append(f"mode: {values.pop('mode')}")
+        values = {key: value for key, value in values.items() if not _is_unset(key, value)}
+    unknown = {key: suggestion(key, SETTINGS) for key in values if key not in SETTINGS}
+    if unknown and not kube_proxy:
+        keys = ", ".join(map("".join, unknown.items()))
+        raise click.UsageError(f"unknown keys in configuration file {file}: {keys}")
+    ignored += [f"{key}: {values.pop(key)}{hint}" for key, hint in unknown.items()]
+    return values, ignored
+
+
+def _is_kube_proxy(content: object) -> bool:
+    """Remove apiVersion and kind, and return whether they are kube-proxy's."""
+    if not isinstance(content, dict):
+        raise ValueError("expected a mapping")  # noqa: TRY004  the caller adds the file's name
+    header = {content.pop("apiVersion", None), content.pop("kind", None)} - {None}
+    if not (header <= {*ONENTH} or header <= {*KUBE_PROXY}):
+        raise ValueError(f"expected kind {ONENTH[1]} ({ONENTH[0]}) or {KUBE_PROXY[1]}")
+    return bool(header & {*KUBE_PROXY})
+
+
+def _flatten(section: dict[Any, Any], prefix: str) -> Iterator[tuple[str, str]]:
+    for name, value in section.items():
+        if isinstance(value, dict):
+            yield from _flatten(value, f"{prefix}{name}.")
+        elif isinstance(value, list):
+            yield f"{prefix}{name}", ",".join(map(str, value))
+        elif value is not None:
+            yield f"{prefix}{name}", value
+
+
+def _is_unset(key: str, value: str) -> bool:
+    """Return whether a value in a KubeProxyConfiguration means the same as no value."""
+    zero_is_unset = key not in SETTINGS or key in _ZERO_IS_UNSET
+    return not value or (zero_is_unset and value in _ZERO)
+
+
+class FileWatch:
+    """Compares the configuration file with the configuration in use.
+
+    As with kube-proxy, the agent must restart if its configuration changes, because it writes some
+    settings to the kernel with privileges that it has only at the start. ``check`` raises
+    ``click.UsageError`` if the agent cannot use a configuration.
+    """
+
+    def __init__(self, loaded: LoadedConfig, check: Callable[[Config], object]) -> None:
+        self._loaded = loaded
+        self._check = check
+        self._checked = self._latest = self._read()
+        self._next = 0.0
+
+    def changed_settings(self) -> list[str]:
+        """Return the keys of settings with another value in the file. Call it about once a second.
+
+        The file is loaded when its content has not changed for a second. An invalid file is logged.
+        """
+        if (now := time.monotonic()) < self._next:
+            return []
+        self._next = now + _INTERVAL
+        previous, self._latest = self._latest, self._read()
+        if self._latest in {None, self._checked} or self._latest != previous:
+            return []
+        self._checked = self._latest
+        log = logs.get(file=str(self._loaded.file))
+        try:
+            loaded = load(*sys.argv[2:])  # the flags of 'onenth run'
+            self._check(loaded.config)
+        except click.UsageError as error:
+            log.error("configuration file is invalid, ignoring it", error=error.format_message())  # noqa: TRY400
+            return []
+        values = self._loaded.values
+        changed = [key for key, value in loaded.values.items() if value != values[key]]
+        if not changed:
+            log.info("configuration file changed, settings are the same")
+        return changed
+
+    def _read(self) -> bytes | None:
+        try:
+            return self._loaded.file.read_bytes() if self._loaded.file else None
+        except OSError:
+            return None  # the configuration in use stays in force

@@ -27,8 +27,8 @@ from agent.cluster.client import Client, make_client
 from agent.cluster.event_recorder import EventRecorder
 from agent.cluster.manifest_source import ManifestSource, check_watchable
 from agent.cluster.source import Source, SourceError, SourceFailed, WatchObserver
-from agent.config.file_watch import FileWatch
-from agent.config.node_settings import address_policy, node_settings
+from agent.config.loader import FileWatch, LoadedConfig
+from agent.config.settings import Config, address_policy, node_settings
 from agent.daemon import preflight
 from agent.daemon.event_queue import EventQueue
 from agent.daemon.kernel_check import KernelCheck
@@ -62,8 +62,6 @@ from agent.sync.takeover import Takeover
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.config.loader import LoadedConfig
-    from agent.config.settings import Config
     from agent.state.model import Family
 
 log = logs.get()

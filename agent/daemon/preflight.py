@@ -7,7 +7,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent import logs
-from agent.config.node_settings import node_settings
+from agent.config.settings import Config, node_settings
 from agent.kernel import facts as kernel_facts
 from agent.kernel import nft_program
 from agent.kernel.backend_choice import Backend, Tool, choose, require_other_backend_empty
@@ -32,7 +32,6 @@ from agent.sync.syncer import Syncer
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from agent.config.settings import Config
     from agent.kernel.subprocess_runner import Runner
     from agent.sync.family_syncer import FamilySyncer, Measure
     from agent.sync.takeover import Leftovers

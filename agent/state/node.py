@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 #: Taint by which the cluster autoscaler announces that it will delete the node.
 TO_BE_DELETED = "ToBeDeletedByClusterAutoscaler"
+#: A value of ``nodePortAddresses`` instead of ranges: the addresses of the Node object.
 PRIMARY = "primary"
 _IP_TYPES = ("InternalIP", "ExternalIP")
 _LAST_KNOWN = "its last known addresses and pod ranges are used"
