@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Any
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from agent import __version__, logs
-from agent.serve.http_message import Request, Response, text
-from agent.serve.http_routes import metrics_route
+from agent.serve.http_message import Request, Response, metrics_route, text
 from agent.serve.http_server import HttpServer
 
 if TYPE_CHECKING:

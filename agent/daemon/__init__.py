@@ -43,15 +43,13 @@ from agent.nftables.chains import TABLE
 from agent.rules.base_chains import COUNTER_INVALID
 from agent.rules.service_chains import COUNTER_LOCALHOST
 from agent.serve.connection_metrics import ConnectionMetrics
-from agent.serve.health import HealthState
+from agent.serve.health import HealthState, probe_routes
 from agent.serve.health_check_server import HealthCheckServer
-from agent.serve.http_message import Response
-from agent.serve.http_routes import metrics_route, probe_routes
+from agent.serve.http_message import Response, metrics_route
 from agent.serve.http_server import BindError, HttpServer, HttpThread, Limits
-from agent.serve.metrics import Metrics, WatchMetrics
+from agent.serve.metrics import Metrics, WatchMetrics, measure_restore
 from agent.serve.reporter import Reporter
 from agent.serve.status_page import status_routes
-from agent.serve.sync_metrics import measure_restore
 from agent.state.node import NodeInfo, node_view
 from agent.state.programming_latency import PendingTriggerTimes
 from agent.state.store import Store
@@ -275,7 +273,7 @@ class _Agent:
     def _servers(self) -> Iterator[HttpServer]:
         hard = self._config.bind_address_hard_fail
         if address := self._config.healthz_bind_address:
-            probes = probe_routes(self._health, self._metrics)
+            probes = probe_routes(self._health, self._metrics.update)
             yield HttpServer("health", address, probes, hard_fail=hard)
         if address := self._config.metrics_bind_address:
             routes = status_routes(self._reporter.status)

@@ -15,6 +15,9 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import msgspec
+
+from agent.serve.http_message import JSON, Handler, Request, Response
 from agent.serve.status import rfc3339
 
 if TYPE_CHECKING:
@@ -135,3 +138,23 @@ class HealthState:
         limit = self.monotonic() - self._timeout
         pending = {family: health.pending_since for family, health in self.families.items()}
         return {family for family, since in pending.items() if since is not None and since <= limit}
+
+
+def probe_routes(
+    state: HealthState, count: Callable[[str, float, str], None]
+) -> dict[str, Handler]:
+    """Return the handlers of ``/healthz``, ``/livez`` and ``/readyz``, which count responses."""
+
+    def route(metric: str, probe: Callable[[], Answer]) -> Handler:
+        def handle(_: Request) -> Response:
+            answer = probe()
+            count(metric, 1, str(answer.code))
+            return Response(answer.code, msgspec.json.encode(answer.body), JSON)
+
+        return handle
+
+    return {
+        "/healthz": route("kubeproxy_proxy_healthz_total", state.healthz),
+        "/livez": route("kubeproxy_proxy_livez_total", state.livez),
+        "/readyz": route("onenth_readyz_total", state.readyz),
+    }

@@ -1,15 +1,21 @@
-"""HTTP requests and responses as values and bytes.
+"""HTTP requests and responses as values and bytes, and the response to a scrape.
 
 Requests are GET or HEAD without a body, and each response closes its connection.
 """
 
 from __future__ import annotations
 
+import gzip
 import http
 import re
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 import msgspec
+from prometheus_client.exposition import choose_encoder, gzip_accepted
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
 
 JSON = "application/json"
 TEXT = "text/plain; charset=utf-8"
@@ -80,3 +86,23 @@ def encode(response: Response, *, date: str, body: bool = True) -> bytes:
     ]
     head = "\r\n".join((*lines, "", "")).encode("latin-1")
     return head + response.body if body else head
+
+
+def metrics_route(registry: CollectorRegistry) -> Handler:
+    """Return the handler of ``/metrics``, in the format and encoding that the scraper accepts."""
+
+    def handle(request: Request) -> Response:
+        encode, content_type = choose_encoder(request.headers.get("accept", ""))
+        body = encode(registry)
+        return compressed(request, Response(200, body, content_type))
+
+    return handle
+
+
+def compressed(request: Request, response: Response) -> Response:
+    """Return the response with gzip if the client accepts it."""
+    if not gzip_accepted(request.headers.get("accept-encoding", "")):
+        return response
+    body = gzip.compress(response.body, compresslevel=1)  # a tenth of the size at any level
+    headers = (*response.headers, ("Content-Encoding", "gzip"))
+    return msgspec.structs.replace(response, body=body, headers=headers)

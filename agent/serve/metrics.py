@@ -6,9 +6,10 @@ that dashboards and alerts for it keep working. The names of all others begin wi
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -33,6 +34,8 @@ from agent.serve.health import ApiFailure
 
 if TYPE_CHECKING:
     from agent.state.model import Family
+    from agent.sync.events import Synced
+    from agent.sync.family_syncer import FamilySyncer
 
 Type = Literal["counter", "gauge", "histogram"]
 Reader = Callable[[], float | Mapping[tuple[str, ...], float] | None]
@@ -55,40 +58,40 @@ class Declaration(msgspec.Struct, frozen=True):
 _FAMILY: dict[str, tuple[str, ...]] = {"ip_family": ("IPv4", "IPv6")}
 _KIND = {"kind": tuple(kind.value for kind in Kind)}
 _SERVICE: dict[str, tuple[str, ...]] = {"ip_family": (), "service": (), "protocol": ()}
-_SYNC = "kubeproxy_sync_proxy_rules"
+SYNC = "kubeproxy_sync_proxy_rules"
 
 # fmt: off
 METRICS = tuple(itertools.starmap(Declaration, (
     # Syncs.
-    ("histogram", f"{_SYNC}_duration_seconds", _FAMILY,
+    ("histogram", f"{SYNC}_duration_seconds", _FAMILY,
      "Duration of a sync in seconds."),
     ("histogram", "kubeproxy_sync_full_proxy_rules_duration_seconds", _FAMILY,
      "Duration of a full sync in seconds."),
     ("histogram", "kubeproxy_sync_partial_proxy_rules_duration_seconds", _FAMILY,
      "Duration of a partial sync in seconds."),
-    ("gauge", f"{_SYNC}_last_timestamp_seconds", _FAMILY,
+    ("gauge", f"{SYNC}_last_timestamp_seconds", _FAMILY,
      "Time of the last successful sync, in seconds since 1970."),
-    ("gauge", f"{_SYNC}_last_queued_timestamp_seconds", _FAMILY,
+    ("gauge", f"{SYNC}_last_queued_timestamp_seconds", _FAMILY,
      "Time of the last request for a sync, in seconds since 1970."),
     ("histogram", "kubeproxy_network_programming_duration_seconds", _FAMILY,
      "Time in seconds from a change of endpoints in the cluster to its rules in the kernel."),
-    ("counter", f"{_SYNC}_endpoint_changes_total", {},
+    ("counter", f"{SYNC}_endpoint_changes_total", {},
      "Total number of changes of EndpointSlices."),
-    ("gauge", f"{_SYNC}_endpoint_changes_pending", {},
+    ("gauge", f"{SYNC}_endpoint_changes_pending", {},
      "Number of changes of EndpointSlices whose rules are not in the kernel yet."),
-    ("counter", f"{_SYNC}_service_changes_total", {},
+    ("counter", f"{SYNC}_service_changes_total", {},
      "Total number of changes of Services."),
-    ("gauge", f"{_SYNC}_service_changes_pending", {},
+    ("gauge", f"{SYNC}_service_changes_pending", {},
      "Number of changes of Services whose rules are not in the kernel yet."),
-    ("counter", f"{_SYNC}_iptables_restore_failures_total", _FAMILY,
+    ("counter", f"{SYNC}_iptables_restore_failures_total", _FAMILY,
      "Total number of failed runs of iptables-restore."),
-    ("counter", f"{_SYNC}_iptables_partial_restore_failures_total", _FAMILY,
+    ("counter", f"{SYNC}_iptables_partial_restore_failures_total", _FAMILY,
      "Total number of failed partial syncs. A full sync follows each of them."),
-    ("gauge", f"{_SYNC}_iptables_total", {"table": ()} | _FAMILY,
+    ("gauge", f"{SYNC}_iptables_total", {"table": ()} | _FAMILY,
      "Number of onenth's rules in a table (a gauge, in spite of its name)."),
-    ("gauge", f"{_SYNC}_iptables_last", {"table": ()} | _FAMILY,
+    ("gauge", f"{SYNC}_iptables_last", {"table": ()} | _FAMILY,
      "Number of rules that the last sync wrote to a table."),
-    ("gauge", f"{_SYNC}_no_local_endpoints_total",
+    ("gauge", f"{SYNC}_no_local_endpoints_total",
      {"traffic_policy": ("internal", "external")} | _FAMILY,
      "Number of Service ports with a Local traffic policy and no endpoint on this node (a gauge)."),
     ("counter", "onenth_restore_transactions_total", _FAMILY | {"result": ("accepted", "refused")},
@@ -312,3 +315,48 @@ class WatchMetrics(WatchObserver):
     def _denied_seconds(self) -> float:
         failure = self.api_failure()
         return failure.seconds if failure is not None and failure.is_denied else 0.0
+
+
+@contextlib.contextmanager
+def measure_restore(metrics: Metrics, family: Family, text: str) -> Iterator[None]:
+    """Measure the restore of an input."""
+    started = time.monotonic()
+    result = "refused"
+    try:
+        yield
+        result = "accepted"
+    finally:
+        seconds = time.monotonic() - started
+        metrics.update("onenth_restore_transactions_total", 1, family.value, result)
+        metrics.update("onenth_restore_bytes_total", len(text), family.value)
+        metrics.update("onenth_restore_duration_seconds", seconds, family.value)
+        if result == "refused":
+            metrics.update(f"{SYNC}_iptables_restore_failures_total", 1, family.value)
+
+
+def measure_sync(
+    metrics: Metrics,
+    event: Synced,
+    now: float,
+    counts: Mapping[str, int],
+    syncers: Collection[FamilySyncer],
+) -> None:
+    """Measure a successful sync; ``counts`` are the numbers of rules by table."""
+    rules, outcome = event.syncer.rules, event.outcome
+    family = event.family.value
+    update = metrics.update
+    update(f"{SYNC}_last_timestamp_seconds", now, family)
+    for moment in event.triggers:
+        seconds = max(now - moment, 0.0)
+        update("kubeproxy_network_programming_duration_seconds", seconds, family)
+    for table, total in counts.items():
+        update(f"{SYNC}_iptables_total", total, table, family)
+        update(f"{SYNC}_iptables_last", outcome.lines.get(table, 0), table, family)
+    update(f"{SYNC}_no_local_endpoints_total", rules.no_local_internal, "internal", family)
+    update(f"{SYNC}_no_local_endpoints_total", rules.no_local_external, "external", family)
+    update("onenth_set_aside_services", len(event.syncer.quarantine.entries), family)
+    services = [syncer.rules.services.keys() for syncer in syncers]
+    largest = max(services, key=len)  # so that a family without Services costs nothing
+    additional = sum(len(keys - largest) for keys in services if keys is not largest)
+    update("onenth_services", len(largest) + additional)
+    update("onenth_endpoints", sum(syncer.rules.total_endpoints for syncer in syncers))

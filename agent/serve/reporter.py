@@ -16,41 +16,33 @@ import msgspec
 
 from agent import logs
 from agent.cluster.event_recorder import NodeEvent
-from agent.cluster.objects import Kind
+from agent.cluster.objects import Key, Kind
 from agent.cluster.source import ObjectRejected
-from agent.serve.invalid_objects import InvalidObjects
+from agent.serve.metrics import SYNC, Metrics, measure_sync
 from agent.serve.status import (
     LONGEST_ERROR,
     FamilyStatus,
+    InvalidObjects,
     LoggedEvent,
     Status,
     rfc3339,
     summarize,
 )
-from agent.serve.sync_metrics import SYNC, measure_sync
-from agent.state.model import DetectLocal, Family
+from agent.state.model import Family
 from agent.sync import events
 from agent.sync.kernel_interface import RestoreError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from agent.cluster.objects import Key
     from agent.serve.health import HealthState
     from agent.serve.health_check_server import HealthCheckServer
     from agent.serve.http_server import Listener
-    from agent.serve.metrics import Metrics
     from agent.state.udp_flows import UdpTable
     from agent.sync.family_syncer import FamilySyncer
 
 #: Differences in a log line, and events in the status.
 _MOST_DIFFERENCES, _MOST_EVENTS = 10, 30
-_POD_DETECTION = {
-    None: "not detected: no traffic is treated as coming from pods",
-    DetectLocal.CIDR: "detected by source range",
-    DetectLocal.BRIDGE: "detected by bridge",
-    DetectLocal.PREFIX: "detected by interface name prefix",
-}
 
 
 @dataclass
@@ -79,7 +71,7 @@ class Reporter:
 
     def __post_init__(self) -> None:
         self._families = {key: _Family(FamilyStatus(key.value)) for key in self.health.families}
-        self._invalid = InvalidObjects(self.metrics)
+        self._invalid = InvalidObjects(self.metrics.update)
         self._log = logs.get()
         self._lock = threading.Lock()
         self._started = self.health.wall()
@@ -197,8 +189,7 @@ class Reporter:
         view = event.view
         family = self._families[view.family]
         family.why["node settings changed"] += 1
-        detection = f"{_POD_DETECTION[view.detect_local]} {view.detect_value}"
-        family.status.node_ip, family.status.pod_detection = view.ip, detection.rstrip()
+        family.status.set_node(view)
         family.node_port_ips = view.node_port_ips
         self._record(self._log.info, "node settings", **msgspec.to_builtins(view))
         limited = [each.node_port_ips for each in self._families.values() if each.node_port_ips]

@@ -7,14 +7,26 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from agent import logs
+from agent.state.model import DetectLocal, NodeConfig
 
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    from agent.cluster.objects import Key, Kind
     from agent.serve.health import ApiFailure
     from agent.sync.family_syncer import FamilySyncer
 
 #: Length of an error, and number of quarantined Services in a family.
 LONGEST_ERROR, _MOST_QUARANTINED = 500, 100
+#: Invalid objects in the status.
+_MOST_OBJECTS = 100
+_POD_DETECTION = {
+    None: "not detected: no traffic is treated as coming from pods",
+    DetectLocal.CIDR: "detected by source range",
+    DetectLocal.BRIDGE: "detected by bridge",
+    DetectLocal.PREFIX: "detected by interface name prefix",
+}
 
 
 class LoggedEvent(msgspec.Struct, frozen=True):
@@ -60,6 +72,11 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     quarantined: tuple[QuarantinedService, ...] = ()
     kernel_problems: tuple[str, ...] = ()  # settings and missing routes that stop connections
 
+    def set_node(self, node: NodeConfig) -> None:
+        """Take over the facts about the node."""
+        self.node_ip = node.ip
+        self.pod_detection = f"{_POD_DETECTION[node.detect_local]} {node.detect_value}".rstrip()
+
     def set_rules(self, syncer: FamilySyncer, clock_offset: float) -> None:
         """Take over the rules of a sync. The offset turns monotonic seconds into Unix time."""
         self.services, self.endpoints = len(syncer.rules.services), syncer.rules.total_endpoints
@@ -87,6 +104,48 @@ class Status(msgspec.Struct, frozen=True, rename="camel"):
     invalid_objects: tuple[InvalidObject, ...]
     events: tuple[LoggedEvent, ...]  # the latest ones, newest first
     event_counts: dict[str, int]  # since the start
+
+
+class InvalidObjects:
+    """Logs each problem once, and remembers it until the object is valid or deleted."""
+
+    def __init__(self, measure: Callable[[str, float, str], None]) -> None:
+        self._measure = measure
+        self._reasons: dict[tuple[Kind, Key | None], list[str]] = {}
+        self._log = logs.get()
+
+    def update(
+        self, kind: Kind, key: Key | None, reasons: Sequence[str], event: str = ""
+    ) -> set[str]:
+        """Replace the problems of an object. Log the new ones as this event, and return them."""
+        known = self._reasons.pop((kind, key), [])
+        reasons = [reason[:LONGEST_ERROR] for reason in reasons]
+        new = [reason for reason in reasons if reason not in known]
+        if reasons:
+            self._reasons[kind, key] = reasons
+        for reason in new:
+            self._log.warning(event, kind=kind.value, object=_name(key), reason=reason)
+        if known and not reasons:
+            self._log.info("object is valid again", kind=kind.value, object=_name(key))
+        if bool(known) != bool(reasons):
+            count = sum(1 for other, _ in self._reasons if other is kind)
+            self._measure("onenth_unusable_objects", count, kind.value)
+        return set(new)
+
+    def keep(self, kind: Kind, invalid: Collection[Key | None]) -> None:
+        """Remove the problems of all objects of a kind except these."""
+        for known, key in list(self._reasons):
+            if known is kind and key not in invalid:
+                self.update(kind, key, [])
+
+    def status(self) -> tuple[InvalidObject, ...]:
+        """Return the invalid objects, as far as the status has room for them."""
+        items = list(self._reasons.items())[:_MOST_OBJECTS]
+        return tuple(InvalidObject(kind.value, _name(key), (*why,)) for (kind, key), why in items)
+
+
+def _name(key: Key | None) -> str:
+    return str(key or "(no name)")
 
 
 def summarize(

@@ -22,13 +22,11 @@ from urllib.parse import unquote
 
 import msgspec
 
-from agent.serve.http_message import JSON, TEXT, Request, Response, text
-from agent.serve.http_routes import compressed
+from agent.serve.http_message import JSON, TEXT, AsyncHandler, Request, Response, compressed, text
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from agent.serve.http_message import AsyncHandler
     from agent.serve.status import Status
 
 _ONENTH = ("/usr/bin/nice", sys.executable, "-m", "agent")

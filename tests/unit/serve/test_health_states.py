@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.cluster.objects import Key
-from agent.serve.health import HealthState
+from agent.serve.health import HealthState, probe_routes
 from agent.serve.health_check_server import HealthCheckServer
-from agent.serve.http_routes import probe_routes
 from agent.serve.http_server import HttpServer
 from agent.serve.metrics import Metrics
 from agent.state.model import Family
@@ -51,7 +50,7 @@ class Agent:
         )
         self.ports = HealthCheckServer(lambda: self.state.healthy, lambda _port, _reason: None)
         self.server = HttpServer(
-            "health", "127.0.0.1:0", probe_routes(self.state, Metrics([V4, V6]))
+            "health", "127.0.0.1:0", probe_routes(self.state, Metrics([V4, V6]).update)
         )
 
     def queue(self, *families: Family) -> None:

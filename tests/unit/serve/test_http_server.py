@@ -15,9 +15,8 @@ import pytest
 import structlog.testing
 from prometheus_client.parser import text_string_to_metric_families
 
-from agent.serve.health import HealthState
-from agent.serve.http_message import Request, Response, text
-from agent.serve.http_routes import metrics_route, probe_routes
+from agent.serve.health import HealthState, probe_routes
+from agent.serve.http_message import Request, Response, metrics_route, text
 from agent.serve.http_server import BindError, HttpServer, Limits
 from agent.serve.metrics import Metrics
 from agent.state.model import Family
@@ -250,7 +249,7 @@ def test_probes_follow_the_state_and_are_counted() -> None:
     now = [0.0]
     state = HealthState(60, [Family.V4], monotonic=lambda: now[0])
     metrics = Metrics([Family.V4])
-    routes = probe_routes(state, metrics)
+    routes = probe_routes(state, metrics.update)
     with serving(HttpServer("test", ANY, routes)) as port:
         state.node_eligible = False
         state.set_pending(Family.V4)
