@@ -23,10 +23,14 @@ from agent.kernel.subprocess_runner import SubprocessRunner, find
 from agent.nftables.chains import TABLE
 from agent.rules.chain_names import KUBELET_FIREWALL, SERVICES
 from agent.state.model import Family
-from agent.sync.kernel_interface import ReadError, RestoreError, UnsupportedFamilyError
+from agent.sync.kernel_interface import (
+    ReadError,
+    RestoreError,
+    UnsupportedFamilyError,
+    restore_input,
+)
 from agent.sync.removal import cleanup_transactions, foreign_jumps
 from agent.sync.takeover import LeftoverError
-from agent.sync.transaction import restore_input
 from agent.text import counted, indented
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from agent.kernel.iptables import Iptables
 from agent.kernel.leftovers import KUBE_PROXY_TABLE, KernelLeftovers, run_all
 from agent.rules import chain_names
 from agent.state.model import Family
+from agent.sync.kernel_interface import restore_input
 from agent.sync.removal import cleanup_transactions
 from agent.sync.takeover import LeftoverError
-from agent.sync.transaction import restore_input
 
 if TYPE_CHECKING:
     from agent.kernel.backend_choice import Tool

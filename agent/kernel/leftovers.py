@@ -28,10 +28,9 @@ from agent.kernel.sysctl import NODE_PORTS
 from agent.nftables.chains import TABLE as ONENTH_TABLE
 from agent.nftables.chains import ip_keyword
 from agent.state.model import Family
-from agent.sync.kernel_interface import ReadError, RestoreError
+from agent.sync.kernel_interface import ReadError, RestoreError, restore_input
 from agent.sync.removal import ipvs_removal
 from agent.sync.takeover import LeftoverError
-from agent.sync.transaction import restore_input
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Sequence

@@ -20,7 +20,7 @@ from agent.nftables.chains import TABLE, EntryChain, ip_keyword
 from agent.nftables.ruleset import NftablesRuleSet
 from agent.state.model import Family, NodeConfig
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
-from agent.sync.nftables_kernel import ExistingTable
+from agent.sync.nftables_syncer import ExistingTable
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -96,7 +96,7 @@ def find_program() -> Path:
 
 
 class Nft:
-    """Implements ``agent.sync.nftables_kernel.NftablesKernel``."""
+    """Implements ``agent.sync.nftables_syncer.NftablesKernel``."""
 
     def __init__(
         self, program: Path, family: Family, runner: Runner, monitor: TableMonitor | None = None

@@ -11,8 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import TYPE_CHECKING, TypeVar
 
-from agent.sync.kernel_interface import RestoreError, RestoreErrorKind
-from agent.sync.transaction import TableUpdate
+from agent.sync.kernel_interface import RestoreError, RestoreErrorKind, TableUpdate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence

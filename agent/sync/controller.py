@@ -15,11 +15,19 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from agent.cluster.objects import EndpointSlice, Key, Kind, Node, Service, key_of
-from agent.cluster.source import Deleted, ListReplaced, ObjectRejected, SourceFailed, Upserted
+from agent.cluster.objects import EndpointSlice, Key, Kind, Node, Object, Service, key_of
+from agent.cluster.source import (
+    Deleted,
+    Event,
+    ListReplaced,
+    ObjectRejected,
+    SourceFailed,
+    Upserted,
+)
 from agent.state.health_check_ports import HealthCheckPortState
 from agent.state.model import Family
 from agent.state.node import (
+    KernelFacts,
     NodeInfo,
     NodeSettings,
     last_known,
@@ -27,26 +35,20 @@ from agent.state.node import (
     node_problems,
     node_view,
 )
-from agent.state.store import Change, join
+from agent.state.store import Change, Problems, Store, join
 from agent.state.udp_flows import UdpServices
 from agent.sync import events
-from agent.sync.conflict_detector import ConflictDetector
 from agent.sync.kernel_interface import ReadError, RestoreError
-from agent.sync.takeover import LeftoverError
+from agent.sync.takeover import ConflictDetector, LeftoverError, Takeover
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
-    from agent.cluster.objects import Object
-    from agent.cluster.source import Event
-    from agent.state.node import KernelFacts
     from agent.state.programming_latency import PendingTriggerTimes
     from agent.state.services import Problem
-    from agent.state.store import Problems, Store
     from agent.sync.events import Report
     from agent.sync.family_syncer import FamilySyncer
     from agent.sync.scheduler import SyncScheduler
-    from agent.sync.takeover import Takeover
 
 
 class SourceFailedError(Exception):

@@ -23,9 +23,9 @@ from agent.rules import chain_names
 from agent.rules.base_chains import CANARY_TABLES, static_chains
 from agent.rules.dispatch import ChainId
 from agent.rules.ruleset import ServiceChains, iter_chains
+from agent.sync.kernel_interface import TableUpdate, restore_input
 from agent.sync.kernel_view import KernelView, jumps_by_chain
 from agent.sync.reject_rules import RejectRules, targets_and_rules
-from agent.sync.transaction import TableUpdate, restore_input
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator

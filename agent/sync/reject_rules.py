@@ -18,7 +18,7 @@ from agent.iptables.rule import Destination, DestinationPort, Jump, Protocol, Un
 from agent.iptables.rule_parser import parse_canonical, parse_rule
 from agent.rules import chain_names
 from agent.rules.service_chains import DispatchChain
-from agent.sync.transaction import TableUpdate
+from agent.sync.kernel_interface import TableUpdate
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

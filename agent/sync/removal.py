@@ -21,7 +21,7 @@ from agent.iptables.rule_parser import canonical, parse_canonical
 from agent.rules import chain_names
 from agent.rules.base_chains import BASE_CHAINS, CANARY_TABLES, JUMPS
 from agent.sync.bisect import PROBE_CHAIN
-from agent.sync.transaction import TableUpdate
+from agent.sync.kernel_interface import TableUpdate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

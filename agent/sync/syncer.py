@@ -17,11 +17,16 @@ from typing import TYPE_CHECKING
 from agent.sync.audit import Audit
 from agent.sync.bisect import rejected_rules
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, Outcome
-from agent.sync.kernel_interface import Kernel, RestoreError, RestoreErrorKind
+from agent.sync.kernel_interface import (
+    Kernel,
+    RestoreError,
+    RestoreErrorKind,
+    TableUpdate,
+    restore_input,
+)
 from agent.sync.kernel_view import KernelView, read_view
 from agent.sync.planner import Planner, delete_chains
 from agent.sync.quarantine import retry_delay
-from agent.sync.transaction import TableUpdate, restore_input
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""Replace a kube-proxy that ran in another mode, without a gap.
+"""Replace a kube-proxy that ran in another mode, and detect a proxy that still runs.
 
 Its nftables table, or its virtual servers (ipvs), may translate packets before onenth's rules do,
 to endpoints that no longer exist. They are deleted once onenth's own rules are in the kernel, so
@@ -8,7 +8,11 @@ reports the conflict and deletes nothing, because the other proxy would only wri
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Protocol
+
+#: Number of latest audits that count, and how many of them with drift are a conflict.
+_AUDITS, _WITH_DRIFT = 10, 3
 
 
 class LeftoverError(Exception):
@@ -63,3 +67,28 @@ class Takeover:
         finally:
             self._remaining = self._leftovers.find() if found else found
         return found - self._remaining
+
+
+class ConflictDetector:
+    """Detects that another program keeps changing onenth's rules, such as a second kube-proxy.
+
+    Drift that a sync repairs for good is an accident. Drift that returns after each repair is a
+    conflict. onenth reports it and goes on repairing, because the other program's rules may be
+    wrong.
+    """
+
+    def __init__(self) -> None:
+        self.ongoing = False  # another program keeps changing the rules
+        self._audits: deque[bool] = deque(maxlen=_AUDITS)
+
+    def update(self, *, drift: bool, returned: bool) -> bool:
+        """Record an audit, and return whether ``ongoing`` changed.
+
+        Args:
+            drift: the audit found drift.
+            returned: leftovers of another proxy exist again, which alone proves a conflict.
+        """
+        self._audits.append(drift)
+        before = self.ongoing
+        self.ongoing = returned or sum(self._audits) >= (1 if before else _WITH_DRIFT)
+        return self.ongoing is not before

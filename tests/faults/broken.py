@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from agent.cluster import api_source, client
 from agent.cluster.source import ListReplaced, Upserted
-from agent.sync import audit, conflict_detector, controller, family_syncer, syncer
+from agent.sync import audit, controller, family_syncer, syncer, takeover
 from agent.sync.kernel_interface import RestoreError
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def _trusts_silence() -> None:
 
 def _keeps_quiet() -> None:
     """Somebody else keeps writing its rules, and it just repairs them."""
-    _replace(conflict_detector.ConflictDetector, "update", lambda _self, **_: False)
+    _replace(takeover.ConflictDetector, "update", lambda _self, **_: False)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from agent.sync.conflict_detector import ConflictDetector
 from agent.sync.events import ConflictChanged
+from agent.sync.takeover import ConflictDetector
 from tests.fakes import cluster
 from tests.fakes.world import V4, World
 

@@ -7,8 +7,7 @@ from agent.nftables.ruleset import NftablesRuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from agent.sync.kernel_interface import RestoreError, RestoreErrorKind
-from agent.sync.nftables_kernel import ExistingTable
-from agent.sync.nftables_syncer import NftablesSyncer
+from agent.sync.nftables_syncer import ExistingTable, NftablesSyncer
 from agent.sync.quarantine import FIRST_DELAY
 from tests.fakes.objects import cluster, convert
 

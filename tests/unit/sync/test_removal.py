@@ -12,9 +12,9 @@ from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from agent.sync import removal
+from agent.sync.kernel_interface import restore_input
 from agent.sync.removal import cleanup_transactions, foreign_jumps, is_ours
 from agent.sync.syncer import Syncer
-from agent.sync.transaction import restore_input
 from tests.fakes.cluster import NODE, endpoint_slice, service
 from tests.fakes.kernel import FakeKernel
 from tests.fakes.walk import UNTRANSLATED, Packet, fate
