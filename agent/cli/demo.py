@@ -24,15 +24,12 @@ from agent.cli.status import StatusError, fetch
 from agent.config.click_options import ENV_PREFIX
 from agent.inspect.connection_stats import p_value
 from agent.testbed import testbed
-from agent.testbed.namespaces import NamespaceError
-from agent.testbed.testbed import Testbed
+from agent.testbed.namespaces import NamespaceError, Tally
+from agent.testbed.testbed import Pod, Testbed
 from agent.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-
-    from agent.testbed.processes import Tally
-    from agent.testbed.testbed import Pod
 
 CLUSTER_IP = "10.96.0.10"
 PORT = 80

@@ -1,7 +1,7 @@
 """Client that opens many connections at once and counts the answers of each server.
 
 Run as ``python -m agent.testbed.load_client ADDRESS PORT --count 3000``. It prints one JSON object
-(see ``processes.Tally``). Each connection has a source port of its own, sends a line, and waits for
+(see ``Tally``). Each connection has a source port of its own, sends a line, and waits for
 the server's answer. A UDP "connection" is a socket of its own.
 
 With ``--hold`` the connections stay open. For each line on standard input, the client sends a

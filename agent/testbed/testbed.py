@@ -26,7 +26,7 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from agent.testbed import namespaces, processes
+from agent.testbed import namespaces
 from agent.testbed.namespaces import Namespace
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ class Testbed(contextlib.ExitStack):
         self, namespace: Namespace, argv: Sequence[str], **options: Any
     ) -> subprocess.Popen[str]:
         """Start a process that ends with the testbed; ``options`` are those of ``Popen``."""
-        return self.enter_context(processes.Child(namespace.popen(argv, **options))).process
+        return self.enter_context(namespaces.Child(namespace.popen(argv, **options))).process
 
     def serve(
         self,
@@ -127,11 +127,11 @@ class Testbed(contextlib.ExitStack):
         *,
         ports: Sequence[int] = (PORT,),
         protocols: Sequence[str] = ("tcp",),
-    ) -> list[processes.Child]:
+    ) -> list[namespaces.Child]:
         """Start servers in pods, by default in all, and return when they listen."""
         servers = [
             self.enter_context(
-                processes.start_server(pod.namespace, pod.name, ports=ports, protocols=protocols)
+                namespaces.start_server(pod.namespace, pod.name, ports=ports, protocols=protocols)
             )
             for pod in ((*self.pods, *self.remote_pods) if pods is None else pods)
         ]
@@ -141,15 +141,15 @@ class Testbed(contextlib.ExitStack):
 
     def start_client(
         self, namespace: Namespace, address: str, port: int, **options: Any
-    ) -> processes.Client:
+    ) -> namespaces.Client:
         """Start a client in the background; ``options`` are those of ``start_client``."""
-        return self.enter_context(processes.start_client(namespace, address, port, **options))
+        return self.enter_context(namespaces.start_client(namespace, address, port, **options))
 
     def connect(
         self, namespace: Namespace, address: str, port: int, **options: Any
-    ) -> processes.Tally:
+    ) -> namespaces.Tally:
         """Open connections and return their outcomes; ``options`` are those of ``start_client``."""
-        with processes.start_client(namespace, address, port, **options) as client:
+        with namespaces.start_client(namespace, address, port, **options) as client:
             return client.tally()
 
     def _build(self) -> None:

@@ -27,12 +27,10 @@ from typing import TYPE_CHECKING, Any
 
 from pyroute2 import netns
 
-from agent.testbed.processes import Child
+from agent.testbed.namespaces import Child, Namespace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
-
-    from agent.testbed.namespaces import Namespace
 
 #: Seconds for an answer; a SYN that is lost is sent again after one.
 PATIENCE = 3.0

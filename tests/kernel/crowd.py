@@ -19,7 +19,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Self
 
-from agent.testbed import processes
+from agent.testbed import namespaces
 from agent.testbed.testbed import NODE_IPS
 from tests.kernel import shapes
 
@@ -121,7 +121,7 @@ def held_targets() -> list[Target]:
     return [(ip, 80) for number in range(COMMON) if _pods(number, "small") for ip in _ips(number)]
 
 
-def lead_nowhere(node: Namespace, nowhere: Namespace) -> processes.Child:
+def lead_nowhere(node: Namespace, nowhere: Namespace) -> namespaces.Child:
     """Let a server in a place of its own answer what no rule translates or rejects."""
     node.run(["ip", "link", "add", "dead", "type", "veth", "peer", "eth0", "netns", nowhere.name])
     ends = (("192.0.2.1/30", "fd00:ffff::1/64"), ("192.0.2.2/30", "fd00:ffff::2/64"))
@@ -137,7 +137,7 @@ def lead_nowhere(node: Namespace, nowhere: Namespace) -> processes.Child:
         node.run(["ip", "route", "add", ours, "via", gateway])
         nowhere.run(["ip", "route", "add", "default", "via", back])
         nowhere.run(["ip", "route", "add", "local", ours, "dev", "lo"])
-    server = processes.start_server(nowhere, NOWHERE, ports=[80])
+    server = namespaces.start_server(nowhere, NOWHERE, ports=[80])
     server.read_line(10)
     return server
 

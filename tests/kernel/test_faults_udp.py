@@ -23,7 +23,7 @@ from tests.kernel.shapes import TARGET, endpoint, port, service
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from agent.testbed.processes import Client
+    from agent.testbed.namespaces import Client
     from tests.kernel.smallcluster import SmallCluster
 
 FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=shapes.FAMILIES)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.testbed import processes
+from agent.testbed import namespaces
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.kernel import shapes
 from tests.kernel.dialer import Call, dial_all
@@ -242,7 +242,7 @@ def test_every_cell_of_the_table(
     """
     cluster = clusters(backend, layout)
     ports = [30000 + number for number in range(1, len(CASES) + 1)]
-    decoy = processes.start_server(cluster.bed.node, "decoy", ports=ports, protocols=PROTOCOLS)
+    decoy = namespaces.start_server(cluster.bed.node, "decoy", ports=ports, protocols=PROTOCOLS)
     with decoy, cluster.putting(*objects(cluster.bed)), network_behind(cluster.bed):
         decoy.read_line(10)
         branches = "TREE" in str(cluster.agent.tables())

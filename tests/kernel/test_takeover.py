@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from agent.testbed.processes import Client
+    from agent.testbed.namespaces import Client
     from tests.fakes.apiserver import FakeAPIServer
 
 pytestmark = [

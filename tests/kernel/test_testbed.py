@@ -12,13 +12,11 @@ import pytest
 
 from agent.testbed import namespaces
 from agent.testbed.echo_server import has_protocol
-from agent.testbed.namespaces import RUN_DIR, Namespace, NamespaceError
+from agent.testbed.namespaces import RUN_DIR, Namespace, NamespaceError, Tally
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT, Testbed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    from agent.testbed.processes import Tally
 
 ROOT = Path(__file__).parents[2]
 FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
