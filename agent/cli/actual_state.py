@@ -27,9 +27,8 @@ from agent.iptables.tokenizer import ParseError
 from agent.kernel.addresses import list_addresses
 from agent.kernel.backend_choice import Backend, choose, installed
 from agent.kernel.errors import HostError, KernelError, ToolMissingError
-from agent.kernel.iptables_leftovers import IptablesLeftovers
 from agent.kernel.kernel_queries import THIS_KERNEL
-from agent.kernel.leftovers import KUBE_PROXY_TABLE, KernelLeftovers
+from agent.kernel.leftovers import KUBE_PROXY_TABLE, IptablesLeftovers, KernelLeftovers
 from agent.kernel.nftables_netlink import has_table
 from agent.kernel.routes import interface_towards, source_towards
 from agent.kernel.ruleset_reader import is_ruleset, parse_ruleset, read_ruleset

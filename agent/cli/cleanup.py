@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections import Counter
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -14,12 +13,12 @@ from agent.cli.common import HOST, RUNTIME, Failure, print_notes
 from agent.iptables.save_parser import parse_save
 from agent.iptables.tokenizer import ParseError
 from agent.kernel.agent_socket import agent_is_running
-from agent.kernel.backend_choice import installed
-from agent.kernel.errors import HostError, ToolMissingError
+from agent.kernel.backend_choice import Tool, available_tools, installed
+from agent.kernel.errors import HostError
 from agent.kernel.iptables import Iptables
 from agent.kernel.leftovers import KUBE_PROXY_TABLE, KernelLeftovers, NftablesTables
 from agent.kernel.nftables_netlink import has_table
-from agent.kernel.subprocess_runner import SubprocessRunner, find
+from agent.kernel.subprocess_runner import Runner, SubprocessRunner, find
 from agent.nftables.chains import TABLE
 from agent.rules.chain_names import KUBELET_FIREWALL, SERVICES
 from agent.state.model import Family
@@ -30,13 +29,8 @@ from agent.sync.kernel_interface import (
     restore_input,
 )
 from agent.sync.removal import cleanup_transactions, foreign_jumps
-from agent.sync.takeover import LeftoverError
+from agent.sync.takeover import LeftoverError, Leftovers
 from agent.text import counted, indented
-
-if TYPE_CHECKING:
-    from agent.kernel.backend_choice import Tool
-    from agent.kernel.subprocess_runner import Runner
-    from agent.sync.takeover import Leftovers
 
 
 class Removed(msgspec.Struct, frozen=True):
@@ -67,7 +61,7 @@ def clean(backend: str | None, *, dry_run: bool, only_leftovers: bool = False) -
         HostError: a privilege is missing, or neither iptables nor nft is installed.
     """
     runner = SubprocessRunner()
-    tools = _installed_tools(runner)
+    tools = available_tools(runner) if find("nft") else [*filter(None, installed(runner).values())]
     tables = (KUBE_PROXY_TABLE,) if only_leftovers else (KUBE_PROXY_TABLE, TABLE)
     results = []
     for tool in tools:
@@ -106,20 +100,11 @@ def _kube_proxy_serves(runner: Runner) -> bool:
     """Return whether kube-proxy has finished its first sync: its last step writes the rules."""
     if any(has_table(family, KUBE_PROXY_TABLE) for family in Family):
         return True
-    for tool, family in itertools.product(_installed_tools(runner), Family):
+    for tool, family in itertools.product(available_tools(runner), Family):
         with contextlib.suppress(ReadError):
             if f"\n-A {SERVICES} " in tool.save(family, runner):
                 return True
     return False
-
-
-def _installed_tools(runner: Runner) -> list[Tool]:
-    try:
-        return [tool for tool in installed(runner).values() if tool is not None]
-    except ToolMissingError:
-        if find("nft") is None:
-            raise
-        return []
 
 
 def _clean_tables(tool: Tool, family: Family, runner: Runner, *, dry_run: bool) -> Removed:

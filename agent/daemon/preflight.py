@@ -14,8 +14,7 @@ from agent.kernel.backend_choice import Backend, Tool, choose, require_other_bac
 from agent.kernel.errors import HostError
 from agent.kernel.iptables import Iptables
 from agent.kernel.iptables import probe as probe_tool
-from agent.kernel.iptables_leftovers import IptablesLeftovers
-from agent.kernel.leftovers import KernelLeftovers
+from agent.kernel.leftovers import IptablesLeftovers, KernelLeftovers
 from agent.kernel.nft_program import Nft
 from agent.kernel.nftables_netlink import ForeignChangeDetector
 from agent.kernel.route_localnet import enable_route_localnet

@@ -142,6 +142,11 @@ class BackendChoice:
         )
 
 
+def available_tools(runner: Runner) -> list[Tool]:
+    """Return the programs of the backends that are installed, if any."""
+    return [tool for backend in Backend if (tool := _find_tool(backend, runner))]
+
+
 def installed(runner: Runner) -> dict[Backend, Tool | None]:
     """Return the programs of both backends. Raises ToolMissingError if neither is installed."""
     tools = {backend: _find_tool(backend, runner) for backend in Backend}

@@ -1,5 +1,6 @@
-"""Find and remove what another proxy mode left in the kernel: nftables, or kube-proxy's ipvs.
+"""Find and remove what another proxy mode left in the kernel.
 
+- iptables: all chains and jumps, if onenth runs in nftables mode.
 - nftables: one table per family, ``kube-proxy`` or ``onenth``, with everything in it.
 - ipvs: virtual servers, their addresses on the interface ``kube-ipvs0``, IP sets, and chains and
   jumps that match these sets. onenth's own sync replaces the chains that both modes have.
@@ -13,30 +14,29 @@ from __future__ import annotations
 
 import errno
 import socket
+from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.iptables.save_parser import parse_save
 from agent.iptables.tokenizer import ParseError
+from agent.kernel import nftables_netlink
+from agent.kernel.backend_choice import Backend, Tool, available_tools, holds_services
 from agent.kernel.errors import KernelError, NetlinkError
+from agent.kernel.iptables import Iptables
 from agent.kernel.netlink import FAMILIES, Channel, attribute, messages, string, values
 from agent.kernel.nftables_netlink import has_table
+from agent.kernel.subprocess_runner import Runner
 from agent.kernel.subprocess_runner import find as find_program
 from agent.kernel.sysctl import NODE_PORTS
 from agent.nftables.chains import TABLE as ONENTH_TABLE
 from agent.nftables.chains import ip_keyword
+from agent.rules import chain_names
 from agent.state.model import Family
 from agent.sync.kernel_interface import ReadError, RestoreError, restore_input
-from agent.sync.removal import ipvs_removal
+from agent.sync.removal import cleanup_transactions, ipvs_removal
 from agent.sync.takeover import LeftoverError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Sequence
-
-    from agent.kernel.iptables import Iptables
-    from agent.kernel.subprocess_runner import Runner
 
 KUBE_PROXY_TABLE = "kube-proxy"
 _INTERFACE = "kube-ipvs0"
@@ -63,6 +63,13 @@ _IPSET_MODULE = Path("/sys/module/ip_set")
 #: The attributes that identify a virtual server (linux/ip_vs.h).
 _SERVER_KEY = ("af", "protocol", "addr", "port")
 _TIMEOUT = 30.0
+#: A leftover and its removal. A step without a name prepares the next ones.
+_Step = tuple[str, Callable[[], None]]
+#: Tables of the legacy backend that exist in this network namespace.
+_LEGACY_TABLES = {
+    Family.V4: Path("/proc/thread-self/net/ip_tables_names"),
+    Family.V6: Path("/proc/thread-self/net/ip6_tables_names"),
+}
 
 
 class NftablesTables:
@@ -74,20 +81,31 @@ class NftablesTables:
         self._names = names
 
     def find(self) -> frozenset[str]:
-        """Return the tables that exist. Raises LeftoverError if the kernel cannot be read."""
-        return frozenset(f"nftables table {table}" for table in self._existing())
+        """Return the names of all leftovers. Raises LeftoverError if the kernel cannot be read."""
+        return frozenset(name for name, _ in self._read() if name)
 
     def remove(self) -> None:
-        """Delete the tables. Raises LeftoverError if one could not be deleted."""
-        run_all(partial(self._delete, table) for table in self._existing())
+        """Run all steps of the removal, also if some fail. Raises LeftoverError with all errors."""
+        errors = []
+        for _, step in self._read():
+            try:
+                step()
+            except (KernelError, LeftoverError, ReadError, RestoreError, ParseError) as error:
+                errors.append(str(error))
+        if errors:
+            raise LeftoverError("; ".join(errors))
 
-    def _existing(self) -> list[str]:
-        """Return family and name of each table, as nft writes them."""
-        ip = ip_keyword(self._family)
+    def _read(self) -> list[_Step]:
         try:
-            return [f"{ip} {name}" for name in self._names if has_table(self._family, name)]
+            return list(self._steps())
         except KernelError as error:
-            raise LeftoverError(f"cannot look for nftables tables: {error}") from error
+            raise LeftoverError(f"cannot look for leftovers of kube-proxy: {error}") from error
+
+    def _steps(self) -> Iterator[_Step]:
+        for name in self._names:
+            if has_table(self._family, name):
+                table = f"{ip_keyword(self._family)} {name}"
+                yield f"nftables table {table}", partial(self._delete, table)
 
     def _delete(self, table: str) -> None:
         program = find_program("nft")
@@ -102,8 +120,8 @@ class NftablesTables:
             raise LeftoverError(f"{' '.join(argv)} failed: {' '.join(result.err.split())}")
 
 
-class KernelLeftovers:
-    """The leftovers of one family; implements ``agent.sync.takeover.Leftovers``."""
+class KernelLeftovers(NftablesTables):
+    """Tables of one family, and the leftovers of the ipvs mode."""
 
     def __init__(
         self,
@@ -114,37 +132,17 @@ class KernelLeftovers:
         tables: Sequence[str] = (KUBE_PROXY_TABLE, ONENTH_TABLE),
         keep_connections: bool = True,  # keep virtual servers while they have connections
     ) -> None:
-        self._family = family
+        super().__init__(family, runner, tables)
         self._backends = backends
         self._keep_connections = keep_connections
-        self._tables = NftablesTables(family, runner, tables)
 
-    def find(self) -> frozenset[str]:
-        """Return names of all leftovers. Raises LeftoverError if the kernel cannot be read."""
-        try:
-            names = [f"IP set {name}" for name in _ip_sets(self._family)]
-        except KernelError as error:
-            raise LeftoverError(f"cannot look for leftovers of kube-proxy: {error}") from error
-        if _has_interface():
-            names.append(f"interface {_INTERFACE} with its virtual servers")
-        return self._tables.find().union(names)
-
-    def remove(self) -> None:
-        """Remove all leftovers except virtual servers with connections.
-
-        Raises:
-            LeftoverError: some could not be removed. All others were.
-        """
-        steps: list[Callable[[], None]] = [self._tables.remove]
-        try:
-            if sets := _ip_sets(self._family):
-                steps += [partial(_remove_chains, iptables) for iptables in self._backends]
-                steps += [partial(_destroy_set, name) for name in sets]
-        except KernelError as error:
-            raise LeftoverError(f"cannot look for leftovers of kube-proxy: {error}") from error
-        if _has_interface():
-            steps.append(self._remove_virtual_servers)
-        run_all(steps)
+    def _steps(self) -> Iterator[_Step]:
+        yield from super()._steps()
+        if sets := _ip_sets(self._family):
+            yield from (("", partial(_remove_chains, iptables)) for iptables in self._backends)
+            yield from ((f"IP set {name}", partial(_destroy_set, name)) for name in sets)
+        if any(name == _INTERFACE for _, name in socket.if_nameindex()):
+            yield f"interface {_INTERFACE} with its virtual servers", self._remove_virtual_servers
 
     def _remove_virtual_servers(self) -> None:
         """Delete the family's virtual servers, and the interface if the other family has none."""
@@ -165,16 +163,33 @@ class KernelLeftovers:
             ) from error
 
 
-def run_all(steps: Iterable[Callable[[], None]]) -> None:
-    """Run all steps of a removal, also if some fail. Raises LeftoverError with all errors."""
-    errors = []
-    for step in steps:
-        try:
-            step()
-        except (KernelError, LeftoverError, ReadError, RestoreError, ParseError) as error:
-            errors.append(str(error))
-    if errors:
-        raise LeftoverError("; ".join(errors))
+class IptablesLeftovers(KernelLeftovers):
+    """The leftovers in nftables mode, which include onenth's or kube-proxy's iptables rules."""
+
+    def __init__(self, family: Family, runner: Runner) -> None:
+        super().__init__(family, [], runner, tables=[KUBE_PROXY_TABLE])
+        self._tools = available_tools(runner)
+
+    def _steps(self) -> Iterator[_Step]:
+        # Rules first, because the kernel keeps an IP set while a rule matches it.
+        for tool in filter(self._has_rules, self._tools):
+            yield f"iptables rules ({tool.backend.value})", partial(self._remove_rules, tool)
+        yield from super()._steps()
+
+    def _remove_rules(self, tool: Tool) -> None:
+        iptables = Iptables(tool, self._family, runner=self._runner)
+        for transaction in cleanup_transactions(parse_save(iptables.save_all())):
+            iptables.restore(restore_input(transaction))
+
+    def _has_rules(self, tool: Tool) -> bool:
+        if tool.backend is Backend.NFT:
+            return chain_names.SERVICES in nftables_netlink.chain_names(self._family, "nat")
+        names = _LEGACY_TABLES[self._family]
+        return (
+            names.exists()
+            and "nat" in names.read_text("ascii").split()
+            and holds_services(tool, self._family, self._runner)
+        )
 
 
 def _remove_chains(iptables: Iptables) -> None:
@@ -207,10 +222,6 @@ def _destroy_set(name: str) -> None:
             f"cannot delete IP set {name}: a rule of another program uses it; delete that rule,"
             f" which 'iptables-save | grep {name}' shows"
         ) from error
-
-
-def _has_interface() -> bool:
-    return any(name == _INTERFACE for _, name in socket.if_nameindex())
 
 
 def has_connection(table: Path, addresses: Container[str]) -> bool:
