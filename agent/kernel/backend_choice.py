@@ -31,16 +31,15 @@ from agent.kernel.errors import (
     OtherBackendError,
     PrivilegeError,
     ToolMissingError,
+    as_read_error,
 )
 from agent.kernel.save_by_chain import is_refused, save_by_chain
-from agent.kernel.subprocess_runner import find
+from agent.kernel.subprocess_runner import Runner, find
 from agent.state.model import Family
 from agent.sync.kernel_interface import ReadError, UnsupportedFamilyError
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-    from agent.kernel.subprocess_runner import Runner
 
 _HINT = re.compile(r"^:(?:KUBE-IPTABLES-HINT|KUBE-KUBELET-CANARY)", re.MULTILINE)
 _SERVICES = re.compile(r"^:KUBE-SERVICES ", re.MULTILINE)
@@ -101,15 +100,13 @@ class Tool:
         """
         argv = [*self.command(family, "-save"), *(["-c"] if counters else [])]
         argv += ["-t", table] if table else []
-        try:
+        with as_read_error():
             result = runner.run(argv, timeout=timeout)
             if self.backend is Backend.NFT and is_refused(result):
                 restore = self.command(family, "-restore")
                 return save_by_chain(
                     restore, family, runner, table=table, counters=counters, timeout=timeout
                 )
-        except KernelError as error:
-            raise ReadError(str(error)) from error
         if result.status == 0:
             return result.out
         reason = " ".join(result.err.split())[:400] or "no error message"

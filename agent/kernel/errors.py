@@ -2,6 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+from typing import TYPE_CHECKING
+
+from agent.sync.kernel_interface import ReadError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
 #: Advice for a missing privilege.
 REMEDY = (
     "run as root, or in a container with the capability NET_ADMIN (and NET_RAW for the legacy"
@@ -47,3 +55,12 @@ class UnsupportedError(NetlinkError):
 
 class DumpInterruptedError(NetlinkError):
     """A table changed while it was read, so some of its entries may be missing."""
+
+
+@contextlib.contextmanager
+def as_read_error() -> Iterator[None]:
+    """Turn these errors into the ``ReadError`` after which a sync or an audit is retried."""
+    try:
+        yield
+    except KernelError as error:
+        raise ReadError(str(error)) from error

@@ -11,24 +11,21 @@ host. nft needs no lock, because the kernel detects conflicts and the program tr
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.kernel import legacy_hashes, nftables_netlink, restore_errors
 from agent.kernel.backend_choice import PRIVILEGE, Backend, Tool
-from agent.kernel.errors import REMEDY, HostError, KernelError
+from agent.kernel.errors import REMEDY, HostError, KernelError, as_read_error
 from agent.kernel.save_by_chain import is_refused, read_refused_chain
 from agent.state.model import Family
 from agent.sync.bisect import PROBE_CHAIN
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Collection, Iterable
 
     from agent.kernel.subprocess_runner import Runner, ToolResult
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: Time limit of a program in seconds, including the wait for the lock. A transaction takes two.
 TIMEOUT = 120.0
@@ -76,33 +73,29 @@ class Iptables:
             if self._generations:
                 self._generations.foreign_changes(own=f"\n{text}".count("\nCOMMIT"))
             return
-        failure = restore_errors.parse(result.status, result.err, text)
-        table = restore_errors.rejected_table(failure, text)
+        kind, line = restore_errors.parse(result.status, result.err, text)
+        table = restore_errors.rejected_table(kind, line, text)
         if table and self.tool.backend is Backend.LEGACY and not self._can_write(table):
-            failure = dataclasses.replace(failure, refusal=RestoreErrorKind.BUSY)
+            kind = RestoreErrorKind.BUSY
         message = self._failure("restoring a transaction", result)
-        stderr = restore_errors.shorten(result.err)
-        raise RestoreError(message, failure.refusal, line=failure.line, stderr=stderr)
+        raise RestoreError(message, kind, line=line, stderr=restore_errors.shorten(result.err))
 
-    def save(self, table: str) -> str:
-        """Return a table as ``iptables-save -t TABLE`` prints it."""
-        return self._read(
-            self.tool.save, self.family, self._runner, table=table, timeout=self._timeout
-        )
+    @as_read_error()
+    def save(self, table: str = "") -> str:
+        """Return a table, by default all existing ones, as ``iptables-save`` prints it."""
+        return self.tool.save(self.family, self._runner, table=table, timeout=self._timeout)
 
-    def save_all(self) -> str:
-        """Return all existing tables as ``iptables-save`` prints them."""
-        return self._read(self.tool.save, self.family, self._runner, timeout=self._timeout)
-
+    @as_read_error()
     def chains(self, table: str) -> set[str]:
         """Return the names of the table's chains."""
         if self.tool.backend is Backend.NFT:
-            return self._read(nftables_netlink.chain_names, self.family, table)
+            return nftables_netlink.chain_names(self.family, table)
         if names := self.hashes(table, ()):
             return set(names)
         lines = self.save(table).splitlines()
         return {line[1:].split(" ", 1)[0] for line in lines if line.startswith(":")}
 
+    @as_read_error()
     def hashes(self, table: str, chains: Collection[str]) -> dict[str, bytes] | None:
         """Return a hash of the rules of each chain that exists.
 
@@ -110,7 +103,7 @@ class Iptables:
         python-iptables has failed. It is not tried again then.
         """
         if self.tool.backend is Backend.NFT:
-            return self._read(nftables_netlink.hashes, self.family, table, chains)
+            return nftables_netlink.hashes(self.family, table, chains)
         if table != "nat" or not self.has_library:
             return None
         try:
@@ -128,19 +121,14 @@ class Iptables:
         """Return a number that rises when another program changes any rule; None on legacy."""
         return self._generations.foreign_changes() if self._generations else None
 
-    def _read(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function and turn its errors into ``ReadError``."""
-        try:
-            return function(*args, **kwargs)
-        except KernelError as error:
-            raise ReadError(str(error)) from error
-
+    @as_read_error()
     def chain(self, table: str, chain: str) -> list[str] | None:
         """Return the chain's rules as ``-A CHAIN ...`` lines, or None if it does not exist.
 
         Of a chain with a rule that another program wrote with nft, only jumps are known.
         """
-        result = self._list(table, chain)
+        argv = [*self.tool.command(self.family), *self._wait, "-t", table, "-S", chain]
+        result = self._runner.run(argv, timeout=self._timeout)
         if result.status == 0:
             head, *rules = result.out.splitlines() or [""]
             if head.split()[:2] not in (["-P", chain], ["-N", chain]):
@@ -151,7 +139,7 @@ class Iptables:
         if _NO_CHAIN in result.err:
             return None
         if is_refused(result):
-            return self._read(read_refused_chain, self.family, table, chain)
+            return read_refused_chain(self.family, table, chain)
         raise ReadError(self._failure(f"listing chain {chain} of table {table}", result))
 
     def _can_write(self, table: str) -> bool:
@@ -168,10 +156,6 @@ class Iptables:
             return self._runner.run(argv, stdin=text, timeout=self._timeout)
         except KernelError as error:
             raise RestoreError(str(error), RestoreErrorKind.BROKEN, line=None, stderr="") from error
-
-    def _list(self, table: str, chain: str) -> ToolResult:
-        argv = [*self.tool.command(self.family), *self._wait, "-t", table, "-S", chain]
-        return self._read(self._runner.run, argv, timeout=self._timeout)
 
     def _failure(self, action: str, result: ToolResult) -> str:
         name = f"{self.tool.command(self.family)[1]} ({self.tool.backend.value})"

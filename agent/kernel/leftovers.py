@@ -178,7 +178,7 @@ class IptablesLeftovers(KernelLeftovers):
 
     def _remove_rules(self, tool: Tool) -> None:
         iptables = Iptables(tool, self._family, runner=self._runner)
-        for transaction in cleanup_transactions(parse_save(iptables.save_all())):
+        for transaction in cleanup_transactions(parse_save(iptables.save())):
             iptables.restore(restore_input(transaction))
 
     def _has_rules(self, tool: Tool) -> bool:
@@ -193,7 +193,7 @@ class IptablesLeftovers(KernelLeftovers):
 
 
 def _remove_chains(iptables: Iptables) -> None:
-    transaction = ipvs_removal(parse_save(iptables.save_all()))
+    transaction = ipvs_removal(parse_save(iptables.save()))
     if transaction:
         iptables.restore(restore_input(transaction))
 

@@ -8,14 +8,9 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.kernel import nftables_netlink, restore_errors
-from agent.kernel.errors import (
-    REMEDY,
-    HostError,
-    KernelError,
-    ToolMissingError,
-)
+from agent.kernel.errors import REMEDY, HostError, KernelError, ToolMissingError, as_read_error
 from agent.kernel.leftovers import KUBE_PROXY_TABLE
-from agent.kernel.subprocess_runner import find
+from agent.kernel.subprocess_runner import Runner, find
 from agent.nftables.chains import TABLE, EntryChain, ip_keyword
 from agent.nftables.ruleset import NftablesRuleSet
 from agent.state.model import Family, NodeConfig
@@ -25,19 +20,11 @@ from agent.sync.nftables_syncer import ExistingTable
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from agent.kernel.subprocess_runner import Runner
     from agent.kernel.table_monitor import TableMonitor
 
 TIMEOUT = 120.0
 _VERSION_TIMEOUT = 10.0
 _VERSION = re.compile(r"v(\d+(?:\.\d+)+)")
-#: Another attempt may succeed after these.
-_TRANSIENT = (
-    "Resource temporarily unavailable",
-    "Interrupted system call",
-    "No buffer space available",
-    "Cannot allocate memory",
-)
 _NOT_PERMITTED = "Operation not permitted"
 
 
@@ -117,18 +104,14 @@ class Nft:
 
     def existing(self) -> ExistingTable:
         """Implement ``NftablesKernel``."""
-        try:
+        with as_read_error():
             chains = nftables_netlink.chain_names(self._family, TABLE)
             return ExistingTable(chains, nftables_netlink.set_names(self._family, TABLE))
-        except KernelError as error:
-            raise ReadError(str(error)) from error
 
     def has_kube_proxy_table(self) -> bool:
         """Implement ``NftablesKernel``."""
-        try:
+        with as_read_error():
             return nftables_netlink.has_table(self._family, KUBE_PROXY_TABLE)
-        except KernelError as error:
-            raise ReadError(str(error)) from error
 
     def foreign_changes(self) -> int:
         """Implement ``NftablesKernel``."""
@@ -150,7 +133,7 @@ class Nft:
         if finished.status < 0 or _NOT_PERMITTED in finished.err:
             kind = RestoreErrorKind.BROKEN
             text += f"; {REMEDY}" if finished.status > 0 else ""
-        elif any(phrase in finished.err for phrase in _TRANSIENT):
+        elif any(phrase in finished.err for phrase in restore_errors.TRANSIENT):
             kind = RestoreErrorKind.BUSY
         raise RestoreError(text, kind, line=None, stderr=stderr)
 

@@ -13,20 +13,20 @@ The backends report errors in different ways (iptables 1.8.9 and 1.8.11):
 
 from __future__ import annotations
 
-import dataclasses
 import re
 
 from agent.sync.kernel_interface import RestoreErrorKind
 
+#: The kind of an error and its 1-based line, None if unknown.
+RestoreFailure = tuple[RestoreErrorKind, int | None]
 _LIMIT = 4096
 _NFT = re.compile(r"line (?P<line>\d+): (?P<what>\w+) failed \((?P<why>[^)]*)\)")
 _LINE = re.compile(r"(?:Error occurred at line: |\bline |COMMIT expected at line )(?P<line>\d+)")
 _MISSING_CHAIN = re.compile(r"Chain '(?P<chain>[^']+)' does not exist")
 _BUSY = "Device or resource busy"
-#: Texts of EAGAIN, EBUSY, EINTR, ENOBUFS and ENOMEM, after which another attempt may succeed.
-_TRANSIENT = (
+#: Texts of EAGAIN, EINTR, ENOBUFS and ENOMEM, after which another attempt may succeed.
+TRANSIENT = (
     "Resource temporarily unavailable",
-    _BUSY,
     "Interrupted system call",
     "No buffer space available",
     "Cannot allocate memory",
@@ -53,36 +53,28 @@ _BROKEN = (
 )
 
 
-@dataclasses.dataclass(frozen=True)
-class RestoreFailure:
-    """The kind of an error and its 1-based line, None if unknown."""
-
-    refusal: RestoreErrorKind
-    line: int | None
-
-
 def parse(status: int, stderr: str, text: str) -> RestoreFailure:
     """Return the error that a program with this exit status and output reports for its input."""
     if status < 0 or _contains(stderr, _BROKEN):  # negative: killed by a signal
-        return RestoreFailure(RestoreErrorKind.BROKEN, None)
+        return RestoreErrorKind.BROKEN, None
     if _contains(stderr, _LOCKED):
-        return RestoreFailure(RestoreErrorKind.LOCKED, None)
+        return RestoreErrorKind.LOCKED, None
     if errors := list(_NFT.finditer(stderr)):
         return _from_nft(errors)
     has_resources = not _contains(stderr, _NO_RESOURCES)
     if has_resources and (match := _LINE.search(stderr)):
         line = int(match["line"])
-        return RestoreFailure(RestoreErrorKind.INPUT, _line_of_jump(stderr, text, line) or line)
-    if not has_resources or _contains(stderr, _TRANSIENT):
-        return RestoreFailure(RestoreErrorKind.BUSY, None)
+        return RestoreErrorKind.INPUT, _line_of_jump(stderr, text, line) or line
+    if not has_resources or _contains(stderr, (*TRANSIENT, _BUSY)):
+        return RestoreErrorKind.BUSY, None
     # Status 2 means an invalid parameter (xtables.h). After other errors no Service is quarantined.
-    return RestoreFailure(RestoreErrorKind.INPUT if status == 2 else RestoreErrorKind.BROKEN, None)
+    return RestoreErrorKind.INPUT if status == 2 else RestoreErrorKind.BROKEN, None
 
 
-def rejected_table(failure: RestoreFailure, text: str) -> str:
+def rejected_table(kind: RestoreErrorKind, number: int | None, text: str) -> str:
     """Return the table if the error is at its COMMIT line, otherwise an empty string."""
-    lines = text.splitlines()[: failure.line or 0]
-    if failure.refusal is not RestoreErrorKind.INPUT or lines[-1:] != ["COMMIT"]:
+    lines = text.splitlines()[: number or 0]
+    if kind is not RestoreErrorKind.INPUT or lines[-1:] != ["COMMIT"]:
         return ""
     return [line[1:] for line in lines if line.startswith("*")][-1]
 
@@ -104,9 +96,9 @@ def _from_nft(errors: list[re.Match[str]]) -> RestoreFailure:
     for error in errors:
         # A chain with jumps to it is "busy" until they are deleted.
         has_jumps = error["why"] == _BUSY and error["what"].endswith("_DEL")
-        if has_jumps or error["why"] not in _TRANSIENT:
-            return RestoreFailure(RestoreErrorKind.INPUT, int(error["line"]))
-    return RestoreFailure(RestoreErrorKind.BUSY, int(errors[0]["line"]))
+        if has_jumps or error["why"] not in (*TRANSIENT, _BUSY):
+            return RestoreErrorKind.INPUT, int(error["line"])
+    return RestoreErrorKind.BUSY, int(errors[0]["line"])
 
 
 def _line_of_jump(stderr: str, text: str, commit: int) -> int | None:

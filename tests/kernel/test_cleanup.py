@@ -59,7 +59,7 @@ def test_it_removes_exactly_ours_although_services_are_there(
     (removed,) = namespace.call(clean, backend.value, dry_run=False)
     assert before == [removed]
     assert removed.items == ("8 chains and 3 jumps",)
-    left = namespace.call(iptables.save_all)
+    left = namespace.call(iptables.save)
     chains = {line.split()[0] for line in left.splitlines() if line.startswith((":KUBE", ":OTH"))}
     assert chains == {":OTHERS", ":KUBE-IPTABLES-HINT"}
     rules = [line for line in left.splitlines() if line.startswith("-A")]

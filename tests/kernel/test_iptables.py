@@ -104,10 +104,10 @@ def test_what_a_transaction_does_not_name_stays(iptables: Iptables) -> None:
 
 
 def test_tables_that_do_not_exist_are_not_made_by_reading_all(iptables: Iptables) -> None:
-    """save_all lists what is there; on legacy a table that nobody used is not."""
-    before = iptables.save_all()
+    """save lists what is there; on legacy a table that nobody used is not."""
+    before = iptables.save()
     iptables.restore("*filter\n:ONE - [0:0]\nCOMMIT\n")
-    after = iptables.save_all()
+    after = iptables.save()
 
     assert ":ONE" not in before
     assert ":ONE - [0:0]" in after

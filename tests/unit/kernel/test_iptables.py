@@ -9,7 +9,7 @@ from agent.kernel import backend_choice, subprocess_runner
 from agent.kernel.backend_choice import Backend, BackendChoice, Tool
 from agent.kernel.errors import HostError, ToolMissingError, ToolTimeoutError
 from agent.kernel.iptables import Iptables, probe
-from agent.kernel.restore_errors import RestoreFailure, parse, rejected_table, shorten
+from agent.kernel.restore_errors import parse, rejected_table, shorten
 from agent.kernel.subprocess_runner import ToolResult
 from agent.state.model import Family
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
@@ -192,7 +192,7 @@ def test_what_the_tools_say_is_understood(
     status: int, stderr: str, refusal: RestoreErrorKind, line: int | None
 ) -> None:
     """Recorded complaints of both backends give the kind and the line that they mean."""
-    assert parse(status, stderr, TEXT) == RestoreFailure(refusal, line)
+    assert parse(status, stderr, TEXT) == (refusal, line)
 
 
 def test_the_jump_is_looked_for_in_its_own_table() -> None:
@@ -201,7 +201,7 @@ def test_the_jump_is_looked_for_in_its_own_table() -> None:
     text = f"{first}*nat\n-A Y -j NONE-LONGER\n-A Z -g NONE\n-A Z -j A\nCOMMIT\n"
     stderr = "Chain 'NONE' does not exist\nError occurred at line: 8\n"
 
-    assert parse(2, stderr, text) == RestoreFailure(RestoreErrorKind.INPUT, 6)
+    assert parse(2, stderr, text) == (RestoreErrorKind.INPUT, 6)
 
 
 def test_the_table_of_a_rejected_commit() -> None:
@@ -215,7 +215,7 @@ def test_the_table_of_a_rejected_commit() -> None:
         (RestoreErrorKind.LOCKED, 5): "",
     }
 
-    assert {key: rejected_table(RestoreFailure(*key), text) for key in tables} == tables
+    assert {key: rejected_table(*key, text) for key in tables} == tables
 
 
 def test_a_long_complaint_keeps_both_ends() -> None:
