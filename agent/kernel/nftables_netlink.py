@@ -12,6 +12,7 @@ Messages and attributes: ``linux/netfilter/nf_tables.h``.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import hashlib
 import re
@@ -56,14 +57,13 @@ _COUNTS_SIZE = 4 + 2 * 12
 _JUMP = re.compile(re.escape(attribute(1, b"\xff\xff\xff\xfd")) + rb"..\x02\0([^\0]+)\0", re.DOTALL)
 
 
-def generation() -> int:
-    """Return the number that rises with every change of an nftables ruleset."""
-    with Channel() as channel:
+def generation() -> int | None:
+    """Return the number that rises with every change of a ruleset; None after an error."""
+    with contextlib.suppress(KernelError), Channel() as channel:
         for answer in channel.request("reading the generation", 0, _GET_GENERATION):
-            attributes = values(answer)
-            if _GENERATION_ID in attributes:
-                return int.from_bytes(attributes[_GENERATION_ID], "big")
-    raise NetlinkError("the kernel returned no generation", errno.ENODATA)
+            if number := values(answer).get(_GENERATION_ID):
+                return int.from_bytes(number, "big")
+    return None
 
 
 def chain_names(family: Family, table: str) -> set[str]:
@@ -214,10 +214,7 @@ class ForeignChangeDetector:
 
         ``own`` is the number of tables that this process has committed since the last call.
         """
-        try:
-            current = generation()
-        except KernelError:
-            current = None
+        current = generation()
         if current is None or self._last is None or current != self._last + own:
             self._foreign += 1
         self._last = current

@@ -18,7 +18,6 @@ import sys
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from agent.kernel.errors import KernelError
 from agent.kernel.netlink import FAMILIES, HEADER_SIZE, messages, values
 from agent.kernel.nftables_netlink import generation
 
@@ -63,7 +62,7 @@ class TableMonitor:
 
         If the body raises an error, the kernel has not accepted the transaction.
         """
-        before, own = _generation(), 1
+        before, own = generation(), 1
         self._read()
         self.close()
         try:
@@ -73,7 +72,7 @@ class TableMonitor:
             raise
         finally:
             self._open()
-            after = _generation()
+            after = generation()
             if before is None or after is None or after != before + own:
                 self._count_all()
 
@@ -122,10 +121,3 @@ class TableMonitor:
             kind = int.from_bytes(message[4:6], sys.byteorder)
             if kind >> 8 == _SUBSYSTEM and values(message).get(_TABLE) == self._table:
                 self._changes[message[HEADER_SIZE]] += 1
-
-
-def _generation() -> int | None:
-    try:
-        return generation()
-    except KernelError:
-        return None
