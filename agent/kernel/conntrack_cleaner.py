@@ -37,13 +37,12 @@ class ConntrackCleaner:
 
     def __init__(self, measure: Callable[[str, float, str], None]) -> None:
         self._measure = measure  # updates a metric of a family
-        self._changed = threading.Condition()
+        self._lock = threading.Lock()
         self._endpoints: dict[Family, UdpTable] = {}
         self._new_targets: defaultdict[Family, set[Target]] = defaultdict(set)
         self._udp_changed: set[Family] = set()  # since the last pass over UDP entries
-        self._due: dict[Family, float] = {}
-        self._retries: dict[Family, float] = {}
-        self._stopping = False
+        self._pending: set[Family] = set()
+        self._wake, self._stopping = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="conntrack", daemon=True)
 
     def start(self) -> None:
@@ -52,57 +51,45 @@ class ConntrackCleaner:
 
     def stop(self) -> None:
         """Stop the thread after the request that it is sending."""
-        with self._changed:
-            self._stopping = True
-            self._changed.notify()
+        self._stopping.set()
+        self._wake.set()
         if self._thread.is_alive():
             self._thread.join()
 
     def submit(self, family: Family, endpoints: UdpTable) -> None:
         """Set the present endpoints; entries that lead elsewhere are deleted soon."""
-        with self._changed:
+        with self._lock:
             before = self._endpoints.get(family)
             if before is None or before.flows != endpoints.flows:
                 self._udp_changed.add(family)
             self._endpoints[family] = endpoints
             self._new_targets[family] |= endpoints.new_targets
-            self._due[family] = 0.0
-            self._retries.pop(family, None)
-            self._changed.notify()
+            self._pending.add(family)
+            self._wake.set()
 
     def _run(self) -> None:
-        not_before = 0.0
-        while (family := self._next(not_before)) is not None:
-            started = time.thread_time()
-            self._clean(family)
-            not_before = time.monotonic() + time.thread_time() - started
+        retry = _FIRST_RETRY
+        while not self._stopping.is_set():
+            # Without new endpoints, a family is pending only after a failure.
+            is_new = self._wake.wait(retry if self._pending else None)
+            retry = _FIRST_RETRY if is_new else min(2 * retry, _LONGEST_RETRY)
+            with self._lock:
+                self._wake.clear()
+                families, self._pending = self._pending, set()
+            for family in families:
+                started = time.thread_time()
+                self._clean(family, retry)
+                self._stopping.wait(time.thread_time() - started)
 
-    def _next(self, not_before: float) -> Family | None:
-        """Wait for the next family that is due, and for a time; None at the end."""
-        with self._changed:
-            while not self._stopping:
-                family = min(self._due, key=self._due.__getitem__, default=None)
-                if family is None:
-                    self._changed.wait()
-                    continue
-                seconds = max(self._due[family], not_before) - time.monotonic()
-                if seconds <= 0:
-                    del self._due[family]
-                    return family
-                self._changed.wait(seconds)
-        return None
-
-    def _clean(self, family: Family) -> None:
+    def _clean(self, family: Family, retry: float) -> None:
         started, deleted = time.monotonic(), 0
         try:
             for number in chain(self._delete_unanswered(family), self._delete_stale(family)):
                 deleted += number
         except KernelError as error:
-            retry = min(self._retries.get(family, _FIRST_RETRY / 2) * 2, _LONGEST_RETRY)
-            with self._changed:
+            with self._lock:
                 self._udp_changed.add(family)
-                self._retries[family] = retry
-                self._due.setdefault(family, time.monotonic() + retry)
+                self._pending.add(family)
             text = "cannot delete stale conntrack entries, retrying"
             logs.get().warning(text, family=family.value, error=str(error), retry_seconds=retry)
         self._measure(f"{_METRIC}_sync_duration_seconds", time.monotonic() - started, family.value)
@@ -112,7 +99,7 @@ class ConntrackCleaner:
 
     def _delete_unanswered(self, family: Family) -> Iterator[int]:
         """Delete the entries of clients that called a new target before it had rules."""
-        with self._changed:
+        with self._lock:
             targets = frozenset(self._new_targets[family])
         if not targets:
             return
@@ -123,7 +110,7 @@ class ConntrackCleaner:
         )
         while batch := list(islice(entries, _BATCH)):
             yield conntrack.delete(family, batch)
-        with self._changed:
+        with self._lock:
             self._new_targets[family] -= targets
 
     def _delete_stale(self, family: Family) -> Iterator[int]:
@@ -132,7 +119,7 @@ class ConntrackCleaner:
             return
         self._udp_changed.discard(family)
         entries = conntrack.connections(family, "udp")
-        while not self._stopping and (batch := list(islice(entries, _BATCH))):
+        while not self._stopping.is_set() and (batch := list(islice(entries, _BATCH))):
             is_stale = self._endpoints[family].is_stale
             stale = [entry for entry in batch if is_stale(entry.destination, entry.endpoint)]
             if stale:
