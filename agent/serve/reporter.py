@@ -145,9 +145,8 @@ class Reporter:
     @_report.register
     def _list_checked(self, event: events.ListChecked) -> None:
         self._invalid.keep(event.kind, event.invalid)
-
-    @_report.register
-    def _first_list_complete(self, event: events.FirstListComplete) -> None:
+        if event.kind in self._listed:
+            return
         self._listed.add(event.kind)
         self.health.lists_complete = self._listed.issuperset(Kind)
         for family in self._families.values():

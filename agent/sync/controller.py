@@ -156,7 +156,6 @@ class Controller:
         self._report(events.ListChecked(event.kind, rejected_keys | invalid.keys()))
         if event.kind not in self._listed:
             self._listed.add(event.kind)
-            self._report(events.FirstListComplete(event.kind))
             if self.ready:
                 self._request(set(Family))
 

@@ -44,12 +44,6 @@ class ListChecked(NamedTuple):
     invalid: Collection[Key | None]
 
 
-class FirstListComplete(NamedTuple):
-    """The first list of a kind is complete."""
-
-    kind: Kind
-
-
 class NodeChanged(NamedTuple):
     """The Node object changed. ``info`` is None if there is no such object."""
 
