@@ -49,7 +49,6 @@ class RuleSet:
         self._own_rules = 0
         self._layout = layout
         self._endpoints: dict[Key, int] = {}
-        self._changed: set[ChainId] = set()
 
     @property
     def tree(self) -> bool:
@@ -79,7 +78,6 @@ class RuleSet:
     def recompile(self, everything: Iterable[Record], node: NodeConfig | None = None) -> set[Key]:
         """Compile everything again, perhaps for other facts about the node."""
         self.node = node or self.node
-        self._changed = {*static_chains(self.node), DispatchChain.NAT_SERVICES.value}
         family = self.node.family
         return {
             record.key for record in everything if self._compile(record, record.endpoints(family))
@@ -122,12 +120,6 @@ class RuleSet:
         return True
 
     # Shared chains -----------------------------------------------------------------------
-
-    def take_changed(self) -> set[ChainId]:
-        """Return the shared chains that were added or changed since the last call."""
-        changed = self.dispatch.take_changed() | self._changed
-        self._changed = set()
-        return changed
 
     def shared_ids(self) -> Iterable[ChainId]:
         """Return all chains that do not belong to one Service."""

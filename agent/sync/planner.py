@@ -100,7 +100,7 @@ class Planner:
 
         Only ``services`` may differ from the kernel's. ``full`` compares all shared chains.
         """
-        changed = self.rules.take_changed()
+        changed = self.rules.dispatch.take_changed()
         desired = {*self.rules.shared_ids(), *_CANARIES}
         before, _ = targets_and_rules(self.accepted.services.get(key, {}) for key in services)
         after, rejects = targets_and_rules(self.rules.services.get(key, {}) for key in services)

@@ -153,30 +153,17 @@ def test_a_new_node_compiles_everything() -> None:
 
 
 def test_shared_chains_that_changed() -> None:
-    """At first all, then those that have other rules; the standing ones with a new node."""
+    """At first all, then those that have other rules."""
     world = World().put(service("a"), a=1)
     world.update()
-    changed = world.rules.take_changed()
+    changed = world.rules.dispatch.take_changed()
 
     assert ("nat", "KUBE-SERVICES") in changed
     assert ("filter", "KUBE-EXTERNAL-SERVICES") in changed
     world.put(a=2).update()
-    assert world.rules.take_changed() == set()
+    assert world.rules.dispatch.take_changed() == set()
     world.put(service("b", "10.96.0.2")).update()
-    assert world.rules.take_changed() == {("filter", "KUBE-SERVICES")}
-    world.rules.recompile(world.store, NodeConfig(Family.V4, NODE, masquerade_bit=15))
-    assert ("nat", "KUBE-MARK-MASQ") in world.rules.take_changed()
-
-
-def test_a_chain_that_stands_no_longer_has_not_changed() -> None:
-    """Whoever asks for what changed can have the rules of all of it."""
-    world = World()
-    world.rules.recompile(world.store, NodeConfig(Family.V4, NODE, localhost_node_ports=True))
-    world.rules.recompile(world.store, VIEW)
-    changed = world.rules.take_changed()
-
-    assert ("filter", "KUBE-FIREWALL") not in changed
-    assert {len(world.rules.shared(chain)) for chain in changed} == {0, 1, 3}
+    assert world.rules.dispatch.take_changed() == {("filter", "KUBE-SERVICES")}
 
 
 def test_the_node_port_rule_stays_last() -> None:
@@ -263,7 +250,7 @@ def test_branches_are_gone_when_the_layout_is_flat_again() -> None:
 
     assert branches
     assert not branches & set(world.rules.shared_ids())
-    assert world.rules.take_changed() <= set(world.rules.shared_ids())
+    assert world.rules.dispatch.take_changed() <= set(world.rules.shared_ids())
 
 
 PLACES = st.tuples(st.integers(0, 3), st.integers(1, 40))
