@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.cluster.watch_decoder import read_line
 from agent.kernel.backend_choice import Backend
-from agent.rules.ruleset import own_chains
+from agent.rules.ruleset import iter_chains
 from bench import changes
 from bench.bed import Bed, NoKernel
 from bench.figures import Figure, settled
@@ -145,7 +145,7 @@ def _chain(agent: InProcess, service: str) -> str:
     """Restore input that writes the balancing chain of a Service as it is."""
     rules = agent.syncer.rules
     key = next(k for k in rules.services if k.name == service)
-    own = own_chains(rules.services[key])
+    own = dict(iter_chains(rules.services[key]))
     chain = next(chain for chain in own if chain.startswith("KUBE-SVC-"))
     lines = [f"-A {chain} {text}" for text in own[chain]]
     return "\n".join(["*nat", f":{chain} - [0:0]", *lines, "COMMIT", ""])

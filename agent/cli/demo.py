@@ -107,7 +107,7 @@ class _Demo:
         pods = self._bed.pods
         self._heading("A node, three pods and a client, in network namespaces")
         for pod in pods:
-            self._print(f"  {pod.name}  {pod.ips[0]}:{testbed.PORT}")
+            self._console.out(f"  {pod.name}  {pod.ips[0]}:{testbed.PORT}")
         self._bed.serve()
         self._manifests.mkdir()
         self._write_manifest("service.yaml", _SERVICE, _NODE_OBJECT)
@@ -134,7 +134,7 @@ class _Demo:
                 self._bed.node, argv, stdout=log, stderr=subprocess.STDOUT, env=environment
             )
         self._wait("the agent is not ready", self._is_ready)
-        self._print(f"  ready after {time.monotonic() - started:.1f} s")
+        self._console.out(f"  ready after {time.monotonic() - started:.1f} s")
 
     def _stop_agent(self) -> None:
         self._heading("The agent stops, and its rules stay")
@@ -168,7 +168,7 @@ class _Demo:
         for pod, answered in zip(pods, counts, strict=True):
             share = answered / max(tally.answered, 1)
             bar = _bar(share, 1 / len(pods))
-            self._print(f"  {pod.name}  {bar} {answered:>5}  {share:5.1%}  (1/{len(pods)})")
+            self._console.out(f"  {pod.name}  {bar} {answered:>5}  {share:5.1%}  (1/{len(pods)})")
         probability = p_value(counts)
         self._check(
             f"evenly distributed (chi-square test, p = {probability:.2f})",
@@ -207,9 +207,6 @@ class _Demo:
 
     def _heading(self, text: str) -> None:
         self._console.print(f"\n[bold]{text}[/bold]")
-
-    def _print(self, text: str) -> None:
-        self._console.print(text, markup=False, highlight=False)
 
     def _check(self, claim: str, *, passed: bool) -> None:
         mark = "[green]ok[/green]    " if passed else "[red]FAILED[/red]"

@@ -10,8 +10,7 @@ import click
 
 from agent import __version__
 from agent.cli.common import output_option, print_result
-from agent.kernel.backend_choice import installed
-from agent.kernel.errors import ToolMissingError
+from agent.kernel.backend_choice import Backend, available_tools
 from agent.kernel.subprocess_runner import SubprocessRunner
 
 _LIBRARIES = ("kubernetes", "msgspec", "prometheus-client", "pyroute2", "structlog")
@@ -30,12 +29,8 @@ def version(output: str) -> None:
         "python": platform.python_version(),
         "kernel": os.uname().release,
     }
-    try:
-        tools = installed(SubprocessRunner())
-    except ToolMissingError:
-        tools = {}
-    for backend, tool in tools.items():
-        number = tool.version if tool else "absent"
-        versions[f"iptables-{backend.value}"] = number
+    versions |= {f"iptables-{backend.value}": "absent" for backend in Backend}
+    for tool in available_tools(SubprocessRunner()):
+        versions[f"iptables-{tool.backend.value}"] = tool.version
     versions |= {name: metadata.version(name) for name in _LIBRARIES}
     print_result(output, versions, (f"{name} {number}" for name, number in versions.items()))

@@ -107,15 +107,10 @@ def settings_options(*shown: str) -> Callable[[Callable[..., None]], Callable[..
         for option in reversed(options):
             if shown and isinstance(option, Setting):
                 option.hidden = option.key not in shown
-            ready = functools.partial(_same, option)
-            run = click.option(cls=ready)(run)  # type: ignore[arg-type]  # click calls it
+            run = click.option(cls=lambda _, ready=option: ready)(run)  # type: ignore[arg-type]  # click calls it
         return run
 
     return decorate
-
-
-def _same(option: click.Option, _names: object) -> click.Option:
-    return option
 
 
 def load(*arguments: str) -> LoadedConfig:

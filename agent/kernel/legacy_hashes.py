@@ -23,10 +23,6 @@ _PROGRAM = Path(__file__).with_name("legacy_hashes_program.py")
 _TIMEOUT = 60.0
 
 
-class LibraryError(KernelError):
-    """python-iptables is not installed, cannot be loaded, or cannot read the table."""
-
-
 def hashes(family: Family, table: str, chains: Iterable[str], runner: Runner) -> dict[str, bytes]:
     """Return a hash of the rules of each chain that exists.
 
@@ -34,18 +30,16 @@ def hashes(family: Family, table: str, chains: Iterable[str], runner: Runner) ->
     all chains of the table, with empty hashes.
 
     Raises:
-        LibraryError: python-iptables cannot be used.
-        ToolMissingError: the child process cannot be started.
-        ToolTimeoutError: the child process did not exit in time.
+        KernelError: python-iptables cannot be used, or the child process failed.
     """
     library = importlib.util.find_spec("iptc")
     if library is None or library.origin is None:
-        raise LibraryError("python-iptables is not installed")
+        raise KernelError("python-iptables is not installed")
     folder = str(Path(library.origin).parents[1])
     argv = [sys.executable, "-I", "-S", str(_PROGRAM), folder, family.value, table]
     result = runner.run(argv, stdin="\n".join(chains), timeout=_TIMEOUT)
     if result.status:
         reason = result.err.strip().rpartition("\n")[2] or f"exit status {result.status}"
-        raise LibraryError(f"python-iptables cannot read {family.value} table {table}: {reason}")
+        raise KernelError(f"python-iptables cannot read {family.value} table {table}: {reason}")
     lines = (line.rsplit(" ", 1) for line in result.out.splitlines())
     return {chain: bytes.fromhex(digest) for chain, digest in lines}

@@ -50,11 +50,6 @@ class RuleSet:
         self._layout = layout
         self._endpoints: dict[Key, int] = {}
 
-    @property
-    def tree(self) -> bool:
-        """True if the layout of the dispatch rules is a tree."""
-        return self.dispatch.is_tree
-
     def update(self, records: Iterable[Record], everything: Iterable[Record]) -> set[Key]:
         """Compile the records that changed, and return the Services whose rules changed.
 
@@ -70,8 +65,8 @@ class RuleSet:
             self.comments = comments
             touched = self.recompile(everything)
         if self._layout == "auto":
-            tree = self.dispatch.size > (FLAT_BELOW if self.tree else TREE_ABOVE)
-            if tree != self.tree:
+            tree = self.dispatch.size > (FLAT_BELOW if self.dispatch.is_tree else TREE_ABOVE)
+            if tree != self.dispatch.is_tree:
                 self.dispatch.use_tree(tree=tree)
         return touched
 
@@ -151,15 +146,10 @@ class RuleSet:
         for table, chain in self.shared_ids():
             tables[table][chain] = [text for _, text in self.shared((table, chain))]
         for compiled in self.services.values():
-            tables["nat"].update(own_chains(compiled))
+            tables["nat"].update(iter_chains(compiled))
         return tables
 
 
 def iter_chains(compiled: Mapping[Owner, CompiledServicePort]) -> Iterator[Chain]:
     """Return the nat chains of a Service."""
     return itertools.chain.from_iterable(port.chains for port in compiled.values())
-
-
-def own_chains(compiled: Mapping[Owner, CompiledServicePort]) -> dict[str, tuple[str, ...]]:
-    """Return the rules of a Service's nat chains by name."""
-    return dict(iter_chains(compiled))

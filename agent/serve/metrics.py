@@ -249,10 +249,6 @@ class Metrics(Collector):
         """
         self._readers[name] = function
 
-    def describe(self) -> Iterable[Metric]:
-        """See ``Collector``."""
-        return ()
-
     def collect(self) -> Iterator[Metric]:
         """Read the metrics that have a function. One that fails is absent, the others are not."""
         for metric in METRICS:

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from agent.state.udp_flows import UdpTable
     from agent.sync.family_syncer import FamilySyncer
 
+log = logs.get()
+
 #: Differences in a log line, and events in the status.
 _MOST_DIFFERENCES, _MOST_EVENTS = 10, 30
 
@@ -72,7 +74,6 @@ class Reporter:
     def __post_init__(self) -> None:
         self._families = {key: _Family(FamilyStatus(key.value)) for key in self.health.families}
         self._invalid = InvalidObjects(self.metrics.update)
-        self._log = logs.get()
         self._lock = threading.Lock()
         self._started = self.health.wall()
         self._syncers: set[FamilySyncer] = set()
@@ -92,9 +93,9 @@ class Reporter:
     def _report(self, event: object) -> None:
         raise TypeError(event)
 
-    def _record(self, log: Callable[..., None], event: str, **fields: Any) -> None:
+    def _record(self, write: Callable[..., None], event: str, **fields: Any) -> None:
         """Log an event, and keep it for the status."""
-        log(event, **fields)
+        write(event, **fields)
         self._counts[event] += 1
         details = {name: value for name, value in fields.items() if value not in ("", None, [])}
         self._events.appendleft(LoggedEvent(rfc3339(self.health.wall()), event, details))
@@ -103,7 +104,7 @@ class Reporter:
         """Record an error that needs an operator, and create a Kubernetes Event."""
         if service is not None:
             fields = {"service": str(service)} | fields
-        self._record(self._log.error, event, **fields)
+        self._record(log.error, event, **fields)
         details = ", ".join(f"{name}: {value}" for name, value in fields.items() if value)
         self.create_event(NodeEvent(notice, "Sync", f"{event} ({details})", service))
 
@@ -151,7 +152,7 @@ class Reporter:
         self.health.lists_complete = self._listed.issuperset(Kind)
         for family in self._families.values():
             family.why["first lists"] += 1
-        self._record(self._log.info, "first list complete", kind=event.kind.value)
+        self._record(log.info, "first list complete", kind=event.kind.value)
 
     # The node ----------------------------------------------------------------------------
 
@@ -162,11 +163,11 @@ class Reporter:
         deleting = info is not None and info.deleting
         self.health.node_eligible = (exists or not self.watches_node) and not deleting
         if info is not None:
-            self._record(self._log.info, "node", node=self.node, **msgspec.to_builtins(info))
+            self._record(log.info, "node", node=self.node, **msgspec.to_builtins(info))
             self._check_primary_family(info.ips)
             return
         self._record(
-            self._log.error if self.watches_node else self._log.warning,
+            log.error if self.watches_node else log.warning,
             "Node not found",
             node=self.node,
             unknown="zone, addresses, pod range, and which endpoints are local",
@@ -181,7 +182,7 @@ class Reporter:
             self.health.unserved = family.value
             text = "primary IP family of the Node unavailable"
             reason = self.unavailable[family]
-            self._record(self._log.error, text, family=family.value, reason=reason)
+            self._record(log.error, text, family=family.value, reason=reason)
 
     @_report.register
     def _node_view_changed(self, event: events.NodeViewChanged) -> None:
@@ -190,7 +191,7 @@ class Reporter:
         family.why["node settings changed"] += 1
         family.status.set_node(view)
         family.node_port_ips = view.node_port_ips
-        self._record(self._log.info, "node settings", **msgspec.to_builtins(view))
+        self._record(log.info, "node settings", **msgspec.to_builtins(view))
         limited = [each.node_port_ips for each in self._families.values() if each.node_port_ips]
         is_limited = any(each.node_port_ips is not None for each in self._families.values())
         self.ports.set_addresses([ip for ips in limited for ip in ips] if is_limited else None)
@@ -208,7 +209,7 @@ class Reporter:
         family, outcome, now = event.family, event.outcome, self.health.wall()
         self._measure_duration(family, event.seconds, full=outcome.full)
         self._record(
-            self._log.info,
+            log.info,
             "synced",
             family=family.value,
             full=outcome.full,
@@ -237,7 +238,7 @@ class Reporter:
         if outcome.deletion_error is not None:
             error = str(outcome.deletion_error)
             text = "cannot delete unused chains, retrying"
-            self._record(self._log.warning, text, family=family.value, error=error)
+            self._record(log.warning, text, family=family.value, error=error)
 
     @_report.register
     def _sync_failed(self, event: events.SyncFailed) -> None:
@@ -248,7 +249,7 @@ class Reporter:
             details["service"] = str(error.service or "")
         self._measure_duration(family, event.seconds, full=event.full)
         self._record(
-            self._log.error,
+            log.error,
             "sync failed",
             family=family.value,
             full=event.full,
@@ -314,7 +315,7 @@ class Reporter:
             return
         self._families[event.family].why["rules were modified externally"] += 1
         self._record(
-            self._log.warning,
+            log.warning,
             "rules were modified externally, restoring them",
             family=family,
             differences=count,
@@ -332,7 +333,7 @@ class Reporter:
     def _audit_failed(self, event: events.AuditFailed) -> None:
         family, error = event.family.value, str(event.error)[:LONGEST_ERROR]
         self.metrics.update("onenth_audit_rounds_total", 1, family, "failed")
-        self._record(self._log.warning, "cannot read rules", family=family, error=error)
+        self._record(log.warning, "cannot read rules", family=family, error=error)
 
     @_report.register
     def _conflict_changed(self, event: events.ConflictChanged) -> None:
@@ -340,7 +341,7 @@ class Reporter:
         self.health.families[event.family].is_contested = event.ongoing
         self.metrics.update("onenth_rules_contested", event.ongoing, family)
         if not event.ongoing:
-            self._record(self._log.info, "conflict with another program is over", family=family)
+            self._record(log.info, "conflict with another program is over", family=family)
             return
         text = "another program keeps changing the rules, restoring them each time"
         remedy = "stop the other proxy of this node: a kube-proxy, or a second agent"
@@ -354,7 +355,7 @@ class Reporter:
     def _leftovers_removed(self, event: events.LeftoversRemoved) -> None:
         leftovers = sorted(event.leftovers)
         text = "removed leftovers of kube-proxy"
-        self._record(self._log.info, text, family=event.family.value, leftovers=leftovers)
+        self._record(log.info, text, family=event.family.value, leftovers=leftovers)
 
     @_report.register
     def _takeover_failed(self, event: events.TakeoverFailed) -> None:
@@ -362,7 +363,7 @@ class Reporter:
         if error != family.takeover_error:
             family.takeover_error = error
             text = "cannot remove leftovers of kube-proxy, retrying"
-            self._record(self._log.error, text, family=event.family.value, error=error)
+            self._record(log.error, text, family=event.family.value, error=error)
 
     @_report.register
     def _kernel_checked(self, event: events.KernelChecked) -> None:
@@ -374,7 +375,7 @@ class Reporter:
         text = "kernel setting or missing route affects connections"
         for problem in status.kernel_problems:
             if problem not in before:
-                self._record(self._log.warning, text, family=event.family.value, problem=problem)
+                self._record(log.warning, text, family=event.family.value, problem=problem)
 
     # Status ------------------------------------------------------------------------------
 

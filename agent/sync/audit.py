@@ -79,11 +79,13 @@ class Audit:
         drift = [one for table in _TABLES for one in self._compare(table, sample[table])]
         return drift + (self._strays() if ended else [])
 
-    def learn(self, written: Collection[ChainId] | None, foreign_changes: int | None) -> None:
+    def learn(
+        self, written: Mapping[str, Collection[str]] | None, foreign_changes: int | None
+    ) -> None:
         """Remember the hashes of the chains that a sync has just written.
 
         Args:
-            written: these chains; None for all.
+            written: these chains by table; None for all.
             foreign_changes: the kernel's number of foreign changes before the sync. If it has
                 changed since, another program may have changed the rules.
         """
@@ -91,7 +93,7 @@ class Audit:
         if written is None:
             self._hashes = {table: {} for table in _TABLES}
         chains: Mapping[str, Collection[str]]
-        chains = self._all() if written is None else _by_table(written)
+        chains = self._all() if written is None else written
         for table, names in chains.items():
             for name in names:
                 self._hashes[table].pop(name, None)
@@ -211,10 +213,3 @@ class Audit:
             for chain in sorted(self._syncer.kernel.chains(table) - expected[table].keys())
             if is_deletable(chain) and (table, chain) not in undeletable
         ]
-
-
-def _by_table(chains: Iterable[ChainId]) -> Mapping[str, Collection[str]]:
-    names: dict[str, list[str]] = {table: [] for table in _TABLES}
-    for table, chain in chains:
-        names[table].append(chain)
-    return names

@@ -195,13 +195,11 @@ class Controller:
         for key, present in problems.items():
             self._report(events.ObjectChecked(kind, key, present))
 
-    def _select(self, names: Container[Family]) -> list[FamilySync]:
-        return [family for family in self.families if family.name in names]
-
     def _request(self, names: Container[Family]) -> None:
-        for family in self._select(names):
-            family.scheduler.request()
-            self._report(events.SyncRequested(family.name))
+        for family in self.families:
+            if family.name in names:
+                family.scheduler.request()
+                self._report(events.SyncRequested(family.name))
 
     # The node ----------------------------------------------------------------------------
 

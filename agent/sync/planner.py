@@ -71,15 +71,11 @@ class Planner:
 
         An update has at most ``limit`` chains. If all chains fit in one, nothing is planned.
         """
-        base = {chain: rules for (table, chain), rules in self._static().items() if table == "nat"}
-        groups = [
-            {
-                chain: rules
-                for chain, rules in base.items()
-                if view.chains.get(("nat", chain)) != rules
-            },
-            *(self._outdated_chains(key, view) for key in services),
-        ]
+        static = {
+            at: self._shared_rules(at) for at in static_chains(self.rules.node) if at[0] == "nat"
+        }
+        groups = [{at[1]: rules for at, rules in static.items() if view.chains.get(at) != rules}]
+        groups += [self._outdated_chains(key, view) for key in services]
         groups += [
             {branch: self._shared_rules(("nat", branch))}
             for branch in self.rules.dispatch.branches("nat")  # each after those that it jumps to
@@ -170,9 +166,6 @@ class Planner:
         if chain in _CANARIES:
             return ()
         return tuple(text for _, text in self.rules.shared(chain))
-
-    def _static(self) -> dict[ChainId, tuple[str, ...]]:
-        return {chain: self._shared_rules(chain) for chain in static_chains(self.rules.node)}
 
 
 def is_deletable(chain: str) -> bool:

@@ -58,7 +58,7 @@ class Syncer(FamilySyncer):
         self._clock = clock
         self._max_chains = max_chains
         self._pending: set[Key] = set()
-        self._written: set[ChainId] = set()  # by the present sync
+        self._written: dict[str, set[str]] = {}  # chains of the present sync, by table
         self._deletion_failures = 0  # full syncs in a row that left unused chains
         self._deletion_at: float | None = None
         self._audit = Audit(self)
@@ -66,7 +66,7 @@ class Syncer(FamilySyncer):
     @property
     def layout(self) -> str:
         """Layout of the dispatch rules."""
-        return "tree" if self.rules.tree else "flat"
+        return "tree" if self.rules.dispatch.is_tree else "flat"
 
     def set_node(self, store: Store, node: NodeConfig) -> None:
         """Implement ``FamilySyncer``."""
@@ -78,7 +78,7 @@ class Syncer(FamilySyncer):
         outcome = Outcome(full or self.needs_full)
         foreign_changes = self.kernel.foreign_changes()
         self.prepare(store)
-        self._written = set()
+        self._written = {}
         self.needs_full = True  # until this attempt has succeeded
         outcome.services = len(self._pending)
         self._write(outcome)
@@ -219,7 +219,7 @@ class Syncer(FamilySyncer):
             raise
         for update in updates:
             outcome.lines[update.table] = outcome.lines.get(update.table, 0) + update.size
-            self._written |= {(update.table, chain) for chain in update.chains}
+            self._written.setdefault(update.table, set()).update(update.chains)
 
     def _locate(self, error: RestoreError, updates: Sequence[TableUpdate], text: str) -> None:
         """Add the table, the rule and the Service of the line that an error names."""

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from agent.rules import dispatch, ruleset
 from agent.rules.chain_names import is_tree_chain
-from agent.rules.ruleset import RuleSet, own_chains
+from agent.rules.ruleset import RuleSet, iter_chains
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from tests.fakes.cluster import NODE, endpoint, endpoint_slice, key, service
@@ -97,12 +97,12 @@ def test_ports_of_a_service_come_and_go() -> None:
 
 def test_a_layout_that_is_chosen_is_there_from_the_start() -> None:
     """Flat unless a tree is asked for; and a cluster without endpoints is not large."""
-    assert [RuleSet(VIEW, layout).tree for layout in ("flat", "auto", "tree")] == [
+    assert [RuleSet(VIEW, layout).dispatch.is_tree for layout in ("flat", "auto", "tree")] == [
         False,
         False,
         True,
     ]
-    assert not RuleSet(VIEW).tree
+    assert not RuleSet(VIEW).dispatch.is_tree
     assert RuleSet(VIEW).comments is True
 
 
@@ -195,7 +195,7 @@ def test_numbers() -> None:
             table: sum(map(len, chains.values())) for table, chains in tables.items()
         }
         assert (world.rules.no_local_internal, world.rules.no_local_external) == (1, 0)
-        own = [chain for one in world.rules.services.values() for chain in own_chains(one)]
+        own = [chain for one in world.rules.services.values() for chain in dict(iter_chains(one))]
         assert world.rules.own_count == len(own) == 4
         world.store.replace_services([])
         world.update()
@@ -229,7 +229,7 @@ def test_the_layout_by_itself_grows_a_tree_and_is_flat_again() -> None:
     def with_ports(count: int) -> bool:
         ports = [{"name": f"p{n}", "port": n + 1} for n in range(count)]
         world.put(service("a", ports=ports)).update()
-        return world.rules.tree
+        return world.rules.dispatch.is_tree
 
     assert [with_ports(count) for count in (200, 201, 151, 150, 151)] == [
         False,
@@ -321,7 +321,7 @@ def test_own_chains_are_those_of_all_ports() -> None:
         )
     )
     world.update()
-    chains = own_chains(world.rules.services[key("a")])
+    chains = dict(iter_chains(world.rules.services[key("a")]))
 
     assert sorted(chain[:9] for chain in chains) == ["KUBE-SEP-"] * 2 + ["KUBE-SVC-"] * 2
 

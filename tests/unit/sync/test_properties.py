@@ -208,7 +208,7 @@ class World:
         """What one full sync of the present state makes of an empty kernel."""
         kernel = prepared(self.setup.backend)
         # By itself, the layout depends on the past as well.
-        layout: Layout = "tree" if self.syncer.rules.tree else "flat"
+        layout: Layout = "tree" if self.syncer.rules.dispatch.is_tree else "flat"
         self.agent(kernel, layout).sync(self.store)
         return kernel
 
