@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal
 
 from agent.rules.base_chains import BASE_CHAINS, node_port_jumps, static_chains
 from agent.rules.dispatch import ChainId, Dispatch, OwnedRules, Owner
-from agent.rules.service_chains import CompiledServicePort, DispatchChain, compile_port
+from agent.rules.service_chains import Chain, CompiledServicePort, DispatchChain, compile_port
 from agent.state.topology import select
 
 if TYPE_CHECKING:
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
     from agent.cluster.objects import Key
-    from agent.rules.endpoint_chains import Chain
     from agent.state.endpoint_slices import Endpoints
     from agent.state.model import NodeConfig
     from agent.state.store import Record

@@ -4,12 +4,17 @@ A packet comes from a dispatch chain. The cluster IP leads to SVC (policy Cluste
 Other addresses lead to EXT, or to FW in front of it if source ranges restrict the load balancer.
 EXT decides about masquerading, and lets this node and its pods bypass a Local policy. SVC and SVL
 choose an endpoint, and its SEP rewrites the destination.
+
+Of n rules each connection takes one with probability 1/n. Rule i (from 0) matches with probability
+1/(n-i), and the last one always. A connection reaches rule i with probability (n-i)/n, so it takes
+this rule with probability (n-i)/n * 1/(n-i) = 1/n. The kernel chooses once per connection.
 """
 
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING
+import functools
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -21,24 +26,31 @@ from agent.iptables.rule import (
     Comment,
     Destination,
     DestinationPort,
+    Dnat,
     InInterface,
     Jump,
     Match,
     Nfacct,
     Protocol,
+    Recent,
     Source,
+    Statistic,
     rule,
 )
 from agent.rules import chain_names
-from agent.rules.endpoint_chains import Chain, EndpointRules
 from agent.state.addresses import contains
-from agent.state.model import DetectLocal, NodeConfig, ServicePort
+from agent.state.model import DetectLocal, Endpoint, NodeConfig, ServicePort
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
     from agent.state.topology import Selection
 
 COUNTER_LOCALHOST = "localhost_nps_accepted_pkts"
 _TO_MARK = Jump(chain_names.MARK_MASQ)
+#: A chain and its rules.
+Chain = tuple[str, tuple[str, ...]]
+_IP, _ADDRESS, _CHAIN = "\x01", "\x02", "\x03"
 
 
 class DispatchChain(enum.Enum):
@@ -103,7 +115,7 @@ class _Compiler:
         self.internal_chain = self.svl if port.internal_local else self.svc
         self.restricted = usable and bool(port.load_balancer_ips and port.source_ranges)
         self.protocol = Protocol(port.protocol)
-        self.dispatch_rules: list[DispatchRule] = []
+        self.dispatch: list[DispatchRule] = []
 
     def run(self) -> CompiledServicePort:
         """Compile the chains and the dispatch rules."""
@@ -112,7 +124,7 @@ class _Compiler:
         self._add_dispatch_rules()
         return CompiledServicePort(
             chains=(*own.items(), *self.rules.chains(self.selection.reachable)),
-            dispatch_rules=tuple(self.dispatch_rules),
+            dispatch_rules=tuple(self.dispatch),
             no_local_internal=usable and not self.internal,
             no_local_external=usable and not self.external,
         )
@@ -138,15 +150,11 @@ class _Compiler:
         if number := port.health_check_node_port:
             what = Comment(f"{self.name} health check node port")
             text = rule(what, Protocol("tcp"), DestinationPort(number), to=ACCEPT).text()
-            self.dispatch_rules.append(
-                DispatchRule(DispatchChain.NODEPORTS, "", "tcp", number, text)
-            )
+            self.dispatch.append(DispatchRule(DispatchChain.NODEPORTS, "", "tcp", number, text))
 
     def _add(self, place: DispatchChain, comment: str, address: str, target: Jump) -> None:
         text = rule(Comment(comment), *self._to(address), to=target).text()
-        self.dispatch_rules.append(
-            DispatchRule(place, address, self.port.protocol, self.port.port, text)
-        )
+        self.dispatch.append(DispatchRule(place, address, self.port.protocol, self.port.port, text))
 
     def _to(self, address: str) -> tuple[Match, ...]:
         return self.protocol, Destination(address), DestinationPort(self.port.port)
@@ -168,7 +176,7 @@ class _Compiler:
 
         def add(place: DispatchChain, comment: str, *matches: Match, to: Jump) -> None:
             text = rule(Comment(comment), *matches, to=to).text()
-            self.dispatch_rules.append(DispatchRule(place, "", self.port.protocol, number, text))
+            self.dispatch.append(DispatchRule(place, "", self.port.protocol, number, text))
 
         if self.selection.usable:
             chain, place = Jump(self.ext), DispatchChain.NAT_NODEPORTS
@@ -178,14 +186,8 @@ class _Compiler:
             add(place, self.name, self.protocol, to_port, to=chain)
         if not self.external:
             comment, _, target = self._refusal("")
-            add(
-                DispatchChain.EXTERNAL,
-                comment,
-                AddressType("dst"),
-                self.protocol,
-                to_port,
-                to=target,
-            )
+            to_node = AddressType("dst"), self.protocol, to_port
+            add(DispatchChain.EXTERNAL, comment, *to_node, to=target)
 
     # Chains ------------------------------------------------------------------------------
 
@@ -257,3 +259,65 @@ class _Compiler:
         rest = f"other traffic to {self.name} will be dropped by {chain_names.PROXY_FIREWALL}"
         rules = [rule(comment, Source(cidr), to=Jump(self.ext)).text() for cidr in allowed]
         return [*rules, rule(Comment(rest), to=None).text()]
+
+
+@functools.lru_cache(maxsize=4096)
+def balancing_rule(one_in: int) -> str:
+    """Return a rule without the name of its chain that takes one in so many connections."""
+    share = (Statistic(one_in),) if one_in > 1 else ()
+    return rule(*share, to=Jump("")).text()
+
+
+@functools.lru_cache(maxsize=1024)
+class EndpointRules:
+    """Makes the rules for the endpoints of a service port. 0 seconds is no session affinity.
+
+    Rules of endpoints differ only in an address and a chain. So each kind of rule becomes text once
+    per service port, with placeholders that no validated text contains.
+    """
+
+    def __init__(self, name: str, protocol: str, affinity_seconds: int, comments: bool) -> None:  # noqa: FBT001  for the cache
+        self.name, self.protocol = name, protocol
+        comment: tuple[Match, ...] = (Comment(name),) if comments else ()
+        chosen: tuple[Match, ...] = (Comment(f"{name} -> {_ADDRESS}"),) if comments else ()
+        remember = (Recent(_CHAIN),) if affinity_seconds else ()
+        known = rule(*chosen, Recent(_CHAIN, affinity_seconds), to=Jump(_CHAIN))
+        self.masquerade = rule(*comment, Source(_IP), to=Jump(chain_names.MARK_MASQ)).text()
+        self.translate = rule(*comment, *remember, Protocol(protocol), to=Dnat(_ADDRESS)).text()
+        self.affinity = known.text() if affinity_seconds else ""
+        self.comment = f"{chosen[0].text()} " if chosen else ""
+
+    def chains(self, endpoints: Iterable[Endpoint]) -> list[Chain]:
+        """Return the chain of each endpoint."""
+        return [_texts(self, endpoint.address).chain for endpoint in endpoints]
+
+    def balance(self, endpoints: Sequence[Endpoint]) -> list[str]:
+        """Return the rules that lead to each endpoint with the same probability."""
+        texts = [_texts(self, endpoint.address) for endpoint in endpoints]
+        shares = map(balancing_rule, range(len(texts), 0, -1))
+        rules = [
+            f"{parts.comment}{share}{parts.name}"
+            for parts, share in zip(texts, shares, strict=True)
+        ]
+        return [parts.affinity for parts in texts] + rules if self.affinity else rules
+
+
+class _Texts(NamedTuple):
+    """An endpoint's chain, and parts of the rules that lead to it."""
+
+    chain: Chain
+    name: str
+    comment: str
+    affinity: str
+
+
+@functools.lru_cache(maxsize=8192)  # more than the endpoints of a large Service
+def _texts(rules: EndpointRules, address: str) -> _Texts:
+    name = chain_names.SEP + chain_names.service_hash(rules.name, rules.protocol, address)
+    ip = address.rpartition(":")[0].strip("[]")
+
+    def fill(template: str) -> str:
+        return template.replace(_ADDRESS, address).replace(_IP, ip).replace(_CHAIN, name)
+
+    chain = (name, (fill(rules.masquerade), fill(rules.translate)))
+    return _Texts(chain, name, fill(rules.comment), fill(rules.affinity))
