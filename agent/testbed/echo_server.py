@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
+import functools
 import ipaddress
-import os
+import itertools
 import socket
 import sys
 from typing import Any
@@ -21,6 +21,7 @@ from typing import Any
 #: Numbers of /etc/protocols; some builds of Python lack the one of SCTP.
 PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 _BACKLOG = 4096
+_ANY = ("0.0.0.0", "::")  # noqa: S104  in a namespace of its own
 
 
 def open_socket(protocol: str, address: str) -> socket.socket:
@@ -76,30 +77,17 @@ class _Protocol(asyncio.Protocol, asyncio.DatagramProtocol):
 
 async def _serve(options: argparse.Namespace) -> None:
     loop = asyncio.get_running_loop()
-    async with contextlib.AsyncExitStack() as stack:
-        for protocol in options.protocol.split(","):
-            for address in options.address.split(","):
-                for port in options.port:
-                    listener = _listen(protocol, address, port)
-                    server: Any
-                    if protocol == "udp":
-                        server, _ = await loop.create_datagram_endpoint(
-                            lambda: _Protocol(options.name), sock=listener
-                        )
-                    else:
-                        server = await loop.create_server(
-                            lambda: _Protocol(options.name), sock=listener, backlog=_BACKLOG
-                        )
-                    stack.callback(server.close)
-        print("ready", flush=True)
-        input_ended = asyncio.Event()
-        loop.add_reader(sys.stdin, _read_input, input_ended)
-        await input_ended.wait()
-
-
-def _read_input(input_ended: asyncio.Event) -> None:
-    if not os.read(sys.stdin.fileno(), 4096):
-        input_ended.set()
+    answering = functools.partial(_Protocol, options.name)
+    for protocol, address, port in itertools.product(
+        options.protocol.split(","), _ANY, options.port
+    ):
+        listener = _listen(protocol, address, port)
+        if protocol == "udp":
+            await loop.create_datagram_endpoint(answering, sock=listener)
+        else:
+            await loop.create_server(answering, sock=listener, backlog=_BACKLOG)
+    print("ready", flush=True)
+    await asyncio.to_thread(sys.stdin.read)
 
 
 def main() -> None:
@@ -108,7 +96,6 @@ def main() -> None:
     parser.add_argument("--name", required=True)
     parser.add_argument("--port", type=int, action="append", required=True)
     parser.add_argument("--protocol", default="tcp", help="tcp, udp or sctp, separated by commas")
-    parser.add_argument("--address", default="0.0.0.0,::", help="separated by commas")
     options = parser.parse_args()
     try:
         asyncio.run(_serve(options))
