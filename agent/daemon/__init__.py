@@ -33,7 +33,7 @@ from agent.daemon import preflight
 from agent.daemon.event_queue import EventQueue
 from agent.daemon.kernel_check import KernelCheck
 from agent.daemon.shutdown import CancellableRunner, Signals, StoppedError
-from agent.kernel import agent_socket, capabilities, nfacct
+from agent.kernel import agent_socket, nfacct
 from agent.kernel.connection_meter import ConnectionMeter
 from agent.kernel.conntrack_cleaner import ConntrackCleaner
 from agent.kernel.nftables_netlink import read_counter
@@ -111,7 +111,7 @@ def run(loaded: LoadedConfig) -> int:
         KernelError: the other backend already holds Service rules (exit code 1).
     """
     client = find_objects(loaded.config)
-    capabilities.require_net_admin()
+    preflight.require_net_admin()
     events = EventQueue()
     signals = Signals(lambda: events.put(None), ignore_hangup=loaded.file is not None)
     node = loaded.config.hostname_override
@@ -190,7 +190,7 @@ class _Agent:
             "kernel": f"Linux {os.uname().release}",
             self._config.mode: self._mode.description,
             "Services from": "manifests" if self._config.manifests else "the API server",
-            "capabilities": capabilities.describe(),
+            "capabilities": preflight.describe_capabilities(),
         }
 
     def _make_metrics(self) -> Metrics:

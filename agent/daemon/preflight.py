@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import re
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent import logs
@@ -11,7 +14,7 @@ from agent.config.settings import Config, node_settings
 from agent.kernel import facts as kernel_facts
 from agent.kernel import nft_program
 from agent.kernel.backend_choice import Backend, Tool, choose, require_other_backend_empty
-from agent.kernel.errors import HostError
+from agent.kernel.errors import REMEDY, HostError, PrivilegeError
 from agent.kernel.iptables import Iptables
 from agent.kernel.iptables import probe as probe_tool
 from agent.kernel.leftovers import IptablesLeftovers, KernelLeftovers
@@ -40,6 +43,15 @@ log = logs.get()
 #: Number of chains in one transaction. The time of iptables-nft-restore grows with the cube of it,
 #: and the kernel checks all other chains at each commit. On legacy each commit copies the table.
 MAX_CHAINS = {Backend.NFT: 1000, Backend.LEGACY: None}
+#: capabilities(7), in the order of their numbers. The pod spec or the systemd unit limits them.
+_CAPABILITIES = re.findall(
+    r"\w+",
+    "CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP LINUX_IMMUTABLE"
+    " NET_BIND_SERVICE NET_BROADCAST NET_ADMIN NET_RAW IPC_LOCK IPC_OWNER SYS_MODULE SYS_RAWIO"
+    " SYS_CHROOT SYS_PTRACE SYS_PACCT SYS_ADMIN SYS_BOOT SYS_NICE SYS_RESOURCE SYS_TIME"
+    " SYS_TTY_CONFIG MKNOD LEASE AUDIT_WRITE AUDIT_CONTROL SETFCAP MAC_OVERRIDE MAC_ADMIN SYSLOG"
+    " WAKE_ALARM BLOCK_SUSPEND AUDIT_READ PERFMON BPF CHECKPOINT_RESTORE",
+)
 
 
 class ProxyMode(NamedTuple):
@@ -137,3 +149,25 @@ def write_kernel_settings(config: Config, mode: ProxyMode, runner: Runner) -> ke
         elif outcome.result == "written":
             log.info("kernel setting changed", **change)
     return kernel_facts.Facts(mode.counters, localnet=localnet)
+
+
+def _permitted() -> list[str]:
+    """Return the names of this thread's permitted capabilities."""
+    status = Path("/proc/thread-self/status").read_text(encoding="ascii", errors="replace")
+    mask = int(re.findall(r"CapPrm:\t(\w+)", status)[0], 16)
+    return [f"CAP_{name}" for bit, name in enumerate(_CAPABILITIES) if mask >> bit & 1]
+
+
+def describe_capabilities() -> str:
+    """Return the permitted capabilities as text."""
+    names = _permitted()
+    return "all" if len(names) == len(_CAPABILITIES) else ", ".join(names) or "none"
+
+
+def require_net_admin() -> None:
+    """Raise PrivilegeError if this process cannot change rules."""
+    if "CAP_NET_ADMIN" not in _permitted():
+        raise PrivilegeError(
+            f"changing rules requires the capability NET_ADMIN, which this process (user"
+            f" {os.geteuid()}) does not have; {REMEDY}"
+        )
