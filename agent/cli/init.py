@@ -13,9 +13,8 @@ from agent.config.loader import LoadedConfig, settings_options
 from agent.config.settings import Config, node_settings
 from agent.kernel.backend_choice import choose
 from agent.kernel.iptables import Iptables
-from agent.kernel.route_localnet import enable_route_localnet
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.kernel.sysctl import Outcome, apply_conntrack
+from agent.kernel.sysctl import Outcome, apply_conntrack, enable_route_localnet
 from agent.state.model import Family
 from agent.state.node import needs_route_localnet
 

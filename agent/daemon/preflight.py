@@ -20,8 +20,7 @@ from agent.kernel.iptables import probe as probe_tool
 from agent.kernel.leftovers import IptablesLeftovers, KernelLeftovers
 from agent.kernel.nft_program import Nft
 from agent.kernel.nftables_netlink import ForeignChangeDetector
-from agent.kernel.route_localnet import enable_route_localnet
-from agent.kernel.sysctl import apply_conntrack, shared_node_ports
+from agent.kernel.sysctl import apply_conntrack, enable_route_localnet, shared_node_ports
 from agent.kernel.table_monitor import TableMonitor
 from agent.nftables.chains import TABLE
 from agent.nftables.ruleset import NftablesRuleSet
