@@ -34,28 +34,18 @@ from agent.text import counted, indented
 
 
 class Removed(msgspec.Struct, frozen=True):
-    """What was removed from an IP family of a backend, or would be.
+    """The result of the cleanup of one IP family in one backend."""
 
-    Attributes:
-        where: backend and IP family.
-        items: what was removed, as text.
-        problems: why something is left.
-        keeps_firewall: the chain KUBE-FIREWALL is there, and stays.
-    """
-
-    where: str
-    items: tuple[str, ...] = ()
-    problems: tuple[str, ...] = ()
-    keeps_firewall: bool = False
+    where: str  # backend and IP family
+    items: tuple[str, ...] = ()  # what was removed, as text
+    problems: tuple[str, ...] = ()  # why something is left
+    keeps_firewall: bool = False  # the chain KUBE-FIREWALL is there, and stays
 
 
 def clean(backend: str | None, *, dry_run: bool, only_leftovers: bool = False) -> list[Removed]:
     """Remove the rules, and return what was removed, what stays and why.
 
-    Args:
-        backend: ``legacy``, ``nft``, or None for both and for what kube-proxy's other modes left.
-        dry_run: change nothing.
-        only_leftovers: keep the rules of onenth and of kube-proxy's iptables mode.
+    Without a backend, both are cleaned, and the leftovers of kube-proxy's other modes.
 
     Raises:
         HostError: a privilege is missing, or neither iptables nor nft is installed.

@@ -33,15 +33,11 @@ _LARGEST = 16 * 1024 * 1024
 
 
 class StatusError(Exception):
-    """There is no answer; the message says what was requested."""
+    """The agent's address is disabled or invalid, or its answer is missing or not a status."""
 
 
 def local_url(address: str, setting: str) -> str:
-    """Return the local URL of the server that listens on the address of a setting.
-
-    Raises:
-        StatusError: the server is disabled.
-    """
+    """Return the local URL of the server that listens on the address of a setting."""
     if not address:
         raise StatusError(f"{setting} is empty, so this agent does not answer; give --url")
     address = address.replace("0.0.0.0:", "127.0.0.1:").replace("[::]:", "[::1]:")
@@ -49,11 +45,7 @@ def local_url(address: str, setting: str) -> str:
 
 
 def fetch(url: str, path: str, timeout: float) -> tuple[int, bytes]:
-    """Return status and body of an agent's answer. A path in the URL replaces ``path``.
-
-    Raises:
-        StatusError: the URL is invalid, or nothing answers.
-    """
+    """Return status and body of an agent's answer. A path in the URL replaces ``path``."""
     if not url.startswith("http://"):
         raise StatusError(f"{url!r} is not a URL such as http://127.0.0.1:10249")
     try:
@@ -73,11 +65,7 @@ def fetch(url: str, path: str, timeout: float) -> tuple[int, bytes]:
 
 
 def decode(code: int, body: bytes) -> Status:
-    """Read an agent's answer.
-
-    Raises:
-        StatusError: it is an error, or not the answer of an agent.
-    """
+    """Read an agent's answer."""
     if code != http.HTTPStatus.OK:
         text = body.decode(errors="replace").strip()[:200]
         raise StatusError(f"the agent answered {code}: {text}")

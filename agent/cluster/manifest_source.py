@@ -3,6 +3,8 @@
 Half of a file that is being written would delete Services. So a changed file is read when it is the
 same in two checks. A file that is unreadable, invalid or empty keeps the objects that it had. To
 delete its objects, delete the file, or leave a comment in it.
+
+Functions that take paths raise ``ManifestError`` if one does not exist or cannot be read.
 """
 
 from __future__ import annotations
@@ -138,9 +140,6 @@ def load(paths: Sequence[str | Path]) -> Manifests:
 
     A folder stands for its .yaml, .yml and .json files, and those in its subfolders, sorted by
     path, without hidden ones. A path may also be a pipe.
-
-    Raises:
-        ManifestError: a path does not exist or cannot be read.
     """
     objects: list[ManifestObject] = []
     unreadable = []
@@ -155,11 +154,7 @@ def load(paths: Sequence[str | Path]) -> Manifests:
 
 
 def check_watchable(paths: Sequence[str | Path]) -> None:
-    """Check that files and folders exist.
-
-    Raises:
-        ManifestError: a path does not exist or cannot be read.
-    """
+    """Check that files and folders exist."""
     for path in paths:
         if Path(path) == _STANDARD_INPUT:
             raise ManifestError("the standard input cannot be watched; give a file or folder")
@@ -167,11 +162,7 @@ def check_watchable(paths: Sequence[str | Path]) -> None:
 
 
 def find_files(path: Path) -> list[Path]:
-    """Return the files that a path stands for.
-
-    Raises:
-        ManifestError: it does not exist or cannot be read.
-    """
+    """Return the files that a path stands for."""
 
     def fail(error: OSError) -> None:
         raise ManifestError(f"cannot read {error.filename}: {error.strerror}") from error
@@ -258,11 +249,7 @@ class ManifestSource:
         self._stop = threading.Event()
 
     def start(self, put: Callable[[Event], None]) -> None:
-        """Start the thread, which first sends a list of each kind.
-
-        Raises:
-            ManifestError: a path does not exist or cannot be read.
-        """
+        """Start the thread, which first sends a list of each kind."""
         check_watchable(self._paths)
         threading.Thread(target=self._run, args=(put,), name="manifests", daemon=True).start()
 

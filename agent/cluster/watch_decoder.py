@@ -1,6 +1,7 @@
 """Decodes pages of lists and lines of watches, without the objects in them.
 
-Each object is decoded by itself, so that an invalid one affects no other.
+Each object is decoded by itself, so that an invalid one affects no other. Data that is not a page
+with a version, or not a line of a watch, raises ``MalformedResponseError``.
 """
 
 from __future__ import annotations
@@ -64,11 +65,7 @@ _LINE, _COMMON = msgspec.json.Decoder(_Line), msgspec.json.Decoder(_Common)
 
 
 def read_page(kind: Kind, body: bytes) -> Page:
-    """Decode a page of a list.
-
-    Raises:
-        MalformedResponseError: it is not a list of this kind with a version.
-    """
+    """Decode a page of a list."""
     page = _decode(_COMMON, body)
     if page.kind not in {"", "List", f"{kind.value}List"} or not page.metadata.resource_version:
         raise MalformedResponseError(f"not a {kind.value}List with a version: {body[:120]!r}")
@@ -87,7 +84,6 @@ def read_line(kind: Kind, raw: bytes) -> WatchEvent:
 
     Raises:
         StatusError: it is an ERROR event; its status is 410 if the version is too old.
-        MalformedResponseError: it is not a line of a watch.
     """
     line = _decode(_LINE, raw)
     if line.type == "ERROR":

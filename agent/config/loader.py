@@ -1,6 +1,7 @@
 """Loads the configuration, and detects changes of its file, onenth's own or kube-proxy's.
 
-Flags win over variables, the configuration file and the defaults.
+Flags win over variables, the configuration file and the defaults. An invalid configuration raises
+``click.UsageError``.
 """
 
 from __future__ import annotations
@@ -89,8 +90,7 @@ class LoadedConfig:
 def settings_options(*shown: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds the settings as options and passes ``loaded`` to a command.
 
-    Args:
-        shown: keys of the settings that the help lists. Default: all.
+    The help lists the settings with the keys in ``shown``, by default all.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -114,11 +114,7 @@ def settings_options(*shown: str) -> Callable[[Callable[..., None]], Callable[..
 
 
 def load(*arguments: str) -> LoadedConfig:
-    """Return the configuration of a command with these arguments.
-
-    Raises:
-        click.UsageError: the configuration is invalid.
-    """
+    """Return the configuration of a command with these arguments."""
     command = click.Command("onenth", params=[_CONFIG_FILE, *SETTINGS.values()])
     return _resolve(command.make_context("onenth", list(arguments)))
 
@@ -214,11 +210,7 @@ class _TextSafeLoader(yaml.SafeLoader):
 
 
 def read_file(file: Path) -> tuple[dict[str, str], list[str]]:
-    """Return the settings in a configuration file as text by key, and what has no effect.
-
-    Raises:
-        click.UsageError: the file cannot be used.
-    """
+    """Return the settings in a configuration file as text by key, and what has no effect."""
     try:
         content = yaml.load(file.read_text("utf-8"), Loader=_TextSafeLoader) or {}  # noqa: S506
         kube_proxy = _is_kube_proxy(content)

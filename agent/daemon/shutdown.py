@@ -53,11 +53,7 @@ class CancellableRunner(SubprocessRunner):
         self._signals = signals
 
     def run(self, argv: Sequence[str], *, stdin: str = "", timeout: float) -> ToolResult:
-        """Run a program.
-
-        Raises:
-            StoppedError: a signal has arrived.
-        """
+        """Run a program, or raise ``StoppedError`` after a signal."""
         if self._signals.stop is not None:
             raise StoppedError
         return super().run(argv, stdin=stdin, timeout=timeout)

@@ -65,11 +65,7 @@ class Audit:
         self._hashes: dict[str, dict[str, bytes]] = {table: {} for table in _TABLES}
 
     def run(self) -> list[Drift]:
-        """Compare the next part of the rules.
-
-        Raises:
-            ReadError: the kernel's rules could not be read.
-        """
+        """Implement ``FamilySyncer.audit``."""
         changes = self._syncer.kernel.foreign_changes()
         if changes is not None and changes == self._syncer.foreign_changes:
             return []

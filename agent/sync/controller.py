@@ -52,11 +52,7 @@ if TYPE_CHECKING:
 
 
 class SourceFailedError(Exception):
-    """The source of objects failed for good.
-
-    Attributes:
-        refused: the API server denied access.
-    """
+    """The source of objects failed for good. With ``refused``, the API server denied access."""
 
     def __init__(self, failed: SourceFailed) -> None:
         self.refused = failed.refused
@@ -114,11 +110,7 @@ class Controller:
     # Events ------------------------------------------------------------------------------
 
     def handle(self, event: Event) -> None:
-        """Process an event of the source.
-
-        Raises:
-            SourceFailedError: the source failed for good.
-        """
+        """Process an event of the source. ``SourceFailed`` raises ``SourceFailedError``."""
         match event:
             case SourceFailed():
                 raise SourceFailedError(event) from event.error

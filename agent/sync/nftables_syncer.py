@@ -38,35 +38,22 @@ class ExistingTable(NamedTuple):
 
 
 class NftablesKernel(Protocol):
-    """onenth's table of one family."""
+    """onenth's table of one family.
+
+    Rejected commands raise ``RestoreError`` and change nothing. Failed reads raise ``ReadError``.
+    """
 
     def apply(self, commands: str) -> None:
-        """Apply commands for nft(8) at one instant.
-
-        Raises:
-            RestoreError: the kernel did not accept them; nothing has changed.
-        """
+        """Apply commands for nft(8) at one instant."""
 
     def check(self, commands: str) -> None:
-        """Check whether the kernel would accept the commands.
-
-        Raises:
-            RestoreError: it would not.
-        """
+        """Check whether the kernel would accept the commands."""
 
     def existing(self) -> ExistingTable:
-        """Return what the table contains.
-
-        Raises:
-            ReadError: it could not be read.
-        """
+        """Return what the table contains."""
 
     def has_kube_proxy_table(self) -> bool:
-        """Return whether there is a table of kube-proxy's nftables mode.
-
-        Raises:
-            ReadError: the kernel did not answer.
-        """
+        """Return whether there is a table of kube-proxy's nftables mode."""
 
     def foreign_changes(self) -> int:
         """Return a number that rises when another program may have changed the table."""

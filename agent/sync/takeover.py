@@ -20,21 +20,13 @@ class LeftoverError(Exception):
 
 
 class Leftovers(Protocol):
-    """Rules and virtual servers of other proxy modes in the kernel, for one family."""
+    """Rules and virtual servers of other modes in one family. Failures raise ``LeftoverError``."""
 
     def find(self) -> frozenset[str]:
-        """Return the names of all leftovers.
-
-        Raises:
-            LeftoverError: the kernel did not answer.
-        """
+        """Return the names of all leftovers."""
 
     def remove(self) -> None:
-        """Remove all leftovers that no established connection needs.
-
-        Raises:
-            LeftoverError: some could not be removed. All others were.
-        """
+        """Remove all leftovers that no established connection needs, also after a failure."""
 
 
 class Takeover:

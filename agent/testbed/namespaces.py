@@ -1,7 +1,7 @@
 """Network namespaces for the demo, tests and benchmarks, and the servers and clients in them.
 
 The name of a namespace contains the process that created it. So ``sweep`` can remove the namespaces
-of a killed process.
+of a killed process. Failures of namespaces and of their processes raise ``NamespaceError``.
 """
 
 from __future__ import annotations
@@ -45,11 +45,7 @@ class Namespace:
 
     @classmethod
     def create(cls, name: str) -> Namespace:
-        """Create a namespace. Its loopback interface is still down.
-
-        Raises:
-            NamespaceError: a privilege is missing, or the name is taken.
-        """
+        """Create a namespace. Its loopback interface is still down."""
         done = _ip_netns("add", name)
         if done.returncode:
             raise NamespaceError(
@@ -62,10 +58,6 @@ class Namespace:
         """Return the result of a function that runs inside, on a thread of its own.
 
         Sockets and child processes stay in the namespace of the thread that created them.
-
-        Raises:
-            NamespaceError: the namespace does not exist or cannot be entered.
-            Exception: the function's.
         """
 
         def inside() -> T:
@@ -202,11 +194,7 @@ class Child:
                 self.process.kill()
 
     def read_line(self, timeout: float) -> str:
-        """Return the next line that the process prints.
-
-        Raises:
-            NamespaceError: it printed nothing within ``timeout`` seconds, or exited.
-        """
+        """Return the next line that the process prints."""
         stream, command = self.process.stdout, self.process.args
         if stream is None or not select.select([stream], [], [], timeout)[0]:
             raise NamespaceError(f"{command!r} printed nothing for {timeout} s")

@@ -101,11 +101,7 @@ class Testbed(contextlib.ExitStack):
         self.node: Namespace  # where the agent and its rules belong
 
     def __enter__(self) -> Self:
-        """Build the network.
-
-        Raises:
-            NamespaceError: a privilege is missing.
-        """
+        """Build the network."""
         namespaces.sweep()
         self._catch_signals()
         try:
