@@ -20,7 +20,7 @@ import yaml
 from rich.console import Console
 
 from agent.cli.common import HOST, RUNTIME, Failure
-from agent.cli.status import StatusError, fetch
+from agent.cli.status import NoStatusError, fetch
 from agent.config.click_options import ENV_PREFIX
 from agent.inspect.connection_stats import p_value
 from agent.testbed import testbed
@@ -153,7 +153,7 @@ class _Demo:
     def _is_ready(self) -> bool:
         try:
             code, _ = self._bed.node.call(fetch, "http://127.0.0.1:10256", "/readyz", 2.0)
-        except StatusError:
+        except NoStatusError:
             return False
         return code == 200
 

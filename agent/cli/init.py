@@ -14,12 +14,12 @@ from agent.config.settings import Config, node_settings
 from agent.kernel.backend_choice import choose
 from agent.kernel.iptables import Iptables
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.kernel.sysctl import Outcome, apply_conntrack, enable_route_localnet
+from agent.kernel.sysctl import SysctlResult, apply_conntrack, enable_route_localnet
 from agent.state.model import Family
 from agent.state.node import needs_route_localnet
 
 
-def prepare(config: Config) -> list[Outcome]:
+def prepare(config: Config) -> list[SysctlResult]:
     """Write the configured settings that have another value."""
     outcomes = []
     if needs_route_localnet(Family.V4, node_settings(config)):

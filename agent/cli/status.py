@@ -32,14 +32,14 @@ _DISPATCH = {
 _LARGEST = 16 * 1024 * 1024
 
 
-class StatusError(Exception):
+class NoStatusError(Exception):
     """The agent's address is disabled or invalid, or its answer is missing or not a status."""
 
 
 def local_url(address: str, setting: str) -> str:
     """Return the local URL of the server that listens on the address of a setting."""
     if not address:
-        raise StatusError(f"{setting} is empty, so this agent does not answer; give --url")
+        raise NoStatusError(f"{setting} is empty, so this agent does not answer; give --url")
     address = address.replace("0.0.0.0:", "127.0.0.1:").replace("[::]:", "[::1]:")
     return f"http://{address}"
 
@@ -47,7 +47,7 @@ def local_url(address: str, setting: str) -> str:
 def fetch(url: str, path: str, timeout: float) -> tuple[int, bytes]:
     """Return status and body of an agent's answer. A path in the URL replaces ``path``."""
     if not url.startswith("http://"):
-        raise StatusError(f"{url!r} is not a URL such as http://127.0.0.1:10249")
+        raise NoStatusError(f"{url!r} is not a URL such as http://127.0.0.1:10249")
     try:
         parts = urlsplit(url)
         host = parts.hostname or ""
@@ -59,7 +59,7 @@ def fetch(url: str, path: str, timeout: float) -> tuple[int, bytes]:
             return response.status, response.read(_LARGEST)
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = getattr(error, "strerror", "") or str(error) or repr(error)
-        raise StatusError(
+        raise NoStatusError(
             f"no answer from {url}{path}: {reason}. Check that the agent runs and listens there"
         ) from error
 
@@ -68,11 +68,11 @@ def decode(code: int, body: bytes) -> Status:
     """Read an agent's answer."""
     if code != http.HTTPStatus.OK:
         text = body.decode(errors="replace").strip()[:200]
-        raise StatusError(f"the agent answered {code}: {text}")
+        raise NoStatusError(f"the agent answered {code}: {text}")
     try:
         return msgspec.json.decode(body, type=Status)
     except (msgspec.DecodeError, ValueError) as error:
-        raise StatusError(f"the answer is not an agent's status: {error}") from error
+        raise NoStatusError(f"the answer is not an agent's status: {error}") from error
 
 
 def as_text(status: Status) -> Iterator[str]:
@@ -182,6 +182,6 @@ def status(
         url = url or local_url(config.metrics_bind_address, "metricsBindAddress")
         code, body = fetch(url, "/statusz", timeout)
         lines = as_text(decode(code, body))
-    except StatusError as error:
+    except NoStatusError as error:
         raise Failure(str(error), RUNTIME if probe else BLIND) from error
     print_result(output, msgspec.json.decode(body), lines)

@@ -1,1 +1,1 @@
-"""What the API server says: objects, and the ways they reach the agent."""
+"""Kubernetes objects, and their sources: the API server and manifest files."""

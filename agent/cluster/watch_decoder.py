@@ -51,7 +51,7 @@ class _Line(msgspec.Struct):
 
 
 class _Common(msgspec.Struct):
-    """What lists, objects and errors have in common, or alone."""
+    """The fields of lists, objects and errors that the decoder reads."""
 
     metadata: _Metadata = msgspec.field(default_factory=_Metadata)
     kind: str = ""

@@ -71,7 +71,7 @@ class ClientConnection:
 
 
 @dataclass(frozen=True, kw_only=True)
-class DetectLocal:
+class PodInterfaces:
     """``detectLocal``: parameters of two values of ``detectLocalMode``."""
 
     bridge_interface: str = setting(
@@ -118,7 +118,7 @@ class IPTables:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Metrics:
+class OptionalMetrics:
     """``metrics``: optional metrics."""
 
     connections: Literal["off", "service", "endpoint"] = setting(
@@ -274,7 +274,7 @@ class Config:
         "treated as coming from pods.",
         "ClusterCIDR",
     )
-    detect_local: DetectLocal
+    detect_local: PodInterfaces
     node_port_addresses: tuple[str, ...] = setting(
         "--nodeport-addresses",
         "Ranges of the node addresses that serve node ports, or `primary` for the addresses of the "
@@ -315,7 +315,7 @@ class Config:
         "IPv4, IPv6 or both. Default or `auto`: all IP families that the node supports.",
         type=FAMILIES,
     )
-    metrics: Metrics
+    metrics: OptionalMetrics
     conntrack: Conntrack
     logging: Logging
 

@@ -127,8 +127,8 @@ class Nft:
             return
         stderr = restore_errors.shorten(finished.err)
         what = f"{' '.join(argv)} ({ip_keyword(self._family)} {TABLE})"
-        said = " ".join(stderr.split()) or "no error message"
-        text = f"{what} failed with status {finished.status}: {said}"
+        reason = " ".join(stderr.split()) or "no error message"
+        text = f"{what} failed with status {finished.status}: {reason}"
         kind = RestoreErrorKind.INPUT
         if finished.status < 0 or _NOT_PERMITTED in finished.err:
             kind = RestoreErrorKind.BROKEN

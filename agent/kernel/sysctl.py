@@ -43,7 +43,7 @@ _MAX_ENTRIES = 1_048_576
 _ENTRIES_PER_BUCKET = 4
 
 
-class Outcome(NamedTuple):
+class SysctlResult(NamedTuple):
     """The result of setting a value."""
 
     name: str  # the setting
@@ -66,19 +66,19 @@ def is_settable(name: str, value: int) -> bool:
     return read_int(name) == value or os.access(ROOT / name, os.W_OK)
 
 
-def ensure(name: str, value: int, *, at_least: bool = False) -> Outcome:
+def ensure(name: str, value: int, *, at_least: bool = False) -> SysctlResult:
     """Write a setting unless it has the value, or (``at_least``) a larger one."""
     before = read_int(name)
     if before is not None and (before == value or (at_least and before > value)):
-        return Outcome(name, value, before, "kept")
+        return SysctlResult(name, value, before, "kept")
     try:
         (ROOT / name).write_text(f"{value}\n", "ascii")
     except OSError as error:
-        return Outcome(name, value, before, "refused", error.strerror or str(error))
-    return Outcome(name, value, before, "written")
+        return SysctlResult(name, value, before, "refused", error.strerror or str(error))
+    return SysctlResult(name, value, before, "written")
 
 
-def apply_conntrack(settings: Conntrack, cores: int = os.cpu_count() or 1) -> list[Outcome]:
+def apply_conntrack(settings: Conntrack, cores: int = os.cpu_count() or 1) -> list[SysctlResult]:
     """Apply kube-proxy's ``conntrack`` settings; 0 leaves the kernel's value.
 
     The table's size is only ever raised. Timeouts and flags get exactly the configured value, as in
@@ -119,7 +119,7 @@ def _ports(text: str) -> Iterator[int]:
         yield from range(int(first), int(last or first) + 1)
 
 
-def enable_route_localnet(kernel: Callable[[], Kernel]) -> Outcome:
+def enable_route_localnet(kernel: Callable[[], Kernel]) -> SysctlResult:
     """Enable node ports on 127.0.0.1 without exposing other loopback services (CVE-2020-8558).
 
     With ``route_localnet``, the kernel accepts packets to loopback addresses from other machines.
@@ -133,7 +133,7 @@ def enable_route_localnet(kernel: Callable[[], Kernel]) -> Outcome:
             _write_rule(kernel())
         except (HostError, ReadError, RestoreError) as error:
             reason = f"cannot write the rule that protects loopback services: {error}"
-            return Outcome(ROUTE_LOCALNET, 1, value, "refused", reason)
+            return SysctlResult(ROUTE_LOCALNET, 1, value, "refused", reason)
     return ensure(ROUTE_LOCALNET, 1)
 
 

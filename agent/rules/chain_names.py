@@ -27,7 +27,7 @@ POSTROUTING = "KUBE-POSTROUTING"
 MARK_MASQ = "KUBE-MARK-MASQ"
 FORWARD = "KUBE-FORWARD"
 PROXY_FIREWALL = "KUBE-PROXY-FIREWALL"
-#: Shared with the kubelet, which writes the same rule into it; never removed by us.
+#: Shared with the kubelet, which writes the same rule into it; onenth never removes it.
 KUBELET_FIREWALL = "KUBE-FIREWALL"
 CANARY = "KUBE-PROXY-CANARY"
 

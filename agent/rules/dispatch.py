@@ -48,7 +48,7 @@ _PROTOCOLS = ("tcp", "udp", "sctp")
 _PORT_BITS = 16
 
 
-class Entry(NamedTuple):
+class _SortedRule(NamedTuple):
     """A rule, sorted by its key in a tree, and by its owner in the flat layout."""
 
     has_no_address: bool
@@ -64,7 +64,9 @@ class Dispatch:
     def __init__(self, address_bits: int, *, tree: bool) -> None:
         self.is_tree = tree
         self._address_bits = address_bits
-        self._entries: dict[DispatchChain, list[Entry]] = {place: [] for place in DispatchChain}
+        self._entries: dict[DispatchChain, list[_SortedRule]] = {
+            place: [] for place in DispatchChain
+        }
         self._owners: dict[Owner, tuple[DispatchRule, ...]] = {}
         self._chains: dict[ChainId, OwnedRules] = {}  # each before those that it jumps to
         self._is_outdated = True
@@ -99,9 +101,9 @@ class Dispatch:
 
     def _sorted(
         self, owner: Owner, rules: tuple[DispatchRule, ...]
-    ) -> Iterator[tuple[DispatchChain, Entry]]:
+    ) -> Iterator[tuple[DispatchChain, _SortedRule]]:
         for position, rule in enumerate(rules):
-            yield rule.place, Entry(*self._key(rule), owner, position, (owner, rule.text))
+            yield rule.place, _SortedRule(*self._key(rule), owner, position, (owner, rule.text))
 
     def take_changed(self) -> set[ChainId]:
         """Return the chains that were added or changed since the last call."""
@@ -148,7 +150,7 @@ class Dispatch:
             self._is_outdated = False
         return self._chains
 
-    def _split(self, branch: _Branch, entries: list[Entry], chain: ChainId) -> None:
+    def _split(self, branch: _Branch, entries: list[_SortedRule], chain: ChainId) -> None:
         """Add the rules of a branch to its chain, or jumps to further branches."""
         rules = self._chains[chain]
         different = entries[0].key ^ entries[-1].key if entries else 0

@@ -59,7 +59,9 @@ class RuleSet:
             self._count(record, endpoints)
         comments = self.total_endpoints <= LARGE_CLUSTER
         if comments == self.comments:
-            touched = {record.key for record, found in changed if self._compile(record, found)}
+            touched = {
+                record.key for record, endpoints in changed if self._compile(record, endpoints)
+            }
         else:
             self.comments = comments
             touched = self.recompile(everything)

@@ -65,7 +65,7 @@ class HealthState:
     ) -> None:
         self.api_failure, self.monotonic, self.wall = api_failure, monotonic, wall
         self.families = {
-            family: FamilyHealth(wall()) for family in sorted(families, key=lambda one: one.value)
+            family: FamilyHealth(wall()) for family in sorted(families, key=lambda key: key.value)
         }
         self.lists_complete = False  # the first list of every kind
         self.node_eligible = True  # the Node exists and is not about to be deleted

@@ -121,7 +121,7 @@ class Reporter:
     def _pending(self) -> dict[str, int]:
         """Return the number of pending changes by kind, of the family with most of them."""
         return {
-            kind.value: max(each.why[f"{kind.value} changed"] for each in self._families.values())
+            kind.value: max(known.why[f"{kind.value} changed"] for known in self._families.values())
             for kind in (Kind.SERVICE, Kind.SLICE)
         }
 
@@ -192,8 +192,8 @@ class Reporter:
         family.status.set_node(view)
         family.node_port_ips = view.node_port_ips
         self._record(log.info, "node settings", **msgspec.to_builtins(view))
-        limited = [each.node_port_ips for each in self._families.values() if each.node_port_ips]
-        is_limited = any(each.node_port_ips is not None for each in self._families.values())
+        limited = [known.node_port_ips for known in self._families.values() if known.node_port_ips]
+        is_limited = any(known.node_port_ips is not None for known in self._families.values())
         self.ports.set_addresses([ip for ips in limited for ip in ips] if is_limited else None)
 
     # Syncs -------------------------------------------------------------------------------
@@ -348,8 +348,8 @@ class Reporter:
         if event.returned:
             text = "another kube-proxy is running"
             remedy = "stop it, then restart this agent, which removes what it wrote"
-        found = ", ".join(sorted(event.returned))
-        self._alert("ProxyConflict", text, family=family, found=found, remedy=remedy)
+        names = ", ".join(sorted(event.returned))
+        self._alert("ProxyConflict", text, family=family, found=names, remedy=remedy)
 
     @_report.register
     def _leftovers_removed(self, event: events.LeftoversRemoved) -> None:

@@ -163,14 +163,18 @@ def summarize(
     states = {
         f"{unserved} Services do not work: iptables or the kernel lacks {unserved}": bool(unserved),
         no_changes: api_failure is not None,  # the next states also have lines of their own
-        "Syncs fail: the kernel has old rules": any(each.failures for each in families),
-        "Another program keeps changing onenth's rules": any(each.contested for each in families),
-        "Kernel settings or missing routes affect connections": any(
-            each.kernel_problems for each in families
+        "Syncs fail: the kernel has old rules": any(family.failures for family in families),
+        "Another program keeps changing onenth's rules": any(
+            family.contested for family in families
         ),
-        "The kernel rejects the rules of some Services": any(each.quarantined for each in families),
-        "Changes are pending": any(each.pending_seconds is not None for each in families),
-        "Healthy: rules are up to date": all(each.last_sync for each in families),
+        "Kernel settings or missing routes affect connections": any(
+            family.kernel_problems for family in families
+        ),
+        "The kernel rejects the rules of some Services": any(
+            family.quarantined for family in families
+        ),
+        "Changes are pending": any(family.pending_seconds is not None for family in families),
+        "Healthy: rules are up to date": all(family.last_sync for family in families),
     }
     return next((text for text, holds in states.items() if holds), "Starting")
 

@@ -110,15 +110,15 @@ class AddressClaims:
         if self._claims[target][0] != claim:
             return
         node = _node(target.address)
-        others = self._node_ips.get(target.address, frozenset())
+        aliases = self._node_ips.get(target.address, frozenset())
         if target.address in self._node_ips.get(node, ()):
-            others = frozenset({node})
-        for claims in self._overlapping(target, others):
+            aliases = frozenset({node})
+        for claims in self._overlapping(target, aliases):
             yield from (other.service for other in claims[:MOST_UPDATED])
 
-    def _overlapping(self, target: Target, others: Collection[str]) -> Iterator[list[Claim]]:
-        """Yield the claims of a target's port at its own address and at others."""
-        for address in (target.address, *others):
+    def _overlapping(self, target: Target, aliases: Collection[str]) -> Iterator[list[Claim]]:
+        """Yield the claims of a target's port at its own address and at its aliases."""
+        for address in (target.address, *aliases):
             if claims := self._claims.get(target._replace(address=address)):
                 yield claims
 

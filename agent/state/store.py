@@ -65,7 +65,7 @@ class Record:
         return number > MOST_ENDPOINTS and bool(self.service_ports(family))
 
 
-class Change(msgspec.Struct, frozen=True):
+class StoreChange(msgspec.Struct, frozen=True):
     """Result of one event."""
 
     families: frozenset[Family] = frozenset()  # in which a rule may change
@@ -130,28 +130,28 @@ class Store:
 
     # Services --------------------------------------------------------------------------
 
-    def put_service(self, service: Service) -> Change:
+    def put_service(self, service: Service) -> StoreChange:
         """Add or update a Service."""
         ports, problems = service_ports(service, self._policy)
         created = service.metadata.creation_timestamp or ""
         return self._declare(key_of(service), ports, created, problems)
 
-    def delete_service(self, key: Key) -> Change:
+    def delete_service(self, key: Key) -> StoreChange:
         """Delete a Service if it exists."""
-        return self._declare(key, {}) if key in self._records else Change(problems={key: ()})
+        return self._declare(key, {}) if key in self._records else StoreChange(problems={key: ()})
 
-    def replace_services(self, services: Collection[Service]) -> Change:
+    def replace_services(self, services: Collection[Service]) -> StoreChange:
         """Replace all Services."""
         gone = set(self.keys(Kind.SERVICE)) - {key_of(service) for service in services}
         return join([*map(self.put_service, services), *map(self.delete_service, gone)])
 
-    def set_node_ips(self, family: Family, ips: Collection[str]) -> Change:
+    def set_node_ips(self, family: Family, ips: Collection[str]) -> StoreChange:
         """Replace the addresses of this node at which node ports answer."""
         return self._resolve(self._claims.set_node_ips(family, ips))
 
     def _declare(
         self, key: Key, ports: FamilyPorts, created: str = "", problems: tuple[Problem, ...] = ()
-    ) -> Change:
+    ) -> StoreChange:
         """Replace what a Service's object has."""
         record = self._record(key)
         claims = claims_of(itertools.chain(*ports.values()), created)
@@ -164,7 +164,7 @@ class Store:
             self._gone.add(key)
         return self._resolve({key, *affected})
 
-    def _resolve(self, services: Iterable[Key]) -> Change:
+    def _resolve(self, services: Iterable[Key]) -> StoreChange:
         """Decide again which addresses these Services serve."""
         families, problems = set[Family](), Problems()
         for key in services:
@@ -180,11 +180,11 @@ class Store:
             problems[key] = record.problems + make_problems(key, conflicts, "AddressConflict")
             if any(map(record.is_crowded, Family)):
                 problems[key] += (Problem(key, _TOO_MANY),)
-        return Change(frozenset(families), problems)
+        return StoreChange(frozenset(families), problems)
 
     # Slices ----------------------------------------------------------------------------
 
-    def put_slice(self, endpoint_slice: EndpointSlice) -> Change:
+    def put_slice(self, endpoint_slice: EndpointSlice) -> StoreChange:
         """Add or update a slice, which may have another Service now."""
         key = key_of(endpoint_slice)
         state, problems = normalize_slice(endpoint_slice, self.node_name)
@@ -197,15 +197,15 @@ class Store:
             families |= self._set_slice(state.service, key.name, state)
             if self._records[state.service].is_crowded(state.family):
                 problems += (Problem(key, _TOO_MANY),)
-        return Change(families, {key: problems})
+        return StoreChange(families, {key: problems})
 
-    def delete_slice(self, key: Key) -> Change:
+    def delete_slice(self, key: Key) -> StoreChange:
         """Delete a slice if it exists."""
         service = self._slices.pop(key, None)
         families = self._set_slice(service, key.name, None) if service else frozenset[Family]()
-        return Change(families, {key: ()})
+        return StoreChange(families, {key: ()})
 
-    def replace_slices(self, slices: Collection[EndpointSlice]) -> Change:
+    def replace_slices(self, slices: Collection[EndpointSlice]) -> StoreChange:
         """Replace all slices."""
         gone = self._slices.keys() - {key_of(endpoint_slice) for endpoint_slice in slices}
         return join([*map(self.put_slice, slices), *map(self.delete_slice, gone)])
@@ -242,10 +242,10 @@ class Store:
             self._records.move_to_end(record.key)
 
 
-def join(changes: Iterable[Change]) -> Change:
+def join(changes: Iterable[StoreChange]) -> StoreChange:
     """Combine the results of several events. The last one decides about an object's problems."""
     families, problems = set[Family](), Problems()
     for change in changes:
         families |= change.families
         problems |= change.problems
-    return Change(frozenset(families), problems)
+    return StoreChange(frozenset(families), problems)

@@ -72,7 +72,7 @@ class Audit:
         sample, ended = self._sample()
         if changes is None and self._hashes["nat"]:
             self._defer_unknown(sample["nat"], ended=ended)
-        drift = [one for table in _TABLES for one in self._compare(table, sample[table])]
+        drift = [item for table in _TABLES for item in self._compare(table, sample[table])]
         return drift + (self._strays() if ended else [])
 
     def learn(
@@ -100,8 +100,8 @@ class Audit:
         except ReadError:
             return  # the next audit reads these chains
         if kernel.foreign_changes() == foreign_changes:
-            for table, found in hashes.items():
-                self._hashes[table] |= found
+            for table, by_chain in hashes.items():
+                self._hashes[table] |= by_chain
 
     # Selecting ---------------------------------------------------------------------------
 
@@ -164,7 +164,7 @@ class Audit:
     ) -> Iterator[Drift]:
         kernel, known = self._syncer.kernel, self._hashes[table]
         jumps = jumps_by_chain(self._syncer.rules.node)
-        built_in = {chain: found for (of, chain), found in jumps.items() if of == table}
+        built_in = {chain: rules for (of, chain), rules in jumps.items() if of == table}
         hashes = kernel.hashes(table, [*expected, *built_in])
         # Without a count of foreign changes, no sync teaches hashes, and a few are always unknown.
         few = len(expected) // 2 if self._syncer.foreign_changes is None else _ONE_BY_ONE

@@ -40,10 +40,10 @@ def rejected_items(
         return [] if not asked and accepts(items) else list(items)
     half = len(items) // 2
     first, second = items[:half], items[half:]
-    found = [] if accepts(first) else rejected_items(first, accepts)
-    if found and accepts(second):
-        return found
-    return found + rejected_items(second, accepts, asked=bool(found))
+    rejected = [] if accepts(first) else rejected_items(first, accepts)
+    if rejected and accepts(second):
+        return rejected
+    return rejected + rejected_items(second, accepts, asked=bool(rejected))
 
 
 def rejected_rules(
@@ -80,13 +80,13 @@ def rejected_rules(
 
     keys = list(rules)
     services = [] if not keys or all_accepted(keys) else rejected_items(keys, all_accepted)
-    found = {key: _first_rejected(rules[key], accepts) for key in services}
+    rejected = {key: _first_rejected(rules[key], accepts) for key in services}
     if accepted:
         cleanup = TableUpdate(update.table)
         for chain in (PROBE_CHAIN, *new):
             cleanup.delete(chain)
         restore(cleanup)
-    return found
+    return rejected
 
 
 def _first_rejected(lines: Sequence[str], accepts: Callable[[Sequence[str]], bool]) -> str:

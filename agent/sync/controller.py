@@ -35,7 +35,7 @@ from agent.state.node import (
     node_problems,
     node_view,
 )
-from agent.state.store import Change, Problems, Store, join
+from agent.state.store import Problems, Store, StoreChange, join
 from agent.state.udp_flows import UdpServices
 from agent.sync import events
 from agent.sync.kernel_interface import ReadError, RestoreError
@@ -61,7 +61,7 @@ class SourceFailedError(Exception):
 
 @dataclass
 class FamilySync:
-    """What the controller keeps for one IP family."""
+    """The state of the controller for one IP family."""
 
     name: Family
     syncer: FamilySyncer
@@ -104,7 +104,7 @@ class Controller:
 
     @property
     def ready(self) -> bool:
-        """Whether the first lists of all kinds are complete."""
+        """True if the first lists of all kinds are complete."""
         return self._listed.issuperset(Kind)
 
     # Events ------------------------------------------------------------------------------
@@ -159,7 +159,7 @@ class Controller:
             del change.problems[event.key]  # it is deleted here, but not valid
             self._accept(event.kind, change)
 
-    def _upsert(self, obj: object) -> Change:
+    def _upsert(self, obj: object) -> StoreChange:
         if isinstance(obj, EndpointSlice):
             # The slice of a new Service can arrive first. The sync for the Service writes both.
             early = {obj.address_type} if not self.store.has_slice(key_of(obj)) else set()
@@ -172,12 +172,12 @@ class Controller:
             return self.store.put_service(obj)
         raise TypeError(f"unexpected object of type {type(obj).__name__}")
 
-    def _delete(self, kind: Kind, key: Key) -> Change:
+    def _delete(self, kind: Kind, key: Key) -> StoreChange:
         if kind is Kind.SERVICE:
             return self.store.delete_service(key)
         return self.store.delete_slice(key)
 
-    def _accept(self, kind: Kind, change: Change) -> None:
+    def _accept(self, kind: Kind, change: StoreChange) -> None:
         """Report a change, and request a sync."""
         self._report(events.ObjectsChanged(kind, change.families))
         self._report_problems(kind, change.problems)
@@ -246,7 +246,7 @@ class Controller:
         if not self.ready:
             return math.inf
         schedulers = [family.scheduler for family in self.families]
-        return min(min(one.sync_at(), one.audit_at) for one in schedulers)
+        return min(min(scheduler.sync_at(), scheduler.audit_at) for scheduler in schedulers)
 
     def step(self) -> None:
         """Run the audits and syncs that are due."""

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from agent.state.node import NodeInfo
     from agent.state.services import Problem
     from agent.state.udp_flows import UdpTable
-    from agent.sync.family_syncer import Drift, FamilySyncer, Outcome
+    from agent.sync.family_syncer import Drift, FamilySyncer, SyncResult
     from agent.sync.kernel_interface import ReadError, RestoreError
     from agent.sync.takeover import LeftoverError
 
@@ -66,7 +66,7 @@ class Synced(NamedTuple):
     """The kernel accepted a sync; ``triggers`` are the times of the changes in it."""
 
     family: Family
-    outcome: Outcome
+    outcome: SyncResult
     syncer: FamilySyncer  # only the sync thread may read it
     seconds: float
     triggers: Sequence[float]

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 Measure = Callable[[str], AbstractContextManager[object]]
 
 
-class Outcome(msgspec.Struct):
+class SyncResult(msgspec.Struct):
     """Result of a sync that the kernel accepted."""
 
     full: bool  # all rules were compared with the kernel's, not only those that changed
@@ -79,7 +79,7 @@ class FamilySyncer(ABC):
         self.needs_full = True
 
     @abstractmethod
-    def sync(self, store: Store, *, full: bool = False) -> Outcome:
+    def sync(self, store: Store, *, full: bool = False) -> SyncResult:
         """Write the rules that changed in the store; with ``full``, all that the kernel lacks.
 
         Raises:

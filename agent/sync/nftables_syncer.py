@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from agent.nftables.chains import TABLE, ip_keyword
 from agent.sync.bisect import rejected_items
-from agent.sync.family_syncer import Drift, FamilySyncer, Measure, Outcome
+from agent.sync.family_syncer import Drift, FamilySyncer, Measure, SyncResult
 from agent.sync.kernel_interface import RestoreError, RestoreErrorKind
 
 if TYPE_CHECKING:
@@ -76,9 +76,12 @@ class NftablesSyncer(FamilySyncer):
         self._kernel = kernel
         self._replaced_kube_proxy = False
 
-    def sync(self, store: Store, *, full: bool = False) -> Outcome:
+    def sync(self, store: Store, *, full: bool = False) -> SyncResult:
         """Implement ``FamilySyncer``. A full sync replaces the content of the whole table."""
-        outcome, foreign_changes = Outcome(full or self.needs_full), self._kernel.foreign_changes()
+        outcome, foreign_changes = (
+            SyncResult(full or self.needs_full),
+            self._kernel.foreign_changes(),
+        )
         self.rules.update(self.quarantine.changed_records(store))
         self.needs_full = True  # until this attempt has succeeded
         outcome.services = len(self.rules.pending)
@@ -99,13 +102,13 @@ class NftablesSyncer(FamilySyncer):
 
     # Writing -----------------------------------------------------------------------------
 
-    def _apply(self, commands: str, outcome: Outcome) -> None:
+    def _apply(self, commands: str, outcome: SyncResult) -> None:
         outcome.transactions += 1
         with self._measure(commands):
             self._kernel.apply(commands)
         outcome.lines[TABLE] = commands.count("\n")
 
-    def _replace(self, store: Store, outcome: Outcome) -> None:
+    def _replace(self, store: Store, outcome: SyncResult) -> None:
         """Replace the content of the whole table, and kube-proxy's table with it."""
         takeover = ""
         if not self._replaced_kube_proxy and self._kernel.has_kube_proxy_table():
@@ -136,7 +139,7 @@ class NftablesSyncer(FamilySyncer):
     def _name(self, table: str) -> str:
         return f"{ip_keyword(self.rules.node.family)} {table}"
 
-    def _quarantine_rejected(self, store: Store, error: RestoreError, outcome: Outcome) -> None:
+    def _quarantine_rejected(self, store: Store, error: RestoreError, outcome: SyncResult) -> None:
         """Quarantine the Services that the kernel rejects.
 
         Raises:

@@ -123,7 +123,7 @@ class Planner:
         for key in services:
             own = iter_chains(self.rules.services.get(key, {}))
             unused -= {("nat", chain) for chain, _ in own}
-        unused = {one for one in unused if is_deletable(one[1])}
+        unused = {chain for chain in unused if is_deletable(chain[1])}
         return Plan([*updates.values(), filters.after], shared, unused)
 
     def accept(self, services: Iterable[Key], plan: Plan) -> None:

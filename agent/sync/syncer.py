@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from agent.sync.audit import Audit
 from agent.sync.bisect import rejected_rules
-from agent.sync.family_syncer import Drift, FamilySyncer, Measure, Outcome
+from agent.sync.family_syncer import Drift, FamilySyncer, Measure, SyncResult
 from agent.sync.kernel_interface import (
     Kernel,
     RestoreError,
@@ -73,9 +73,9 @@ class Syncer(FamilySyncer):
         self._pending |= self.rules.recompile(store, node)
         self.needs_full = True
 
-    def sync(self, store: Store, *, full: bool = False) -> Outcome:
+    def sync(self, store: Store, *, full: bool = False) -> SyncResult:
         """Implement ``FamilySyncer``."""
-        outcome = Outcome(full or self.needs_full)
+        outcome = SyncResult(full or self.needs_full)
         foreign_changes = self.kernel.foreign_changes()
         self.prepare(store)
         self._written = {}
@@ -104,7 +104,7 @@ class Syncer(FamilySyncer):
 
     # Writing -----------------------------------------------------------------------------
 
-    def _write(self, outcome: Outcome) -> None:
+    def _write(self, outcome: SyncResult) -> None:
         """Write what differs from the kernel's rules."""
         services = sorted(self._pending)
         if outcome.full:
@@ -130,13 +130,13 @@ class Syncer(FamilySyncer):
         else:
             outcome.deleted = len(plan.unused)
 
-    def _view(self, services: Sequence[Key], outcome: Outcome) -> KernelView:
+    def _view(self, services: Sequence[Key], outcome: SyncResult) -> KernelView:
         if outcome.full:
             return read_view(self.kernel, self.rules)
         return self.planner.accepted_view(services)
 
     def _write_new_chains(
-        self, services: Sequence[Key], view: KernelView, max_chains: int, outcome: Outcome
+        self, services: Sequence[Key], view: KernelView, max_chains: int, outcome: SyncResult
     ) -> None:
         """Write many chains in several transactions, before anything jumps to them."""
         updates = self.planner.new_chains(services, view, max_chains)
@@ -147,10 +147,11 @@ class Syncer(FamilySyncer):
                 self._quarantine([update], error, outcome)
                 updates = self.planner.new_chains(services, view, max_chains)
             else:
-                view.chains |= {("nat", name): tuple(one) for name, one in update.chains.items()}
+                for name, rules in update.chains.items():
+                    view.chains["nat", name] = tuple(rules)
 
     def _quarantine(
-        self, updates: Sequence[TableUpdate], error: RestoreError, outcome: Outcome
+        self, updates: Sequence[TableUpdate], error: RestoreError, outcome: SyncResult
     ) -> None:
         """Quarantine the Services whose rules the kernel rejected.
 
@@ -180,7 +181,7 @@ class Syncer(FamilySyncer):
                 outcome.quarantined[key] = self.quarantine.add(key, reason, error.table, rule)
                 self.rules.put(key, {})
 
-    def _delete(self, chains: set[ChainId], outcome: Outcome) -> None:
+    def _delete(self, chains: set[ChainId], outcome: SyncResult) -> None:
         """Delete unused chains.
 
         If a rule of another program jumps to one, that chain stays until a later full sync.
@@ -205,7 +206,7 @@ class Syncer(FamilySyncer):
         if undeletable:
             self._deletion_at = self._clock() + retry_delay(self._deletion_failures)
 
-    def _restore(self, updates: Sequence[TableUpdate], outcome: Outcome) -> None:
+    def _restore(self, updates: Sequence[TableUpdate], outcome: SyncResult) -> None:
         updates = [update for update in updates if update]
         if not updates:
             return
@@ -226,7 +227,7 @@ class Syncer(FamilySyncer):
         if error.line is None:
             return
         *before, line = text.split("\n")[: error.line] or [""]
-        error.table = next((one[1:] for one in reversed(before) if one.startswith("*")), "")
+        error.table = next((head[1:] for head in reversed(before) if head.startswith("*")), "")
         if error.table and line != "COMMIT":
             error.rule = line
             for update in updates:

@@ -40,7 +40,7 @@ class Takeover:
 
     @property
     def started(self) -> bool:
-        """Whether leftovers have been removed once."""
+        """True if leftovers have been removed once."""
         return self._remaining is not None
 
     def run(self) -> frozenset[str]:
@@ -49,16 +49,16 @@ class Takeover:
         Raises:
             LeftoverError: the kernel or a tool failed; call it again later.
         """
-        found = self._leftovers.find()
-        self.returned = frozenset() if self._remaining is None else found - self._remaining
+        present = self._leftovers.find()
+        self.returned = frozenset() if self._remaining is None else present - self._remaining
         if self.returned:
             return frozenset()
         try:
-            if found:
+            if present:
                 self._leftovers.remove()
         finally:
-            self._remaining = self._leftovers.find() if found else found
-        return found - self._remaining
+            self._remaining = self._leftovers.find() if present else present
+        return present - self._remaining
 
 
 class ConflictDetector:

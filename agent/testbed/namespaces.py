@@ -203,7 +203,7 @@ class Child:
         raise NamespaceError(f"{command!r} exited with status {self.process.wait()}")
 
 
-class Client(Child):
+class LoadClient(Child):
     """A running ``agent.testbed.load_client``."""
 
     def tally(self, timeout: float = 60.0) -> Tally:
@@ -235,11 +235,11 @@ def start_client(
     each: bool = False,
     hold: bool = False,
     **options: float | str,
-) -> Client:
+) -> LoadClient:
     """Start ``agent.testbed.load_client``, which has a flag for each option."""
     argv = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
     argv += ["--each"] * each + ["--hold"] * hold
-    return Client(_start(namespace, "load_client", [address, str(port), *argv]))
+    return LoadClient(_start(namespace, "load_client", [address, str(port), *argv]))
 
 
 def _start(namespace: Namespace, module: str, argv: Sequence[str]) -> subprocess.Popen[str]:

@@ -137,7 +137,7 @@ class Testbed(contextlib.ExitStack):
 
     def start_client(
         self, namespace: Namespace, address: str, port: int, **options: Any
-    ) -> namespaces.Client:
+    ) -> namespaces.LoadClient:
         """Start a client in the background; ``options`` are those of ``start_client``."""
         return self.enter_context(namespaces.start_client(namespace, address, port, **options))
 

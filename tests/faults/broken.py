@@ -29,13 +29,13 @@ def _loses_what_failed() -> None:
     """A sync that failed is taken for done."""
     sync = syncer.Syncer.sync
 
-    def forgetful(self: syncer.Syncer, *args: Any, **kwargs: Any) -> family_syncer.Outcome:
+    def forgetful(self: syncer.Syncer, *args: Any, **kwargs: Any) -> family_syncer.SyncResult:
         try:
             return sync(self, *args, **kwargs)
         except RestoreError:
             self._pending.clear()
             self.needs_full = False
-            return family_syncer.Outcome(full=False)
+            return family_syncer.SyncResult(full=False)
 
     _replace(syncer.Syncer, "sync", forgetful)
 

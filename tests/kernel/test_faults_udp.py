@@ -23,7 +23,7 @@ from tests.kernel.shapes import TARGET, endpoint, port, service
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from agent.testbed.namespaces import Client
+    from agent.testbed.namespaces import LoadClient
     from tests.kernel.smallcluster import SmallCluster
 
 FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=shapes.FAMILIES)
@@ -76,7 +76,9 @@ def ways_in(number: int, family: int) -> dict[str, tuple[str, int]]:
 
 
 @contextlib.contextmanager
-def senders(cluster: SmallCluster, ways: dict[str, tuple[str, int]]) -> Iterator[dict[str, Client]]:
+def senders(
+    cluster: SmallCluster, ways: dict[str, tuple[str, int]]
+) -> Iterator[dict[str, LoadClient]]:
     """One steady sender from outside to each way in; the first packet of each has been sent."""
     with contextlib.ExitStack() as stack:
         found = {
@@ -92,16 +94,16 @@ def senders(cluster: SmallCluster, ways: dict[str, tuple[str, int]]) -> Iterator
         yield found
 
 
-def asks(client: Client) -> str:
+def asks(client: LoadClient) -> str:
     """Who answers one more packet of a sender; empty if nobody does."""
     return "".join(client.ask().answers)
 
 
-def all_ask(found: dict[str, Client]) -> dict[str, str]:
+def all_ask(found: dict[str, LoadClient]) -> dict[str, str]:
     return {name: asks(client) for name, client in found.items()}
 
 
-def agree(found: dict[str, Client], wanted: dict[str, str]) -> bool:
+def agree(found: dict[str, LoadClient], wanted: dict[str, str]) -> bool:
     return all_ask(found) == wanted
 
 
@@ -200,7 +202,7 @@ def test_thousands_of_stale_flows_end_while_other_services_change(cluster: Small
         assert len(flows(cluster.bed.node, "-p", "udp", "--orig-dst", right)) == 1_000
 
 
-def sockets(client: Client) -> list[str]:
+def sockets(client: LoadClient) -> list[str]:
     """Who answers each socket of a client that asks its sockets in order."""
     return list(client.ask().each)
 

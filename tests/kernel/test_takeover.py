@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from agent.testbed.namespaces import Client
+    from agent.testbed.namespaces import LoadClient
     from tests.fakes.apiserver import FakeAPIServer
 
 pytestmark = [
@@ -83,7 +83,7 @@ def meaning(found: Tables) -> dict[str, list[str]]:
 
 
 @contextlib.contextmanager
-def connections(bed: Testbed) -> Iterator[tuple[Client, Client]]:
+def connections(bed: Testbed) -> Iterator[tuple[LoadClient, LoadClient]]:
     """Held ones, and a stream of new ones that takes at least 25 seconds."""
     with (
         bed.start_client(bed.client, A, 80, count=90, hold=True) as held,

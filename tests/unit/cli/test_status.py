@@ -11,7 +11,7 @@ import structlog.testing
 from click.testing import CliRunner
 
 from agent.cli import cli
-from agent.cli.status import StatusError, as_text, decode, fetch, local_url
+from agent.cli.status import NoStatusError, as_text, decode, fetch, local_url
 from agent.cluster.objects import Kind
 from agent.cluster.source import ObjectRejected
 from agent.serve.http_message import text
@@ -91,15 +91,15 @@ def test_no_agent_is_an_error_that_says_who_was_asked() -> None:
 
 @pytest.mark.parametrize("url", ["127.0.0.1:9", "ftp://x", "http://x:notaport", "http://[x/"])
 def test_an_invalid_url_is_an_error(url: str) -> None:
-    with pytest.raises(StatusError, match=r"not a URL|port|Invalid IPv6"):
+    with pytest.raises(NoStatusError, match=r"not a URL|port|Invalid IPv6"):
         fetch(url, "/statusz", 0.1)
 
 
 def test_another_servers_answer_is_no_status(server: str) -> None:
     """A 404, or JSON of something else, is said to be that."""
-    with pytest.raises(StatusError, match="answered 404"):
+    with pytest.raises(NoStatusError, match="answered 404"):
         decode(*fetch(f"{server}/other", "/statusz", 2))
-    with pytest.raises(StatusError, match="not an agent's status"):
+    with pytest.raises(NoStatusError, match="not an agent's status"):
         decode(200, b'{"kind": "Pod"}')
 
 
@@ -113,7 +113,7 @@ def test_the_url_comes_from_the_configuration() -> None:
         "http://[::1]:9999",
         "http://[2001:db8::]:1",
     ]
-    with pytest.raises(StatusError, match="metricsBindAddress is empty"):
+    with pytest.raises(NoStatusError, match="metricsBindAddress is empty"):
         local_url("", "metricsBindAddress")
 
 

@@ -14,7 +14,7 @@ from agent.kernel.sysctl import (
     LOCAL_PORTS,
     RESERVED_PORTS,
     TCP_BE_LIBERAL,
-    Outcome,
+    SysctlResult,
     apply_conntrack,
     ensure,
     is_settable,
@@ -63,12 +63,12 @@ def test_only_a_different_value_is_written(root: Path) -> None:
     """An equal value is kept; with at_least a larger one is kept as well."""
     put(root, MAX, "100\n")
 
-    assert ensure(MAX, 100) == Outcome(MAX, 100, 100, "kept")
-    assert ensure(MAX, 50, at_least=True) == Outcome(MAX, 50, 100, "kept")
+    assert ensure(MAX, 100) == SysctlResult(MAX, 100, 100, "kept")
+    assert ensure(MAX, 50, at_least=True) == SysctlResult(MAX, 50, 100, "kept")
     assert get(root, MAX) == "100\n"
-    assert ensure(MAX, 200, at_least=True) == Outcome(MAX, 200, 100, "written")
+    assert ensure(MAX, 200, at_least=True) == SysctlResult(MAX, 200, 100, "written")
     assert get(root, MAX) == "200\n"
-    assert ensure(MAX, 50) == Outcome(MAX, 50, 200, "written")
+    assert ensure(MAX, 50) == SysctlResult(MAX, 50, 200, "written")
     assert get(root, MAX) == "50\n"
 
 
@@ -82,7 +82,7 @@ def test_a_refusal_is_an_outcome(root: Path, monkeypatch: pytest.MonkeyPatch, nu
 
     monkeypatch.setattr(Path, "write_text", refuse)
 
-    assert ensure(MAX, 2) == Outcome(MAX, 2, 1, "refused", "refused for the test")
+    assert ensure(MAX, 2) == SysctlResult(MAX, 2, 1, "refused", "refused for the test")
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from tests.fakes.cluster import NODE, endpoint_slice, key, service
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-    from agent.sync.family_syncer import Outcome
+    from agent.sync.family_syncer import SyncResult
 
 MANY = 5_000
 
@@ -141,7 +141,7 @@ def store() -> Store:
     return found
 
 
-def sync(store: Store, kernel: Counting, max_chains: int | None) -> Outcome:
+def sync(store: Store, kernel: Counting, max_chains: int | None) -> SyncResult:
     syncer = Syncer(
         RuleSet(NodeConfig(Family.V4, NODE)), kernel, lambda: 0.0, max_chains=max_chains
     )

@@ -21,7 +21,7 @@ from tests.fakes.walk import Packet, fate
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.sync.family_syncer import Outcome
+    from agent.sync.family_syncer import SyncResult
 
 SERVICES = 7
 TABLES = ("nat", "filter", "mangle")
@@ -51,7 +51,7 @@ class World:
     def tables(self) -> dict[str, dict[str, list[str]]]:
         return {table: self.kernel.texts(table) for table in TABLES}
 
-    def full(self) -> tuple[Outcome, str]:
+    def full(self) -> tuple[SyncResult, str]:
         """A full sync, and all that it sent."""
         before = len(self.kernel.inputs)
         outcome = self.syncer.sync(self.store, full=True)

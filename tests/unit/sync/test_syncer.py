@@ -20,7 +20,7 @@ from tests.fakes.walk import Packet, fate
 if TYPE_CHECKING:
     from fractions import Fraction
 
-    from agent.sync.family_syncer import Outcome
+    from agent.sync.family_syncer import SyncResult
 
 
 SVC, SEP = "KUBE-SVC-67NZLRHBNDSAWJRO", "KUBE-SEP-CABXVTEVWWXCT3SI"
@@ -55,7 +55,7 @@ class World:
         for number in range(1, count + 1):
             self.put(f"s{number}", number, f"10.0.0.{number}")
 
-    def sync(self, *, full: bool = False) -> Outcome:
+    def sync(self, *, full: bool = False) -> SyncResult:
         return self.syncer.sync(self.store, full=full)
 
     def as_one(self) -> bool:
