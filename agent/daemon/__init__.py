@@ -16,7 +16,7 @@ import queue
 import random
 import threading
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -26,11 +26,10 @@ from agent.cluster.api_source import ApiSource, WatchSettings
 from agent.cluster.client import Client, make_client
 from agent.cluster.event_recorder import EventRecorder
 from agent.cluster.manifest_source import ManifestSource, check_watchable
-from agent.cluster.source import Source, SourceError, SourceFailed, WatchObserver
+from agent.cluster.source import ListReplaced, Source, SourceError, SourceFailed, WatchObserver
 from agent.config.loader import FileWatch, LoadedConfig
 from agent.config.settings import Config, address_policy, node_settings
 from agent.daemon import preflight
-from agent.daemon.event_queue import EventQueue
 from agent.daemon.kernel_check import KernelCheck
 from agent.daemon.shutdown import CancellableRunner, Signals, StoppedError
 from agent.kernel import agent_socket, nfacct
@@ -76,6 +75,40 @@ PACKET_COUNTERS = {
     COUNTER_INVALID: "kubeproxy_iptables_ct_state_invalid_dropped_packets_total",
     COUNTER_LOCALHOST: "kubeproxy_iptables_localhost_nodeports_accepted_packets_total",
 }
+
+
+class EventQueue:
+    """A queue that contains at most one list of objects.
+
+    A list can be as large as everything that the agent stores. A thread that has read another one
+    waits until the loop has taken the first. So an API server that closes watches again and again
+    does not fill the memory while a sync takes long. Other events are small and never wait.
+    """
+
+    def __init__(self) -> None:
+        self._events: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._list_slot = threading.Semaphore()
+
+    def put(self, event: object) -> None:
+        """Add an event. Signal handlers may call this, too."""
+        if isinstance(event, ListReplaced):
+            self._list_slot.acquire()
+        self._events.put(event)
+
+    def get(self, timeout: float) -> Any:
+        """Remove and return the oldest event.
+
+        Raises:
+            queue.Empty: there is none within this time.
+        """
+        event = self._events.get(timeout=timeout)
+        if isinstance(event, ListReplaced):
+            self._list_slot.release()
+        return event
+
+    def close(self) -> None:
+        """Accept all lists, so that the threads can stop."""
+        self._list_slot.release(1000)
 
 
 def find_objects(config: Config) -> Client | None:
