@@ -14,8 +14,7 @@ from agent.cluster.event_recorder import EventRecorder
 from agent.cluster.objects import Kind, Node, decode
 from agent.cluster.source import ListReplaced
 from agent.cluster.watch_decoder import read_line
-from agent.serve.health import HealthState
-from agent.serve.health_check_server import HealthCheckServer
+from agent.serve.health import HealthCheckServer, HealthState
 from agent.serve.metrics import Metrics
 from agent.serve.reporter import Reporter
 from agent.state.model import Family

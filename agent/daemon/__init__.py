@@ -42,8 +42,7 @@ from agent.nftables.chains import TABLE
 from agent.rules.base_chains import COUNTER_INVALID
 from agent.rules.service_chains import COUNTER_LOCALHOST
 from agent.serve.connection_metrics import ConnectionMetrics
-from agent.serve.health import HealthState, probe_routes
-from agent.serve.health_check_server import HealthCheckServer
+from agent.serve.health import HealthCheckServer, HealthState, probe_routes
 from agent.serve.http_message import Response, metrics_route
 from agent.serve.http_server import BindError, HttpServer, HttpThread, Limits
 from agent.serve.metrics import Metrics, WatchMetrics, measure_restore

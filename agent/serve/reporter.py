@@ -35,8 +35,7 @@ from agent.sync.kernel_interface import RestoreError
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from agent.serve.health import HealthState
-    from agent.serve.health_check_server import HealthCheckServer
+    from agent.serve.health import HealthCheckServer, HealthState
     from agent.serve.http_server import Listener
     from agent.state.udp_flows import UdpTable
     from agent.sync.family_syncer import FamilySyncer

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.serve.health import HealthState
-from agent.serve.health_check_server import HealthCheckServer
+from agent.serve.health import HealthCheckServer, HealthState
 from agent.serve.metrics import Metrics
 from agent.serve.reporter import Reporter
 from agent.state.model import Family

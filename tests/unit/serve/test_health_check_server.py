@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.cluster.objects import Key
-from agent.serve.health_check_server import HealthCheckServer, answer
+from agent.serve.health import HealthCheckServer, answer
 from agent.state.model import Family
 
 if TYPE_CHECKING:

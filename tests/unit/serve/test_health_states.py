@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.cluster.objects import Key
-from agent.serve.health import HealthState, probe_routes
-from agent.serve.health_check_server import HealthCheckServer
+from agent.serve.health import HealthCheckServer, HealthState, probe_routes
 from agent.serve.http_server import HttpServer
 from agent.serve.metrics import Metrics
 from agent.state.model import Family
