@@ -330,6 +330,12 @@ def measure_restore(metrics: Metrics, family: Family, text: str) -> Iterator[Non
             metrics.update(f"{SYNC}_iptables_restore_failures_total", 1, family.value)
 
 
+def measure_duration(metrics: Metrics, family: Family, seconds: float, *, full: bool) -> None:
+    """Measure the duration of a sync. Failed ones count, as in kube-proxy."""
+    for name in (SYNC, f"kubeproxy_sync_{'full' if full else 'partial'}_proxy_rules"):
+        metrics.update(f"{name}_duration_seconds", seconds, family.value)
+
+
 def measure_sync(
     metrics: Metrics,
     event: Synced,

@@ -18,7 +18,7 @@ from agent import logs
 from agent.cluster.event_recorder import NodeEvent
 from agent.cluster.objects import Key, Kind
 from agent.cluster.source import ObjectRejected
-from agent.serve.metrics import SYNC, Metrics, measure_sync
+from agent.serve.metrics import SYNC, Metrics, measure_duration, measure_sync
 from agent.serve.status import (
     LONGEST_ERROR,
     FamilyStatus,
@@ -206,7 +206,7 @@ class Reporter:
     @_report.register
     def _synced(self, event: events.Synced) -> None:
         family, outcome, now = event.family, event.outcome, self.health.wall()
-        self._measure_duration(family, event.seconds, full=outcome.full)
+        measure_duration(self.metrics, family, event.seconds, full=outcome.full)
         self._record(
             log.info,
             "synced",
@@ -246,7 +246,7 @@ class Reporter:
         if isinstance(error, RestoreError):
             details = {"refusal": error.refusal.value, "table": error.table, "rule": error.rule}
             details["service"] = str(error.service or "")
-        self._measure_duration(family, event.seconds, full=event.full)
+        measure_duration(self.metrics, family, event.seconds, full=event.full)
         self._record(
             log.error,
             "sync failed",
@@ -273,11 +273,6 @@ class Reporter:
         default = "retry of quarantined Services" if is_retry else "periodic full sync"
         reasons = self._families[family].why.most_common() or [(default, 1)]
         return [f"{reason} ({count})" if count > 1 else reason for reason, count in reasons]
-
-    def _measure_duration(self, family: Family, seconds: float, *, full: bool) -> None:
-        """Measure a sync. Failed ones count, as in kube-proxy."""
-        for name in (SYNC, f"kubeproxy_sync_{'full' if full else 'partial'}_proxy_rules"):
-            self.metrics.update(f"{name}_duration_seconds", seconds, family.value)
 
     # Health check node ports and flows ---------------------------------------------------
 
