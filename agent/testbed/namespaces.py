@@ -224,24 +224,10 @@ def start_server(
     """Start ``agent.testbed.echo_server``. It prints a line as soon as it listens."""
     options = [f"--port={port}" for port in ports]
     options += [f"--name={name}", f"--protocol={','.join(protocols)}"]
-    return Child(_start(namespace, "echo_server", options))
+    return Child(start_module(namespace, "echo_server", options))
 
 
-def start_client(
-    namespace: Namespace,
-    address: str,
-    port: int,
-    *,
-    each: bool = False,
-    hold: bool = False,
-    **options: float | str,
-) -> LoadClient:
-    """Start ``agent.testbed.load_client``, which has a flag for each option."""
-    argv = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
-    argv += ["--each"] * each + ["--hold"] * hold
-    return LoadClient(_start(namespace, "load_client", [address, str(port), *argv]))
-
-
-def _start(namespace: Namespace, module: str, argv: Sequence[str]) -> subprocess.Popen[str]:
+def start_module(namespace: Namespace, module: str, argv: Sequence[str]) -> subprocess.Popen[str]:
+    """Start a module of the test bed, with pipes for its input and output."""
     command = [sys.executable, "-m", f"agent.testbed.{module}", *argv]
     return namespace.popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)

@@ -84,9 +84,7 @@ class Pod:
 class Testbed(contextlib.ExitStack):
     """The network that the module describes, as long as the ``with`` block runs.
 
-    Args:
-        pods: number of pods on the node, at most 99.
-        remote_pods: number of pods on a second node, which has no Service rules.
+    The node has at most 99 pods. Remote pods are on a second node, which has no Service rules.
     """
 
     __test__ = False  # pytest collects classes whose names begin like this one
@@ -138,14 +136,18 @@ class Testbed(contextlib.ExitStack):
     def start_client(
         self, namespace: Namespace, address: str, port: int, **options: Any
     ) -> namespaces.LoadClient:
-        """Start a client in the background; ``options`` are those of ``start_client``."""
-        return self.enter_context(namespaces.start_client(namespace, address, port, **options))
+        """Start ``agent.testbed.load_client`` in the background; it has a flag for each option."""
+        argv = [address, str(port)]
+        argv += [f"--{name}" for name in ("each", "hold") if options.pop(name, False)]
+        argv += [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+        process = namespaces.start_module(namespace, "load_client", argv)
+        return self.enter_context(namespaces.LoadClient(process))
 
     def connect(
         self, namespace: Namespace, address: str, port: int, **options: Any
     ) -> namespaces.Tally:
         """Open connections and return their outcomes; ``options`` are those of ``start_client``."""
-        with namespaces.start_client(namespace, address, port, **options) as client:
+        with self.start_client(namespace, address, port, **options) as client:
             return client.tally()
 
     def _build(self) -> None:
