@@ -70,7 +70,7 @@ class InProcess:
         self.kernel = Recording(kernel)
         self.syncer = syncer(self.kernel, backend, layout)
         # A change that meets an audit waits for it; audits are measured apart.
-        periods = SyncPeriods(min_period=0.0, audit_period=_NEVER, full_period=None)
+        periods = SyncPeriods(min_period=0.0, audit_period=_NEVER, full_period=_NEVER)
         scheduler = SyncScheduler(periods, time.monotonic, lambda: 0.0)
         triggers, takeover = PendingTriggerTimes(time.time()), Takeover(FakeLeftovers())
         family = FamilySync(Family.V4, self.syncer, scheduler, triggers, takeover)

@@ -95,6 +95,6 @@ class FamilySyncer(ABC):
             ReadError: the kernel's rules could not be read.
         """
 
-    def due_at(self) -> float | None:
+    def due_at(self) -> float:
         """Return when a full sync is due although nothing changes, in clock seconds."""
         return self.quarantine.next_due()

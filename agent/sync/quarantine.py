@@ -5,6 +5,7 @@ Such a Service has no rules until it changes or is retried. Each rejection doubl
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -72,6 +73,6 @@ class Quarantine:
         released = map(store.get, self.release(changed) - changed)
         return [*snapshot.records, *(record for record in released if record is not None)]
 
-    def next_due(self) -> float | None:
+    def next_due(self) -> float:
         """Return when the next Service is retried, in clock seconds."""
-        return min((entry.until for entry in self.entries.values()), default=None)
+        return min((entry.until for entry in self.entries.values()), default=math.inf)

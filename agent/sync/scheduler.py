@@ -13,6 +13,8 @@ import msgspec
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+#: Seconds until the retry after the first failure. Each further failure doubles them.
+_FIRST_RETRY = 1.0
 
 
 class SyncPeriods(msgspec.Struct, frozen=True):
@@ -20,9 +22,7 @@ class SyncPeriods(msgspec.Struct, frozen=True):
 
     min_period: float = 1.0  # minimum time between the starts of two syncs
     audit_period: float = 30.0  # time between audits, and the longest delay of a retry
-    first_retry: float = 1.0  # delay after the first failure. Each further failure doubles it
-    #: Time between full syncs that nothing else requires. None for never.
-    full_period: float | None = 3600.0
+    full_period: float = 3600.0  # time between full syncs that nothing else requires
 
 
 class SyncScheduler:
@@ -62,14 +62,11 @@ class SyncScheduler:
         self._retry_at = None
         self._earliest = self._clock() + self._periods.min_period
 
-    def succeeded(self, *, full: bool, full_at: float | None = None) -> None:
+    def succeeded(self, *, full: bool, full_at: float = math.inf) -> None:
         """Record an accepted sync. After a full one, the next is due by ``full_at``."""
         self.failures = 0
         if full:
-            period = self._periods.full_period
-            self._full_at = math.inf if period is None else self._clock() + period
-            if full_at is not None:
-                self._full_at = min(self._full_at, full_at)
+            self._full_at = min(self._clock() + self._periods.full_period, full_at)
 
     def failed(self) -> float:
         """Record a failed sync, and return the seconds until the retry.
@@ -77,8 +74,8 @@ class SyncScheduler:
         All nodes of a cluster see the same change. Jitter shortens the delay by up to a half, so
         that they do not retry at the same time.
         """
-        first = self._periods.first_retry
-        delay = min(first * 2.0 ** min(self.failures, 32), max(self._periods.audit_period, first))
+        longest = max(self._periods.audit_period, _FIRST_RETRY)
+        delay = min(_FIRST_RETRY * 2.0 ** min(self.failures, 32), longest)
         delay *= 1 - self._jitter() / 2
         self.failures += 1
         self._retry_at = self._clock() + delay

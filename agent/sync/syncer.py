@@ -12,6 +12,7 @@ partial sync quarantines no Service: another program may have deleted a chain th
 from __future__ import annotations
 
 import contextlib
+import math
 from typing import TYPE_CHECKING
 
 from agent.sync.audit import Audit
@@ -60,7 +61,7 @@ class Syncer(FamilySyncer):
         self._pending: set[Key] = set()
         self._written: dict[str, set[str]] = {}  # chains of the present sync, by table
         self._deletion_failures = 0  # full syncs in a row that left unused chains
-        self._deletion_at: float | None = None
+        self._deletion_at = math.inf
         self._audit = Audit(self)
 
     @property
@@ -93,10 +94,9 @@ class Syncer(FamilySyncer):
         """Implement ``FamilySyncer``."""
         return self._audit.run()
 
-    def due_at(self) -> float | None:
+    def due_at(self) -> float:
         """Return when quarantined Services and failed deletions are retried, in clock seconds."""
-        times = (self.quarantine.next_due(), self._deletion_at)
-        return min((time for time in times if time is not None), default=None)
+        return min(self.quarantine.next_due(), self._deletion_at)
 
     def prepare(self, store: Store) -> None:
         """Compile what changed since the last call. ``sync`` begins with it."""
@@ -202,7 +202,7 @@ class Syncer(FamilySyncer):
                 outcome.deleted = len(chains)
                 break
         self._deletion_failures = self._deletion_failures + 1 if undeletable else 0
-        self._deletion_at = None
+        self._deletion_at = math.inf
         if undeletable:
             self._deletion_at = self._clock() + retry_delay(self._deletion_failures)
 

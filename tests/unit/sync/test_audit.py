@@ -279,7 +279,7 @@ def test_chains_that_could_not_be_deleted_are_not_reported(world: World) -> None
     world.kernel.tamper("nat", f"-D OUTPUT -j {SVC}")
     world.syncer.sync(world.store, full=True)
     assert SVC not in world.kernel.rules("nat")
-    assert world.syncer.due_at() is None
+    assert world.syncer.due_at() == float("inf")
 
 
 def test_an_agent_without_services_looks_at_what_is_shared(world: World) -> None:

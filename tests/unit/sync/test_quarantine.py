@@ -37,7 +37,7 @@ def test_a_refused_service_waits_half_a_minute(quarantine: Quarantine, clock: Cl
     assert quarantine.release() == {A}
     assert quarantine.release() == set()
     assert quarantine.entries == {}
-    assert quarantine.next_due() is None
+    assert quarantine.next_due() == float("inf")
 
 
 def test_each_refusal_doubles_the_wait_up_to_an_hour(quarantine: Quarantine, clock: Clock) -> None:

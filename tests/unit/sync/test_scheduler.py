@@ -18,10 +18,10 @@ class Clock:
 class World:
     """A scheduler with a clock that stands still and jitter that is chosen."""
 
-    def __init__(self, *, jitter: float = 0.0, **settings: float | None) -> None:
+    def __init__(self, *, jitter: float = 0.0, **settings: float) -> None:
         self.clock = Clock()
         self.jitter = jitter
-        self.scheduler = SyncScheduler(SyncPeriods(**settings), self.clock, lambda: self.jitter)  # type: ignore[arg-type]
+        self.scheduler = SyncScheduler(SyncPeriods(**settings), self.clock, lambda: self.jitter)
 
     def sync(self, *, full: bool = False) -> None:
         self.scheduler.started()
@@ -176,7 +176,7 @@ def test_a_full_sync_that_is_due_earlier() -> None:
 
 def test_full_syncs_can_be_switched_off() -> None:
     """Then only changes, failures and differences ask for one."""
-    world = World(full_period=None)
+    world = World(full_period=math.inf)
     world.sync(full=True)
     world.clock.now = 10**9
 

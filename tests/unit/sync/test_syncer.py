@@ -537,7 +537,7 @@ def test_what_is_set_aside_may_be_deleted() -> None:
     world.sync()
     world.now = 1000
 
-    assert world.syncer.quarantine.next_due() is None
+    assert world.syncer.quarantine.next_due() == float("inf")
     assert world.sync().transactions == 0
     assert world.as_one()
 
