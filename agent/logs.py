@@ -12,10 +12,10 @@ import sys
 from typing import TYPE_CHECKING, Any, Literal, TextIO, cast
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, MutableMapping
+    from collections.abc import Iterator
     from types import ModuleType
 
-    from structlog.typing import FilteringBoundLogger, Processor
+    from structlog.typing import EventDict, FilteringBoundLogger, Processor
 
 LogFormat = Literal["auto", "console", "text", "json"]
 #: klog's verbosity for debugging.
@@ -63,14 +63,21 @@ def _configure(structlog: ModuleType, output: TextIO, level: int, *, console: bo
         structlog.stdlib.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
+    renderers: list[Processor]
+    if console:
+        plain = structlog.dev.plain_traceback
+        text = structlog.dev.ConsoleRenderer(colors=output.isatty(), exception_formatter=plain)
+        renderers = [_escape, text]
+    else:
+        # Exceptions are objects, without the values of local variables, which can be secret.
+        tracebacks = structlog.tracebacks.ExceptionDictTransformer(show_locals=False, max_frames=20)
+        json = structlog.processors.JSONRenderer(default=lambda x: getattr(x, "value", str(x)))
+        renderers = [structlog.processors.ExceptionRenderer(tracebacks), _sort_keys, json]
     handler = logging.StreamHandler(output)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[structlog.stdlib.add_logger_name, *common],
-            processors=[
-                structlog.stdlib.ProcessorFormatter.remove_processors_meta,
-                *(_text(structlog, colors=output.isatty()) if console else _json(structlog)),
-            ],
+            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderers],
         )
     )
     logging.basicConfig(handlers=[handler], level=logging.WARNING, force=True)
@@ -101,34 +108,13 @@ def _import_structlog() -> ModuleType:
     return structlog
 
 
-def _json(structlog: ModuleType) -> Iterator[Processor]:
-    # Exceptions are objects, without the values of local variables, which can be secret.
-    tracebacks = structlog.tracebacks.ExceptionDictTransformer(show_locals=False, max_frames=20)
-    yield structlog.processors.ExceptionRenderer(tracebacks)
-    yield _sort_keys
-    yield structlog.processors.JSONRenderer(
-        default=lambda value: getattr(value, "value", str(value))
-    )
-
-
-def _text(structlog: ModuleType, *, colors: bool) -> Iterator[Processor]:
-    yield _escape
-    yield structlog.dev.ConsoleRenderer(
-        colors=colors, exception_formatter=structlog.dev.plain_traceback
-    )
-
-
-def _sort_keys(
-    _logger: object, _method: str, event: MutableMapping[str, Any]
-) -> MutableMapping[str, Any]:
+def _sort_keys(_logger: object, _method: str, event: EventDict) -> EventDict:
     """Put the keys first that every event has."""
     first = {key: event.pop(key) for key in ("timestamp", "level", "event")}
     return {**first, **event}
 
 
-def _escape(
-    _logger: object, _method: str, event: MutableMapping[str, Any]
-) -> MutableMapping[str, Any]:
+def _escape(_logger: object, _method: str, event: EventDict) -> EventDict:
     """Escape control characters in values from objects, which could change the terminal."""
     for key, value in event.items():
         if isinstance(value, str) and not value.isprintable():
