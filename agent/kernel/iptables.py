@@ -19,8 +19,8 @@ from agent.kernel.backend_choice import PRIVILEGE, Backend, Tool
 from agent.kernel.errors import REMEDY, HostError, KernelError, as_read_error
 from agent.kernel.save_by_chain import is_refused, read_refused_chain
 from agent.state.model import Family
-from agent.sync.bisect import PROBE_CHAIN
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
+from agent.sync.quarantine import PROBE_CHAIN
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable

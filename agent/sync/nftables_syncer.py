@@ -15,9 +15,9 @@ import contextlib
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from agent.nftables.chains import TABLE, ip_keyword
-from agent.sync.bisect import rejected_items
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, SyncResult
 from agent.sync.kernel_interface import RestoreError, RestoreErrorKind
+from agent.sync.quarantine import rejected_items
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

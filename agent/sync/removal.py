@@ -20,8 +20,8 @@ from agent.iptables.rule import Comment, Jump, rule
 from agent.iptables.rule_parser import canonical, parse_canonical
 from agent.rules import chain_names
 from agent.rules.base_chains import BASE_CHAINS, CANARY_TABLES, JUMPS
-from agent.sync.bisect import PROBE_CHAIN
 from agent.sync.kernel_interface import TableUpdate
+from agent.sync.quarantine import PROBE_CHAIN
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

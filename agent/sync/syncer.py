@@ -5,7 +5,7 @@ does the same with all Services, and first reads what the kernel has. After any 
 sync is a full one, so one accepted full sync corrects whatever happened to the rules.
 
 When the kernel rejects a rule in a full sync, its Service is quarantined and the rest is written
-without it. If the tool does not name the rule, ``agent.sync.bisect`` finds it. A rejection in a
+without it. If the tool does not name the rule, ``agent.sync.quarantine`` finds it. A rejection in a
 partial sync quarantines no Service: another program may have deleted a chain that a rule needs.
 """
 
@@ -16,7 +16,6 @@ import math
 from typing import TYPE_CHECKING
 
 from agent.sync.audit import Audit
-from agent.sync.bisect import rejected_rules
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, SyncResult
 from agent.sync.kernel_interface import (
     Kernel,
@@ -27,7 +26,7 @@ from agent.sync.kernel_interface import (
 )
 from agent.sync.kernel_view import KernelView, read_view
 from agent.sync.planner import Planner, delete_chains
-from agent.sync.quarantine import retry_delay
+from agent.sync.quarantine import rejected_rules, retry_delay
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -15,8 +15,8 @@ from agent.kernel.iptables import Iptables, probe
 from agent.kernel.save_by_chain import UNREADABLE
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.model import Family
-from agent.sync.bisect import PROBE_CHAIN
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
+from agent.sync.quarantine import PROBE_CHAIN
 from tests.kernel.inside import NamespaceRunner
 
 if TYPE_CHECKING:

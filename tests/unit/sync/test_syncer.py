@@ -9,8 +9,8 @@ from agent.rules.base_chains import JUMPS
 from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
-from agent.sync.bisect import PROBE_CHAIN
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
+from agent.sync.quarantine import PROBE_CHAIN
 from agent.sync.syncer import Syncer
 from tests.fakes.cluster import NODE, endpoint_slice, key, service
 from tests.fakes.kernel import FakeKernel
