@@ -178,7 +178,7 @@ def node_port_jumps(node: NodeConfig) -> list[Rule]:
     """Return the last rules of KUBE-SERVICES, for packets to addresses of this node."""
     comment = Comment(LAST_RULE)
     to = Jump(chain_names.NODEPORTS)
-    localhost = node.family is Family.V4 and node.localhost_node_ports
+    localhost = needs_localnet_guard(node)
     if node.node_port_ips is None:
         loopback = "127.0.0.0/8" if node.family is Family.V4 else "::1/128"
         spared = () if localhost else (Destination(loopback, negated=True),)

@@ -81,10 +81,7 @@ def targets_and_rules(services: Iterable[ServiceChains]) -> tuple[set[Target], d
     for chains in services:
         for port in chains.values():
             for rule in port.dispatch_rules:
-                if (
-                    rule.place is DispatchChain.NAT_SERVICES
-                    or rule.place is DispatchChain.NAT_NODEPORTS
-                ):
+                if rule.place.table == "nat":
                     translated.add((rule.address, rule.protocol, rule.port))
                 else:
                     rules[rule.place.chain].add(rule.text)
