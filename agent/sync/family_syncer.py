@@ -58,6 +58,8 @@ class Drift(msgspec.Struct, frozen=True):
 class FamilySyncer(ABC):
     """Keeps the rules of one IP family in the kernel."""
 
+    layout = ""  # of the rules that select a Service
+
     def __init__(
         self, rules: RuleSet | NftablesRuleSet, clock: Callable[[], float], measure: Measure
     ) -> None:
@@ -67,11 +69,6 @@ class FamilySyncer(ABC):
         self.quarantine = Quarantine(clock)
         rules.quarantined = self.quarantine.entries.keys()
         self._measure = measure
-
-    @property
-    @abstractmethod
-    def layout(self) -> str:
-        """Layout of the rules that select a Service."""
 
     def set_node(self, store: Store, node: NodeConfig) -> None:
         """Replace the facts about the node. The next sync is full."""

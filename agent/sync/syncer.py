@@ -63,11 +63,6 @@ class Syncer(FamilySyncer):
         self._deletion_at = math.inf
         self._audit = Audit(self)
 
-    @property
-    def layout(self) -> str:
-        """Layout of the dispatch rules."""
-        return "tree" if self.rules.dispatch.is_tree else "flat"
-
     def set_node(self, store: Store, node: NodeConfig) -> None:
         """Implement ``FamilySyncer``."""
         self._pending |= self.rules.recompile(store, node)
@@ -100,6 +95,7 @@ class Syncer(FamilySyncer):
     def prepare(self, store: Store) -> None:
         """Compile what changed since the last call. ``sync`` begins with it."""
         self._pending |= self.rules.update(self.quarantine.changed_records(store), store)
+        self.layout = "tree" if self.rules.dispatch.is_tree else "flat"
 
     # Writing -----------------------------------------------------------------------------
 
