@@ -80,25 +80,18 @@ class FamilySync:
         self.udp = UdpServices(self.name)
 
 
+@dataclass(eq=False, kw_only=True)
 class Controller:
     """Keeps the rules of all families up to date."""
 
-    def __init__(
-        self,
-        *,
-        store: Store,
-        families: Sequence[FamilySync],
-        settings: NodeSettings,
-        facts: Callable[[Family], KernelFacts],
-        report: Report,
-        clock: Callable[[], float],
-    ) -> None:
-        self.store = store
-        self.families = families
-        self._settings = settings
-        self._facts = facts
-        self._report = report
-        self._clock = clock
+    store: Store
+    families: Sequence[FamilySync]
+    settings: NodeSettings
+    facts: Callable[[Family], KernelFacts]
+    report: Report
+    clock: Callable[[], float]
+
+    def __post_init__(self) -> None:
         self._node: NodeInfo | None = None
         self._listed: set[Kind] = set()
 
@@ -133,7 +126,7 @@ class Controller:
         changes += [self._delete(kind, key) for key in self.store.keys(kind) if key not in listed]
         for families, count in Counter(change.families for change in changes).items():
             if families:
-                self._report(events.ObjectsChanged(kind, families, count))
+                self.report(events.ObjectsChanged(kind, families, count))
         change = join(changes)
         self._request(change.families)
         self._finish_list(event, change.problems)
@@ -141,11 +134,11 @@ class Controller:
     def _finish_list(self, event: ListReplaced, problems: Problems) -> None:
         """Report the invalid objects of a list. All others of its kind are valid or deleted."""
         for rejected in event.rejected:
-            self._report(rejected)
+            self.report(rejected)
         invalid = {key: present for key, present in problems.items() if present}
         self._report_problems(event.kind, invalid)
         rejected_keys = {rejected.key for rejected in event.rejected}
-        self._report(events.ListChecked(event.kind, rejected_keys | invalid.keys()))
+        self.report(events.ListChecked(event.kind, rejected_keys | invalid.keys()))
         if event.kind not in self._listed:
             self._listed.add(event.kind)
             if self.ready:
@@ -153,7 +146,7 @@ class Controller:
 
     def _reject(self, event: ObjectRejected) -> None:
         """Treat an object that cannot be used as deleted."""
-        self._report(event)
+        self.report(event)
         if event.key is not None and event.kind is not Kind.NODE:
             change = self._delete(event.kind, event.key)
             del change.problems[event.key]  # it is deleted here, but not valid
@@ -179,25 +172,25 @@ class Controller:
 
     def _accept(self, kind: Kind, change: StoreChange) -> None:
         """Report a change, and request a sync."""
-        self._report(events.ObjectsChanged(kind, change.families))
+        self.report(events.ObjectsChanged(kind, change.families))
         self._report_problems(kind, change.problems)
         self._request(change.families)
 
     def _report_problems(self, kind: Kind, problems: Problems) -> None:
         for key, present in problems.items():
-            self._report(events.ObjectChecked(kind, key, present))
+            self.report(events.ObjectChecked(kind, key, present))
 
     def _request(self, names: Container[Family]) -> None:
         for family in self.families:
             if family.name in names:
                 family.scheduler.request()
-                self._report(events.SyncRequested(family.name))
+                self.report(events.SyncRequested(family.name))
 
     # The node ----------------------------------------------------------------------------
 
     def _handle_node(self, event: ListReplaced | Upserted | Deleted) -> None:
         """Process an event about Nodes. Only this node matters."""
-        key = Key("", self._settings.name)
+        key = Key("", self.settings.name)
         match event:
             case ListReplaced(_, objects):
                 node = next((obj for obj in objects if key_of(obj) == key), None)
@@ -213,25 +206,25 @@ class Controller:
         info = last_known(self._node, node)
         if Kind.NODE not in self._listed or info != self._node:
             self._node = info
-            self._report(events.NodeChanged(info))
+            self.report(events.NodeChanged(info))
             self._update_node_configs()
-        return node_problems(self._settings.name, node, info)
+        return node_problems(self.settings.name, node, info)
 
     def _update_node_configs(self) -> None:
         """Read the facts about the node again, and request a sync if rules depend on a change."""
         for family in self.families:
-            facts = self._facts(family.name)
+            facts = self.facts(family.name)
             ips = [cidr.partition("/")[0] for cidr in facts.addresses]
             is_v6 = family.name is Family.V6
             family.node_ips = [ip for ip in ips if (":" in ip) == is_v6]
-            config = node_view(family.name, self._settings, self._node or NodeInfo(), facts)
+            config = node_view(family.name, self.settings, self._node or NodeInfo(), facts)
             claims = self.store.set_node_ips(family.name, node_port_ips(config, facts))
             is_changed = config != family.syncer.rules.node
             if is_changed:
                 family.syncer.set_node(self.store, config)
             if is_changed or not family.is_view_reported:
                 family.is_view_reported = True
-                self._report(events.NodeViewChanged(config))
+                self.report(events.NodeViewChanged(config))
             if is_changed and self.ready:
                 self._request({family.name})
             elif not family.syncer.needs_full:
@@ -253,9 +246,9 @@ class Controller:
         if not self.ready:
             return
         for family in self.families:
-            if family.scheduler.audit_at <= self._clock():
+            if family.scheduler.audit_at <= self.clock():
                 self._audit(family)
-            if family.scheduler.sync_at() <= self._clock():
+            if family.scheduler.sync_at() <= self.clock():
                 self._sync(family)
         self.store.forget(min((family.generation for family in self.families), default=0))
 
@@ -265,17 +258,17 @@ class Controller:
         if family.syncer.needs_full:
             return  # the next sync compares all rules
         self._update_node_configs()
-        started = self._clock()
+        started = self.clock()
         try:
             drift = family.syncer.audit()
         except ReadError as error:
-            self._report(events.AuditFailed(family.name, error))
+            self.report(events.AuditFailed(family.name, error))
             return
-        self._report(events.Audited(family.name, drift, self._clock() - started))
+        self.report(events.Audited(family.name, drift, self.clock() - started))
         self._take_over(family)
         conflict, returned = family.conflict, family.takeover.returned
         if conflict.update(drift=bool(drift), returned=bool(returned)):
-            self._report(
+            self.report(
                 events.ConflictChanged(family.name, ongoing=conflict.ongoing, returned=returned)
             )
         if drift:
@@ -287,31 +280,31 @@ class Controller:
         try:
             removed = family.takeover.run()
         except LeftoverError as error:
-            self._report(events.TakeoverFailed(family.name, error))
+            self.report(events.TakeoverFailed(family.name, error))
         else:
             if removed:
-                self._report(events.LeftoversRemoved(family.name, removed))
+                self.report(events.LeftoversRemoved(family.name, removed))
 
     def _sync(self, family: FamilySync) -> None:
         scheduler, syncer = family.scheduler, family.syncer
         full = scheduler.is_full_due() or syncer.needs_full
         scheduler.started()
-        self._report(events.SyncRequested(family.name))
-        started = self._clock()
+        self.report(events.SyncRequested(family.name))
+        started = self.clock()
         try:
             outcome = syncer.sync(self.store, full=full)
         except (RestoreError, ReadError) as error:
-            retry, seconds = scheduler.failed(), self._clock() - started
-            self._report(events.SyncFailed(family.name, error, seconds, retry, full=full))
+            retry, seconds = scheduler.failed(), self.clock() - started
+            self.report(events.SyncFailed(family.name, error, seconds, retry, full=full))
             return
         scheduler.succeeded(full=outcome.full, full_at=syncer.due_at())
         if outcome.leftovers:
-            self._report(events.LeftoversRemoved(family.name, outcome.leftovers))
+            self.report(events.LeftoversRemoved(family.name, outcome.leftovers))
         if not family.takeover.started:
             self._take_over(family)
-        seconds = self._clock() - started
+        seconds = self.clock() - started
         triggers = family.triggers.take()
-        self._report(events.Synced(family.name, outcome, syncer, seconds, triggers))
+        self.report(events.Synced(family.name, outcome, syncer, seconds, triggers))
         snapshot = self.store.snapshot(family.generation)
         family.health_ports.update(snapshot.records)
         family.udp.update(snapshot.records)
@@ -326,8 +319,8 @@ class Controller:
         """
         if family.health_ports.take_changed():
             ports = dict(family.health_ports.services)
-            self._report(events.HealthPortsChanged(family.name, ports))
+            self.report(events.HealthPortsChanged(family.name, ports))
         lasting_ips = [ip for ip in family.node_ips if not ip.startswith("fe80:")]
         if family.udp.take_changed() or lasting_ips != family.cleaned_ips:
             family.cleaned_ips = lasting_ips
-            self._report(events.FlowsChanged(family.name, family.udp.table(family.node_ips)))
+            self.report(events.FlowsChanged(family.name, family.udp.table(family.node_ips)))

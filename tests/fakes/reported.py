@@ -46,7 +46,7 @@ class ReportedWorld(World):
             node="node-a",
             watches_node=False,
         )
-        self.controller._report = self.reporter
+        self.controller.report = self.reporter
 
     def __enter__(self) -> Self:
         self._ports.start()
