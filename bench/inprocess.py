@@ -17,9 +17,9 @@ from agent.cluster.watch_decoder import read_line
 from agent.serve.health import HealthCheckServer, HealthState
 from agent.serve.metrics import Metrics
 from agent.serve.reporter import Reporter
+from agent.state.endpoint_slices import PendingTriggerTimes
 from agent.state.model import Family
 from agent.state.node import KernelFacts, NodeSettings
-from agent.state.programming_latency import PendingTriggerTimes
 from agent.state.store import Store
 from agent.sync.controller import Controller, FamilySync
 from agent.sync.scheduler import SyncPeriods, SyncScheduler

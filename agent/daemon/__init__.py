@@ -48,8 +48,8 @@ from agent.serve.http_server import BindError, HttpServer, HttpThread, Limits
 from agent.serve.metrics import Metrics, WatchMetrics, measure_restore
 from agent.serve.reporter import Reporter
 from agent.serve.status_page import status_routes
+from agent.state.endpoint_slices import PendingTriggerTimes
 from agent.state.node import NodeInfo, node_view
-from agent.state.programming_latency import PendingTriggerTimes
 from agent.state.store import Store
 from agent.sync.controller import Controller, FamilySync, SourceFailedError
 from agent.sync.scheduler import SyncPeriods, SyncScheduler

@@ -6,12 +6,14 @@ It serves if any of them is ready. In kube-proxy the order of the entries decide
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
 from agent.cluster.objects import (
+    ANNOTATION_TRIGGER_TIME,
     LABEL_SERVICE_NAME,
     EndpointSlice,
     HintTarget,
@@ -32,6 +34,8 @@ Endpoints = dict[PortId, tuple[Endpoint, ...]]
 #: Endpoints of one Service in one family, each counted once for every port. iptables-nft takes 2 s
 #: for 10,000 chains, but 30 s for 20,000. A restore that times out would affect all Services.
 MOST_ENDPOINTS = 10_000
+#: Times that are kept while the kernel accepts nothing: the first ones, whose latency is greatest.
+MOST_TIMES = 1000
 
 
 class SliceState(msgspec.Struct, frozen=True, gc=False):
@@ -146,3 +150,37 @@ def _first(endpoints: dict[str, Endpoint], most: int) -> tuple[Endpoint, ...]:
         addresses.sort(key=lambda ip: (not endpoints[ip].local, not endpoints[ip].ready))
         addresses = sorted(addresses[:most])
     return tuple([endpoints[address] for address in addresses])
+
+
+def trigger_time(endpoint_slice: EndpointSlice) -> float | None:
+    """Return the annotation in seconds since 1970; None if it is absent or malformed."""
+    text = (endpoint_slice.metadata.annotations or {}).get(ANNOTATION_TRIGGER_TIME, "")
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        return None
+    return moment.timestamp() if moment.tzinfo is not None else None
+
+
+class PendingTriggerTimes:
+    """Times of pending changes in one family. Changes before ``since`` are not this process's.
+
+    The EndpointSlice controller writes the time of a change into an annotation. The network
+    programming latency is the time from there until the kernel accepts the rules:
+    https://github.com/kubernetes/community/blob/main/sig-scalability/slos/network_programming_latency.md
+    """
+
+    def __init__(self, since: float) -> None:
+        self._since = since
+        self._times: list[float] = []
+
+    def note(self, endpoint_slice: EndpointSlice) -> None:
+        """Add the trigger time of a changed slice."""
+        moment = trigger_time(endpoint_slice)
+        if moment is not None and moment > self._since and len(self._times) < MOST_TIMES:
+            self._times.append(moment)
+
+    def take(self) -> list[float]:
+        """Return and remove all times, because the kernel accepted the changes."""
+        times, self._times = self._times, []
+        return times

@@ -44,7 +44,7 @@ from agent.sync.takeover import ConflictDetector, LeftoverError, Takeover
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
-    from agent.state.programming_latency import PendingTriggerTimes
+    from agent.state.endpoint_slices import PendingTriggerTimes
     from agent.state.services import Problem
     from agent.sync.events import Report
     from agent.sync.family_syncer import FamilySyncer

@@ -14,9 +14,9 @@ from agent.cluster.objects import (
 )
 from agent.cluster.source import ListReplaced, ObjectRejected, Upserted
 from agent.rules.ruleset import RuleSet
+from agent.state.endpoint_slices import PendingTriggerTimes
 from agent.state.model import Family
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_view
-from agent.state.programming_latency import PendingTriggerTimes
 from agent.state.store import Store
 from agent.sync.controller import Controller, FamilySync
 from agent.sync.events import ObjectChecked

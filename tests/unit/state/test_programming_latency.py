@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.cluster.objects import ANNOTATION_TRIGGER_TIME
-from agent.state import programming_latency
-from agent.state.programming_latency import PendingTriggerTimes, trigger_time
+from agent.state import endpoint_slices
+from agent.state.endpoint_slices import PendingTriggerTimes, trigger_time
 from tests.fakes.cluster import endpoint_slice
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def test_times_wait_for_the_kernel() -> None:
 
 def test_pending_times_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     """While the kernel accepts nothing, the first two are kept."""
-    monkeypatch.setattr(programming_latency, "MOST", 2)
+    monkeypatch.setattr(endpoint_slices, "MOST_TIMES", 2)
     times = PendingTriggerTimes(since=0.0)
     for seconds in (1, 2, 3):
         times.note(changed(seconds))
