@@ -58,12 +58,9 @@ class WatchSettings(msgspec.Struct, frozen=True):
 
     page_limit: int = 500  # objects per page of a list
     connect_timeout: float = 10.0  # for a new connection
-    #: Without a byte, after which a response is given up. Bookmarks come each minute, so it is
-    #: longer.
-    read_timeout: float = 90.0
+    read_timeout: float = 90.0  # without a byte; longer than the minute between two bookmarks
     watch_min: float = 300.0  # shortest duration of a watch
-    #: Longest; the duration is random, so that nodes do not reconnect together.
-    watch_max: float = 600.0
+    watch_max: float = 600.0  # durations are random, so that nodes do not reconnect together
     backoff_first: float = 0.8  # shortest delay after a failure. It grows with each failure
     backoff_cap: float = 30.0  # longest delay
     healthy_after: float = 30.0  # duration of a watch after which the next delay is a first one

@@ -79,18 +79,12 @@ class SourceError(Exception):
 class WatchEnd(enum.Enum):
     """Why a watch ended; the value is for metrics."""
 
-    #: The server closed it normally.
-    CLOSED = "closed"
-    #: No data came within the read timeout.
-    SILENT = "silent"
-    #: 410: the resource version is too old.
-    EXPIRED = "expired"
-    #: The server answered with an error, or sent one in the stream.
-    ERROR = "error"
-    #: The connection failed.
-    BROKEN = "broken"
-    #: The data was not a watch event.
-    GARBLED = "garbled"
+    CLOSED = "closed"  # the server closed it normally
+    SILENT = "silent"  # no data came within the read timeout
+    EXPIRED = "expired"  # 410: the resource version is too old
+    ERROR = "error"  # the server answered with an error, or sent one in the stream
+    BROKEN = "broken"  # the connection failed
+    GARBLED = "garbled"  # the data was not a watch event
 
 
 class ApiError(Exception):

@@ -71,8 +71,7 @@ class FamilySync:
     conflict: ConflictDetector = field(default_factory=ConflictDetector)
     generation: int = 0  # the store's generation of the last sync
     node_ips: Sequence[str] = ()  # addresses of this node
-    #: Node_ips without link-local ones, when FlowsChanged was last reported.
-    cleaned_ips: Sequence[str] | None = None
+    cleaned_ips: Sequence[str] | None = None  # at the last FlowsChanged, without link-local ones
     is_view_reported: bool = False  # NodeViewChanged was reported at least once
 
     def __post_init__(self) -> None:

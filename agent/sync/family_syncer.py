@@ -38,8 +38,7 @@ class SyncResult(msgspec.Struct):
     #: Why unused chains could not be deleted. They are tried again.
     deletion_error: RestoreError | None = None
     quarantined: dict[Key, QuarantineEntry] = {}  # Services that were quarantined in this sync
-    #: What another proxy had left, and the same transactions deleted.
-    leftovers: tuple[str, ...] = ()
+    leftovers: tuple[str, ...] = ()  # of another proxy, deleted by the same transactions
 
 
 class Drift(msgspec.Struct, frozen=True):

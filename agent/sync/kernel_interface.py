@@ -15,14 +15,10 @@ if TYPE_CHECKING:
 class RestoreErrorKind(enum.Enum):
     """The kind of an error, which decides whether a retry makes sense."""
 
-    #: The tool or the kernel rejects a line. The same input fails again.
-    INPUT = "input"
-    #: The xtables lock is held by another process.
-    LOCKED = "locked"
-    #: Another program wrote at the same time, or a resource was short. A retry may succeed.
-    BUSY = "busy"
-    #: The tool is missing, was killed or did not exit in time.
-    BROKEN = "broken"
+    INPUT = "input"  # the tool or the kernel rejects a line. The same input fails again
+    LOCKED = "locked"  # the xtables lock is held by another process
+    BUSY = "busy"  # another program wrote meanwhile, or a resource was short; a retry may succeed
+    BROKEN = "broken"  # the tool is missing, was killed or did not exit in time
 
 
 class RestoreError(Exception):

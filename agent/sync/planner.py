@@ -38,7 +38,7 @@ _CANARIES = tuple((table, chain_names.CANARY) for table in CANARY_TABLES)
 class LastAppliedState(msgspec.Struct):
     """The rules that the kernel accepted last."""
 
-    services: dict[Key, ServiceChains] = {}  # chains and portals of each Service
+    services: dict[Key, ServiceChains] = {}  # chains and dispatch rules of each Service
     shared: dict[ChainId, tuple[str, ...]] = {}  # rules of each chain that all Services share
     undeletable: set[ChainId] = set()  # unused chains that the kernel did not delete
 
