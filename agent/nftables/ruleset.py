@@ -251,7 +251,7 @@ class _Commands:
             name: chain for name, chain in new.chains.items() if old.chains.get(name) != chain
         }
         for name, chain in written.items():
-            hook = f" {{ {chain.hook} ; }}" if chain.hook else ""
+            hook = f" {{ {chain.hook} ; policy accept ; }}" if chain.hook else ""
             self.add(f"add chain {self.table} {name}{hook}")
         for name, chain in written.items():
             self.add(f"flush chain {self.table} {name}")

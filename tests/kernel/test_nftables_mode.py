@@ -216,3 +216,17 @@ def test_affinity_remembers_10000_clients_and_has_a_limit(host: Host) -> None:
     sets = [item["set"] for item in listed if "endpoint-" in item.get("set", {}).get("name", "")]
     assert sum(len(clients["elem"]) for clients in sets) == 10_000
     assert [clients["size"] for clients in sets] == [65_535] * 3
+
+
+def test_repairs_a_policy_and_a_dormant_table(host: Host) -> None:
+    """Both stop all connections without a change of a rule."""
+    host.agent(*FAST, backend=NFTABLES).start()
+
+    def is_repaired() -> bool:
+        listed = host.namespace.run(["nft", "list", "ruleset"]).stdout
+        return "policy drop" not in listed and "dormant" not in listed
+
+    host.namespace.run(["nft", "add chain ip onenth filter-forward { policy drop; }"])
+    until(is_repaired)
+    host.namespace.run(["nft", "add table ip onenth { flags dormant; }"])
+    until(is_repaired)
