@@ -68,7 +68,9 @@ def _example(node: NodeConfig) -> str:
     chain = EntryChain("local", "tcp", node_port=False, endpoints=2, local_endpoints=1)
     name = f"{ip_keyword(node.family)} {TABLE} {chain.name}"
     rules = "".join(f"add rule {name} {rule}\n" for rule in chain.rules(node))
-    return f"{NftablesRuleSet(node).everything()}add chain {name}\n{rules}"
+    commands = f"{NftablesRuleSet(node).everything()}add chain {name}\n{rules}"
+    # The existing table can have conflicting declarations, which the first sync replaces.
+    return commands.replace(f" {TABLE}", f" {TABLE}-probe")
 
 
 def find_program() -> Path:

@@ -230,3 +230,13 @@ def test_repairs_a_policy_and_a_dormant_table(host: Host) -> None:
     until(is_repaired)
     host.namespace.run(["nft", "add table ip onenth { flags dormant; }"])
     until(is_repaired)
+
+
+def test_starts_with_a_table_that_has_other_declarations(host: Host) -> None:
+    """The table of another version is replaced, and is no sign of an old kernel."""
+    put_web(host)
+    host.namespace.run(["nft", "add table ip onenth; add set ip onenth hairpin { type mark; }"])
+
+    agent = host.agent(backend=NFTABLES).start()
+
+    assert WEB in str(agent.tables()["onenth"]["services"])
