@@ -6,6 +6,7 @@ and a set of one element without braces. ``canonical`` removes these differences
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from typing import TYPE_CHECKING
 
@@ -13,13 +14,17 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _BRACES = re.compile(r"\{ ([^}]*) \}")
-_DURATION = re.compile(r"\b(?:\d+[dhms])+\b")
+_DURATION = re.compile(r"(?<=timeout )(?:\d+[dhms])+\b")
 _SECONDS = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
 _HEXADECIMAL = re.compile(r"\b0x[0-9a-f]+\b")
+#: nft merges adjacent networks into a range of addresses.
+_RANGE = re.compile(r"(?<= )([0-9a-f]*[.:][0-9a-f.:]+)-([0-9a-f.:]+)")
 _HOST = re.compile(r"/(?:32|128)\b")
 _REPLACEMENTS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], str]], ...] = (
     (re.compile(r" packets \d+ bytes \d+"), lambda _: ""),
-    (_BRACES, lambda match: ",".join(sorted(match[1].split(", ")))),
+    (_RANGE, lambda match: _as_networks(match[1], match[2])),
+    (_BRACES, lambda match: match[1]),
+    (re.compile(r"\S+(?:, [^\s,]+)+"), lambda match: ",".join(sorted(match[0].split(", ")))),
     (_HEXADECIMAL, lambda match: str(int(match[0], 16))),
     (_DURATION, lambda match: f"{_in_seconds(match[0])}s"),
     (_HOST, lambda _: ""),
@@ -34,6 +39,14 @@ def canonical(rule: str) -> str:
     for pattern, replacement in _REPLACEMENTS:
         rule = pattern.sub(replacement, rule)
     return rule
+
+
+def _as_networks(first: str, last: str) -> str:
+    try:
+        ends = ipaddress.ip_address(first), ipaddress.ip_address(last)
+        return ", ".join(map(str, ipaddress.summarize_address_range(*ends)))
+    except ValueError:
+        return f"{first}-{last}"
 
 
 def _in_seconds(duration: str) -> int:

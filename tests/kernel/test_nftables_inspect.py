@@ -6,9 +6,11 @@ import contextlib
 import socket
 from typing import TYPE_CHECKING
 
+import pytest
+
 from agent.inspect.nftables_diff import diff_table, table_finding, table_groups
 from agent.inspect.table_counters import read_table
-from agent.nftables.listing import Listing
+from agent.nftables.listing import Listing, canonical
 from agent.state.model import Family
 from tests.fakes.objects import endpoint_slice, service
 from tests.kernel.test_nftables_parity import compile_case
@@ -113,3 +115,20 @@ def test_an_endpoint_with_a_number_that_is_never_selected_differs(namespace: Nam
     (change,) = changes(namespace, world.rules)
 
     assert [rule.text for rule in change.removed] == ["10.96.0.1 . 80 . 7 : 10.64.1.2 . 8080"]
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "ip saddr != { 10.0.0.9/32, 10.0.0.10/32 } drop",
+        "ip saddr != { 10.0.0.0/24, 10.0.1.0/25, 192.168.0.0/16 } drop",
+        "ip6 saddr != { fd00:1d::/64, fd00:1d:0:1::/65 } drop",
+    ],
+)
+def test_adjacent_source_ranges_are_no_difference(namespace: Namespace, rule: str) -> None:
+    """nft prints them as one range."""
+    namespace.run(["nft", f"add table inet t; add chain inet t c; add rule inet t c {rule}"])
+
+    (listed,) = Listing(namespace.run(["nft", "list", "ruleset"]).stdout).chains["c"]
+
+    assert canonical(listed) == canonical(rule)
