@@ -36,6 +36,8 @@ class _Line(NamedTuple):
 
 def diff_table(rules: NftablesRuleSet, actual: Listing) -> Iterator[Change]:
     """Yield the changes that make the actual table the desired one, by name and Service."""
+    if actual.is_dormant:
+        yield Change(ChangeType.CHANGE, TABLE, "flags", "", (RuleText("dormant"),))
     content = rules.content()
     chains = {
         name: [canonical(rule) for rule in (chain.hook, *chain.rules) if rule]

@@ -20,6 +20,8 @@ _HEXADECIMAL = re.compile(r"\b0x[0-9a-f]+\b")
 #: nft merges adjacent networks into a range of addresses.
 _RANGE = re.compile(r"(?<= )([0-9a-f]*[.:][0-9a-f.:]+)-([0-9a-f.:]+)")
 _HOST = re.compile(r"/(?:32|128)\b")
+_PRIORITIES = {"dstnat": -100, "filter": 0, "srcnat": 100}
+_PRIORITY = re.compile(r"(?<=priority )(dstnat|filter|srcnat)( [+-] \d+|)")
 _REPLACEMENTS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], str]], ...] = (
     (re.compile(r" packets \d+ bytes \d+"), lambda _: ""),
     (_RANGE, lambda match: _as_networks(match[1], match[2])),
@@ -29,8 +31,8 @@ _REPLACEMENTS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], str]], ...
     (_DURATION, lambda match: f"{_in_seconds(match[0])}s"),
     (_HOST, lambda _: ""),
     (re.compile(r"dnat ip6? to"), lambda _: "dnat to"),
-    # The priority of a chain is printed by name, and cannot be changed.
-    (re.compile(r" priority .*"), lambda _: ""),
+    (_PRIORITY, lambda match: str(_PRIORITIES[match[1]] + int(match[2].replace(" ", "") or 0))),
+    (re.compile(r"; policy accept;"), lambda _: ""),
 )
 
 
@@ -61,10 +63,12 @@ class Listing:
         elements: values of each set or map by key, which includes the comment. In a set they are
             empty.
         packets: packets that elements counted, by set or map and key.
+        is_dormant: no packet passes the table.
     """
 
     def __init__(self, text: str) -> None:
         """Read the output of ``nft list table``."""
+        self.is_dormant = "\n\tflags dormant" in text
         self.chains: dict[str, list[str]] = {}
         self.elements: dict[str, dict[str, str]] = {}
         self.packets: dict[str, dict[str, int]] = {}

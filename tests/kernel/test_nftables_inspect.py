@@ -132,3 +132,23 @@ def test_adjacent_source_ranges_are_no_difference(namespace: Namespace, rule: st
     (listed,) = Listing(namespace.run(["nft", "list", "ruleset"]).stdout).chains["c"]
 
     assert canonical(listed) == canonical(rule)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "removed"),
+    [
+        ("forward priority 0", "forward priority 5", "type filter hook forward priority 5"),
+        ("100 ; policy accept", "100 ; policy drop", "priority -100; policy drop;"),
+        ("add table ip onenth", "add table ip onenth { flags dormant; }", "dormant"),
+    ],
+)
+def test_priority_policy_and_flags_differ(
+    namespace: Namespace, old: str, new: str, removed: str
+) -> None:
+    """The rules and elements are the desired ones."""
+    rules = World().rules
+    namespace.run(["nft", "-f", "-"], stdin=rules.everything().replace(old, new, 1))
+
+    (change,) = changes(namespace, rules)
+
+    assert change.removed[0].text.endswith(removed)
