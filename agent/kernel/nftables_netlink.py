@@ -41,7 +41,8 @@ _GET_RULE = _SUBSYSTEM | 7
 _GET_SET = _SUBSYSTEM | 10
 _GET_GENERATION = _SUBSYSTEM | 16
 _GET_OBJECT = _SUBSYSTEM | 19
-_TABLE_NAME = 1
+_TABLE_NAME, _TABLE_FLAGS, _TABLE_HANDLE = 1, 2, 4
+_DORMANT = 1
 #: The family of tables for IPv4 and IPv6 (``linux/netfilter.h``).
 _INET = 1
 _CHAIN_TABLE, _CHAIN_NAME = 1, 3
@@ -72,7 +73,7 @@ def chain_names(family: Family, table: str) -> set[str]:
         data = channel.dump_whole(f"listing chains of {family.value}", FAMILIES[family], _GET_CHAIN)
     wanted = table.encode() + b"\0"
     return {
-        chain[_CHAIN_NAME].rstrip(b"\0").decode(errors="backslashreplace")
+        _name(chain[_CHAIN_NAME])
         for chain in map(values, messages(data))
         if chain.get(_CHAIN_TABLE) == wanted and _CHAIN_NAME in chain
     }
@@ -93,18 +94,26 @@ def set_names(family: Family, table: str) -> set[str]:
     return {name for name in names if not name.startswith("__")}
 
 
-def has_other_tables(family: Family, known: Iterable[str]) -> bool:
-    """Return whether there is an ``inet`` table, or a table of the family with another name."""
+def active_tables(family: Family) -> dict[tuple[bool, str], int]:
+    """Return the numbers of the tables that a family's packets pass, by (is ``inet``, name)."""
     try:
         with Channel() as channel:
-            own, inet = (
-                channel.dump_whole("listing tables", number, _GET_TABLE)
+            dumps = {
+                number == _INET: channel.dump_whole("listing tables", number, _GET_TABLE)
                 for number in (FAMILIES[family], _INET)
-            )
+            }
     except UnsupportedError:
-        return False
-    names = {values(message)[_TABLE_NAME] for message in messages(own)}
-    return bool(inet or names - {f"{name}\0".encode() for name in known})
+        return {}
+    return {
+        (is_inet, _name(table[_TABLE_NAME])): int.from_bytes(table.get(_TABLE_HANDLE, b""))
+        for is_inet, data in dumps.items()
+        for table in map(values, messages(data))
+        if not int.from_bytes(table[_TABLE_FLAGS]) & _DORMANT
+    }
+
+
+def _name(value: bytes) -> str:
+    return value.rstrip(b"\0").decode(errors="backslashreplace")
 
 
 def has_table(family: Family, table: str) -> bool:

@@ -7,6 +7,8 @@ interfaces and ends with the program.
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import re
 import sys
@@ -16,7 +18,7 @@ import msgspec
 
 from agent.inspect.nft_ruleset import NftRuleset
 from agent.kernel.nft_program import TIMEOUT, find_program
-from agent.kernel.nftables_netlink import has_other_tables
+from agent.kernel.nftables_netlink import active_tables
 from agent.kernel.subprocess_runner import SubprocessRunner, find
 from agent.nftables.chains import ip_keyword
 from agent.sync.kernel_interface import ReadError
@@ -48,19 +50,33 @@ def read_ruleset(family: Family, iptables: Collection[str], runner: Runner) -> N
         ReadError: nft failed.
         HostError: a privilege is missing, or there are tables, but nft is not installed.
     """
-    if not has_other_tables(family, iptables):
-        return NftRuleset([], "", family)
-    nft = str(find_program())
-    listings = [_run(runner, nft, "-j", "list", "tables")]
-    texts = []
-    for item in msgspec.json.decode(listings[0])["nftables"]:
-        table = item.get("table", {"family": ""})
-        is_printed = table["family"] != "inet" and table.get("name") in iptables
-        if table["family"] in {ip_keyword(family), "inet"} and not is_printed:
-            name = table["family"], table["name"]
-            listings.append(_run(runner, nft, "-j", "list", "table", *name))
-            texts.append(_run(runner, nft, "-t", "-a", "list", "table", *name))
+    listings, texts = [], []
+    for (is_inet, name), handle in active_tables(family).items():
+        table = {"family": "inet" if is_inet else ip_keyword(family), "name": name}
+        listings.append(json.dumps({"nftables": [{"table": {**table, "handle": handle}}]}))
+        if is_inet or name not in iptables:
+            listing, text = _list_table(table, runner)
+            listings.append(listing)
+            texts.append(text)
     return NftRuleset(listings, "".join(texts), family, iptables)
+
+
+def _list_table(table: dict[str, str], runner: Runner) -> tuple[str, str]:
+    """Return a table as JSON, and as text if nft can parse its name."""
+    nft, command = str(find_program()), ("list", "table", *table.values())
+    text = ""
+    if re.fullmatch(r"\w[\w./-]*", table["name"]):
+        with contextlib.suppress(ReadError):  # a keyword, or a digit at the beginning
+            text = _run(runner, nft, "-t", "-a", *command)
+    if not text:
+        request = json.dumps({"nftables": [{"list": {"table": table}}]})
+        return _run(runner, nft, "-j", "-f", "-", stdin=request), ""
+    with contextlib.suppress(ReadError, ValueError, msgspec.DecodeError):
+        listing = _run(runner, nft, "-j", *command)
+        msgspec.json.decode(listing, type=msgspec.Raw)
+        return listing, text
+    # nft 1.0.6 prints invalid JSON for a table with a flag, such as firewalld's "owner".
+    return _load_and_list(_run(runner, nft, *command), (), runner)
 
 
 def is_ruleset(text: str) -> bool:
@@ -77,17 +93,23 @@ def parse_ruleset(text: str, families: Iterable[Family], runner: Runner) -> list
     iptables = _IPTABLES if _IPTABLES_CHAIN.search(text) else ()
     listing, rules = text, ""
     if not text.lstrip().startswith("{"):
-        if re.search(r'\binclude(?:\s|\\)*"', text):
-            raise ReadError("it includes another file")
-        if not (find("nft") and find("unshare")):
-            raise ReadError("the programs nft and unshare are needed to parse it")
-        unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
-        argv = *unshare, sys.executable, "-c", _PROGRAM, *map(os.path.abspath, sys.path)
-        listing, rules = _run(runner, *argv, stdin=_loadable(text, iptables)).split("\0")
+        listing, rules = _load_and_list(text, iptables, runner)
     try:
         return [NftRuleset([listing], rules, family, iptables) for family in families]
     except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError) as error:
         raise ReadError(f"it is not the complete output of nft ({error})") from error
+
+
+def _load_and_list(text: str, iptables: Collection[str], runner: Runner) -> tuple[str, str]:
+    """Return the output of ``relist`` in a new network namespace."""
+    if re.search(r'\binclude(?:\s|\\)*"', text):
+        raise ReadError("it includes another file")
+    if not (find("nft") and find("unshare")):
+        raise ReadError("the programs nft and unshare are needed to parse it")
+    unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
+    argv = *unshare, sys.executable, "-c", _PROGRAM, *map(os.path.abspath, sys.path)
+    listing, rules = _run(runner, *argv, stdin=_loadable(text, iptables)).split("\0")
+    return listing, rules
 
 
 def _loadable(text: str, iptables: Collection[str]) -> str:
@@ -95,7 +117,7 @@ def _loadable(text: str, iptables: Collection[str]) -> str:
     text = "\n".join(
         f"table {table[1]} {table[2]}" if table[1] != "inet" and table[2] in iptables else table[0]
         for table in _TABLE.finditer(text)
-        if table[1] in {"ip", "ip6", "inet"}
+        if table[1] in {"ip", "ip6", "inet"} and "flags dormant" not in table[0]
     )
     text = _INTERFACE.sub(lambda match: match[0] + "name" * bool(match[1]), text)
     return _MACHINE_STATE.sub("", text.replace("iface_index", "ifname")) + "\n"

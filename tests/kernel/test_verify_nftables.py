@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
+import subprocess
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -17,6 +18,7 @@ from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.nftables.chains import ip_keyword
 from agent.state.model import Family
 from tests.given import given
+from tests.kernel.running import until
 from tests.kernel.test_explain_nftables import FIREWALLD, onenth
 from tests.kernel.test_nftables_parity import (
     RECORDED,
@@ -151,6 +153,37 @@ def test_a_firewall_that_stops_only_external_clients_is_a_warning(node: Namespac
 
     assert report["findings"] == []
     assert "filter_FORWARD rule 3 stops external clients" in report["warnings"][0]
+
+
+def test_a_dormant_table_has_no_effect(node: Namespace) -> None:
+    """A dormant table of onenth is equal to none."""
+    rules = rules_of("onenth").replace("table ip onenth", "table ip onenth { flags dormant; }", 1)
+
+    assert [finding["kind"] for finding in verify(node, rules)["findings"]] == ["no-rules"]
+
+
+def test_a_table_with_an_owner_is_read(node: Namespace) -> None:
+    """firewalld owns its table since version 2.2."""
+    chain = "chain c { type filter hook forward priority 0; policy drop; }"
+    with node.popen(["nft", "-i"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as owner:
+        print(f"table inet owned {{ flags owner; {chain}; }}", file=owner.stdin, flush=True)
+        until(lambda: "owned" in node.run(["nft", "list", "tables"]).stdout)
+        (finding,) = verify(node, KUBE_PROXY)["findings"]
+
+    assert finding["table"] == "inet owned"
+
+
+@pytest.mark.parametrize("name", ["1st", "counter", "a; flush ruleset"])
+def test_a_table_with_any_name_is_read(node: Namespace, name: str) -> None:
+    """The kernel accepts names that nft's syntax does not."""
+    node.run(["nft", "-f", "-"], stdin=FIREWALLD)
+    listing = node.run(["nft", "-j", "list", "ruleset"]).stdout
+    node.run(["nft", "flush", "ruleset"])
+    node.run(["nft", "-j", "-f", "-"], stdin=listing.replace("firewalld", name))
+
+    (finding,) = verify(node, KUBE_PROXY)["findings"]
+
+    assert (finding["table"], finding["number"]) == (f"inet {name}", 3)
 
 
 # top -----------------------------------------------------------------------------------------
