@@ -39,6 +39,8 @@ _IPTABLES_CHAIN = re.compile(
 )
 #: ``iif`` and ``oif`` need an existing interface, except in a route lookup. Names do not.
 _INTERFACE = re.compile(r"\bfib \w+(?: \. \w+)* \w+|(?<!\S)([io]if)(?!\S)")
+#: The statement, but not the end of a Service's name in a comment.
+_INCLUDE = re.compile(r'(?<!\w[/:-])\binclude(?:\s|\\)*"')
 #: The program that owns a table, devices of a flowtable, and the remaining time of elements.
 _MACHINE_STATE = re.compile(r"\bflags (?:owner|persist)[a-z, ]*|devices = \{[^}]*\}|expires \d\w+")
 
@@ -102,13 +104,14 @@ def parse_ruleset(text: str, families: Iterable[Family], runner: Runner) -> list
 
 def _load_and_list(text: str, iptables: Collection[str], runner: Runner) -> tuple[str, str]:
     """Return the output of ``relist`` in a new network namespace."""
-    if re.search(r'\binclude(?:\s|\\)*"', text):
+    text = _loadable(text, iptables)
+    if _INCLUDE.search(text):
         raise ReadError("it includes another file")
     if not (find("nft") and find("unshare")):
         raise ReadError("the programs nft and unshare are needed to parse it")
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
     argv = *unshare, sys.executable, "-c", _PROGRAM, *map(os.path.abspath, sys.path)
-    listing, rules = _run(runner, *argv, stdin=_loadable(text, iptables)).split("\0")
+    listing, rules = _run(runner, *argv, stdin=text).split("\0")
     return listing, rules
 
 

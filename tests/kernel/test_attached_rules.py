@@ -146,6 +146,7 @@ def test_rulesets_of_older_kube_proxies_are_sound(version: str) -> None:
     ("text", "reason"),
     [
         ('table ip a {\ninclude "/etc/passwd"\n}', "includes another file"),
+        ('table ip a {\ninclude expires 1s "/etc/passwd"\n}', "includes another file"),
         ("table ip a {\nchain b {", "syntax error"),
         ('{"nftables": [{"rule": 1}]}', "not the complete output"),
     ],
