@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from agent.inspect.path import Move, Path
 
 _FAMILIES = {Family.V4: ("ip", "inet"), Family.V6: ("ip6", "inet")}
-_HOOKS = {"prerouting", "input", "forward", "output", "postrouting"}
+#: iptables names its base chains after their hooks.
+HOOKS = {"PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"}
 _TABLE = re.compile(r"table (\w+) (\S+) \{")
 _CHAIN = re.compile(r"\tchain (\S+) \{")
 _RULE = re.compile(r"\t\t(.*) # handle (\d+)")
@@ -84,7 +85,7 @@ class NftTable:
 
 
 class NftRuleset:
-    """The tables for one IP family, without those that iptables-save prints.
+    """The tables for one IP family, without the base chains that iptables-save prints.
 
     Attributes:
         base_chains: chains at the hooks, in no order.
@@ -117,9 +118,12 @@ class NftRuleset:
             if kind == "metainfo" or content["family"] not in _FAMILIES[family]:
                 continue
             name = content["family"], content["name" if kind == "table" else "table"]
-            if kind == "table" and name[0] != "inet" and name[1] in iptables:
+            is_printed = name[0] != "inet" and name[1] in iptables
+            if is_printed and kind == "chain" and content["name"] in HOOKS:
+                continue
+            if is_printed and kind == "table":
                 self.iptables_numbers[name[1]] = content["handle"]
-            elif kind == "table" and name not in {*dormant, *self.tables}:
+            if kind == "table" and name not in {*dormant, *self.tables}:
                 self.tables[name] = NftTable(" ".join(name))
                 self._numbers[name] = content["handle"]
             elif name in self.tables:
@@ -135,7 +139,7 @@ class NftRuleset:
                 rules = table.chains.setdefault(content["chain"], [])
                 text = self._texts.get((*table_name, content["chain"], content["handle"]), "")
                 rules.append(NftRule(len(rules) + 1, text, content["expr"]))
-            case "chain" if content.get("hook") in _HOOKS:
+            case "chain" if content.get("hook", "").upper() in HOOKS:
                 self.base_chains.append(
                     BaseChain(
                         table,

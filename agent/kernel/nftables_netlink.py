@@ -45,7 +45,7 @@ _TABLE_NAME, _TABLE_FLAGS, _TABLE_HANDLE = 1, 2, 4
 _DORMANT = 1
 #: The family of tables for IPv4 and IPv6 (``linux/netfilter.h``).
 _INET = 1
-_CHAIN_TABLE, _CHAIN_NAME = 1, 3
+_CHAIN_TABLE, _CHAIN_NAME, _CHAIN_HOOK = 1, 3, 4
 _RULE_TABLE, _RULE_CHAIN = 1, 2
 _GENERATION_ID = 1
 _SET_TABLE, _SET_NAME = 1, 2
@@ -77,6 +77,14 @@ def chain_names(family: Family, table: str) -> set[str]:
         for chain in map(values, messages(data))
         if chain.get(_CHAIN_TABLE) == wanted and _CHAIN_NAME in chain
     }
+
+
+def base_chain_names(family: Family) -> set[tuple[str, str]]:
+    """Return table and name of each chain at a hook."""
+    with Channel() as channel:
+        data = channel.dump_whole(f"listing chains of {family.value}", FAMILIES[family], _GET_CHAIN)
+    chains = (values(message) for message in messages(data) if b"KUBE-" not in message)
+    return {(_name(c[_CHAIN_TABLE]), _name(c[_CHAIN_NAME])) for c in chains if _CHAIN_HOOK in c}
 
 
 def set_names(family: Family, table: str) -> set[str]:

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.inspect.nft_ruleset import NftRuleset
+from agent.inspect.nft_ruleset import HOOKS, NftRuleset
 from agent.kernel.nft_program import TIMEOUT, find_program
-from agent.kernel.nftables_netlink import active_tables
+from agent.kernel.nftables_netlink import active_tables, base_chain_names
 from agent.kernel.subprocess_runner import SubprocessRunner, find
 from agent.nftables.chains import ip_keyword
 from agent.sync.kernel_interface import ReadError
@@ -52,11 +52,14 @@ def read_ruleset(family: Family, iptables: Collection[str], runner: Runner) -> N
         ReadError: nft failed.
         HostError: a privilege is missing, or there are tables, but nft is not installed.
     """
+    chains = base_chain_names(family) if iptables else ()
+    # iptables-save omits base chains with other names than those of iptables.
+    printed = set(iptables) - {table for table, chain in chains if chain not in HOOKS}
     listings, texts = [], []
     for (is_inet, name), handle in active_tables(family).items():
         table = {"family": "inet" if is_inet else ip_keyword(family), "name": name}
         listings.append(json.dumps({"nftables": [{"table": {**table, "handle": handle}}]}))
-        if is_inet or name not in iptables:
+        if is_inet or name not in printed:
             listing, text = _list_table(table, runner)
             listings.append(listing)
             texts.append(text)

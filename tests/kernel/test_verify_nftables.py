@@ -186,6 +186,16 @@ def test_a_table_with_any_name_is_read(node: Namespace, name: str) -> None:
     assert (finding["table"], finding["number"]) == (f"inet {name}", 3)
 
 
+def test_a_base_chain_of_nft_in_a_table_of_iptables_is_read(node: Namespace) -> None:
+    """iptables-save prints the table ``ip filter`` without that chain."""
+    node.run(["iptables-nft-restore"], stdin=(DATA / "iptables-1.29.txt").read_text())
+
+    firewall = FIREWALLD.replace("inet firewalld", "ip filter").replace("icmpx", "icmp")
+    (finding,) = verify(node, firewall)["findings"]
+
+    assert (finding["table"], finding["chain"]) == ("ip filter", "filter_FORWARD")
+
+
 # top -----------------------------------------------------------------------------------------
 
 
