@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import ipaddress
+import operator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
@@ -40,6 +41,9 @@ FLAGS = {
     "ecn": 64,
     "cwr": 128,
 }
+#: nft prints protocols as numbers in ranges, and without ``/etc/protocols``.
+PROTOCOLS = {"icmp": 1, "tcp": 6, "udp": 17, "sctp": 132}
+_NUMBERS = FLAGS | PROTOCOLS
 _LAST = "\U0010ffff"
 
 
@@ -52,9 +56,9 @@ class Element(NamedTuple):
 
 @functools.lru_cache(maxsize=65536)
 def number(text: str) -> Value:
-    """Return the number of an address or a flag; other names stay as they are."""
-    if text in FLAGS:
-        return FLAGS[text]
+    """Return the number of an address, a flag or a protocol; other names stay as they are."""
+    if text in _NUMBERS:
+        return _NUMBERS[text]
     if "." in text or ":" in text:
         try:
             return int(ipaddress.ip_address(text))
@@ -71,6 +75,9 @@ def interval(constant: Any) -> Interval:
             return int(network[0]), int(network[-1])
         case {"range": [first, last]}:
             return interval(first)[0], interval(last)[1]
+        case {"|": flags} | [*flags]:
+            value = functools.reduce(operator.or_, (interval(flag)[0] for flag in flags))
+            return value, value
         case str() if constant.endswith("*"):
             return constant[:-1], constant[:-1] + _LAST
         case str():
@@ -89,10 +96,14 @@ class Elements:
         self.seconds = seconds
         self._single: dict[tuple[Value, ...], Element] = {}
         self._intervals: list[Element] = []
+        self._catch_all: Any = None
         for item in elements:
             key, data = item if is_map else (item, True)
             if isinstance(key, dict) and "elem" in key:
                 key = key["elem"]["val"]
+            if key == "*":
+                self._catch_all = data
+                continue
             fields = key["concat"] if isinstance(key, dict) and "concat" in key else [key]
             element = Element(tuple(map(interval, fields)), data)
             if all(first == last for first, last in element.fields):
@@ -117,6 +128,8 @@ class Elements:
                 yield element.data, result is True
             if result:
                 return
+        if self._catch_all is not None:
+            yield self._catch_all, True
 
 
 def is_in(key: tuple[Value, ...], fields: tuple[Interval, ...]) -> bool | None:

@@ -14,7 +14,7 @@ from agent.inspect.nft_elements import FLAGS, Value, interval, is_in, number
 from agent.state.model import Family
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from agent.inspect.match_evaluator import PacketAtHook
     from agent.inspect.nft_ruleset import NftTable
@@ -88,9 +88,8 @@ def values(expression: Any, evaluation: Evaluation) -> tuple[Value, ...]:
         case dict():
             ((name, argument),) = expression.items()
             evaluate = _EXPRESSIONS.get(name)
-            return (evaluate(argument, evaluation) if evaluate else None,)
-        case list():
-            return (_flags(expression),)
+            value = evaluate(argument, evaluation) if evaluate else None
+            return (number(value) if isinstance(value, str) else value,)
     return (interval(expression)[0],)
 
 
@@ -103,14 +102,17 @@ def compare(
         result = results[-1][1] or None if results else False
     elif isinstance(right, bool):  # whether there is a route
         result = None if left[0] is None else bool(left[0]) is right
+    elif left[0] is False and right == "0":  # the index of no interface
+        result = True
     elif operation in {"==", "!="}:
         fields = right["concat"] if isinstance(right, dict) and "concat" in right else [right]
         result = is_in(left, tuple(_field(field, evaluation) for field in fields))
     else:
         value, (limit, *_) = left[0], values(right, evaluation)
         compare_values = _ORDERS.get(operation, _has_flag)
-        result = None if value is None or limit is None else compare_values(value, limit)
-    return not result if operation == "!=" and result is not None else result
+        are_numbers = isinstance(value, int) and isinstance(limit, int)
+        result = compare_values(value, limit) if are_numbers else None
+    return not result if operation in {"!=", "!"} and result is not None else result
 
 
 def is_set(expression: Any) -> bool:
@@ -140,11 +142,6 @@ def _field(expression: Any, evaluation: Evaluation) -> tuple[Any, Any]:
         return interval(expression)
     (value,) = values(expression, evaluation)
     return value, value
-
-
-def _flags(names: Iterable[str | int]) -> int:
-    """Return the sum of flags."""
-    return functools.reduce(operator.or_, (int(interval(name)[0]) for name in names))
 
 
 def _has_flag(value: Any, flags: Any) -> bool:
@@ -239,7 +236,9 @@ def _selected(argument: dict[str, Any], evaluation: Evaluation) -> Value:
 
 def _bits(name: str, operands: list[Any], evaluation: Evaluation) -> Value:
     parts = [values(operand, evaluation)[0] for operand in operands]
-    return None if None in parts else int(functools.reduce(_BITS[name], parts))  # type: ignore[arg-type]
+    if not all(isinstance(part, int) for part in parts):
+        return None
+    return int(functools.reduce(_BITS[name], parts))  # type: ignore[arg-type]
 
 
 _EXPRESSIONS: dict[str, Callable[[Any, Evaluation], Value]] = {

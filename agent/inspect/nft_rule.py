@@ -181,6 +181,8 @@ def _change(argument: dict[str, Any], evaluation: Evaluation) -> Action:
             if mark is None:
                 return unknown(state, "the packet gets an unknown mark")
             return change_mark(state, int(mark), _ALL)
+        case {"payload": {"field": "saddr" | "daddr" | "dport"}}:
+            return unknown(state, f"{describe(argument['key'])} changes without NAT")
         case {"ct": {"key": "mark"}}:
             return Action(NextStep.NEXT, msgspec.structs.replace(state, has_connection_mark=True))
     return Action(NextStep.NEXT, state)
@@ -233,6 +235,10 @@ def _queue(_argument: dict[str, Any], evaluation: Evaluation) -> Action:
     return unknown(evaluation.packet.state, "a program decides (queue)")
 
 
+def _anonymous_chain(_argument: dict[str, Any], evaluation: Evaluation) -> Action:
+    return unknown(evaluation.packet.state, "the rules of an anonymous chain decide")
+
+
 _ACTIONS: dict[str, Callable[[dict[str, Any], Evaluation], Action]] = {
     "mangle": _change,
     "notrack": _disable_tracking,
@@ -241,4 +247,5 @@ _ACTIONS: dict[str, Callable[[dict[str, Any], Evaluation], Action]] = {
     "snat": _snat,
     "masquerade": _masquerade,
     "queue": _queue,
+    "anonymous chain": _anonymous_chain,
 }

@@ -18,7 +18,7 @@ from agent.inspect.path import BaseChain
 from agent.state.model import Family
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Iterator
 
     from agent.inspect.path import Move, Path
 
@@ -138,7 +138,7 @@ class NftRuleset:
             case "rule":
                 rules = table.chains.setdefault(content["chain"], [])
                 text = self._texts.get((*table_name, content["chain"], content["handle"]), "")
-                rules.append(NftRule(len(rules) + 1, text, content["expr"]))
+                rules.append(NftRule(len(rules) + 1, text, list(_statements(content["expr"]))))
             case "chain" if content.get("hook", "").upper() in HOOKS:
                 self.base_chains.append(
                     BaseChain(
@@ -151,6 +151,17 @@ class NftRuleset:
                         content["type"] == "nat",
                     )
                 )
+
+
+def _statements(listed: list[Any]) -> Iterator[dict[str, Any]]:
+    """Yield the statements of a rule, also limits within the update of a set."""
+    for statement in listed:
+        if isinstance(statement, str):  # nft has no JSON for some statements
+            name = statement.partition(" ")[0]
+            yield {"anonymous chain" if name in {"jump", "goto"} else f"'{statement}'": None}
+        else:
+            yield statement
+            yield from statement.get("set", {}).get("stmt", ())
 
 
 def _read_text(text: str) -> tuple[dict[tuple[str, str, str, int], str], set[tuple[str, str]]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
+from agent.inspect.nft_elements import PROTOCOLS
 from agent.inspect.nft_expression import random_size
 from agent.inspect.rule_index import DispatchRule, RuleIndex
 from agent.iptables.save_parser import Entry
@@ -30,6 +31,7 @@ _MAPS = (
     *(chains.SERVICES, chains.NODE_PORTS),
     *(chains.UNAVAILABLE_SERVICES, chains.UNAVAILABLE_NODE_PORTS),
 )
+_PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 #: A chain of kube-proxy, such as ``service-ULMVA6XW-shop/web/tcp/http``.
 _CHAIN = re.compile(r"(?:service|local|external)-[A-Z0-9]{8}-(.+)/(?:tcp|udp|sctp)/(.*)")
 
@@ -80,7 +82,7 @@ def _dispatch_rule(
         Entry("", 0),
         service_of_chain(target) or comment,
         "",
-        protocol,
+        _PROTOCOL_NAMES.get(protocol, str(protocol)),
         "".join(address),
         port,
         target,

@@ -8,12 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from agent.inspect.packet import Host, Packet
+from agent.inspect.simulator import trace
+from agent.inspect.tables import Tables
 from agent.nftables.chains import ip_keyword
 from agent.state.model import Family
 from agent.sync.planner import render
 from tests.fakes.objects import endpoint_slice, service
 from tests.kernel.running import ROOT
-from tests.kernel.test_nftables_parity import RECORDED, kube_proxy_commands
+from tests.kernel.test_nftables_parity import RECORDED, kube_proxy_commands, load
 from tests.parity.case import build, load_cases
 from tests.parity.test_parity import golden_file
 from tests.unit.nftables.test_ruleset import World
@@ -115,3 +118,35 @@ def test_the_sender_counts_in_nftables_mode(namespace: Namespace) -> None:
 
     assert pod == [["passed", "10.64.1.1:8080", False, "1"]]
     assert outside == [["passed", "10.64.1.1:8080", True, "1"]]
+
+
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        ("tcp flags { syn, syn|ack } drop", {"dropped": 1}),
+        ("ct status ! dnat drop", {"dropped": 1}),
+        ("tcp flags ! syn,rst drop", {"passed": 1}),
+        ("meta l4proto 1-20 drop", {"dropped": 1}),
+        ("ip protocol < 200 drop", {"dropped": 1}),
+        ('iifname "new" drop', {"dropped": 1}),
+        ("fib saddr . iif oif 0 drop", {"dropped": 1}),
+        ("ip saddr vmap { 192.0.2.1 : accept, * : drop }", {"dropped": 1}),
+        ("add @clients { ip saddr limit rate over 9/second } drop", {"passed": 1, "dropped": 0}),
+        ("jump { drop; }", {"unknown": 1}),
+        ("tcp dport set 81", {"unknown": 1}),
+    ],
+)
+def test_rules_of_handwritten_firewalls(
+    namespace: Namespace, rule: str, expected: dict[str, int]
+) -> None:
+    """The packet arrives on the interface ``new``, and its answer would leave on ``eth0``."""
+    commands = f"""table ip t {{
+        set clients {{ type ipv4_addr; flags dynamic; }}
+        chain c {{ type filter hook prerouting priority 0; {rule}; }}
+    }}"""
+    packet = Packet(Family.V4, "tcp", "203.0.113.7", "10.96.0.1", 80, "new")
+    ruleset = load(namespace, Family.V4, commands)
+
+    result = trace(Tables(Family.V4), packet, Host(route=lambda _: "eth0"), ruleset)
+
+    assert {outcome.end.value: outcome.probability for outcome in result.outcomes} == expected
