@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.inspect.check_foreign_rules import PROXY_CHAINS
 from agent.inspect.explain_target import Destination
 from agent.inspect.findings import Finding, FindingKind
-from agent.inspect.nft_services import service_table, unselected_endpoints
+from agent.inspect.nft_services import service_table, unselected_endpoints, unserved_cluster_ips
 from agent.inspect.packet import Host, Packet, contains, split_endpoint
 from agent.inspect.sender import OUTSIDE, node_address, pod_sender
 from agent.inspect.simulator import trace
@@ -104,6 +104,9 @@ class _DestinationChecker:
             for service, chain, text in unselected_endpoints(self._table):
                 kind = FindingKind.ENDPOINT_MISSING
                 yield Finding(kind, self._family, self._table.name, chain, text, service)
+            for ip in unserved_cluster_ips(self._table, {key[0] for key in self._rules}):
+                text = f"the cluster IP {ip} has no rule for any port"
+                yield Finding(FindingKind.RULE_MISSING, self._family, self._table.name, "", text)
 
     def compare(self, records: Iterable[Record], node: NodeConfig) -> Iterator[Finding]:
         """Find connections that are not treated as their Service requires."""

@@ -18,7 +18,7 @@ from agent.rules import chain_names
 from agent.state.model import DetectLocal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Container, Iterator
 
     from agent.inspect.nft_ruleset import NftRuleset, NftTable
     from agent.inspect.tables import Tables
@@ -133,3 +133,9 @@ def unselected_endpoints(table: NftTable) -> Iterator[tuple[str, str, str]]:
                 if isinstance(lookup["data"], dict) and size < len(lookup["data"]["set"]):
                     text = f"only {size} of {len(lookup['data']['set'])} endpoints get connections"
                     yield service_of_chain(chain), chain, text
+
+
+def unserved_cluster_ips(table: NftTable, served: Container[str]) -> list[str]:
+    """Return the cluster IPs that are in the proxy's set, but in none of its maps."""
+    ips = table.sets.get(chains.CLUSTER_IPS, {}).get("elem", ())
+    return [ip for ip in ips if isinstance(ip, str) and ip not in served]
