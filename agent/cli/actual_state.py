@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import functools
 import gc
@@ -224,7 +225,8 @@ def _from_file(options: TableSelection) -> list[ActualTables]:
     try:
         is_stdin = options.file == "-"
         data = sys.stdin.buffer.read() if is_stdin else Path(options.file).read_bytes()
-        text = without_surroundings(data.decode("utf-8-sig"))
+        is_utf16 = data.startswith(codecs.BOM_UTF16_LE)  # as PowerShell redirects output
+        text = without_surroundings(data.decode("utf-16" if is_utf16 else "utf-8-sig"))
         if is_ruleset(text):
             return list(_from_nft_output(text, name, options.families))
         return [_from_iptables_output(text, name, options.family)]

@@ -8,6 +8,7 @@ line numbers of the file.
 from __future__ import annotations
 
 import re
+import textwrap
 from typing import TYPE_CHECKING
 
 from agent.iptables.save_parser import Saved, read_save
@@ -20,9 +21,12 @@ _FENCE = re.compile(r"^ *(?:```|~~~).*$", re.MULTILINE)
 #: A shell prompt, alone or with the command.
 _PROMPT = re.compile(
     r"^(?![\s*:{-]|\[\d+:|# (?:Generated|Completed|Warning|Table))"
-    r"[^\n]{0,100}?[$#%>](?: *|.{0,200}\b(?:ip6?tables|nft)\b.*)$",
+    r"[^\n]{0,100}?[$#%>\u276f\u279c](?: *|.{0,200}\b(?:ip6?tables|nft)\b.*)$",
     re.MULTILINE,
 )
+#: Messages of kubectl and nft on the standard error.
+_MESSAGE = re.compile(r"^(?:Defaulted container |# Warning: table ).*", re.MULTILINE)
+_RULES = re.compile(r'^\s*(?:\*[a-z]+$|-[APN] |Chain |table )|"nftables"', re.MULTILINE)
 _LISTED = re.compile(r"^(?:-[PN]|Chain) ", re.MULTILINE)
 _CHAIN = re.compile(r"(?:-[PN]|Chain) (\S+)(?: (?:\(policy )?([A-Z]+))?")
 #: Counters in the output of ``iptables -S -v``, in front of the target.
@@ -80,10 +84,13 @@ _TARGETS = (
 
 def without_surroundings(text: str) -> str:
     """Return a text with empty lines in place of prompts and of Markdown around code blocks."""
-    parts = _FENCE.split(text.replace("\r\n", "\n"))
-    if len(parts) > 2:
-        parts[::2] = ["\n" * prose.count("\n") for prose in parts[::2]]
-    return _PROMPT.sub("", "".join(parts))
+    parts = _FENCE.split("\n".join(line.rstrip() for line in text.split("\n")))
+    if len(parts) > 2 and any(map(_RULES.search, parts[1::2])):
+        parts = [
+            part if number % 2 and _RULES.search(part) else "\n" * part.count("\n")
+            for number, part in enumerate(parts)
+        ]
+    return _MESSAGE.sub("", _PROMPT.sub("", "".join(map(textwrap.dedent, parts))))
 
 
 def read_attached(text: str) -> Saved:

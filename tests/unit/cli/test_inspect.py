@@ -843,3 +843,22 @@ def test_every_option_says_what_it_does() -> None:
     ]
 
     assert silent == []
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(("\n" + SOUND).replace("\n", "\n    ").encode(), id="indented"),
+        pytest.param(SOUND.replace("\n", "  \n").encode(), id="trailing spaces"),
+        pytest.param(f"```\nkubectl get svc\n```\nand\n```\n{SOUND}```".encode(), id="two blocks"),
+        pytest.param(f"\u276f sudo iptables-save\n{SOUND}".encode(), id="prompt"),
+        pytest.param(f'Defaulted container "a" out of: a, b\n{SOUND}'.encode(), id="kubectl"),
+        pytest.param(SOUND.encode("utf-16"), id="PowerShell"),
+    ],
+)
+def test_copied_rules_are_read(tmp_path: Path, data: bytes) -> None:
+    """Terminals, shells and Markdown change the text, but not the rules."""
+    path = tmp_path / "rules.txt"
+    path.write_bytes(data)
+
+    assert onenth("verify", "--from-file", str(path)).exit_code == 0
