@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import socket
 import sys
 import time
 from typing import TYPE_CHECKING, Any
@@ -149,6 +150,7 @@ def _check(options: TableSelection, config: Config) -> Report:
     actual, objects = read_actual_and_desired(options, config)
     actual = [with_nftables_services(tables) for tables in actual]
     node = this_node(options)
+    links = [name for _, name in socket.if_nameindex()] if node.live else []
     findings: list[Finding] = []
     warnings = [node_warning(config, objects)] if objects else []
     # A node can have Services of one family only.
@@ -158,7 +160,7 @@ def _check(options: TableSelection, config: Config) -> Report:
             other = tables.backend.other.value
             findings += check_other_backend(tables.index, tables.other, other)
         try:
-            firewalls, warning = check_firewalls(tables.index, tables.ruleset, node.host)
+            firewalls, warning = check_firewalls(tables.index, tables.ruleset, node.host, links)
         except (ParseError, TooLongError) as error:
             firewalls, warning = [], f"{tables.where}: firewalls are not checked: {error}"
         findings += firewalls

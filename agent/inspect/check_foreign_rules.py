@@ -42,6 +42,8 @@ _FINAL_TARGETS = {
 _MAX_DEPTH = 64
 #: Number of destinations that are traced through firewalls.
 _SAMPLES = 20
+#: Bridges of Docker and libvirt, whose own rules accept their packets.
+_NOT_OF_PODS = ("docker", "br-", "virbr")
 
 
 def check_foreign_rules(index: RuleIndex, mark: int) -> Iterator[Finding]:
@@ -181,9 +183,12 @@ def _harmful_steps(result: Trace, mark: int) -> Iterator[tuple[FindingKind, str,
 
 
 def check_firewalls(
-    index: RuleIndex, ruleset: NftRuleset | None, host: Host
+    index: RuleIndex, ruleset: NftRuleset | None, host: Host, interfaces: Iterable[str] = ()
 ) -> tuple[list[Finding], str]:
     """Find a rule of any table that stops all forwarded connections to a sample of Services.
+
+    The sampled endpoints can all be on other nodes. So a rule causes only a warning if packets pass
+    from another of the node's ``interfaces`` that pods can have.
 
     Returns:
         A finding if the rule stops pods. Otherwise a warning if it stops an external client, which
@@ -197,23 +202,27 @@ def check_firewalls(
     host = Host(host.addresses | {node}, host.route)
     detect, pods = pod_detection(index)
 
-    def outcomes(rule: DispatchRule, source: str) -> list[Outcome]:
+    def outcomes(rule: DispatchRule, source: str, interface: str = "") -> list[Outcome]:
         target = rule.address or node, rule.port
-        packet = Packet(family, rule.protocol, source, *target, host.route(source))
+        packet = Packet(family, rule.protocol, source, *target, interface or host.route(source))
         result = trace(index.tables, packet, host, ruleset)
         return [outcome for outcome in result.outcomes if outcome.endpoint and not outcome.local]
 
-    def from_endpoint(rule: DispatchRule) -> list[Outcome]:
+    def from_endpoint(rule: DispatchRule, interface: str = "") -> list[Outcome]:
         """Trace from an endpoint, because that is a real pod with a real interface."""
         for source in (split_endpoint(o.endpoint)[0] for o in outcomes(rule, OUTSIDE[family])):
             if detect is not DetectLocal.CIDR or contains(pods, source):
-                results = outcomes(rule, source)
+                results = outcomes(rule, source, interface)
                 return [o for o in results if split_endpoint(o.endpoint)[0] != source] or results
         return []
 
     rules = [r for r in index.dispatch_rules if r.port and r.protocol and "/" not in r.address]
     internal = [r for r in rules if r.address and not (r.is_external or r.is_refusal)][:_SAMPLES]
     if stop := _common_stop((r, outcome) for r in internal for outcome in from_endpoint(r)):
+        for name in sorted(set(interfaces) - {"lo", host.route(OUTSIDE[family])}):
+            results = [] if name.startswith(_NOT_OF_PODS) else from_endpoint(stop[0], name)
+            if any(outcome.end is End.PASSED for outcome in results):
+                return [], f"{stop[1]} stops connections of pods, unless they arrive on {name}"
         text = f"this rule stops connections from pods to Services, such as {stop[0].service}"
         fix = "a rule in front of it that accepts forwarded packets of pods"
         table, chain, number = stop[1].table, stop[1].chain, stop[1].number

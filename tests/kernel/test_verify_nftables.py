@@ -197,6 +197,19 @@ def test_a_base_chain_of_nft_in_a_table_of_iptables_is_read(node: Namespace) -> 
     assert (finding["table"], finding["chain"]) == ("ip filter", "filter_FORWARD")
 
 
+@pytest.mark.parametrize(("interface", "findings"), [("cali1", 0), ("docker0", 1)])
+def test_a_firewall_that_accepts_the_interface_of_pods_is_no_finding(
+    node: Namespace, interface: str, findings: int
+) -> None:
+    """All endpoints are on other nodes, so no route to an endpoint shows that interface."""
+    node.run(["ip", "link", "add", interface, "type", "bridge"])
+
+    report = verify(node, KUBE_PROXY + FIREWALLD.replace('"lo"', interface))
+
+    assert len(report["findings"]) == findings
+    assert ("unless they arrive on cali1" in str(report["warnings"])) is not bool(findings)
+
+
 # top -----------------------------------------------------------------------------------------
 
 
