@@ -265,7 +265,11 @@ def _from_iptables_output(text: str, name: str, family: Family | None) -> Actual
     tables.is_partial = True  # iptables-save -t nat prints only one table
     missing = [table for table in ("nat", "filter") if table not in tables.tables]
     without = f" (without table {' and '.join(missing)})" if missing else ""
-    return ActualTables(RuleIndex(tables), f"{tables.family.value}, {name}{without}")
+    warning = ("contains incompatible base-chains" in text) * (
+        f"{name} lacks chains that another program added with nft; 'nft list ruleset' shows them"
+    )
+    where = f"{tables.family.value}, {name}{without}"
+    return ActualTables(RuleIndex(tables), where, unreadable=warning)
 
 
 #: Output of iptables-save by backend and IP family.

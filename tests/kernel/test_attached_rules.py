@@ -157,3 +157,10 @@ def test_an_invalid_ruleset_is_rejected_with_the_right_command(text: str, reason
     assert result.exit_code == 2
     assert reason in result.output
     assert "'nft -j list ruleset > rules.txt'" in result.output
+
+
+def test_a_base_chain_that_iptables_save_omits_is_a_warning() -> None:
+    """The file has only a remark about that chain."""
+    remark = "# Table `filter' contains incompatible base-chains, use 'nft' tool to list them.\n"
+
+    assert "lacks chains" in onenth("verify", "--from-file", "-", stdin=remark + SOUND).stderr
