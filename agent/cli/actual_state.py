@@ -132,8 +132,18 @@ def table_options(command: Callable[..., None]) -> Callable[..., None]:
         *, family: str, backend: str, from_file: str, node_address: tuple[str, ...], **rest: Any
     ) -> None:
         selected = Family(family) if family else None
-        with reading_errors():
-            command(options=TableSelection(from_file, selected, backend, node_address), **rest)
+        try:
+            with reading_errors():
+                command(options=TableSelection(from_file, selected, backend, node_address), **rest)
+        except (ValueError, LookupError, TypeError) as error:
+            if not from_file:
+                raise
+            # The values in nft's JSON are parsed only when a packet meets them.
+            raise Failure(
+                f"cannot evaluate the saved rules: {error!r}. Use the unedited output of"
+                " 'nft -j list ruleset' or 'iptables-save'",
+                BLIND,
+            ) from error
 
     for option in (
         click.option(

@@ -164,3 +164,15 @@ def test_a_base_chain_that_iptables_save_omits_is_a_warning() -> None:
     remark = "# Table `filter' contains incompatible base-chains, use 'nft' tool to list them.\n"
 
     assert "lacks chains" in onenth("verify", "--from-file", "-", stdin=remark + SOUND).stderr
+
+
+def test_a_redacted_address_in_json_is_an_error(namespace: Namespace) -> None:
+    """The message has the value and the command that writes a readable file."""
+    namespace.run(["nft", "-f", str(DATA / "nftables-1.34.txt")])
+    listed = namespace.run(["nft", "-j", "list", "ruleset"]).stdout
+
+    result = onenth("verify", "--from-file", "-", stdin=listed.replace("10.64.2.13", "x.x.x.x"))
+
+    assert result.exit_code == 2
+    assert "x.x.x.x" in result.output
+    assert "'nft -j list ruleset'" in result.output
