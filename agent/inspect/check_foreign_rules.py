@@ -206,12 +206,16 @@ def check_firewalls(
         target = rule.address or node, rule.port
         packet = Packet(family, rule.protocol, source, *target, interface or host.route(source))
         result = trace(index.tables, packet, host, ruleset)
+        steps = (s for table in result.tables for path, _ in table.paths for s in path)
+        rules = (step.rule for step in steps if isinstance(step, Step))
+        if not any(r.table == rule.table or r.chain in PROXY_CHAINS for r in rules):
+            return [outcome for outcome in result.outcomes if outcome.by]  # stopped before NAT
         return [outcome for outcome in result.outcomes if outcome.endpoint and not outcome.local]
 
     def from_endpoint(rule: DispatchRule, interface: str = "") -> list[Outcome]:
         """Trace from an endpoint, because that is a real pod with a real interface."""
         for source in (split_endpoint(o.endpoint)[0] for o in outcomes(rule, OUTSIDE[family])):
-            if detect is not DetectLocal.CIDR or contains(pods, source):
+            if source and (detect is not DetectLocal.CIDR or contains(pods, source)):
                 results = outcomes(rule, source, interface)
                 return [o for o in results if split_endpoint(o.endpoint)[0] != source] or results
         return []

@@ -210,6 +210,16 @@ def test_a_firewall_that_accepts_the_interface_of_pods_is_no_finding(
     assert ("unless they arrive on cali1" in str(report["warnings"])) is not bool(findings)
 
 
+def test_a_firewall_in_front_of_nat_is_a_warning(node: Namespace) -> None:
+    """Talos filters packets to the node's addresses in PREROUTING."""
+    chain = "type filter hook prerouting priority -120; ip daddr != 10.96.0.0/16 drop;"
+
+    report = verify(node, f"{KUBE_PROXY}table inet talos {{ chain c {{ {chain} }}; }}")
+
+    assert report["findings"] == []
+    assert "inet talos c rule 1 stops external clients" in report["warnings"][0]
+
+
 # top -----------------------------------------------------------------------------------------
 
 
