@@ -161,3 +161,13 @@ def test_pods_that_answer_each_other_on_their_bridge(node: Node) -> None:
     repair(node, finding)
     assert pod_answers()
     assert findings(node, status=0) == []
+
+
+def test_pods_with_a_direct_route_to_each_other(node: Node) -> None:
+    """Their addresses have full-length prefixes, so only the route shows the fault."""
+    for pod in node.bed.pods:
+        pod.namespace.run(["ip", "route", "add", "10.64.0.0/24", "dev", "eth0", "scope", "link"])
+
+    (finding,) = findings(node)
+
+    assert "bridge-nf-call-iptables is 0" in finding["text"]
