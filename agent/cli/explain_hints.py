@@ -37,6 +37,8 @@ def unknown_target(
         if similar := _similar_services(target, known):
             hint = f"; did you mean {' or '.join(similar)}?"
     lines = indented(f"no rule contains {target.text}{hint}", len("Error: "), 2)
+    if any(t.tables.is_partial and "filter" not in t.tables.tables for t in actual):
+        lines.append("The file lacks table filter, which has the Services without endpoints")
     for text in _hints_for_service(target, desired) if target.service else ():
         lines += indented(text, 0, 2)
     return "\n".join(lines).lstrip()

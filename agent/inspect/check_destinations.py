@@ -191,6 +191,8 @@ class _DestinationChecker:
         for endpoint, share in shares.items():
             if share * len(shares) != 1:
                 text = f"{endpoint} has probability {share} instead of {Fraction(1, len(shares))}"
+                if lost := 1 - sum(shares.values()):
+                    text = f"{lost} of the connections reach no endpoint"
                 yield FindingKind.RULE_DIFFERS, text
                 break
         for outcome in result.usual_outcomes:

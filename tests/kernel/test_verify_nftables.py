@@ -100,7 +100,7 @@ def test_a_node_is_sound(node: Namespace, proxy: str, flags: tuple[str, ...]) ->
 @pytest.mark.parametrize(
     ("old", "new", "flags", "text"),
     [
-        ("random mod 3", "random mod 4", (), "has probability 1/4 instead of 1/3"),
+        ("random mod 3", "random mod 4", (), "1/4 of the connections reach no endpoint"),
         ("random mod 3", "random mod 2", (), "only 2 of 3 endpoints get connections"),
         ("10.96.0.1 . tcp", "10.96.0.9 . tcp", (), "cluster IP 10.96.0.1 has no rule"),
         ("masquerade fully-random", "", (), "from 192.168.0.2 should be masqueraded"),

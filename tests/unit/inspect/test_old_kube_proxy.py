@@ -47,3 +47,11 @@ def test_a_port_without_a_name_is_explained(dump: str) -> None:
     text = onenth("explain", "shop/cart", "--from-file", "-", stdin=dump).stdout
 
     assert "1/2  passes to 10.64.1.21:8080, with its own source address" in text
+
+
+def test_a_service_without_endpoints_needs_the_filter_table(dump: str) -> None:
+    nat = "".join(dump[dump.index("*nat") :].partition("COMMIT\n")[:2])
+
+    result = onenth("explain", "shop/empty", "--from-file", "-", stdin=nat)
+
+    assert "The file lacks table filter" in result.output
