@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from agent.state.store import Store
-    from agent.sync.syncer import Syncer
+    from agent.sync.iptables_syncer import Syncer
     from bench.daemon import Clusters
     from bench.scale import Scale
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from agent.inspect.table_counters import read_table
+from agent.inspect.nft_counters import read_table
 from agent.nftables.listing import Listing
 from agent.rules import chain_names
 from e2e.shell import run, wait_for

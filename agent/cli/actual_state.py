@@ -21,18 +21,18 @@ from agent.inspect.nft_services import TABLES as SERVICE_TABLES
 from agent.inspect.nft_services import index_services, service_table
 from agent.inspect.packet import Host
 from agent.inspect.rule_index import RuleIndex
-from agent.inspect.simulator import TooLongError
 from agent.inspect.tables import Tables, read_tables
-from agent.iptables.attached_rules import read_attached, without_surroundings
+from agent.inspect.tracer import TooLongError
+from agent.iptables.dump_formats import read_attached, without_surroundings
 from agent.iptables.tokenizer import ParseError
-from agent.kernel.addresses import list_addresses
 from agent.kernel.backend_choice import Backend, choose, installed
 from agent.kernel.errors import HostError, KernelError, ToolMissingError
+from agent.kernel.interface_addresses import list_addresses
 from agent.kernel.kernel_queries import THIS_KERNEL
 from agent.kernel.leftovers import KUBE_PROXY_TABLE, IptablesLeftovers, KernelLeftovers
+from agent.kernel.nft_reader import is_ruleset, parse_ruleset, read_ruleset
 from agent.kernel.nftables_netlink import has_table
 from agent.kernel.routes import interface_towards, source_towards
-from agent.kernel.ruleset_reader import is_ruleset, parse_ruleset, read_ruleset
 from agent.kernel.save_by_chain import UNREADABLE
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET, TCP_BE_LIBERAL, is_settable, read_int

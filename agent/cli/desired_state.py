@@ -28,7 +28,7 @@ from agent.cluster.source import Event, ListReplaced, SourceFailed, WatchObserve
 from agent.config.settings import Config, address_policy, node_settings
 from agent.inspect.services_from_rules import node_from
 from agent.kernel import nfacct
-from agent.nftables.ruleset import NftablesRuleSet
+from agent.nftables.table_content import NftablesRuleSet
 from agent.rules import chain_names
 from agent.rules.base_chains import COUNTER_INVALID
 from agent.rules.ruleset import RuleSet

@@ -40,8 +40,8 @@ from agent.cli.explain_hints import (
 )
 from agent.config.loader import settings_options
 from agent.inspect.explain_target import (
-    Destination,
     ExplainTarget,
+    ServiceDestination,
     TargetError,
     destinations_of,
     find_destinations,
@@ -51,9 +51,9 @@ from agent.inspect.explain_target import (
 from agent.inspect.kernel_settings import check_bridges, check_kernel_settings
 from agent.inspect.packet import Packet, split_endpoint
 from agent.inspect.sender import Sender, SenderError, find_sender, node_address
-from agent.inspect.simulator import TooLongError, trace
-from agent.inspect.trace import End, Trace
+from agent.inspect.trace_result import End, Trace
 from agent.inspect.trace_text import MAX_SHOWN, outcome_text, trace_text
+from agent.inspect.tracer import TooLongError, trace
 from agent.iptables.tokenizer import ParseError
 from agent.kernel.errors import KernelError
 from agent.state.addresses import parse_ip
@@ -83,7 +83,7 @@ class Explanation(msgspec.Struct, frozen=True):
     """
 
     where: str
-    destination: Destination
+    destination: ServiceDestination
     sender: Sender
     trace: Trace
     other_addresses: tuple[str, ...] = ()
@@ -139,7 +139,7 @@ def run(question: Question, options: TableSelection, config: Config) -> list[Exp
 
 def _explain(
     question: Question,
-    destination: Destination,
+    destination: ServiceDestination,
     actual: ActualTables,
     node: NodeFacts,
     desired: DesiredState | None,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from agent.cli.actual_state import ActualTables
     from agent.cli.desired_state import DesiredState
-    from agent.inspect.explain_target import Destination, ExplainTarget
+    from agent.inspect.explain_target import ExplainTarget, ServiceDestination
     from agent.state.model import ServicePort
     from agent.state.store import Record
 
@@ -64,7 +64,7 @@ def _no_proxy_rules(actual: Sequence[ActualTables]) -> str:
 
 def hints_for_address(
     target: ExplainTarget,
-    destination: Destination,
+    destination: ServiceDestination,
     actual: ActualTables,
     desired: DesiredState | None,
 ) -> Iterator[str]:
@@ -95,7 +95,7 @@ def hints_for_address(
     yield f"According to {desired.objects.source}, no Service has it"
 
 
-def hints_for_endpoints(destination: Destination, desired: DesiredState) -> Iterator[str]:
+def hints_for_endpoints(destination: ServiceDestination, desired: DesiredState) -> Iterator[str]:
     """Return why a service port has no endpoint, according to its EndpointSlices."""
     for record, port in _ports(desired):
         if (port.name, port.protocol) == (destination.service, destination.protocol):
@@ -105,7 +105,9 @@ def hints_for_endpoints(destination: Destination, desired: DesiredState) -> Iter
     yield f"According to {desired.objects.source}, there is no Service port {destination.service}"
 
 
-def hints_for_sender(source: str, destination: Destination, actual: ActualTables) -> Iterator[str]:
+def hints_for_sender(
+    source: str, destination: ServiceDestination, actual: ActualTables
+) -> Iterator[str]:
     """Return a hint if the source ranges of a load balancer exclude the sender."""
     ranges = [
         match.cidr

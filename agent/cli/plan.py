@@ -36,7 +36,7 @@ from agent.cli.desired_state import (
 from agent.config.loader import settings_options
 from agent.inspect.diff import ChangeType, diff
 from agent.inspect.diff_summary import SHARED, Group, group_by_service
-from agent.inspect.nftables_diff import diff_table, table_groups
+from agent.inspect.nft_diff import diff_table, table_groups
 from agent.kernel.nft_program import list_table
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.nftables.listing import Listing

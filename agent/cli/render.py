@@ -13,7 +13,7 @@ from agent.cluster.manifest_source import load
 from agent.cluster.objects import LABEL_ZONE
 from agent.config.loader import settings_options
 from agent.config.settings import address_policy, node_settings
-from agent.nftables.ruleset import NftablesRuleSet
+from agent.nftables.table_content import NftablesRuleSet
 from agent.rules.ruleset import RuleSet
 from agent.state.model import Family
 from agent.state.node import KernelFacts, NodeInfo, node_info, node_port_ips, node_view

@@ -13,7 +13,7 @@ import msgspec
 
 from agent.cli.common import BLIND, RUNTIME, Failure, Seconds, output_option, print_result
 from agent.config.loader import settings_options
-from agent.serve.status import FamilyStatus, LoggedEvent, Status
+from agent.serve.agent_status import FamilyStatus, LoggedEvent, Status
 from agent.text import counted, indented
 
 if TYPE_CHECKING:

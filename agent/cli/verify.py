@@ -49,11 +49,11 @@ from agent.inspect.kernel_settings import (
     check_kernel_settings,
     endpoint_addresses,
 )
+from agent.inspect.nft_diff import diff_table, table_finding
 from agent.inspect.nft_services import translated_addresses
-from agent.inspect.nftables_diff import diff_table, table_finding
 from agent.inspect.sender import OUTSIDE
 from agent.inspect.services_from_rules import node_from
-from agent.inspect.simulator import TooLongError
+from agent.inspect.tracer import TooLongError
 from agent.iptables.tokenizer import ParseError
 from agent.kernel.agent_socket import kube_proxy_is_running
 from agent.kernel.nft_program import list_table

@@ -32,7 +32,7 @@ from agent.cluster.credentials import (
     read_kubeconfig,
     read_service_account,
 )
-from agent.cluster.proxy import choose_proxy
+from agent.cluster.http_proxy import choose_proxy
 from agent.cluster.source import ApiError, SourceError, WatchEnd, WatchObserver
 from agent.cluster.tls import describe_failure
 

@@ -32,7 +32,7 @@ from agent.cluster.objects import (
     Service,
     ServicePortSpec,
     SlicePort,
-    is_ours,
+    is_proxied,
     key_of,
 )
 from agent.cluster.source import Event, ListReplaced, ObjectRejected, SourceFailed
@@ -73,7 +73,7 @@ def merge(
             unused.append(replace(previous, reason=reason))
         latest[identity] = obj
     used = [obj.object for obj in latest.values()]
-    services = tuple(obj for obj in used if isinstance(obj, Service) and is_ours(obj))
+    services = tuple(obj for obj in used if isinstance(obj, Service) and is_proxied(obj))
     by_key = {key_of(service): service for service in services}
     for obj in latest.values():
         reason = obj.reason
@@ -85,7 +85,7 @@ def merge(
             unused.append(replace(obj, reason=reason))
     return Manifests(
         services,
-        tuple(obj for obj in used if isinstance(obj, EndpointSlice) and is_ours(obj)),
+        tuple(obj for obj in used if isinstance(obj, EndpointSlice) and is_proxied(obj)),
         tuple(obj for obj in used if isinstance(obj, Node)),
         tuple(
             ObjectRejected(_KINDS.get(o.kind, Kind.SERVICE), o.key, f"{o.reason} ({o.path})")
@@ -99,7 +99,7 @@ def merge(
 
 def _service_reason(service: Service) -> str:
     spec = service.spec
-    if not is_ours(service):
+    if not is_proxied(service):
         return f"the label {LABEL_PROXY_NAME} assigns it to another proxy"
     if spec.type == "ExternalName" or spec.cluster_ip == "None":
         return "headless and ExternalName Services have no address for a proxy"
@@ -109,7 +109,7 @@ def _service_reason(service: Service) -> str:
 
 
 def _slice_reason(endpoint_slice: EndpointSlice, services: Mapping[Key, Service]) -> str:
-    if not is_ours(endpoint_slice):
+    if not is_proxied(endpoint_slice):
         return f"it has the label {LABEL_PROXY_NAME} or {LABEL_HEADLESS}"
     name = (endpoint_slice.metadata.labels or {}).get(LABEL_SERVICE_NAME)
     if not name:

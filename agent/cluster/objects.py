@@ -222,7 +222,7 @@ def key_of(obj: Object) -> Key:
     return Key(obj.metadata.namespace or "", obj.metadata.name)
 
 
-def is_ours(obj: Object) -> bool:
+def is_proxied(obj: Object) -> bool:
     """Return whether onenth handles an object, as the selectors of the watches decide."""
     labels = obj.metadata.labels or {}
     headless = isinstance(obj, EndpointSlice) and LABEL_HEADLESS in labels

@@ -62,7 +62,7 @@ class SourceFailed(msgspec.Struct, frozen=True):
 Event = ListReplaced | Upserted | Deleted | ObjectRejected | SourceFailed
 
 
-class Source(Protocol):
+class ObjectSource(Protocol):
     """Sends events from its own threads."""
 
     def start(self, put: Callable[[Event], None]) -> None:

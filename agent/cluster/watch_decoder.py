@@ -1,4 +1,4 @@
-"""Decodes pages of lists and lines of watches, without the objects in them.
+"""Decodes pages of lists and lines of watches, and leaves their objects undecoded.
 
 Each object is decoded by itself, so that an invalid one affects no other. Data that is not a page
 with a version, or not a line of a watch, raises ``MalformedResponseError``.

@@ -26,11 +26,17 @@ from agent.cluster.api_source import ApiSource, WatchSettings
 from agent.cluster.client import Client, make_client
 from agent.cluster.event_recorder import EventRecorder
 from agent.cluster.manifest_source import ManifestSource, check_watchable
-from agent.cluster.source import ListReplaced, Source, SourceError, SourceFailed, WatchObserver
+from agent.cluster.source import (
+    ListReplaced,
+    ObjectSource,
+    SourceError,
+    SourceFailed,
+    WatchObserver,
+)
 from agent.config.loader import FileWatch, LoadedConfig
 from agent.config.settings import Config, address_policy, node_settings
 from agent.daemon import preflight
-from agent.daemon.kernel_check import KernelCheck
+from agent.daemon.settings_check import KernelCheck
 from agent.daemon.shutdown import CancellableRunner, Signals, StoppedError
 from agent.kernel import agent_socket, nfacct
 from agent.kernel.connection_meter import ConnectionMeter
@@ -241,7 +247,7 @@ class _Agent:
         metrics.read("onenth_health_check_ports_failing", lambda: len(self._ports.failed))
         return metrics
 
-    def _make_source(self, client: Client | None, observer: WatchObserver) -> Source:
+    def _make_source(self, client: Client | None, observer: WatchObserver) -> ObjectSource:
         name = self._settings.name
         if client is None:
             return ManifestSource(self._config.manifests, node_name=name)

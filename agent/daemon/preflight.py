@@ -18,17 +18,17 @@ from agent.kernel.errors import REMEDY, HostError, PrivilegeError
 from agent.kernel.iptables import Iptables
 from agent.kernel.iptables import probe as probe_tool
 from agent.kernel.leftovers import IptablesLeftovers, KernelLeftovers
+from agent.kernel.nft_monitor import TableMonitor
 from agent.kernel.nft_program import Nft
 from agent.kernel.nftables_netlink import ForeignChangeDetector
 from agent.kernel.sysctl import apply_conntrack, enable_route_localnet, shared_node_ports
-from agent.kernel.table_monitor import TableMonitor
 from agent.nftables.chains import TABLE
-from agent.nftables.ruleset import NftablesRuleSet
+from agent.nftables.table_content import NftablesRuleSet
 from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.node import needs_route_localnet
+from agent.sync.iptables_syncer import Syncer
 from agent.sync.nftables_syncer import NftablesSyncer
-from agent.sync.syncer import Syncer
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -1,1 +1,1 @@
-"""Looking at rules that exist: walking a packet, verifying, explaining. Pure."""
+"""Traces packets and verifies actual rules, without I/O."""

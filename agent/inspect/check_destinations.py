@@ -13,14 +13,14 @@ from fractions import Fraction
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.inspect.check_foreign_rules import PROXY_CHAINS
-from agent.inspect.explain_target import Destination
+from agent.inspect.explain_target import ServiceDestination
 from agent.inspect.findings import Finding, FindingKind
 from agent.inspect.nft_services import service_table, unselected_endpoints, unserved_cluster_ips
 from agent.inspect.packet import Host, Packet, contains, split_endpoint
 from agent.inspect.sender import OUTSIDE, node_address, pod_sender
-from agent.inspect.simulator import trace
 from agent.inspect.tables import Tables, target_name
-from agent.inspect.trace import Condition, End
+from agent.inspect.trace_result import Condition, End
+from agent.inspect.tracer import trace
 from agent.iptables.save_parser import Chain
 from agent.state.model import DetectLocal
 from agent.state.topology import select
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from agent.inspect.nft_ruleset import NftRuleset
-    from agent.inspect.rule_index import DispatchRule, RuleIndex
-    from agent.inspect.trace import Trace
+    from agent.inspect.rule_index import IndexedRule, RuleIndex
+    from agent.inspect.trace_result import Trace
     from agent.state.model import NodeConfig, ServicePort
     from agent.state.store import Record
     from agent.state.topology import Selection
@@ -82,7 +82,7 @@ class _DestinationChecker:
             chains = self._ruleset.base_chains
             self._ruleset.base_chains = [base for base in chains if base.table is self._table]
         self._tables = Tables(self._family) if ruleset else _proxy_tables(index.tables)
-        self._rules: dict[tuple[str, int, str], list[DispatchRule]] = defaultdict(list)
+        self._rules: dict[tuple[str, int, str], list[IndexedRule]] = defaultdict(list)
         for rule in index.dispatch_rules:
             if rule.port and rule.target != "ACCEPT" and "/" not in rule.address:
                 self._rules[rule.address, rule.port, rule.protocol].append(rule)
@@ -92,7 +92,7 @@ class _DestinationChecker:
         """Find connections that are distributed unevenly, or neither translated nor rejected."""
         for key, rules in self._rules.items():
             is_external = not key[0] or any(rule.is_external for rule in rules)
-            destination = Destination(rules[0].service, *key, is_external)
+            destination = ServiceDestination(rules[0].service, *key, is_external)
             for client, result in self._traces(destination, rules, self._clients(destination)):
                 faults = [*self._faults(result)]
                 if is_external and not client.interface:
@@ -120,7 +120,7 @@ class _DestinationChecker:
                 yield from self._compare_port(port, selection, node)
         for key, rules in self._rules.items():
             text = "has rules, but belongs to no Service"
-            destination = Destination(rules[0].service, *key)
+            destination = ServiceDestination(rules[0].service, *key)
             yield self._finding(destination, FindingKind.SERVICE_UNEXPECTED, text)
 
     def _compare_port(
@@ -129,7 +129,7 @@ class _DestinationChecker:
         targets = dict.fromkeys(port.addresses, port.port)
         for address, number in (targets | ({"": port.node_port} if port.node_port else {})).items():
             is_external = not address or address != port.cluster_ip
-            destination = Destination(port.name, address, number, port.protocol, is_external)
+            destination = ServiceDestination(port.name, address, number, port.protocol, is_external)
             rules = self._rules.pop((address, number, port.protocol), None)
             if rules is None:
                 if selection.usable or self._table or "filter" in self._tables.tables:
@@ -157,7 +157,9 @@ class _DestinationChecker:
         )
         return _Client(source, "" if source == self._node_ip else _UPLINK, is_pod)
 
-    def _clients(self, destination: Destination, node: NodeConfig | None = None) -> list[_Client]:
+    def _clients(
+        self, destination: ServiceDestination, node: NodeConfig | None = None
+    ) -> list[_Client]:
         """Return an external client, the node and a pod.
 
         Cluster IPs share the rules that distinguish clients. So in a large cluster, most of them
@@ -170,7 +172,7 @@ class _DestinationChecker:
         return clients if destination.is_external or self._traced < _THOROUGH else clients[:1]
 
     def _traces(
-        self, destination: Destination, rules: list[DispatchRule], clients: Iterable[_Client]
+        self, destination: ServiceDestination, rules: list[IndexedRule], clients: Iterable[_Client]
     ) -> Iterator[tuple[_Client, Trace]]:
         if any("physdev" in rule.entry.text.lower() for rule in rules):
             return  # before 1.22, external IPs depend on whether the packet comes from a bridge
@@ -203,7 +205,7 @@ class _DestinationChecker:
             elif self._table and not shares and outcome.end is End.PASSED:
                 yield FindingKind.RULE_MISSING, "connections are neither translated nor rejected"
 
-    def _finding(self, destination: Destination, kind: FindingKind, text: str) -> Finding:
+    def _finding(self, destination: ServiceDestination, kind: FindingKind, text: str) -> Finding:
         table = self._table.name if self._table else "nat"
         text = f"{destination.label}: {text}"
         return Finding(kind, self._family, table, "", text, destination.service)
@@ -232,7 +234,7 @@ def _shares(result: Trace) -> dict[str, Fraction]:
 def _differences(
     result: Trace,
     client: _Client,
-    destination: Destination,
+    destination: ServiceDestination,
     desired: tuple[ServicePort, Selection, NodeConfig],
 ) -> Iterator[_Fault]:
     """Compare endpoints, masquerading and session affinity with the Service's."""

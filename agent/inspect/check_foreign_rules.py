@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 from agent.inspect.findings import Finding, FindingKind
 from agent.inspect.packet import Host, Packet, contains, split_endpoint
 from agent.inspect.sender import OUTSIDE, node_address, pod_detection
-from agent.inspect.simulator import TooLongError, trace
 from agent.inspect.tables import is_goto, is_unconditional, target_name
 from agent.inspect.target_effects import NOT_TRACKED
-from agent.inspect.trace import Effect, End, Step
+from agent.inspect.trace_result import Effect, End, Step
+from agent.inspect.tracer import TooLongError, trace
 from agent.iptables.rule_parser import canonical
 from agent.iptables.tokenizer import ParseError
 from agent.rules import chain_names
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from agent.inspect.nft_ruleset import NftRuleset
-    from agent.inspect.rule_index import DispatchRule, RuleIndex
+    from agent.inspect.rule_index import IndexedRule, RuleIndex
     from agent.inspect.tables import Tables
-    from agent.inspect.trace import Outcome, RuleLocation, Trace
+    from agent.inspect.trace_result import Outcome, RuleLocation, Trace
     from agent.iptables.save_parser import Entry
     from agent.rules.dispatch import ChainId
 
@@ -202,7 +202,7 @@ def check_firewalls(
     host = Host(host.addresses | {node}, host.route)
     detect, pods = pod_detection(index)
 
-    def outcomes(rule: DispatchRule, source: str, interface: str = "") -> list[Outcome]:
+    def outcomes(rule: IndexedRule, source: str, interface: str = "") -> list[Outcome]:
         target = rule.address or node, rule.port
         packet = Packet(family, rule.protocol, source, *target, interface or host.route(source))
         result = trace(index.tables, packet, host, ruleset)
@@ -212,7 +212,7 @@ def check_firewalls(
             return [outcome for outcome in result.outcomes if outcome.by]  # stopped before NAT
         return [outcome for outcome in result.outcomes if outcome.endpoint and not outcome.local]
 
-    def from_endpoint(rule: DispatchRule, interface: str = "") -> list[Outcome]:
+    def from_endpoint(rule: IndexedRule, interface: str = "") -> list[Outcome]:
         """Trace from an endpoint, because that is a real pod with a real interface."""
         for source in (split_endpoint(o.endpoint)[0] for o in outcomes(rule, OUTSIDE[family])):
             if source and (detect is not DetectLocal.CIDR or contains(pods, source)):
@@ -239,10 +239,10 @@ def check_firewalls(
 
 
 def _common_stop(
-    outcomes: Iterable[tuple[DispatchRule, Outcome]],
-) -> tuple[DispatchRule, RuleLocation] | None:
+    outcomes: Iterable[tuple[IndexedRule, Outcome]],
+) -> tuple[IndexedRule, RuleLocation] | None:
     """Return the first destination and the rule that stops it; None if any packet can pass."""
-    stops: dict[RuleLocation, DispatchRule] = {}
+    stops: dict[RuleLocation, IndexedRule] = {}
     for rule, outcome in outcomes:
         if outcome.by is None or outcome.end is End.UNKNOWN:
             return None

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from agent.inspect.diff import Change
-    from agent.inspect.rule_index import DispatchRule
+    from agent.inspect.rule_index import IndexedRule
     from agent.inspect.tables import Tables
     from agent.rules.ruleset import RuleSet
     from agent.state.model import Family
@@ -48,7 +48,7 @@ def verify(
     ]
 
 
-def address_conflicts(rules: Iterable[DispatchRule], family: Family) -> Iterator[Finding]:
+def address_conflicts(rules: Iterable[IndexedRule], family: Family) -> Iterator[Finding]:
     """Report addresses that two Services have: only the first one gets connections."""
     owners: dict[tuple[str, str, int], str] = {}
     for rule in rules:

@@ -33,7 +33,7 @@ _MIN_CONNECTIONS = 5
 _FALSE_ALARM = 0.01
 
 #: Protocol, address (empty for a node port), port.
-Destination = tuple[str, str, int]
+SocketAddress = tuple[str, str, int]
 
 
 class ChainCounters(msgspec.Struct, frozen=True):
@@ -120,7 +120,7 @@ class ConnectionStats:
         self._family = family
         self._since_written = since_written
         self._chains: dict[str, ChainCounters] | None = None
-        self._services: dict[Destination, str] = {}
+        self._services: dict[SocketAddress, str] = {}
         self._established: Counter[tuple[str, str, str, int]] | None = None
 
     def read(self, text: str) -> None:
@@ -131,7 +131,7 @@ class ConnectionStats:
         """
         self.update(*read_counters(text))
 
-    def update(self, chains: dict[str, ChainCounters], services: dict[Destination, str]) -> None:
+    def update(self, chains: dict[str, ChainCounters], services: dict[SocketAddress, str]) -> None:
         """Take a reading: counters by chain, and the Service port behind each destination."""
         self._services = services
         before = self._chains
@@ -145,7 +145,7 @@ class ConnectionStats:
             }
         self._chains = {name: chain.after(before.get(name)) for name, chain in chains.items()}
 
-    def count_established(self, connections: Iterable[tuple[Destination, Destination]]) -> None:
+    def count_established(self, connections: Iterable[tuple[SocketAddress, SocketAddress]]) -> None:
         """Count the connections to Services, each with its destination and its endpoint."""
         self._established = None  # if the connections cannot be read
         services = self._services
@@ -191,7 +191,7 @@ class ConnectionStats:
         )
 
 
-def read_counters(text: str) -> tuple[dict[str, ChainCounters], dict[Destination, str]]:
+def read_counters(text: str) -> tuple[dict[str, ChainCounters], dict[SocketAddress, str]]:
     """Parse the output of ``iptables-save -c``.
 
     Returns:

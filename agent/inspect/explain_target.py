@@ -15,7 +15,7 @@ from agent.state.model import Family
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from agent.inspect.rule_index import DispatchRule, RuleIndex
+    from agent.inspect.rule_index import IndexedRule, RuleIndex
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ class ExplainTarget(msgspec.Struct, frozen=True):
         return Family.V6 if ":" in self.address else Family.V4
 
 
-class Destination(msgspec.Struct, frozen=True):
+class ServiceDestination(msgspec.Struct, frozen=True):
     """A destination of packets.
 
     ``service`` is ``namespace/name:port`` according to the rules, or empty. ``address`` is empty
@@ -125,7 +125,7 @@ def _with_namespace(text: str, namespace: str) -> str:
 
 def find_destinations(
     target: ExplainTarget, index: RuleIndex, local: Collection[str] = ()
-) -> list[Destination]:
+) -> list[ServiceDestination]:
     """Return the destinations of a target; none if no rule contains the Service.
 
     Node ports answer on the ``local`` addresses.
@@ -154,14 +154,16 @@ def find_destinations(
         matching = [rule for rule in rules if rule.protocol == protocol]
         service = next((rule.service for rule in matching if rule.service), "")
         is_external = not target.address or any(rule.is_external for rule in matching)
-        destination = Destination(service, target.address, target.port, protocol, is_external)
+        destination = ServiceDestination(
+            service, target.address, target.port, protocol, is_external
+        )
         destinations.append(destination)
     return destinations
 
 
-def _cluster_ips(target: ExplainTarget, index: RuleIndex) -> list[Destination]:
+def _cluster_ips(target: ExplainTarget, index: RuleIndex) -> list[ServiceDestination]:
     """Return the cluster IP and port of each matching port of a Service."""
-    by_port: dict[tuple[str, str], Destination] = {}
+    by_port: dict[tuple[str, str], ServiceDestination] = {}
     for rule in index.dispatch_rules:
         if (
             rule.service.partition(":")[0] == target.service
@@ -169,7 +171,7 @@ def _cluster_ips(target: ExplainTarget, index: RuleIndex) -> list[Destination]:
             and rule.port
             and not rule.is_external
         ):
-            destination = Destination(rule.service, rule.address, rule.port, rule.protocol)
+            destination = ServiceDestination(rule.service, rule.address, rule.port, rule.protocol)
             by_port.setdefault((rule.service, rule.protocol), destination)
     ports = [(dst.service.partition(":")[2], dst.port, dst) for dst in by_port.values()]
     destinations = [
@@ -197,7 +199,7 @@ def matching_ports(target: ExplainTarget, ports: Iterable[tuple[str, int, T]]) -
     return named or [port for _, number, port in known if str(number) == target.port_name]
 
 
-def _is_node_port(rule: DispatchRule, port: int) -> bool:
+def _is_node_port(rule: IndexedRule, port: int) -> bool:
     roots = {chain_names.NODEPORTS, chain_names.EXTERNAL_SERVICES}
     return rule.port == port and rule.root in roots and rule.address in {"", "127.0.0.0/8"}
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.inspect.nft_elements import Elements
-from agent.inspect.nft_rule import pass_rule
+from agent.inspect.nft_evaluator import pass_rule
 from agent.inspect.path import BaseChain
 from agent.state.model import Family
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from agent.inspect.nft_elements import PROTOCOLS
 from agent.inspect.nft_expression import random_size
-from agent.inspect.rule_index import DispatchRule, RuleIndex
+from agent.inspect.rule_index import IndexedRule, RuleIndex
 from agent.iptables.save_parser import Entry
 from agent.nftables import chains
 from agent.rules import chain_names
@@ -69,13 +69,13 @@ def service_of_chain(chain: str) -> str:
 
 def _dispatch_rule(
     table: str, name: str, element: list[dict[str, Any]], cluster_ips: set[str]
-) -> DispatchRule:
+) -> IndexedRule:
     key, verdict = element
     comment = key["elem"].get("comment", "") if "elem" in key else ""
     *address, protocol, port = (key["elem"]["val"] if "elem" in key else key)["concat"]
     ((target, argument),) = verdict.items()
     target = argument["target"] if argument else target
-    return DispatchRule(
+    return IndexedRule(
         table,
         chain_names.SERVICES if address else chain_names.NODEPORTS,
         name,

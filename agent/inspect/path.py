@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import msgspec
 
 from agent.inspect.target_effects import NextStep
-from agent.inspect.trace import Condition, Effect, End, Step, Steps
+from agent.inspect.trace_result import Condition, Effect, End, Step, Steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from agent.inspect.match_evaluator import PacketAtHook
     from agent.inspect.packet import PacketState
     from agent.inspect.target_effects import Action
-    from agent.inspect.trace import RuleLocation
+    from agent.inspect.trace_result import RuleLocation
 
 
 class Path(NamedTuple):

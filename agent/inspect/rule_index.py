@@ -39,7 +39,7 @@ DISPATCH_CHAINS = {
 }
 
 
-class DispatchRule(NamedTuple):
+class IndexedRule(NamedTuple):
     """A rule that leads packets to a service port.
 
     Attributes:
@@ -200,14 +200,14 @@ class RuleIndex:
         )
 
 
-def read_dispatch_rule(table: str, root: str, chain: str, entry: Entry) -> DispatchRule:
+def read_dispatch_rule(table: str, root: str, chain: str, entry: Entry) -> IndexedRule:
     """Return a rule with the parts that show which packets it leads where."""
     rule = entry.rule
     comment = comment_of(rule)
     service = service_from_comment(comment)
     protocol, port = find_match(rule, Protocol), find_match(rule, DestinationPort)
     address = find_match(rule, Destination)
-    return DispatchRule(
+    return IndexedRule(
         table,
         root,
         chain,

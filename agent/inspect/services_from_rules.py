@@ -39,7 +39,7 @@ from agent.state.topology import Selection
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from agent.inspect.rule_index import DispatchRule, RuleIndex
+    from agent.inspect.rule_index import IndexedRule, RuleIndex
     from agent.inspect.tables import Tables
     from agent.iptables.rule import Rule
     from agent.rules.ruleset import ServiceChains
@@ -241,7 +241,7 @@ def _protocol(facts: _DispatchFacts) -> str:
     return usual
 
 
-def _read_refusal(facts: _DispatchFacts, rule: DispatchRule) -> None:
+def _read_refusal(facts: _DispatchFacts, rule: IndexedRule) -> None:
     """Read a rule that rejects or drops connections because there are no endpoints."""
     is_local = "local" in rule.purpose
     facts.has_endpoints &= is_local

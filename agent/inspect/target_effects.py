@@ -10,7 +10,7 @@ import msgspec
 from agent.inspect.packet import PacketState, split_endpoint
 from agent.inspect.rule_index import bracketed
 from agent.inspect.tables import is_goto, target_name
-from agent.inspect.trace import Effect
+from agent.inspect.trace_result import Effect
 from agent.iptables.tokenizer import integer, tokens
 from agent.state.model import Family
 

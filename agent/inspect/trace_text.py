@@ -7,14 +7,14 @@ import re
 from typing import TYPE_CHECKING
 
 from agent.inspect.match_evaluator import as_fraction
-from agent.inspect.trace import Condition, End, Outcome
+from agent.inspect.trace_result import Condition, End, Outcome
 from agent.text import indented, probability_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from fractions import Fraction
 
-    from agent.inspect.trace import Steps, Trace
+    from agent.inspect.trace_result import Steps, Trace
 
 #: Endpoints that are shown individually.
 MAX_SHOWN = 12

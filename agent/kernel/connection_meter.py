@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.inspect.connection_stats import ConnectionStats, Destination, Row
-from agent.inspect.table_counters import TableCounters, TrackedConnections, read_table
+from agent.inspect.connection_stats import ConnectionStats, Row, SocketAddress
+from agent.inspect.nft_counters import TableCounters, TrackedConnections, read_table
 from agent.iptables.tokenizer import ParseError
 from agent.kernel.conntrack import all_translated, translated
 from agent.kernel.errors import KernelError
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from agent.kernel.backend_choice import Tool
     from agent.kernel.subprocess_runner import Runner
 
-Connections = Callable[[Family], Iterable[tuple[Destination, Destination]]]
+Connections = Callable[[Family], Iterable[tuple[SocketAddress, SocketAddress]]]
 
 
 class Reading(msgspec.Struct, frozen=True):

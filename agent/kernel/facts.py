@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.kernel import nfacct
-from agent.kernel.addresses import list_addresses
 from agent.kernel.errors import NetlinkError, PrivilegeError
+from agent.kernel.interface_addresses import list_addresses
 from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int
 from agent.rules.base_chains import COUNTER_INVALID
 from agent.rules.service_chains import COUNTER_LOCALHOST

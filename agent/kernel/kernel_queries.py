@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from agent.inspect.kernel_settings import CLIENT_LIMIT, KernelQueries
-from agent.kernel.addresses import pod_networks
+from agent.kernel.interface_addresses import pod_networks
 from agent.kernel.routes import interfaces_towards, is_source_accepted
 from agent.kernel.sysctl import read_int
 

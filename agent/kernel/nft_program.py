@@ -12,7 +12,7 @@ from agent.kernel.errors import REMEDY, HostError, KernelError, ToolMissingError
 from agent.kernel.leftovers import KUBE_PROXY_TABLE
 from agent.kernel.subprocess_runner import Runner, find
 from agent.nftables.chains import TABLE, EntryChain, ip_keyword
-from agent.nftables.ruleset import NftablesRuleSet
+from agent.nftables.table_content import NftablesRuleSet
 from agent.state.model import Family, NodeConfig
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
 from agent.sync.nftables_syncer import ExistingTable
@@ -20,7 +20,7 @@ from agent.sync.nftables_syncer import ExistingTable
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from agent.kernel.table_monitor import TableMonitor
+    from agent.kernel.nft_monitor import TableMonitor
 
 TIMEOUT = 120.0
 _VERSION_TIMEOUT = 10.0

@@ -48,7 +48,7 @@ _LOOPBACK = {Family.V4: "127.0.0.0/8", Family.V6: "::1"}
 _NEW = "ct state new jump"
 
 
-class Chain(NamedTuple):
+class NftChain(NamedTuple):
     """Rules in order, and what makes it a base chain, such as ``type nat hook output ...``."""
 
     rules: tuple[str, ...]
@@ -198,7 +198,7 @@ def _local_match(node: NodeConfig, *, negated: bool) -> str:
             return ""
 
 
-def base_chains(node: NodeConfig) -> dict[str, Chain]:
+def base_chains(node: NodeConfig) -> dict[str, NftChain]:
     """Return the chains that exist whatever the Services are, those that others jump to first."""
     ip = ip_keyword(node.family)
     service, port = f"{ip} daddr . meta l4proto . th dport vmap", "meta l4proto . th dport vmap"
@@ -209,32 +209,32 @@ def base_chains(node: NodeConfig) -> dict[str, Chain]:
     bit = f"{1 << node.masquerade_bit:#x}"
     invalid = (f'ct state invalid counter name "{COUNTER_INVALID}" drop',)
     return {
-        "reject-connection": Chain(("reject",)),
-        "translate": Chain((f"{service} @{SERVICES}", f"{to_node} {port} @{NODE_PORTS}")),
-        "unavailable": Chain((f"{service} @{UNAVAILABLE_SERVICES}",)),
-        "unavailable-cluster-ips": Chain((f"{ip} daddr @{CLUSTER_IPS} reject",)),
-        "unavailable-on-node": Chain((f"{to_node} {port} @{UNAVAILABLE_NODE_PORTS}",)),
-        "source-ranges": Chain((f"{service} @{RESTRICTED}",)),
-        "nat-prerouting": Chain(("jump translate",), "type nat hook prerouting priority -100"),
-        "nat-output": Chain(("jump translate",), "type nat hook output priority -100"),
-        "nat-postrouting": Chain(
+        "reject-connection": NftChain(("reject",)),
+        "translate": NftChain((f"{service} @{SERVICES}", f"{to_node} {port} @{NODE_PORTS}")),
+        "unavailable": NftChain((f"{service} @{UNAVAILABLE_SERVICES}",)),
+        "unavailable-cluster-ips": NftChain((f"{ip} daddr @{CLUSTER_IPS} reject",)),
+        "unavailable-on-node": NftChain((f"{to_node} {port} @{UNAVAILABLE_NODE_PORTS}",)),
+        "source-ranges": NftChain((f"{service} @{RESTRICTED}",)),
+        "nat-prerouting": NftChain(("jump translate",), "type nat hook prerouting priority -100"),
+        "nat-output": NftChain(("jump translate",), "type nat hook output priority -100"),
+        "nat-postrouting": NftChain(
             (
                 f"meta mark & {bit} != 0 meta mark set meta mark ^ {bit} masquerade fully-random",
                 f"ct status dnat {ip} saddr . {ip} daddr @{HAIRPIN} masquerade fully-random",
             ),
             "type nat hook postrouting priority 100",
         ),
-        "filter-prerouting": Chain(
+        "filter-prerouting": NftChain(
             (f"{_NEW} source-ranges",), "type filter hook prerouting priority -110"
         ),
-        "filter-output-before-nat": Chain(
+        "filter-output-before-nat": NftChain(
             (f"{_NEW} source-ranges",), "type filter hook output priority -110"
         ),
-        "filter-input": Chain(
+        "filter-input": NftChain(
             (f"{_NEW} unavailable-on-node", f"{_NEW} unavailable"),
             "type filter hook input priority 0",
         ),
-        "filter-forward": Chain(
+        "filter-forward": NftChain(
             (
                 *(invalid if node.drop_invalid else ()),
                 f"{_NEW} unavailable",
@@ -242,7 +242,7 @@ def base_chains(node: NodeConfig) -> dict[str, Chain]:
             ),
             "type filter hook forward priority 0",
         ),
-        "filter-output": Chain(
+        "filter-output": NftChain(
             (f"{_NEW} unavailable", f"{_NEW} unavailable-cluster-ips"),
             "type filter hook output priority 0",
         ),

@@ -1,1 +1,1 @@
-"""The desired rules, compiled from the state."""
+"""The desired iptables rules, compiled from the state."""

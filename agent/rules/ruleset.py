@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal
 
 from agent.rules.base_chains import BASE_CHAINS, node_port_jumps, static_chains
 from agent.rules.dispatch import ChainId, Dispatch, OwnedRules, Owner
-from agent.rules.service_chains import Chain, CompiledServicePort, DispatchChain, compile_port
+from agent.rules.service_chains import CompiledServicePort, DispatchChain, NamedRules, compile_port
 from agent.state.topology import select
 
 if TYPE_CHECKING:
@@ -151,6 +151,6 @@ class RuleSet:
         return tables
 
 
-def iter_chains(compiled: Mapping[Owner, CompiledServicePort]) -> Iterator[Chain]:
+def iter_chains(compiled: Mapping[Owner, CompiledServicePort]) -> Iterator[NamedRules]:
     """Return the nat chains of a Service."""
     return itertools.chain.from_iterable(port.chains for port in compiled.values())

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 COUNTER_LOCALHOST = "localhost_nps_accepted_pkts"
 _TO_MARK = Jump(chain_names.MARK_MASQ)
 #: A chain and its rules.
-Chain = tuple[str, tuple[str, ...]]
+NamedRules = tuple[str, tuple[str, ...]]
 _IP, _ADDRESS, _CHAIN = "\x01", "\x02", "\x03"
 
 
@@ -81,7 +81,7 @@ class DispatchRule(msgspec.Struct, frozen=True, gc=False):
 class CompiledServicePort(msgspec.Struct, frozen=True, gc=False):
     """The rules of one service port."""
 
-    chains: tuple[Chain, ...] = ()  # nat chains of its own
+    chains: tuple[NamedRules, ...] = ()  # nat chains of its own
     dispatch_rules: tuple[DispatchRule, ...] = ()
     no_local_internal: bool = False  # traffic to the cluster IP is dropped: no endpoint is local
     no_local_external: bool = False  # external traffic is dropped: no endpoint is local
@@ -287,7 +287,7 @@ class EndpointRules:
         self.affinity = known.text() if affinity_seconds else ""
         self.comment = f"{chosen[0].text()} " if chosen else ""
 
-    def chains(self, endpoints: Iterable[Endpoint]) -> list[Chain]:
+    def chains(self, endpoints: Iterable[Endpoint]) -> list[NamedRules]:
         """Return the chain of each endpoint."""
         return [_texts(self, endpoint.address).chain for endpoint in endpoints]
 
@@ -305,7 +305,7 @@ class EndpointRules:
 class _Texts(NamedTuple):
     """An endpoint's chain, and parts of the rules that lead to it."""
 
-    chain: Chain
+    chain: NamedRules
     name: str
     comment: str
     affinity: str

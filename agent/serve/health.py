@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from agent.serve.agent_status import rfc3339
 from agent.serve.http_message import JSON, Handler, Request, Response
 from agent.serve.http_server import HttpThread, Listener
-from agent.serve.status import rfc3339
 
 if TYPE_CHECKING:
     import concurrent.futures

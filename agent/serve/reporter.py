@@ -18,8 +18,7 @@ from agent import logs
 from agent.cluster.event_recorder import NodeEvent
 from agent.cluster.objects import Key, Kind
 from agent.cluster.source import ObjectRejected
-from agent.serve.metrics import SYNC, Metrics, measure_duration, measure_sync
-from agent.serve.status import (
+from agent.serve.agent_status import (
     LONGEST_ERROR,
     FamilyStatus,
     InvalidObjects,
@@ -28,6 +27,7 @@ from agent.serve.status import (
     rfc3339,
     summarize,
 )
+from agent.serve.metrics import SYNC, Metrics, measure_duration, measure_sync
 from agent.state.model import Family
 from agent.sync import events
 from agent.sync.kernel_interface import RestoreError

@@ -27,7 +27,7 @@ from agent.serve.http_message import JSON, TEXT, AsyncHandler, Request, Response
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from agent.serve.status import Status
+    from agent.serve.agent_status import Status
 
 _ONENTH = ("/usr/bin/nice", sys.executable, "-m", "agent")
 _TOP = ("top", "--once", "--interval=0", "--sort=name", "--output=json")

@@ -1,4 +1,4 @@
-"""Find stale UDP flows: connection tracking entries that lead to an endpoint of the past.
+"""Find stale UDP flows: connection tracking entries that lead to a removed endpoint.
 
 New rules affect only the first packet of a flow, and a UDP flow ends only if its sender pauses. So
 entries are compared with the present Services. That needs no history, and a restart loses nothing.

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from agent.rules.dispatch import ChainId
-    from agent.sync.syncer import Syncer
+    from agent.sync.iptables_syncer import Syncer
 
 #: Largest number of chains that are read one by one. For more, the whole table is read.
 _ONE_BY_ONE = 30

@@ -18,7 +18,7 @@ from agent.sync.kernel_interface import RestoreError
 from agent.sync.quarantine import Quarantine, QuarantineEntry
 
 if TYPE_CHECKING:
-    from agent.nftables.ruleset import NftablesRuleSet
+    from agent.nftables.table_content import NftablesRuleSet
     from agent.rules.ruleset import RuleSet
     from agent.state.model import NodeConfig
     from agent.state.store import Store

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
     from agent.cluster.objects import Key
-    from agent.nftables.ruleset import NftablesRuleSet
+    from agent.nftables.table_content import NftablesRuleSet
     from agent.state.store import Store
 
 KUBE_PROXY_TABLE = "kube-proxy"

@@ -1,4 +1,4 @@
-"""Exchange REJECT and DROP rules of the filter table around a change of the nat table.
+"""Order changes of REJECT and DROP rules before or after a change of the nat table.
 
 A REJECT rule is for packets that nat does not translate. Both tables change one after the other. So
 the filter table changes twice, before nat and after it, and every packet is treated as before the

@@ -58,7 +58,7 @@ _JUMPS = {(jump.table, jump.source, canonical(jump.rule)) for jump in JUMPS} | _
 Saved = Mapping[str, Mapping[str, list[str]]]
 
 
-def is_ours(table: str, chain: str) -> bool:
+def is_proxy_chain(table: str, chain: str) -> bool:
     """Return whether onenth or kube-proxy creates a chain of this name."""
     if chain == chain_names.CANARY:
         return table in CANARY_TABLES
@@ -76,11 +76,15 @@ def foreign_jumps(saved: Saved) -> dict[ChainId, list[str]]:
     jumps: dict[ChainId, list[str]] = {}
     for table, chains in saved.items():
         for chain, rules in chains.items():
-            if is_ours(table, chain):
+            if is_proxy_chain(table, chain):
                 continue
             for text in rules:
                 target = _target(text)
-                if target in chains and is_ours(table, target) and not _is_jump(table, chain, text):
+                if (
+                    target in chains
+                    and is_proxy_chain(table, target)
+                    and not _is_jump(table, chain, text)
+                ):
                     jumps.setdefault((table, target), []).append(f"-A {chain} {text}")
     return jumps
 
@@ -112,7 +116,7 @@ def cleanup_transactions(saved: Saved) -> list[list[TableUpdate]]:
                 own.append(chain)
             elif (table, chain) in referenced:
                 update.chains[chain] = ()
-            elif is_ours(table, chain):
+            elif is_proxy_chain(table, chain):
                 update.delete(chain)
         if update:
             first.append(update)

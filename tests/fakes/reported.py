@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from agent.cluster.event_recorder import NodeEvent
-    from agent.serve.status import Status
+    from agent.serve.agent_status import Status
 
 FACTS = {"node": "node-a", "agent": "onenth 0.1.0, Python 3.11", "iptables": "nft 1.8.9"}
 

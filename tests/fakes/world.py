@@ -20,8 +20,8 @@ from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_view
 from agent.state.store import Store
 from agent.sync.controller import Controller, FamilySync
 from agent.sync.events import ObjectChecked
+from agent.sync.iptables_syncer import Syncer
 from agent.sync.scheduler import SyncPeriods, SyncScheduler
-from agent.sync.syncer import Syncer
 from agent.sync.takeover import LeftoverError, Takeover
 from tests.fakes import cluster
 from tests.fakes.cluster import NODE

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from agent.cluster import api_source, client
 from agent.cluster.source import ListReplaced, Upserted
-from agent.sync import audit, controller, family_syncer, syncer, takeover
+from agent.sync import audit, controller, family_syncer, iptables_syncer, takeover
 from agent.sync.kernel_interface import RestoreError
 
 if TYPE_CHECKING:
@@ -27,9 +27,11 @@ def _forgets_to_repair() -> None:
 
 def _loses_what_failed() -> None:
     """A sync that failed is taken for done."""
-    sync = syncer.Syncer.sync
+    sync = iptables_syncer.Syncer.sync
 
-    def forgetful(self: syncer.Syncer, *args: Any, **kwargs: Any) -> family_syncer.SyncResult:
+    def forgetful(
+        self: iptables_syncer.Syncer, *args: Any, **kwargs: Any
+    ) -> family_syncer.SyncResult:
         try:
             return sync(self, *args, **kwargs)
         except RestoreError:
@@ -37,7 +39,7 @@ def _loses_what_failed() -> None:
             self.needs_full = False
             return family_syncer.SyncResult(full=False)
 
-    _replace(syncer.Syncer, "sync", forgetful)
+    _replace(iptables_syncer.Syncer, "sync", forgetful)
 
 
 def _empties_before_it_lists() -> None:

@@ -16,7 +16,7 @@ from agent.kernel import nfacct, nft_program
 from agent.kernel.backend_choice import choose
 from agent.kernel.iptables import Capabilities, probe
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int
-from agent.nftables.ruleset import NftablesRuleSet
+from agent.nftables.table_content import NftablesRuleSet
 from agent.rules.ruleset import RuleSet
 from agent.state.model import Family
 from agent.state.node import NodeInfo, NodeSettings, node_info, node_view

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.inspect.packet import Host, Packet
-from agent.inspect.simulator import trace
 from agent.inspect.tables import Tables
+from agent.inspect.tracer import trace
 from agent.nftables.chains import ip_keyword
 from agent.state.model import Family
 from agent.sync.planner import render
@@ -19,7 +19,7 @@ from tests.kernel.running import ROOT
 from tests.kernel.test_nftables_parity import RECORDED, kube_proxy_commands, load
 from tests.parity.case import build, load_cases
 from tests.parity.test_parity import golden_file
-from tests.unit.nftables.test_ruleset import World
+from tests.unit.nftables.test_table_content import World
 
 if TYPE_CHECKING:
     from collections.abc import Callable

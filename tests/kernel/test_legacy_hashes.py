@@ -19,7 +19,7 @@ from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from agent.sync.family_syncer import Drift
-from agent.sync.syncer import Syncer
+from agent.sync.iptables_syncer import Syncer
 from tests.fakes.cluster import NODE, endpoint_slice, service
 
 if TYPE_CHECKING:

@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.inspect.nftables_diff import diff_table, table_finding, table_groups
-from agent.inspect.table_counters import read_table
+from agent.inspect.nft_counters import read_table
+from agent.inspect.nft_diff import diff_table, table_finding, table_groups
 from agent.nftables.listing import Listing, canonical
 from agent.state.model import Family
 from tests.fakes.objects import endpoint_slice, service
 from tests.kernel.test_nftables_parity import compile_case
 from tests.parity.case import load_cases
 from tests.parity.test_parity import golden_file
-from tests.unit.nftables.test_ruleset import World
+from tests.unit.nftables.test_table_content import World
 
 if TYPE_CHECKING:
     from agent.inspect.diff import Change
-    from agent.nftables.ruleset import NftablesRuleSet
+    from agent.nftables.table_content import NftablesRuleSet
     from agent.testbed.namespaces import Namespace
 
 #: One of so many recorded cluster states.

@@ -16,11 +16,11 @@ import pytest
 
 from agent.inspect.nft_ruleset import NftRuleset
 from agent.inspect.packet import Host, Packet
-from agent.inspect.simulator import trace
 from agent.inspect.tables import Tables
-from agent.inspect.trace import Condition, Step
+from agent.inspect.trace_result import Condition, Step
+from agent.inspect.tracer import trace
 from agent.nftables.chains import ip_keyword
-from agent.nftables.ruleset import NftablesRuleSet
+from agent.nftables.table_content import NftablesRuleSet
 from agent.state.model import Family
 from agent.state.node import PRIMARY
 from tests.given import given

@@ -9,7 +9,7 @@ import pytest
 from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
-from agent.sync.syncer import Syncer
+from agent.sync.iptables_syncer import Syncer
 from tests.fakes.cluster import NODE, endpoint, endpoint_slice, service
 from tests.fakes.kernel import FakeKernel
 

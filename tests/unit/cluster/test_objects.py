@@ -19,7 +19,7 @@ from agent.cluster.objects import (
     Service,
     UnusableObjectError,
     decode,
-    is_ours,
+    is_proxied,
     key_of,
 )
 from tests.fakes.objects import convert
@@ -242,14 +242,16 @@ def test_a_label_makes_it_another_s(kind: Kind, label: str, value: str, *, ours:
     raw = b'{"metadata":{"name":"s","labels":{"%b":"%b"}}}' % (label.encode(), value.encode())
     selector = {Kind.SERVICE: SERVICE_SELECTOR, Kind.SLICE: SLICE_SELECTOR}[kind]
 
-    assert is_ours(decode(kind, raw)) is ours
+    assert is_proxied(decode(kind, raw)) is ours
     assert (f"!{label}" not in selector.split(",")) is ours
 
 
 def test_other_labels_leave_it_ours() -> None:
     """No labels, null labels and other labels are no reason to leave an object out."""
     for labels in (b"{}", b"null", b'{"app":"x"}'):
-        assert is_ours(decode(Kind.SERVICE, b'{"metadata":{"name":"s","labels":' + labels + b"}}"))
+        assert is_proxied(
+            decode(Kind.SERVICE, b'{"metadata":{"name":"s","labels":' + labels + b"}}")
+        )
 
 
 @given(_OBJECTS, st.sampled_from(Kind))

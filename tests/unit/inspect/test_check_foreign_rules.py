@@ -8,8 +8,8 @@ import pytest
 from agent.inspect.checks import verify
 from agent.inspect.diff import diff
 from agent.inspect.packet import Host, Packet
-from agent.inspect.simulator import trace
-from agent.inspect.trace import End
+from agent.inspect.trace_result import End
+from agent.inspect.tracer import trace
 from agent.state.model import Family
 from tests.fakes.dumps import Broken, index_of, rules_for, sample_store, saved
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     import pytest
 
-    from agent.inspect.connection_stats import Destination
+    from agent.inspect.connection_stats import SocketAddress
 
 TOOL = Tool(Backend.NFT, Path("/sbin/xtables-nft-multi"), "1.8.9")
 FLOWS = [(("tcp", "10.96.0.1", 80), ("tcp", "10.64.0.1", 8080))] * 4
@@ -43,14 +43,14 @@ class Printer:
         )
 
 
-def flows(_: Family) -> Iterator[tuple[Destination, Destination]]:
+def flows(_: Family) -> Iterator[tuple[SocketAddress, SocketAddress]]:
     yield from FLOWS
 
 
 def export(
     level: str,
     *texts: str,
-    connections: Callable[[Family], Iterator[tuple[Destination, Destination]]] = flows,
+    connections: Callable[[Family], Iterator[tuple[SocketAddress, SocketAddress]]] = flows,
 ) -> tuple[Metrics, ConnectionMetrics]:
     metrics = Metrics([Family.V4])
     meter = ConnectionMeter(TOOL, [Family.V4], Printer(*texts), connections, since_written=False)
@@ -103,7 +103,7 @@ def test_a_deleted_service_has_no_series() -> None:
 def test_a_failure_is_logged_once_and_keeps_the_last_values() -> None:
     """Of the counters as of connection tracking."""
 
-    def fail(_: Family) -> Iterator[tuple[Destination, Destination]]:
+    def fail(_: Family) -> Iterator[tuple[SocketAddress, SocketAddress]]:
         raise NetlinkError("no table")
 
     metrics, connections = export("service", *[counted(WEB, [1, 1, 1])] * 2, connections=fail)
@@ -122,7 +122,7 @@ def test_an_unexpected_error_in_the_thread_is_reported(monkeypatch: pytest.Monke
     died: list[BaseException | None] = []
     ended = threading.Event()
 
-    def fail(_: Family) -> Iterator[tuple[Destination, Destination]]:
+    def fail(_: Family) -> Iterator[tuple[SocketAddress, SocketAddress]]:
         raise ZeroDivisionError
 
     def note(failure: threading.ExceptHookArgs) -> None:

@@ -7,8 +7,8 @@ from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from agent.sync.audit import interleave_namespaces, sample_size
 from agent.sync.family_syncer import Drift
+from agent.sync.iptables_syncer import Syncer
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
-from agent.sync.syncer import Syncer
 from tests.fakes.cluster import NODE, endpoint_slice, key, service
 from tests.fakes.kernel import FakeKernel
 

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
+from agent.sync.iptables_syncer import Syncer
 from agent.sync.kernel_interface import Kernel, RestoreError, RestoreErrorKind
 from agent.sync.quarantine import rejected_items
-from agent.sync.syncer import Syncer
 from tests.fakes.cluster import NODE, endpoint_slice, key, service
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
-from agent.sync.syncer import Syncer
+from agent.sync.iptables_syncer import Syncer
 from tests.fakes.cluster import NODE, endpoint_slice, service
 from tests.fakes.kernel import FakeKernel
 

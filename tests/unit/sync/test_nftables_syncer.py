@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from agent.cluster.objects import EndpointSlice, Key, Kind, Service
-from agent.nftables.ruleset import NftablesRuleSet
+from agent.nftables.table_content import NftablesRuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from agent.sync.kernel_interface import RestoreError, RestoreErrorKind

@@ -20,8 +20,8 @@ from agent.rules.base_chains import LAST_RULE
 from agent.rules.ruleset import RuleSet
 from agent.state.model import DetectLocal, Family, NodeConfig
 from agent.state.store import Store
+from agent.sync.iptables_syncer import Syncer
 from agent.sync.kernel_interface import RestoreError, RestoreErrorKind
-from agent.sync.syncer import Syncer
 from tests.fakes.cluster import NODE, endpoint, endpoint_slice, key, service
 from tests.fakes.kernel import FakeKernel
 from tests.fakes.kernelpart import RefusedError

@@ -12,9 +12,9 @@ from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from agent.sync import removal
+from agent.sync.iptables_syncer import Syncer
 from agent.sync.kernel_interface import restore_input
-from agent.sync.removal import cleanup_transactions, foreign_jumps, is_ours
-from agent.sync.syncer import Syncer
+from agent.sync.removal import cleanup_transactions, foreign_jumps, is_proxy_chain
 from tests.fakes.cluster import NODE, endpoint_slice, service
 from tests.fakes.kernel import FakeKernel
 from tests.fakes.walk import UNTRANSLATED, Packet, fate
@@ -124,7 +124,7 @@ def test_a_chain_that_others_lead_to_is_emptied() -> None:
     assert foreign_jumps(saved(kernel)) == {}
     for transaction in cleanup_transactions(saved(kernel)):
         kernel.restore(restore_input(transaction))
-    assert not any(is_ours("nat", chain) for chain in kernel.rules("nat"))
+    assert not any(is_proxy_chain("nat", chain) for chain in kernel.rules("nat"))
 
 
 def test_rules_that_cannot_be_read_are_not_ours() -> None:
@@ -163,4 +163,4 @@ def test_rules_that_cannot_be_read_are_not_ours() -> None:
 )
 def test_what_is_ours(table: str, chain: str, *, ours: bool) -> None:
     """By table and name; the kubelet's chains are not."""
-    assert is_ours(table, chain) is ours
+    assert is_proxy_chain(table, chain) is ours

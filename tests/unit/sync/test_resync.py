@@ -12,8 +12,8 @@ from agent.rules import chain_names, dispatch
 from agent.rules.ruleset import Layout, RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
+from agent.sync.iptables_syncer import Syncer
 from agent.sync.kernel_interface import RestoreError
-from agent.sync.syncer import Syncer
 from tests.fakes.cluster import NODE, endpoint_slice, key, service
 from tests.fakes.kernel import FakeKernel
 from tests.fakes.walk import Packet, fate

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping
 
     from agent.nftables.listing import Listing
-    from agent.nftables.ruleset import NftablesRuleSet
+    from agent.nftables.table_content import NftablesRuleSet
     from agent.state.model import Family
 
 

@@ -9,9 +9,9 @@ from agent.rules.base_chains import JUMPS
 from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
+from agent.sync.iptables_syncer import Syncer
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
 from agent.sync.quarantine import PROBE_CHAIN
-from agent.sync.syncer import Syncer
 from tests.fakes.cluster import NODE, endpoint_slice, key, service
 from tests.fakes.kernel import FakeKernel
 from tests.fakes.kernel_wrapper import KernelWrapper

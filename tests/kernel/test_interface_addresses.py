@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.kernel.addresses import list_addresses
+from agent.kernel.interface_addresses import list_addresses
 
 if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace

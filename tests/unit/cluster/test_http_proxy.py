@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.cluster.proxy import choose_proxy
+from agent.cluster.http_proxy import choose_proxy
 
 _NO_PROXY = (
     " foobar.com, .barbaz.net,*.wildcard.io, 192.168.1.1, 192.168.1.2:81, 192.168.1.3:443,"

@@ -1,4 +1,4 @@
-"""Paths of packets through rules. ``tests/kernel/test_simulator.py`` compares with the kernel."""
+"""Paths of packets through rules. ``tests/kernel/test_tracer.py`` compares with the kernel."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from fractions import Fraction
 import pytest
 
 from agent.inspect.packet import Host, Packet, contains, split_endpoint
-from agent.inspect.simulator import TooLongError, trace
 from agent.inspect.tables import Tables, read_tables
-from agent.inspect.trace import Condition, End, Outcome, Step, Trace
+from agent.inspect.trace_result import Condition, End, Outcome, Step, Trace
+from agent.inspect.tracer import TooLongError, trace
 from agent.iptables.tokenizer import ParseError
 from agent.state.model import Family
 from tests.fakes.dumps import IPS, rules_for, sample_store, saved

@@ -11,7 +11,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from agent.nftables import chains
-from agent.nftables.chains import TABLE, Chain, EntryChain, base_chains, declarations, ip_keyword
+from agent.nftables.chains import TABLE, EntryChain, NftChain, base_chains, declarations, ip_keyword
 from agent.nftables.service_content import ServiceContent, Shared, compile_service
 from agent.rules.base_chains import COUNTER_INVALID, is_loopback
 from agent.state.topology import select
@@ -38,14 +38,14 @@ class TableContent:
 
     def __init__(self) -> None:
         self.elements: dict[str, dict[str, str]] = {}
-        self.chains: dict[str, Chain] = {}
+        self.chains: dict[str, NftChain] = {}
         self.clients: dict[str, int] = {}
 
     def add(self, content: ServiceContent) -> None:
         """Add what one Service needs for itself."""
         for name, elements in content.elements.items():
             self.elements.setdefault(name, {}).update(elements)
-        self.chains |= {name: Chain(rules) for name, rules in content.chains.items()}
+        self.chains |= {name: NftChain(rules) for name, rules in content.chains.items()}
         self.clients |= content.clients
 
 
@@ -147,7 +147,7 @@ class NftablesRuleSet:
     def _add_shared(self, content: TableContent, items: Iterable[Shared]) -> None:
         for item in items:
             if isinstance(item, EntryChain):
-                content.chains[item.name] = Chain(item.rules(self.node))
+                content.chains[item.name] = NftChain(item.rules(self.node))
             else:
                 content.elements.setdefault(item[0], {})[item[1]] = ""
 

@@ -14,7 +14,7 @@ import re
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 
-from agent.inspect.connection_stats import ChainCounters, Destination
+from agent.inspect.connection_stats import ChainCounters, SocketAddress
 from agent.inspect.nft_services import service_of_chain
 from agent.inspect.rule_index import bracketed
 from agent.nftables import chains
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from agent.nftables.listing import Listing
 
 #: Counters by name, and the Service port behind each address and node port.
-TableCounters = tuple[dict[str, ChainCounters], dict[Destination, str]]
+TableCounters = tuple[dict[str, ChainCounters], dict[SocketAddress, str]]
 #: Service port, protocol, and whether the endpoints are those of a Local policy.
 _Row = tuple[str, str, bool]
 #: Connections by endpoint and by whether it was selected at random.
@@ -69,11 +69,11 @@ class TrackedConnections:
         self._rows: dict[_Row, _Counts] = {}
 
     def read(
-        self, listing: Listing, entries: Iterable[tuple[bytes, Destination, str]]
+        self, listing: Listing, entries: Iterable[tuple[bytes, SocketAddress, str]]
     ) -> TableCounters:
         """Count the new entries. Each has an identity, a destination and an ``ip:port``."""
-        services: dict[Destination, str] = {}
-        candidates: dict[Destination, list[tuple[_Row, bool]]] = defaultdict(list)
+        services: dict[SocketAddress, str] = {}
+        candidates: dict[SocketAddress, list[tuple[_Row, bool]]] = defaultdict(list)
         before, self._rows = self._rows, {}
         for destination, _, target in _destinations(listing, "service-ips", "service-nodeports"):
             services[destination] = service_of_chain(target)
@@ -99,7 +99,7 @@ class TrackedConnections:
         return _as_counters(self._rows), services
 
 
-def _destinations(listing: Listing, *maps: str) -> Iterator[tuple[Destination, str, str]]:
+def _destinations(listing: Listing, *maps: str) -> Iterator[tuple[SocketAddress, str, str]]:
     """Yield destination, comment and chain of each element."""
     for name in maps:
         for element, verdict in listing.elements.get(name, {}).items():

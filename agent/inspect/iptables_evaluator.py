@@ -8,7 +8,7 @@ from agent.inspect.match_evaluator import evaluate_rule
 from agent.inspect.path import Move, Path
 from agent.inspect.tables import target_name
 from agent.inspect.target_effects import INERT, apply_target
-from agent.inspect.trace import Condition, RuleLocation
+from agent.inspect.trace_result import Condition, RuleLocation
 from agent.iptables.rule import Recent
 from agent.iptables.tokenizer import ParseError
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.inspect.tables import read_tables
-from agent.iptables.attached_rules import read_attached
+from agent.iptables.dump_formats import read_attached
 from agent.iptables.rule_parser import canonical
 from agent.state.model import Family
 from agent.sync.planner import render

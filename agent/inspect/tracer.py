@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.inspect.iptables_table import IptablesTable
+from agent.inspect.iptables_evaluator import IptablesTable
 from agent.inspect.match_evaluator import PacketAtHook
 from agent.inspect.packet import Host, Packet, PacketState
 from agent.inspect.path import BaseChain, Path, merge
 from agent.inspect.target_effects import NextStep
-from agent.inspect.trace import (
+from agent.inspect.trace_result import (
     Condition,
     Effect,
     End,
@@ -87,7 +87,7 @@ def trace(
         ParseError: a rule contains an invalid value.
         TooLongError: more rules must be evaluated than the budget allows.
     """
-    return _Simulator(_chains_by_hook(tables, ruleset), packet, host, budget).run()
+    return _Tracer(_chains_by_hook(tables, ruleset), packet, host, budget).run()
 
 
 def _chains_by_hook(tables: Tables, ruleset: NftRuleset | None) -> dict[str, list[BaseChain]]:
@@ -118,7 +118,7 @@ def _position(chain: BaseChain) -> tuple[int, int, int]:
 _Packets = dict[PacketState, Fraction]
 
 
-class _Simulator:
+class _Tracer:
     def __init__(
         self, chains: dict[str, list[BaseChain]], packet: Packet, host: Host, budget: int
     ) -> None:

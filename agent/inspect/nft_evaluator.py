@@ -32,7 +32,7 @@ from agent.inspect.target_effects import (
     translate,
     unknown,
 )
-from agent.inspect.trace import Condition, Effect, RuleLocation
+from agent.inspect.trace_result import Condition, Effect, RuleLocation
 from agent.state.model import Family
 
 if TYPE_CHECKING:
