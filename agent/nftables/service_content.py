@@ -214,7 +214,8 @@ class _PortCompiler:
             )
         for policy, slots in (("everywhere", self.cluster), ("here", self.local)):
             if slots:
-                names = [self._endpoint_name(slot) for slot in slots]
+                # The order of slots depends on earlier changes, which verify cannot reproduce.
+                names = sorted(map(self._endpoint_name, slots))
                 # As in iptables mode, rule i of n matches with probability 1/(n-i).
                 shares = [*(f"numgen random mod {n} 0 " for n in range(len(names), 1, -1)), ""]
                 content.chains[f"{policy}-{self.id}"] = (

@@ -136,6 +136,19 @@ def test_a_shorter_affinity_timeout_forgets_clients() -> None:
     assert len(longer) == 4
 
 
+def test_affinity_rules_do_not_depend_on_the_order_of_changes() -> None:
+    """``verify`` and ``plan`` compare the agent's chains with chains that are compiled at once."""
+    world, other = World(), World()
+    sticky = service("a")
+    sticky["spec"]["sessionAffinity"] = "ClientIP"
+    world.put(sticky, endpoint_slice("a", "10.64.1.2"))
+    world.put(endpoint_slice("a", "10.64.1.1", "10.64.1.2"))
+    other.put(sticky, endpoint_slice("a", "10.64.1.1", "10.64.1.2"))
+
+    name = "everywhere-default/a/tcp/"
+    assert world.rules.content().chains[name] == other.rules.content().chains[name]
+
+
 def test_partial_changes_end_in_the_whole_content() -> None:
     """The table after some changes has the same objects as one that is written at once."""
     world, other = World(), World()
