@@ -97,7 +97,8 @@ class Nft:
 
     def apply(self, commands: str) -> None:
         """Implement ``NftablesKernel``."""
-        with self._monitor.writing() if self._monitor else contextlib.nullcontext():
+        monitor, lines = self._monitor, commands.count("\n")
+        with monitor.writing(self._family, lines) if monitor else contextlib.nullcontext():
             self._run(commands)
 
     def check(self, commands: str) -> None:
@@ -118,6 +119,10 @@ class Nft:
     def foreign_changes(self) -> int:
         """Implement ``NftablesKernel``."""
         return self._monitor.changes(self._family) if self._monitor else 0
+
+    def missed_changes(self) -> int:
+        """Implement ``NftablesKernel``."""
+        return self._monitor.missed if self._monitor else 0
 
     def _run(self, commands: str, *options: str) -> None:
         argv = [self._program, *options, "--file", "-"]

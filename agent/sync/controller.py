@@ -270,8 +270,8 @@ class Controller:
             self.report(
                 events.ConflictChanged(family.name, ongoing=conflict.ongoing, returned=returned)
             )
-        if drift:
-            family.syncer.needs_full = True
+        family.syncer.needs_full |= bool(drift)
+        if family.syncer.needs_full:
             self._request({family.name})
 
     def _take_over(self, family: FamilySync) -> None:

@@ -56,7 +56,10 @@ class NftablesKernel(Protocol):
         """Return whether there is a table of kube-proxy's nftables mode."""
 
     def foreign_changes(self) -> int:
-        """Return a number that rises when another program may have changed the table."""
+        """Return a number that rises when another program changes the table."""
+
+    def missed_changes(self) -> int:
+        """Return a number that rises when another program changes an unknown table."""
 
 
 class NftablesSyncer(FamilySyncer):
@@ -75,19 +78,18 @@ class NftablesSyncer(FamilySyncer):
         super().__init__(rules, clock, measure)
         self._kernel = kernel
         self._replaced_kube_proxy = False
+        self._missed_changes = 0
 
     def sync(self, store: Store, *, full: bool = False) -> SyncResult:
         """Implement ``FamilySyncer``. A full sync replaces the content of the whole table."""
-        outcome, foreign_changes = (
-            SyncResult(full or self.needs_full),
-            self._kernel.foreign_changes(),
-        )
+        outcome = SyncResult(full or self.needs_full)
+        changes = self._kernel.foreign_changes(), self._kernel.missed_changes()
         self.rules.update(self.quarantine.changed_records(store))
         self.needs_full = True  # until this attempt has succeeded
         outcome.services = len(self.rules.pending)
         if outcome.full:
             self._replace(store, outcome)
-            self.foreign_changes = foreign_changes
+            self.foreign_changes, self._missed_changes = changes
         elif commands := self.rules.changes():
             self._apply(commands, outcome)
         self.rules.accept()
@@ -95,8 +97,12 @@ class NftablesSyncer(FamilySyncer):
         return outcome
 
     def audit(self) -> list[Drift]:
-        """Return a difference if another program may have changed the table."""
+        """Return a difference if another program has changed the table.
+
+        A change of an unknown table is no drift, but needs a full sync.
+        """
         if self._kernel.foreign_changes() == self.foreign_changes:
+            self.needs_full |= self._kernel.missed_changes() != self._missed_changes
             return []
         return [Drift(self._name(TABLE), "", "changed")]
 

@@ -22,7 +22,7 @@ class FakeNft:
         self.checked: list[str] = []
         self.rejected = ""
         self.kind = RestoreErrorKind.INPUT
-        self.foreign = 0
+        self.foreign = self.missed = 0
         self.kube_proxy = False
 
     def apply(self, commands: str) -> None:
@@ -45,6 +45,9 @@ class FakeNft:
 
     def foreign_changes(self) -> int:
         return self.foreign
+
+    def missed_changes(self) -> int:
+        return self.missed
 
 
 class World:
