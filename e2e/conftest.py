@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 HERE = Path(__file__).parent
 #: Modules in the order in which they run: what disturbs the cluster comes last.
 ORDER = (
-    "test_image", "test_services", "test_policies", "test_rollout", "test_agent", "test_outage",
-    "test_takeover", "test_node", "test_monitoring",
+    "test_documented", "test_image", "test_services", "test_policies", "test_rollout", "test_agent",
+    "test_outage", "test_takeover", "test_node", "test_monitoring",
 )  # fmt: skip
 PROVIDERS = ("local", "kind", "minikube", "external")
 

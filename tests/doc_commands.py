@@ -1,11 +1,12 @@
 """The commands that README.md and docs/ print.
 
 Those of onenth, and programs that only read, are run in ``tests/kernel/test_doc_commands.py``.
-``tests/deploy/test_doc_commands.py`` checks all others.
+Those that need a cluster are run in ``e2e/test_documented.py``. ``NOT_RUN`` lists all others.
 """
 
 from __future__ import annotations
 
+import fnmatch
 import re
 
 from hack.render import ROOT
@@ -13,28 +14,29 @@ from hack.render import ROOT
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 #: Programs that are run for real.
 RUN = ("onenth", "python", "iptables", "iptables-save", "nft", "ss")
-#: Programs that are not run, and why.
+#: Other programs whose commands are also read from sentences.
+_PROGRAMS = (
+    "kubectl", "helm", "make", "docker", "kind", "minikube", "kubeadm", "apt", "python3", "ln",
+    "cp", "systemctl", "modprobe",
+)  # fmt: skip
+#: Commands that no test executes, and why. Each pattern selects one command.
 NOT_RUN = {
-    "kubectl": "needs a cluster",
-    "helm": "needs a cluster; templates are rendered",
-    "make": "takes minutes, or needs Docker; CI runs these targets",
-    "docker": "needs Docker",
-    "kind": "needs Docker; make e2e PROVIDER=kind runs it",
-    "minikube": "needs Docker; make e2e PROVIDER=minikube runs it",
-    "kubeadm": "changes a cluster",
-    "apt": "changes the machine",
-    "python3": "changes the machine",
-    "/opt/onenth/bin/pip": "changes the machine",
-    "ln": "changes the machine",
-    "cp": "changes the machine",
-    "systemctl": "changes the machine",
-    "modprobe": "changes the machine",
+    "make test": "runs the tests; CI runs it",
+    "make audit": "needs a database on the internet; the GitHub workflow runs it",
+    "make bench": "needs an idle machine for minutes",
+    "make bench-quick": "needs an idle machine",
+    "modprobe *": "changes the kernel of the machine, also from a node of kind",
+    "minikube start *": "needs minikube and its images",
+    "minikube image load *": "needs a minikube cluster",
+    "minikube ssh *": "needs a minikube cluster",
+    "minikube delete": "needs a minikube cluster",
+    "kubectl apply -k deploy/overlays/minikube": "needs a minikube cluster",
 }
 #: Commands that tests/kernel/test_try.py and test_demo.py run.
 RUN_ELSEWHERE = ("hack/try.sh", "ip netns exec onenth-try", "onenth demo")
 #: A usage line, or a part of a command.
 _INCOMPLETE = re.compile(r"\[OPTIONS\]|\.\.\.|COMMAND")
-_INLINE = "|".join(map(re.escape, (*RUN, *NOT_RUN)))
+_INLINE = "|".join(map(re.escape, (*RUN, *_PROGRAMS)))
 
 
 def _read() -> list[str]:
@@ -58,13 +60,20 @@ def _plain(command: str) -> str:
     return " ".join(re.sub(r"\s+#.*", "", command).split())
 
 
+def find_command(pattern: str) -> str:
+    """Return the only documented command that matches a shell pattern."""
+    matches = fnmatch.filter(COMMANDS, pattern)
+    assert len(matches) == 1, f"{pattern!r} must match one documented command: {matches}"
+    return matches[0]
+
+
 def in_pod(command: str) -> str:
     """Return what ``kubectl exec`` runs in the agent's pod; other commands as they are."""
     return re.sub(r"^kubectl -n kube-system exec \S+ -- ", "", command)
 
 
 def is_run(command: str) -> bool:
-    """Return whether a test runs the command, or the part after a pipe."""
+    """Return whether the kernel test runs the command, or the part after a pipe."""
     return in_pod(command).split()[0] in RUN or "| onenth" in command
 
 
