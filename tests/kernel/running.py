@@ -392,6 +392,7 @@ def without_history(tables: Tables) -> Tables:
         items[:] = [item for item in items if " expires " not in item]
         if name.endswith("endpoints"):
             items[:] = sorted(_NUMBER.sub(" : ", item) for item in items)
+        items[:] = [re.sub(r" packets \d+ bytes \d+", "", item) for item in items]
     return tables
 
 
