@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 VIP, NODE_PORT = "10.96.0.1", 30080
 
 
-@pytest.fixture(name="node", scope="module")
+@pytest.fixture(name="node")
 def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     with Testbed(pods=2) as bed:
         bed.serve()
@@ -140,7 +140,7 @@ def test_pods_that_answer_each_other_on_their_bridge(node: Node) -> None:
     client, server = node.bed.pods
 
     def pod_answers() -> bool:
-        tally = node.bed.connect(client.namespace, VIP, 80, count=8, timeout=1)
+        tally = node.bed.connect(client.namespace, VIP, 80, count=20, timeout=1)
         return not tally.failures
 
     assert pod_answers()
