@@ -94,8 +94,7 @@ class NodePort(Change):
     """Another node port of a Service."""
 
     name = "node port"
-    share = 5.0
-    growth = 100.0
+    growth = 4.0
 
     def before(self) -> list[Line]:
         """The Service, among others with a node port, and its slice."""
@@ -118,8 +117,7 @@ class AddedService(Change):
     """One Service more, whose endpoints are known."""
 
     name = "added Service"
-    share = 5.0
-    growth = 100.0
+    growth = 4.0
 
     def __init__(self, scale: Scale) -> None:
         super().__init__(scale)
@@ -144,8 +142,7 @@ class RemovedService(Change):
     """One Service less."""
 
     name = "removed Service"
-    share = 5.0
-    growth = 100.0
+    growth = 4.0
 
     def line(self, turn: int) -> Line:
         """The Service."""

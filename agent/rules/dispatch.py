@@ -69,6 +69,8 @@ class Dispatch:
         }
         self._owners: dict[Owner, tuple[DispatchRule, ...]] = {}
         self._chains: dict[ChainId, OwnedRules] = {}  # each before those that it jumps to
+        #: Chains of the branches whose rules are unchanged, with those below them.
+        self._subtrees: dict[_Branch, dict[ChainId, OwnedRules]] = {}
         self._is_outdated = True
         self._changed: set[ChainId] = set()
 
@@ -81,6 +83,7 @@ class Dispatch:
         """Change the layout."""
         owners, self._owners = self._owners, {}
         self._entries = {place: [] for place in DispatchChain}
+        self._subtrees = {}
         self.is_tree = tree
         for owner, rules in owners.items():
             self.put(owner, rules)
@@ -96,8 +99,17 @@ class Dispatch:
         for place, entry in self._sorted(owner, before):
             entries = self._entries[place]
             del entries[bisect_left(entries, entry)]
+            self._forget_path(place, entry)
         for place, entry in self._sorted(owner, rules):
             insort(self._entries[place], entry)
+            self._forget_path(place, entry)
+
+    def _forget_path(self, place: DispatchChain, entry: _SortedRule) -> None:
+        """Forget all branches that can contain a rule."""
+        address_bits = 0 if entry.has_no_address else self._address_bits
+        total = address_bits + _STEP + _PORT_BITS
+        for bits in range(_STEP, total + 1, _STEP) if self._subtrees else ():
+            self._subtrees.pop(_Branch(place, address_bits, bits, entry.key >> total - bits), None)
 
     def _sorted(
         self, owner: Owner, rules: tuple[DispatchRule, ...]
@@ -136,27 +148,31 @@ class Dispatch:
         return not rule.address, (number << _STEP | protocol) << _PORT_BITS | rule.port
 
     def _build(self) -> dict[ChainId, OwnedRules]:
-        """Return the rules of all chains. After a change they are built again and compared."""
+        """Return the rules of all chains. Those on the path to a changed rule are built again."""
         if self._is_outdated:
             before, self._chains = self._chains, {}
             for place, entries in self._entries.items():
-                self._chains[place.value] = []
+                root = self._chains[place.value] = []
                 middle = bisect_left(entries, (True,))
-                self._split(_Branch(place, self._address_bits), entries[:middle], place.value)
-                self._split(_Branch(place, 0), entries[middle:], place.value)
+                self._chains |= self._split(
+                    _Branch(place, self._address_bits), entries[:middle], root
+                )
+                self._chains |= self._split(_Branch(place, 0), entries[middle:], root)
             self._changed |= {
                 chain for chain, rules in self._chains.items() if before.get(chain) != rules
             }
             self._is_outdated = False
         return self._chains
 
-    def _split(self, branch: _Branch, entries: list[_SortedRule], chain: ChainId) -> None:
-        """Add the rules of a branch to its chain, or jumps to further branches."""
-        rules = self._chains[chain]
+    def _split(
+        self, branch: _Branch, entries: list[_SortedRule], rules: OwnedRules
+    ) -> dict[ChainId, OwnedRules]:
+        """Add the rules of a branch to a list, or jumps to further branches. Return these."""
+        chains: dict[ChainId, OwnedRules] = {}
         different = entries[0].key ^ entries[-1].key if entries else 0
         if len(entries) <= LIMIT or not different:
             rules += [entry.rule for entry in entries]
-            return
+            return chains
         total = branch.address_bits + _STEP + _PORT_BITS
         bits = (total - different.bit_length()) // _STEP * _STEP + _STEP
         start = 0
@@ -170,9 +186,14 @@ class Dispatch:
                 child = _Branch(branch.place, branch.address_bits, bits, value)
                 below, jump = _jump(child)
                 rules.append((None, jump))
-                self._chains[below] = []
-                self._split(child, entries[start:stop], below)
+                if child not in self._subtrees:
+                    own: OwnedRules = []
+                    self._subtrees[child] = {below: own} | self._split(
+                        child, entries[start:stop], own
+                    )
+                chains |= self._subtrees[child]
             start = stop
+        return chains
 
 
 class _Branch(NamedTuple):
