@@ -9,7 +9,6 @@ Requests go to the network namespace of the thread that opened the socket.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import socket
@@ -42,6 +41,9 @@ _ERROR, _DONE = 2, 3
 #: Length, type, flags, sequence number and port.
 _HEADER = struct.Struct("=IHHII")
 HEADER_SIZE = _HEADER.size
+#: The last message of a dump, and its beginning.
+_DONE_SIZE = HEADER_SIZE + 4
+_DONE_HEADER = struct.pack("=IH", _DONE_SIZE, _DONE)
 #: Behind the header, an answer has an error number and the header of the request.
 _REPEATED_FLAGS = HEADER_SIZE + 4 + (6 if sys.byteorder == "little" else 7)
 #: Behind it: family, version and resource. Attributes follow.
@@ -95,7 +97,7 @@ class Channel:
 
         ``kind`` is the message type, with the subsystem in the upper byte.
         """
-        self._send(action, family, kind, _REQUEST | _ACK | flags, [body])
+        self._send(action, _message(family, kind, _REQUEST | _ACK | flags, body))
         answers: list[bytes] = []
         for message_type, message in self._receive(action):
             if message_type == _ERROR:
@@ -111,7 +113,8 @@ class Channel:
 
         The kernel queues an answer for each failure, so a few hundred requests are possible.
         """
-        self._send(action, family, kind, _REQUEST | _ACK, bodies)
+        first = b"".join(_message(family, kind, _REQUEST, body) for body in bodies[:-1])
+        self._send(action, first + _message(family, kind, _REQUEST | _ACK, bodies[-1]))
         errors: list[int] = []
         for _, message in self._receive(action):
             errors.append(_error_number(message))
@@ -128,19 +131,22 @@ class Channel:
         Raises:
             DumpInterruptedError: at the end, if the table changed so that messages may be missing.
         """
-        self._send(action, family, kind, _REQUEST | _DUMP, [body])
-        interrupted, message_type = 0, 0
-        while message_type not in {_DONE, _ERROR}:
+        self._send(action, _message(family, kind, _REQUEST | _DUMP, body))
+        interrupted, end = 0, b""
+        while not end:
             data = self._read(action)
-            *_, last = messages(data)
-            _, message_type, flags, _, _ = _HEADER.unpack_from(last)
-            # After a change, the kernel marks the first message of the next part.
-            interrupted |= (flags | _HEADER.unpack_from(data)[2]) & _INTERRUPTED
-            if message_type not in {_DONE, _ERROR}:
+            _, message_type, flags, _, _ = _HEADER.unpack_from(data)
+            if message_type in {_DONE, _ERROR}:
+                end = data
+            elif data.startswith(_DONE_HEADER, -_DONE_SIZE):
+                end = data[-_DONE_SIZE:]
+                flags |= _HEADER.unpack_from(end)[2]
+                yield data[:-_DONE_SIZE]
+            else:
                 yield data
-            elif len(data) > len(last):
-                yield data[: -len(last)]
-        _check(action, last)
+            # After a change, the kernel marks the first message of the next part.
+            interrupted |= flags & _INTERRUPTED
+        _check(action, end)
         if interrupted:
             text = f"{action}: the table changed while it was read; read it again"
             raise DumpInterruptedError(text, errno.EINTR)
@@ -152,19 +158,13 @@ class Channel:
             DumpInterruptedError: the table changed during each of many attempts.
         """
         for _ in range(_DUMP_ATTEMPTS - 1):
-            with contextlib.suppress(DumpInterruptedError):
+            try:
                 return b"".join(self.dump(action, family, kind, body))
+            except DumpInterruptedError:
+                continue
         return b"".join(self.dump(action, family, kind, body))
 
-    def _send(
-        self, action: str, family: int, kind: int, flags: int, bodies: Sequence[bytes]
-    ) -> None:
-        """Send requests that differ only in their attributes. Only the last one asks for an ACK."""
-        data = b""
-        for number, body in enumerate(bodies, 1):
-            now = flags if number == len(bodies) else flags & ~_ACK
-            data += _HEADER.pack(ATTRIBUTES + len(body), kind, now, 0, 0)
-            data += family.to_bytes(_FAMILY_SIZE, "little") + body
+    def _send(self, action: str, data: bytes) -> None:
         try:
             self._socket.send(data)
         except OSError as error:
@@ -186,6 +186,11 @@ class Channel:
         except OSError as error:
             text = f"{action}: receiving failed: {error}"
             raise NetlinkError(text, error.errno or errno.EIO) from error
+
+
+def _message(family: int, kind: int, flags: int, body: bytes) -> bytes:
+    header = _HEADER.pack(ATTRIBUTES + len(body), kind, flags, 0, 0)
+    return header + family.to_bytes(_FAMILY_SIZE, "little") + body
 
 
 def messages(data: bytes) -> Iterator[bytes]:

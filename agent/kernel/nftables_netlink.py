@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import hashlib
 import re
 from typing import TYPE_CHECKING
 
@@ -51,9 +50,10 @@ _GENERATION_ID = 1
 _SET_TABLE, _SET_NAME = 1, 2
 _OBJECT_TABLE, _OBJECT_NAME, _OBJECT_TYPE, _OBJECT_DATA = 1, 2, 3, 4
 _COUNTER_TYPE, _COUNTER_PACKETS = 1, 2
-#: The name of a counter expression. Its bytes and packets follow.
-_COUNTER = string(1, "counter")
-_COUNTS_SIZE = 4 + 2 * 12
+#: A counter expression with its bytes and packets.
+_COUNTER = re.compile(re.escape(string(1, "counter")) + b".{28}", re.DOTALL)
+#: From this offset on, all messages of a dump have the same header.
+_SOCKET_ID = 12
 #: A verdict that jumps (NFT_JUMP), and the name of the chain.
 _JUMP = re.compile(re.escape(attribute(1, b"\xff\xff\xff\xfd")) + rb"..\x02\0([^\0]+)\0", re.DOTALL)
 
@@ -139,12 +139,16 @@ def hashes(family: Family, table: str, chains: Iterable[str]) -> dict[str, bytes
     Equal hashes mean equal rules. Counters do not change a hash, but the kernel's numbers of rules
     do: a rule that was deleted and added again has another hash.
     """
+    action, number = f"reading chains of {family.value} {table}", FAMILIES[family]
+    of_table, by_chain = string(_RULE_TABLE, table), {}
     with Channel() as channel:
-        return {
-            chain: rules and _hash(rules, _names(table, chain))
-            for chain in chains
-            if (rules := _read_rules(channel, family, table, chain)) is not None
-        }
+        for chain in chains:
+            names = of_table + string(_RULE_CHAIN, chain)
+            if rules := channel.dump_whole(action, number, _GET_RULE, names):
+                by_chain[chain] = _hash(rules)
+            elif _has_chain(channel, family, table, chain):
+                by_chain[chain] = b""
+    return by_chain
 
 
 def jumps(family: Family, table: str, chain: str) -> list[str] | None:
@@ -153,9 +157,10 @@ def jumps(family: Family, table: str, chain: str) -> list[str] | None:
     This also works if another program has written a rule with nft that iptables cannot print.
     """
     with Channel() as channel:
-        data = _read_rules(channel, family, table, chain)
-    if data is None:
-        return None
+        if not _has_chain(channel, family, table, chain):
+            return None
+        names = string(_RULE_TABLE, table) + string(_RULE_CHAIN, chain)
+        data = channel.dump_whole(f"reading chain {chain}", FAMILIES[family], _GET_RULE, names)
     matches = map(_JUMP.search, messages(data))
     return [match[1].decode(errors="backslashreplace") if match else "" for match in matches]
 
@@ -177,18 +182,9 @@ def read_counter(families: Iterable[Family], table: str, counter: str) -> float 
     return float(sum(packets)) if packets else None
 
 
-def _names(table: str, chain: str) -> bytes:
-    return string(_RULE_TABLE, table) + string(_RULE_CHAIN, chain)
-
-
-def _read_rules(channel: Channel, family: Family, table: str, chain: str) -> bytes | None:
-    """Return a chain's rules as the kernel sends them; None if the chain does not exist."""
-    action = f"reading chain {chain} of {family.value} {table}"
-    data = channel.dump_whole(action, FAMILIES[family], _GET_RULE, _names(table, chain))
-    if data:
-        return data
+def _has_chain(channel: Channel, family: Family, table: str, chain: str) -> bool:
     body = string(_CHAIN_TABLE, table) + string(_CHAIN_NAME, chain)
-    return b"" if _exists(channel, family, _GET_CHAIN, body, chain) else None
+    return _exists(channel, family, _GET_CHAIN, body, chain)
 
 
 def _exists(channel: Channel, family: Family, kind: int, body: bytes, name: str) -> bool:
@@ -201,18 +197,13 @@ def _exists(channel: Channel, family: Family, kind: int, body: bytes, name: str)
         raise
 
 
-def _hash(data: bytes, names: bytes) -> bytes:
-    """Hash rules without the headers of messages and without counters.
+def _hash(data: bytes) -> bytes:
+    """Hash rules without counters, and without the socket and the generation in each header.
 
-    An audit hashes thousands of chains. So the rules are split at the names of table and chain,
-    which follow each header. If the kernel puts them elsewhere, no two hashes are equal, and rules
-    are compared.
+    Python's own hash (SipHash with a random key) is the fastest, and valid within this process.
     """
-    _, *rules = (data + bytes(ATTRIBUTES)).split(names)
-    text = b"".join([rule[:-ATTRIBUTES] for rule in rules]) or data
-    first, *counted = text.split(_COUNTER)
-    text = first + b"".join([part[_COUNTS_SIZE:] for part in counted])
-    return hashlib.blake2b(text, digest_size=16).digest()
+    text = _COUNTER.sub(b"", data.replace(data[_SOCKET_ID:ATTRIBUTES], b""))
+    return hash(text).to_bytes(8, signed=True)
 
 
 class ForeignChangeDetector:

@@ -88,13 +88,12 @@ class Audit:
         kernel = self._syncer.kernel
         if written is None:
             self._hashes = {table: {} for table in _TABLES}
-        chains: Mapping[str, Collection[str]]
-        chains = self._all() if written is None else written
-        for table, names in chains.items():
+        for table, names in (written or {}).items():
             for name in names:
                 self._hashes[table].pop(name, None)
         if foreign_changes is None:
             return  # another program may have written since; the next audit reads these chains
+        chains = self._all() if written is None else written
         try:
             hashes = {table: kernel.hashes(table, names) or {} for table, names in chains.items()}
         except ReadError:

@@ -120,7 +120,7 @@ class Planner:
             updates[table].lines += [f"-D {source} {text}" for text in present]
             updates[table].lines += [f"-I {source} {jump.rule.text()}" for jump in jumps]
         unused = view.chains.keys() - desired
-        for key in services:
+        for key in services if unused else ():
             own = iter_chains(self.rules.services.get(key, {}))
             unused -= {("nat", chain) for chain, _ in own}
         unused = {chain for chain in unused if is_deletable(chain[1])}
