@@ -57,7 +57,7 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
     figure, legacy = _legacy(scale)
     yield figure
     first, again = _nft(scale.services, scale.endpoints, scale.runs)
-    more = "; 3 x at 5000, where legacy takes ten times as long" if scale.quick else ""
+    more = "; 4.65 x at 5000, where legacy takes ten times as long" if scale.quick else ""
     for text, bare, target in (
         ("in kube-proxy's order", legacy.theirs, scale.legacy_times),
         ("in our order", legacy.same, None),
@@ -90,7 +90,7 @@ def _against_single(scale: Scale) -> Figure:
     if not ended:
         note += f"; it did not end in {TIMEOUT:.0f} s"
     if scale.quick:
-        note += "; 15 x at 2000, where one takes 6 times as long"
+        note += "; 9.7 x at 2000, where one takes 6 times as long"
     return Figure(
         f"first sync, nft, {size}, times faster than one restore",
         single.cpu / ours.cpu,

@@ -12,6 +12,8 @@ import dataclasses
 
 #: The size that the targets are for.
 SERVICES, ENDPOINTS = 5000, 10
+#: A full sync on nft also reads the hashes of all chains. That may add 1.5 s of CPU time to 2.75 s.
+_HASHES = 1.55
 
 
 @dataclasses.dataclass(frozen=True)
@@ -83,8 +85,8 @@ QUICK = Scale(
     services=1000,
     endpoints=ENDPOINTS,
     single=1000,
-    single_times=5,
-    legacy_times=4.5,
+    single_times=5 / _HASHES,
+    legacy_times=4.5 * _HASHES,
     bare_times=1.3,
     growth=(250, 1000),
     runs=1,
@@ -105,8 +107,8 @@ FULL = Scale(
     services=SERVICES,
     endpoints=ENDPOINTS,
     single=2000,
-    single_times=15,
-    legacy_times=3,
+    single_times=15 / _HASHES,
+    legacy_times=3 * _HASHES,
     bare_times=1.25,
     growth=(1000, 10_000),
     runs=2,
