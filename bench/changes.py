@@ -94,7 +94,6 @@ class NodePort(Change):
     """Another node port of a Service."""
 
     name = "node port"
-    growth = 4.0
 
     def before(self) -> list[Line]:
         """The Service, among others with a node port, and its slice."""
@@ -117,7 +116,6 @@ class AddedService(Change):
     """One Service more, whose endpoints are known."""
 
     name = "added Service"
-    growth = 4.0
 
     def __init__(self, scale: Scale) -> None:
         super().__init__(scale)
@@ -142,7 +140,6 @@ class RemovedService(Change):
     """One Service less."""
 
     name = "removed Service"
-    growth = 4.0
 
     def line(self, turn: int) -> Line:
         """The Service."""

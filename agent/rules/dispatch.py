@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import ipaddress
+import operator
 from bisect import bisect_left, insort
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -30,7 +31,7 @@ from agent.rules import chain_names
 from agent.rules.service_chains import DispatchChain, DispatchRule
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, KeysView
 
 #: A service port among all others: Service, port name, protocol.
 Owner = tuple[Key, str, str]
@@ -46,16 +47,26 @@ INLINE = 2
 _STEP = 4
 _PROTOCOLS = ("tcp", "udp", "sctp")
 _PORT_BITS = 16
+#: Rules of node ports are sorted after those of all addresses.
+_NO_ADDRESS = 1 << 128
+_KEY = operator.itemgetter(0)
 
 
 class _SortedRule(NamedTuple):
     """A rule, sorted by its key in a tree, and by its owner in the flat layout."""
 
-    has_no_address: bool
     key: int
     owner: Owner
     position: int
     rule: OwnedRule
+
+
+class _Chain(NamedTuple):
+    """The rules of a chain, the branches that it jumps to, and the length of its keys' prefix."""
+
+    rules: OwnedRules
+    targets: list[ChainId]
+    bits: int = 0
 
 
 class Dispatch:
@@ -68,10 +79,9 @@ class Dispatch:
             place: [] for place in DispatchChain
         }
         self._owners: dict[Owner, tuple[DispatchRule, ...]] = {}
-        self._chains: dict[ChainId, OwnedRules] = {}  # each before those that it jumps to
-        #: Chains of the branches whose rules are unchanged, with those below them.
-        self._subtrees: dict[_Branch, dict[ChainId, OwnedRules]] = {}
-        self._is_outdated = True
+        self._chains: dict[ChainId, _Chain] = {}
+        #: Keys of the rules that were added or removed since the chains were built.
+        self._outdated: dict[DispatchChain, list[int]] = {place: [] for place in DispatchChain}
         self._changed: set[ChainId] = set()
 
     @property
@@ -81,9 +91,9 @@ class Dispatch:
 
     def use_tree(self, *, tree: bool) -> None:
         """Change the layout."""
-        owners, self._owners = self._owners, {}
-        self._entries = {place: [] for place in DispatchChain}
-        self._subtrees = {}
+        owners = dict(self._owners)
+        for owner in owners:
+            self.put(owner, ())
         self.is_tree = tree
         for owner, rules in owners.items():
             self.put(owner, rules)
@@ -95,123 +105,112 @@ class Dispatch:
             self._owners[owner] = rules
         if before == rules:
             return
-        self._is_outdated = True
         for place, entry in self._sorted(owner, before):
             entries = self._entries[place]
             del entries[bisect_left(entries, entry)]
-            self._forget_path(place, entry)
+            insort(self._outdated.setdefault(place, []), entry.key)
         for place, entry in self._sorted(owner, rules):
             insort(self._entries[place], entry)
-            self._forget_path(place, entry)
-
-    def _forget_path(self, place: DispatchChain, entry: _SortedRule) -> None:
-        """Forget all branches that can contain a rule."""
-        address_bits = 0 if entry.has_no_address else self._address_bits
-        total = address_bits + _STEP + _PORT_BITS
-        for bits in range(_STEP, total + 1, _STEP) if self._subtrees else ():
-            self._subtrees.pop(_Branch(place, address_bits, bits, entry.key >> total - bits), None)
+            insort(self._outdated.setdefault(place, []), entry.key)
 
     def _sorted(
         self, owner: Owner, rules: tuple[DispatchRule, ...]
     ) -> Iterator[tuple[DispatchChain, _SortedRule]]:
         for position, rule in enumerate(rules):
-            yield rule.place, _SortedRule(*self._key(rule), owner, position, (owner, rule.text))
+            yield rule.place, _SortedRule(self._key(rule), owner, position, (owner, rule.text))
 
     def take_changed(self) -> set[ChainId]:
-        """Return the chains that were added or changed since the last call."""
-        present = self._build().keys()
-        changed, self._changed = self._changed & present, set()
+        """Return the chains that were added, changed or removed since the last call."""
+        self._build()
+        changed, self._changed = self._changed, set()
         return changed
 
-    def chains(self) -> Iterable[ChainId]:
+    def chains(self) -> KeysView[ChainId]:
         """Return all chains."""
         return self._build().keys()
 
     def rules(self, chain: ChainId) -> OwnedRules:
         """Return the rules of a chain with their owners; jumps to branches have none."""
-        return list(self._build()[chain])
+        return list(self._build()[chain].rules)
 
-    def branches(self, table: str) -> list[str]:
-        """Return the branches in a table, each after those that it jumps to."""
-        chains = reversed(self._build())
-        return [name for at, name in chains if at == table and chain_names.is_tree_chain(name)]
+    def branches(self, table: str, among: Iterable[ChainId]) -> list[str]:
+        """Return the branches of a table among some chains, each after those that it jumps to."""
+        chains = self._build()
+        by_depth = sorted((-chains[chain].bits, chain) for chain in chains.keys() & among)
+        return [name for bits, (at, name) in by_depth if bits and at == table]
 
     def count(self, table: str) -> int:
         """Return the number of rules in a table."""
-        return sum(len(rules) for (at, _), rules in self._build().items() if at == table)
+        return sum(len(chain.rules) for (at, _), chain in self._build().items() if at == table)
 
-    def _key(self, rule: DispatchRule) -> tuple[bool, int]:
+    def _key(self, rule: DispatchRule) -> int:
         if not self.is_tree:
-            return False, 0
-        number = int(ipaddress.ip_address(rule.address)) if rule.address else 0
-        protocol = _PROTOCOLS.index(rule.protocol)
-        return not rule.address, (number << _STEP | protocol) << _PORT_BITS | rule.port
+            return 0
+        number = int(ipaddress.ip_address(rule.address)) if rule.address else _NO_ADDRESS
+        return (number << _STEP | _PROTOCOLS.index(rule.protocol)) << _PORT_BITS | rule.port
 
-    def _build(self) -> dict[ChainId, OwnedRules]:
-        """Return the rules of all chains. Those on the path to a changed rule are built again."""
-        if self._is_outdated:
-            before, self._chains = self._chains, {}
-            for place, entries in self._entries.items():
-                root = self._chains[place.value] = []
-                middle = bisect_left(entries, (True,))
-                self._chains |= self._split(
-                    _Branch(place, self._address_bits), entries[:middle], root
-                )
-                self._chains |= self._split(_Branch(place, 0), entries[middle:], root)
-            self._changed |= {
-                chain for chain, rules in self._chains.items() if before.get(chain) != rules
-            }
-            self._is_outdated = False
+    def _build(self) -> dict[ChainId, _Chain]:
+        """Return all chains. Those on the path to a changed rule are built again."""
+        for place in self._outdated:
+            entries, root = self._entries[place], _Chain([], [])
+            built = {place.value: root}
+            middle = bisect_left(entries, _NO_ADDRESS << _STEP + _PORT_BITS, key=_KEY)
+            built |= self._fill(root, place, self._address_bits, 0, middle)
+            built |= self._fill(root, place, 0, middle, len(entries))
+            self._replace(built)
+        self._outdated.clear()
         return self._chains
 
-    def _split(
-        self, branch: _Branch, entries: list[_SortedRule], rules: OwnedRules
-    ) -> dict[ChainId, OwnedRules]:
-        """Add the rules of a branch to a list, or jumps to further branches. Return these."""
-        chains: dict[ChainId, OwnedRules] = {}
-        different = entries[0].key ^ entries[-1].key if entries else 0
-        if len(entries) <= LIMIT or not different:
-            rules += [entry.rule for entry in entries]
-            return chains
-        total = branch.address_bits + _STEP + _PORT_BITS
-        bits = (total - different.bit_length()) // _STEP * _STEP + _STEP
-        start = 0
-        while start < len(entries):
-            value = entries[start].key >> (total - bits)
-            end = (entries[0].has_no_address, (value + 1) << (total - bits))
-            stop = bisect_left(entries, end, start)
-            if stop - start <= INLINE:
-                rules += [entry.rule for entry in entries[start:stop]]
+    def _replace(self, built: dict[ChainId, _Chain]) -> None:
+        """Store new chains, and remove the branches to which no rule jumps any more."""
+        needed = {target for chain in built.values() for target in chain.targets}
+        former: list[ChainId] = []
+        for name, chain in built.items():
+            if (before := self._chains.get(name)) != chain:
+                self._chains[name] = chain
+                self._changed.add(name)
+                former += before.targets if before else ()
+        while former:
+            if (name := former.pop()) not in needed:
+                self._changed.add(name)
+                former += self._chains.pop(name).targets
+
+    def _fill(
+        self, chain: _Chain, place: DispatchChain, address_bits: int, start: int, stop: int
+    ) -> dict[ChainId, _Chain]:
+        """Add a range of rules to a chain, or jumps to branches. Return the branches it built."""
+        entries, outdated = self._entries[place], self._outdated[place]
+        built: dict[ChainId, _Chain] = {}
+        different = stop - start > LIMIT and entries[start].key ^ entries[stop - 1].key
+        if not different:
+            chain.rules.extend([entry.rule for entry in entries[start:stop]])
+            return built
+        shift = (different.bit_length() - 1) // _STEP * _STEP
+        bits = address_bits + _STEP + _PORT_BITS - shift
+        while start < stop:
+            prefix = entries[start].key >> shift
+            low, high = prefix << shift, (prefix + 1) << shift
+            end = bisect_left(entries, high, start, stop, key=_KEY)
+            if end - start <= INLINE:
+                chain.rules.extend([entry.rule for entry in entries[start:end]])
             else:
-                child = _Branch(branch.place, branch.address_bits, bits, value)
-                below, jump = _jump(child)
-                rules.append((None, jump))
-                if child not in self._subtrees:
-                    own: OwnedRules = []
-                    self._subtrees[child] = {below: own} | self._split(
-                        child, entries[start:stop], own
-                    )
-                chains |= self._subtrees[child]
-            start = stop
-        return chains
-
-
-class _Branch(NamedTuple):
-    """The rules below a dispatch chain whose keys begin with the same bits.
-
-    ``address_bits`` is 0 for rules that do not match an address.
-    """
-
-    place: DispatchChain
-    address_bits: int
-    bits: int = 0
-    value: int = 0
+                target, jump = _jump(place, address_bits, bits, prefix % (1 << bits))
+                chain.rules.append((None, jump))
+                chain.targets.append(target)
+                has_changed = bisect_left(outdated, low) < bisect_left(outdated, high)
+                if has_changed or target not in self._chains:
+                    built[target] = _Chain([], [], bits)
+                    built |= self._fill(built[target], place, address_bits, start, end)
+            start = end
+        return built
 
 
 @functools.lru_cache(maxsize=8192)
-def _jump(branch: _Branch) -> tuple[ChainId, str]:
-    """Return the chain of a branch, and the jump to it."""
-    place, address_bits, bits, value = branch
+def _jump(place: DispatchChain, address_bits: int, bits: int, value: int) -> tuple[ChainId, str]:
+    """Return the branch for the keys whose first ``bits`` have a value, and the jump to it.
+
+    ``address_bits`` is 0 for rules that do not match an address.
+    """
     kind = "address" if address_bits else "port"
     name = chain_names.tree_chain(f"{place.table}/{place.chain}", f"{kind} {value:x}/{bits}")
     port_bits = max(bits - address_bits - _STEP, 0)

@@ -109,7 +109,7 @@ class Syncer(FamilySyncer):
         if self._max_chains is not None:
             self._write_new_chains(services, view, self._max_chains, outcome)
         while True:
-            plan = self.planner.plan(services, view, full=outcome.full)
+            plan = self.planner.plan(services, view)
             if not outcome.full:
                 delete_chains(plan.updates, plan.unused)
             try:

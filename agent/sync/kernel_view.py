@@ -36,6 +36,8 @@ class KernelView(msgspec.Struct):
     rejects: dict[str, set[str]]
     #: Built-in chains whose jumps are wrong, with the jumps that they have.
     jumps: dict[ChainId, list[str]]
+    #: The only shared chains that can differ from the desired ones. None if all can.
+    changed: set[ChainId] | None = None
 
 
 def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:

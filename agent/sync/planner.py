@@ -59,10 +59,12 @@ class Planner:
         self.accepted = LastAppliedState()
 
     def accepted_view(self, services: Iterable[Key]) -> KernelView:
-        """Return the accepted rules of some Services and all shared chains as the kernel's."""
+        """Return the accepted rules of some Services, and of the dispatch chains that changed."""
         accepted = [self.accepted.services.get(key, {}) for key in services]
         own = {("nat", chain): texts for ports in accepted for chain, texts in iter_chains(ports)}
-        return KernelView({**self.accepted.shared, **own}, targets_and_rules(accepted)[1], {})
+        changed, shared = self.rules.dispatch.take_changed(), self.accepted.shared
+        dispatch = {chain: shared[chain] for chain in shared.keys() & changed}
+        return KernelView({**dispatch, **own}, targets_and_rules(accepted)[1], {}, changed)
 
     def new_chains(
         self, services: Iterable[Key], view: KernelView, limit: int
@@ -71,14 +73,17 @@ class Planner:
 
         An update has at most ``limit`` chains. If all chains fit in one, nothing is planned.
         """
+        compared = self._compared(view)
         static = {
-            at: self._shared_rules(at) for at in static_chains(self.rules.node) if at[0] == "nat"
+            at: self._shared_rules(at)
+            for at in compared & static_chains(self.rules.node).keys()
+            if at[0] == "nat"
         }
         groups = [{at[1]: rules for at, rules in static.items() if view.chains.get(at) != rules}]
         groups += [self._outdated_chains(key, view) for key in services]
         groups += [
             {branch: self._shared_rules(("nat", branch))}
-            for branch in self.rules.dispatch.branches("nat")  # each after those that it jumps to
+            for branch in self.rules.dispatch.branches("nat", compared)
             if ("nat", branch) not in view.chains
         ]
         if sum(map(len, groups)) <= limit:
@@ -91,13 +96,12 @@ class Planner:
             update.chains |= group
         yield update
 
-    def plan(self, services: Collection[Key], view: KernelView, *, full: bool) -> Plan:
+    def plan(self, services: Collection[Key], view: KernelView) -> Plan:
         """Plan the transaction after which the kernel has the desired rules.
 
-        Only ``services`` may differ from the kernel's. ``full`` compares all shared chains.
+        Only ``services`` may differ from the kernel's.
         """
-        changed = self.rules.dispatch.take_changed()
-        desired = {*self.rules.shared_ids(), *_CANARIES}
+        compared = self._compared(view)
         before, _ = targets_and_rules(self.accepted.services.get(key, {}) for key in services)
         after, rejects = targets_and_rules(self.rules.services.get(key, {}) for key in services)
         filters = RejectRules(view.rejects, rejects, after, after - before)
@@ -106,7 +110,6 @@ class Planner:
             nat.chains |= self._outdated_chains(key, view)
         updates = {"mangle": mangle, "filter": filters.before, "nat": nat}
         shared: dict[ChainId, tuple[str, ...]] = {}
-        compared = desired if full else changed & desired
         for table, chain in compared | {("filter", root) for root in filters.kept}:
             rules = shared[table, chain] = self._shared_rules((table, chain))
             actual = view.chains.get((table, chain))
@@ -119,7 +122,7 @@ class Planner:
             jumps = jumps_by_chain(self.rules.node)[table, source]
             updates[table].lines += [f"-D {source} {text}" for text in present]
             updates[table].lines += [f"-I {source} {jump.rule.text()}" for jump in jumps]
-        unused = view.chains.keys() - desired
+        unused = view.chains.keys() - compared
         for key in services if unused else ():
             own = iter_chains(self.rules.services.get(key, {}))
             unused -= {("nat", chain) for chain, _ in own}
@@ -130,6 +133,7 @@ class Planner:
         """Remember that the kernel has the desired rules of these Services, as planned."""
         accepted = self.accepted
         accepted.shared |= plan.shared
+        self.rules.dispatch.take_changed()  # a full sync has compared them
         for chain in accepted.shared.keys() - {*self.rules.shared_ids(), *_CANARIES}:
             del accepted.shared[chain]
         for key in services:
@@ -156,6 +160,12 @@ class Planner:
                 lines.setdefault(service, []).append(f"-A {chain} {text}")
         jumps = [line for line in update.lines if line.startswith("-I ")]
         return lines | ({None: lines.get(None, []) + jumps} if jumps else {})
+
+    def _compared(self, view: KernelView) -> set[ChainId]:
+        """Return the desired shared chains that can differ from the kernel's."""
+        if view.changed is None:
+            return {*self.rules.shared_ids(), *_CANARIES}
+        return self.rules.dispatch.chains() & view.changed
 
     def _outdated_chains(self, key: Key, view: KernelView) -> dict[str, tuple[str, ...]]:
         """Return the chains of a Service that differ from the kernel's."""
@@ -188,5 +198,5 @@ def render(rules: RuleSet) -> str:
     planner = Planner(rules)
     rejects = planner.accepted_view(()).rejects
     view = KernelView({}, rejects, {chain: [] for chain in jumps_by_chain(rules.node)})
-    updates = planner.plan(sorted(rules.services), view, full=True).updates
+    updates = planner.plan(sorted(rules.services), view).updates
     return restore_input([update for update in updates if update])

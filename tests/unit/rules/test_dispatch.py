@@ -52,7 +52,7 @@ def test_everything_has_changed_at_first(dispatch: Dispatch) -> None:
     assert set(dispatch.chains()) == ALL
     assert [dispatch.rules(chain) for chain in ALL] == [[]] * 6
     assert (dispatch.count("nat"), dispatch.count("filter")) == (0, 0)
-    assert list(dispatch.branches("nat")) == []
+    assert dispatch.branches("nat", ALL) == []
 
 
 def test_portals_are_put_and_replaced(dispatch: Dispatch) -> None:
@@ -132,17 +132,18 @@ def test_a_tree_by_address() -> None:
     ]
     assert found.rules(HIGH) == [(owner(f"s{n}"), f"rule {n}") for n in range(16, 32)]
     assert (found.count("nat"), found.count("filter")) == (35, 0)
-    assert list(found.branches("filter")) == []
-    assert set(found.branches("nat")) == {LOW[1], HIGH[1]}
+    assert found.branches("filter", found.chains()) == []
+    assert set(found.branches("nat", found.chains())) == {LOW[1], HIGH[1]}
 
 
 def test_branches_go_and_come_back() -> None:
-    """What is gone is told once, and not what is back before anybody asks."""
+    """A removed branch is reported once, also if it was added again in between."""
     found = tree(DispatchChain.NAT_SERVICES, *((f"10.96.7.{n}", 80) for n in range(33)))
     found.take_changed()
     found.put(owner("s32"), ())
     assert found.count("nat") == 32
-    assert found.take_changed() == {NAT}
+    assert found.take_changed() == {NAT, LOW, HIGH}
+    assert set(found.chains()) == ALL
     assert found.take_changed() == set()
 
     for _ in range(2):
@@ -150,7 +151,7 @@ def test_branches_go_and_come_back() -> None:
         assert found.count("nat") == 35
         found.put(owner("s32"), ())
         assert found.count("nat") == 32
-    assert found.take_changed() == {NAT}
+    assert found.take_changed() == {NAT, LOW, HIGH}
     found.put(owner("s32"), (portal("rule 32", "10.96.7.32"),))
     found.take_changed()
     found.put(owner("s32"), ())
@@ -248,7 +249,7 @@ def test_another_layout_has_the_same_rules(*, tree_first: bool) -> None:
     found.take_changed()
     found.use_tree(tree=not tree_first)
 
-    assert found.take_changed() == ({NAT} if tree_first else {NAT, LOW, HIGH})
+    assert found.take_changed() == {NAT, LOW, HIGH}
     assert found.count("nat") == (33 if tree_first else 35)
 
 
@@ -279,8 +280,8 @@ def test_the_tree_depends_only_on_the_rules(
             if not take:
                 continue
             changed, present = grown.take_changed(), set(grown.chains())
-            seen = {chain: found for chain, found in seen.items() if chain in present}
-            seen |= {chain: grown.rules(chain) for chain in changed}
+            seen = {chain: found for chain, found in seen.items() if chain not in changed}
+            seen |= {chain: grown.rules(chain) for chain in changed & present}
             fresh = Dispatch(32, tree=True)
             for rule in rules:
                 put(fresh, rule)
@@ -289,4 +290,4 @@ def test_the_tree_depends_only_on_the_rules(
             assert seen == {chain: fresh.rules(chain) for chain in fresh.chains()}
             assert sorted(text for of, text in every if of) == sorted(map(str, rules))
             jumps = [text.rpartition(" ")[2] for of, text in every if not of]
-            assert sorted(jumps) == sorted(grown.branches("nat"))
+            assert sorted(jumps) == sorted(grown.branches("nat", present))

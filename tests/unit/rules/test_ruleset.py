@@ -242,15 +242,16 @@ def test_the_layout_by_itself_grows_a_tree_and_is_flat_again() -> None:
 
 
 def test_branches_are_gone_when_the_layout_is_flat_again() -> None:
-    """They are neither chains nor changes any more."""
+    """Their removal is reported as a change."""
     world = World("auto")
     world.put(service("a", ports=[{"name": f"p{n}", "port": n + 1} for n in range(300)])).update()
     branches = {chain for chain in world.rules.shared_ids() if is_tree_chain(chain[1])}
+    world.rules.dispatch.take_changed()
     world.put(service("a")).update()
 
     assert branches
     assert not branches & set(world.rules.shared_ids())
-    assert world.rules.dispatch.take_changed() <= set(world.rules.shared_ids())
+    assert world.rules.dispatch.take_changed() >= branches
 
 
 PLACES = st.tuples(st.integers(0, 3), st.integers(1, 40))
@@ -334,7 +335,7 @@ def test_branches_come_behind_those_below_them() -> None:
         )
         world.put(**{f"s{n}": 1 for n in range(40)}).update()
         for table in ("nat", "filter"):
-            branches = list(world.rules.dispatch.branches(table))
+            branches = world.rules.dispatch.branches(table, world.rules.shared_ids())
             chains = [chain for of, chain in world.rules.shared_ids() if of == table]
             assert len(branches) > 2
             assert sorted(branches) == sorted(filter(is_tree_chain, chains))
@@ -346,7 +347,7 @@ def test_branches_come_behind_those_below_them() -> None:
                 nested = nested or bool(below)
             assert nested
 
-    assert World("flat").rules.dispatch.branches("nat") == []
+    assert World("flat").rules.dispatch.branches("nat", world.rules.shared_ids()) == []
 
 
 @pytest.mark.parametrize("layout", ["flat", "tree"])
