@@ -1,1 +1,4 @@
-"""Measures how fast the agent is, against the bare tools and in ratios (``make bench``)."""
+"""Benchmarks of the agent (``make bench``).
+
+Most results are ratios to a baseline, such as a bare restore: iptables-restore without the agent.
+"""

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from bench.figures import Figure
     from bench.scale import Scale
 
-#: Those in front share API servers and a daemon, and the storm, which changes them, comes last.
+#: In run order. The first three share API servers and an agent. "storm" is the last of the three
+#: because it modifies the cluster.
 MEASUREMENTS: dict[str, Callable[[Scale, Clusters], Iterator[Figure]]] = {
     "start": startup.measure,
     "memory": memory.measure,
@@ -49,12 +50,12 @@ MEASUREMENTS: dict[str, Callable[[Scale, Clusters], Iterator[Figure]]] = {
     "large": large.measure,
 }
 IN_CLUSTERS = {"start", "memory", "storm"}
-#: Not for every run.
+#: Benchmarks that run only if ``--only`` selects them.
 APART = {"large"}
 
 
 def main() -> int:
-    """Measure; 1 if a target is missed, 3 if nothing can be measured here."""
+    """Run the benchmarks. Return 1 if a target is missed, or 3 if the user is not root."""
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="1,000 Services, under a minute")
     parser.add_argument("--only", action="append", choices=sorted(MEASUREMENTS), metavar="NAME")
@@ -66,34 +67,34 @@ def main() -> int:
     scale = QUICK if options.quick else FULL
     namespaces.sweep()
     started = time.monotonic()
-    found = run(scale, options.only or [name for name in MEASUREMENTS if name not in APART])
+    results = run(scale, options.only or [name for name in MEASUREMENTS if name not in APART])
     now = f"{dt.datetime.now().astimezone():%Y-%m-%dT%H%M%S}"
     path = options.output or Path("bench-results", f"{now}{'-quick' if scale.quick else ''}.json")
     version = tool(Backend.NFT).version
-    figures.write(path, found, scale, version)
-    missed = sum(figure.verdict == "MISSED" for figure in found)
+    figures.write(path, results, scale, version)
+    missed = sum(figure.verdict == "MISSED" for figure in results)
     sys.stdout.write(f"{missed} missed, {time.monotonic() - started:.0f} s; wrote {path}\n")
     return 1 if missed else 0
 
 
 def run(scale: Scale, names: list[str]) -> list[Figure]:
-    """Measure, and print each figure as soon as it is there."""
-    found: list[Figure] = []
-    about = figures.machine()
-    sys.stdout.write(" ".join(f"{name} {value}" for name, value in about.items()) + "\n")
+    """Run the selected benchmarks and print each result as soon as it is available."""
+    results: list[Figure] = []
+    machine = figures.machine()
+    sys.stdout.write(" ".join(f"{name} {value}" for name, value in machine.items()) + "\n")
     figures.head(sys.stdout)
     with Clusters() as clusters:
         if IN_CLUSTERS.intersection(names):
             clusters.of(memory.FEW, scale.endpoints)
             clusters.of(scale.services, scale.endpoints)
-            store(scale.services, scale.endpoints)  # while the servers start
+            store(scale.services, scale.endpoints)  # fill the cache while the servers start
         for name in sorted(names, key=list(MEASUREMENTS).index):
             if name not in IN_CLUSTERS:
-                clusters.close()  # nothing else runs beside it
+                clusters.close()  # their processes would disturb the measurement
             for figure in MEASUREMENTS[name](scale, clusters):
                 figures.show(figure, sys.stdout)
-                found.append(figure)
-    return found
+                results.append(figure)
+    return results
 
 
 if __name__ == "__main__":

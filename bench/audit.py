@@ -1,7 +1,7 @@
-"""Measure an audit: compare a sample of the rules in the kernel with the accepted ones.
+"""Measure an audit, which checks a sample of the rules in the kernel for drift.
 
-While no other program changes rules, one number is enough. Otherwise an audit compares hashes of
-chains with those that a sync left.
+If no other program changes rules, an audit only reads a change counter. Otherwise it compares the
+hashes of chains with the hashes that a sync recorded.
 """
 
 from __future__ import annotations
@@ -25,18 +25,17 @@ if TYPE_CHECKING:
 _WHOLE, _FIXED = 150.0, 50.0
 _MILLI = 1000.0
 _ROUNDS = 5
-#: Rounds in which every chain comes by once; a sample has at least 5 percent.
+#: Number of audits that cover every chain. Each audit samples at least 5 percent of the chains.
 _LAP = 21
-#: On legacy, an audit with python-iptables may take this part of one that reads the rules as text.
-#: With fewer Services, most of it is the start of the library, so a quick run leaves it out.
-#: The goal is a third of the audit before python-iptables (1.23 s). Since then, reading the text
-#: has become faster, too (0.75 s), so a half of that is slightly stricter.
+#: Limit on legacy for the CPU time of an audit with python-iptables, relative to iptables-save. The
+#: goal is a third of the original 1.23 s. An audit with iptables-save now takes 0.75 s, so a half
+#: is slightly stricter. A quick run skips this: loading the library would dominate.
 _LEGACY_SHARE = 1 / 2
 _LEGACY_ENDPOINTS = 5
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
-    """All of target 7."""
+    """Measure the CPU time of an audit, with and without rule changes by other programs."""
     size = f"{scale.services} x {scale.endpoints}"
     target, note = scale.of(_FIXED, _WHOLE), scale.note(_FIXED, _WHOLE, "ms")
     with Bed(Backend.NFT) as bed:
@@ -50,26 +49,26 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
         FIRST[scale.services].append(sync(full=False))
 
         def rounds(count: int, *, others: bool) -> list[float]:
-            found = []
+            cpu_ms = []
             for number in range(count):
                 if others:
                     _change(bed, number)
                 differences, spent = spend(writer.audit, tidy=False)
                 if differences:
                     raise RuntimeError(f"the audit found {differences}")
-                found.append(spent.cpu * _MILLI)
-            return found
+                cpu_ms.append(spent.cpu * _MILLI)
+            return cpu_ms
 
-        def figures(what: str, count: int, *, others: bool) -> Sequence[Figure]:
-            found = bed.call(rounds, count, others=others)
+        def figures(scenario: str, count: int, *, others: bool) -> Sequence[Figure]:
+            cpu_ms = bed.call(rounds, count, others=others)
 
             def judge() -> list[Figure]:
-                name = f"audit, nft, {size}, {what}"
-                details = {"ms": found}
-                return [Figure(name, median(found), "ms", target, note=note, details=details)]
+                name = f"audit, nft, {size}, {scenario}"
+                details = {"ms": cpu_ms}
+                return [Figure(name, median(cpu_ms), "ms", target, note=note, details=details)]
 
             return settled(
-                judge, lambda: found.extend(bed.call(rounds, count, others=others)), scale.again
+                judge, lambda: cpu_ms.extend(bed.call(rounds, count, others=others)), scale.again
             )
 
         yield from figures("nobody else writes", _ROUNDS, others=False)
@@ -82,7 +81,7 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
 
 
 def _legacy(scale: Scale) -> Sequence[Figure]:
-    """An audit with python-iptables and one that reads the rules as text, in turns.
+    """Compare audits that use python-iptables with audits that use iptables-save, alternating.
 
     A Service changes before each audit.
     """
@@ -116,5 +115,5 @@ def _legacy(scale: Scale) -> Sequence[Figure]:
 
 
 def _change(bed: Bed, number: int) -> None:
-    """Somebody else adds a rule."""
+    """Add a chain and a rule, as another program would."""
     bed.bare(f"*filter\n:OTHERS-{number} - [0:0]\n-A OTHERS-{number} -j RETURN\nCOMMIT\n")

@@ -1,4 +1,4 @@
-"""A network namespace without rules, in which the agent's parts or a bare tool are measured."""
+"""An empty network namespace in which to measure components of the agent or a bare restore."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Layout = Literal["auto", "flat", "tree"]
 
-#: Seconds for a restore, the slowest of which takes minutes.
+#: Timeout of a restore in seconds. The slowest restore takes minutes.
 TIMEOUT = 600.0
 VIEW = NodeConfig(
     Family.V4,
@@ -49,19 +49,19 @@ VIEW = NodeConfig(
 
 
 class Bed:
-    """A namespace, and the programs of one backend; a context manager.
+    """A context manager for a network namespace and the tools of one iptables backend.
 
     Attributes:
-        namespace: it.
-        backend: of iptables.
-        kernel: as the agent uses it.
+        namespace: the network namespace.
+        backend: the iptables backend.
+        kernel: the agent's interface to iptables.
     """
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.tool = tool(backend)
         self._folder = tempfile.TemporaryDirectory(prefix="onenth-bench-")
-        # The lock of legacy is one per machine; nobody else's is waited for.
+        # The xtables lock is machine-wide. A private lock file avoids waiting for other programs.
         lock = {"XTABLES_LOCKFILE": str(Path(self._folder.name, "lock"))}
         self.environment = dict(os.environ) | lock
         self.runner = SubprocessRunner(self.environment)
@@ -76,7 +76,7 @@ class Bed:
 
     @property
     def folder(self) -> Path:
-        """For files; it goes with the namespace."""
+        """A temporary directory that is deleted together with the namespace."""
         return Path(self._folder.name)
 
     def __enter__(self) -> Self:
@@ -89,52 +89,52 @@ class Bed:
         self._folder.cleanup()
 
     def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a function inside."""
+        """Call a function in the namespace."""
         return self.namespace.call(function, *args, **kwargs)
 
     def bare(self, text: str) -> None:
-        """Run the bare tool on restore input, as anybody would.
+        """Run ``iptables-restore --noflush`` on ``text``, without the agent.
 
         Raises:
-            RuntimeError: it refused.
+            RuntimeError: iptables-restore failed.
         """
         argv = [*self.tool.command(Family.V4, "-restore"), "--noflush"]
-        done = self.runner.run(argv, stdin=text, timeout=TIMEOUT)
-        if done.status:
-            raise RuntimeError(f"{' '.join(argv)} ended with {done.status}: {done.err}")
+        result = self.runner.run(argv, stdin=text, timeout=TIMEOUT)
+        if result.status:
+            raise RuntimeError(f"{' '.join(argv)} ended with {result.status}: {result.err}")
 
 
 @functools.cache
 def tool(backend: Backend) -> Tool:
-    """The programs of a backend.
+    """Return the iptables tools of a backend.
 
     Raises:
-        RuntimeError: it is not installed.
+        RuntimeError: the backend is not installed.
     """
-    found = installed(SubprocessRunner())[backend]
-    if found is None:
+    backend_tool = installed(SubprocessRunner())[backend]
+    if backend_tool is None:
         raise RuntimeError(f"iptables has no {backend.value} backend here")
-    return found
+    return backend_tool
 
 
 @functools.lru_cache(maxsize=3)
 def store(services: int, endpoints: int, protocol: str = "TCP") -> Store:
-    """State with the made-up cluster; made once, since that takes seconds."""
-    made = Store(objects.NODE)
-    listed, slices = objects.decoded(services, endpoints, protocol)
-    made.replace_services(listed)
-    made.replace_slices(slices)
-    return made
+    """Return a store with the generated cluster. Cached, because building it takes seconds."""
+    state = Store(objects.NODE)
+    service_objects, slices = objects.decoded(services, endpoints, protocol)
+    state.replace_services(service_objects)
+    state.replace_slices(slices)
+    return state
 
 
 def syncer(kernel: Kernel, backend: Backend, layout: Layout = "auto") -> Syncer:
-    """The parts of the agent that write, as the daemon puts them together."""
+    """Return an iptables syncer that is configured as in the daemon."""
     rules = RuleSet(VIEW, layout)
     return Syncer(rules, kernel, time.monotonic, max_chains=MAX_CHAINS[backend])
 
 
 def nftables_syncer(bed: Bed) -> tuple[NftablesSyncer, list[str]]:
-    """Return what writes the rules of a bed in nftables mode, and a list that gets its commands."""
+    """Return an nftables syncer for ``bed`` and a list that records its nft commands."""
     applied: list[str] = []
 
     @contextlib.contextmanager
@@ -148,11 +148,11 @@ def nftables_syncer(bed: Bed) -> tuple[NftablesSyncer, list[str]]:
 
 
 class Recording(KernelWrapper):
-    """Keeps what is restored, and how far the thread was when it began.
+    """A kernel wrapper that records restore inputs and the start of the first restore.
 
     Attributes:
-        texts: restore inputs.
-        began: ``time.thread_time`` at the first restore since this was reset; 0 for none yet.
+        texts: the input of each restore.
+        began: ``time.thread_time`` at the first restore, or 0 before it. Set to 0 to measure again.
     """
 
     def __init__(self, kernel: Kernel) -> None:
@@ -161,34 +161,34 @@ class Recording(KernelWrapper):
         self.began = 0.0
 
     def restore(self, text: str) -> None:
-        """Pass on."""
+        """Record the input, then restore it."""
         self.began = self.began or time.thread_time()
         self.texts.append(text)
         super().restore(text)
 
 
 class NoKernel:
-    """Takes everything and holds nothing: for what the agent itself costs."""
+    """A kernel stub that discards all rules, to measure the CPU time of the agent alone."""
 
     def restore(self, text: str) -> None:
-        """Drop it."""
+        """Discard the input."""
 
     def save(self, table: str) -> str:
-        """An empty table."""
+        """Return an empty table."""
         return f"*{table}\nCOMMIT\n"
 
     def chains(self, _table: str) -> set[str]:
-        """None."""
+        """Return no chains."""
         return set()
 
     def chain(self, _table: str, _chain: str) -> list[str] | None:
-        """An empty one."""
+        """Return an empty chain."""
         return []
 
     def hashes(self, _table: str, _chains: object) -> dict[str, bytes] | None:
-        """None are given."""
+        """Return None: hashes are unavailable."""
         return None
 
     def foreign_changes(self) -> int | None:
-        """No other program is there."""
+        """Report no changes by other programs."""
         return 0

@@ -1,4 +1,4 @@
-"""The changes of single objects that are measured, each with the line of its watch event."""
+"""The single-object changes that ``bench.endpoint`` measures, as watch events."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bench import objects
 if TYPE_CHECKING:
     from bench.scale import Scale
 
-#: An event's kind and the line of the watch that brings it.
+#: The kind of an object and the JSON line of its watch event.
 Line = tuple[Kind, bytes]
 
 _FIRST_NODE_PORT, _NODE_PORTS = 30_000, 2768
@@ -21,12 +21,12 @@ _WIDE, _SLICE = 1000, 100
 
 
 class Change(abc.ABC):
-    """One kind of change, over a cluster of ``scale.services``.
+    """One kind of change in a cluster with ``scale.services`` Services.
 
     Attributes:
-        name: for people.
-        share: milliseconds that the agent itself may take with 10,000 Services.
-        growth: how many times as long that may be as with 100 Services.
+        name: the label in the result table.
+        share: limit for the agent's own CPU time with 10,000 Services, in milliseconds.
+        growth: limit for the agent's own CPU time with 10,000 Services, relative to 100 Services.
     """
 
     name: str
@@ -35,52 +35,52 @@ class Change(abc.ABC):
 
     def __init__(self, scale: Scale) -> None:
         self.scale = scale
-        #: The numbers of a Service, and of a first pod, that the cluster does not have.
+        #: A Service number and a first pod number that are unused in the generated cluster.
         self.number = scale.services + ALL.index(type(self))
         self.pod = 2 * scale.services * scale.endpoints
 
     def before(self) -> list[Line]:
-        """What must be there in addition."""
+        """Return the events that prepare the cluster for this change."""
         return []
 
     @abc.abstractmethod
     def line(self, turn: int) -> Line:
-        """What comes in."""
+        """Return the watch event to measure in iteration ``turn``."""
 
     def written(self, turn: int) -> str:
-        """The name of a Service like the changed one, whose chain is restored for comparison."""
+        """Return the name of a comparable Service, whose chain the bare restore writes."""
         return objects.name(self.scale.services - 1 - turn % (self.scale.services // 2))
 
 
 class Endpoint(Change):
-    """Another endpoint, each time in another Service."""
+    """Replace one endpoint, in a different Service each time."""
 
     name = "endpoint"
 
     def line(self, turn: int) -> Line:
-        """Its slice."""
+        """Return the update of the EndpointSlice."""
         number = turn % (self.scale.services // 2)
         pods = [*objects.pods_of(number, self.scale.endpoints)[1:], self.pod + turn]
         return Kind.SLICE, watch_line(objects.endpoint_slice(number, pods))
 
 
 class WideEndpoint(Change):
-    """Another endpoint in a Service that has a thousand, in slices as the controller makes them."""
+    """Replace one endpoint of a Service that has 1,000 endpoints in slices of 100."""
 
     name = f"endpoint of {_WIDE}"
     share = 5.0
 
     def before(self) -> list[Line]:
-        """The Service and its slices."""
+        """Return the events that add the Service and its EndpointSlices."""
         slices = [self._slice(part, 0) for part in range(_WIDE // _SLICE)]
         return [(Kind.SERVICE, watch_line(objects.service(self.number), "ADDED")), *slices]
 
     def line(self, turn: int) -> Line:
-        """One of its slices."""
+        """Return the update of one EndpointSlice."""
         return self._slice(turn % (_WIDE // _SLICE), turn + 1)
 
     def written(self, turn: int) -> str:
-        """The same one."""
+        """Return the name of the changed Service, because no other Service is as large."""
         del turn
         return objects.name(self.number)
 
@@ -91,19 +91,19 @@ class WideEndpoint(Change):
 
 
 class NodePort(Change):
-    """Another node port of a Service."""
+    """Change the node port of a Service."""
 
     name = "node port"
 
     def before(self) -> list[Line]:
-        """The Service, among others with a node port, and its slice."""
-        others = [self._service(number, number) for number in range(100)]
+        """Return events for the Service, its EndpointSlice and 100 other NodePort Services."""
+        other_services = [self._service(number, number) for number in range(100)]
         pods = objects.pods_of(self.number, self.scale.endpoints)
-        mine = watch_line(objects.endpoint_slice(self.number, pods), "ADDED")
-        return [*others, self._service(self.number, 100), (Kind.SLICE, mine)]
+        slice_event = watch_line(objects.endpoint_slice(self.number, pods), "ADDED")
+        return [*other_services, self._service(self.number, 100), (Kind.SLICE, slice_event)]
 
     def line(self, turn: int) -> Line:
-        """The Service."""
+        """Return the update of the Service."""
         return self._service(self.number, 101 + turn)
 
     @staticmethod
@@ -113,7 +113,7 @@ class NodePort(Change):
 
 
 class AddedService(Change):
-    """One Service more, whose endpoints are known."""
+    """Add a Service whose EndpointSlice already exists."""
 
     name = "added Service"
 
@@ -122,7 +122,7 @@ class AddedService(Change):
         self.number += len(ALL)
 
     def before(self) -> list[Line]:
-        """The slices."""
+        """Return the events that add the EndpointSlices."""
         slices = []
         for number in range(
             self.number, self.number + max(self.scale.turns, self.scale.samples) + 2
@@ -132,17 +132,17 @@ class AddedService(Change):
         return slices
 
     def line(self, turn: int) -> Line:
-        """The Service."""
+        """Return the event that adds a Service."""
         return Kind.SERVICE, watch_line(objects.service(self.number + turn), "ADDED")
 
 
 class RemovedService(Change):
-    """One Service less."""
+    """Remove a Service."""
 
     name = "removed Service"
 
     def line(self, turn: int) -> Line:
-        """The Service."""
+        """Return the event that deletes a Service."""
         number = turn % (self.scale.services // 2)
         return Kind.SERVICE, watch_line(objects.service(number), "DELETED")
 
@@ -151,5 +151,5 @@ ALL: tuple[type[Change], ...] = (Endpoint, WideEndpoint, NodePort, AddedService,
 
 
 def watch_line(obj: objects.Object, kind: str = "MODIFIED") -> bytes:
-    """An object as a watch sends it."""
+    """Encode an object as a watch event."""
     return msgspec.json.encode({"type": kind, "object": obj})

@@ -18,21 +18,21 @@ from bench import objects
 from bench.bed import Bed
 from tests.kernel.running import ROOT, RunningAgent
 
-#: The default of minSyncPeriod, in seconds; changes that are further apart have a sync each.
+#: The default minSyncPeriod in seconds. Changes that are further apart are synced separately.
 MIN_SYNC_PERIOD = 1.0
 _TICKS = os.sysconf("SC_CLK_TCK")
 _START_SECONDS = 180.0
-#: As in the image and the systemd unit.
+#: The malloc settings of the container image and the systemd unit.
 _TUNABLES = {
     "GLIBC_TUNABLES": "glibc.malloc.mmap_threshold=2097152:glibc.malloc.trim_threshold=1048576"
 }
 
 
 class Cluster:
-    """A made-up cluster's API server in a namespace, and the daemon on it once somebody asks."""
+    """A namespace with a fake API server for a generated cluster. The agent starts on demand."""
 
     def __init__(self, services: int, endpoints: int, backend: str = "nft") -> None:
-        """Start the server, and do not wait for it."""
+        """Start the API server without waiting for it."""
         self._backend = backend
         self._stack = contextlib.ExitStack()
         self.bed = self._stack.enter_context(Bed(Backend.NFT))
@@ -48,7 +48,7 @@ class Cluster:
 
     @functools.cached_property
     def url(self) -> str:
-        """The server's address; it serves."""
+        """The URL of the API server. Blocks until the server is ready."""
         line = self._server.stdout.readline() if self._server.stdout else ""
         if not line:
             raise RuntimeError("the API server has ended")
@@ -56,13 +56,13 @@ class Cluster:
 
     @property
     def kubeconfig(self) -> Path:
-        """A kubeconfig for the server, which serves."""
+        """The path of the kubeconfig. Blocks until the API server is ready."""
         if not self.url:
             raise RuntimeError("the API server has no address")
         return self._kubeconfig
 
     def launch(self) -> RunningAgent:
-        """Start the daemon, and do not wait for it."""
+        """Start the agent without waiting for it."""
         if self._agent is None:
             self._agent = self._made()
             self._stack.callback(self._agent.close)
@@ -70,13 +70,13 @@ class Cluster:
         return self._agent
 
     def agent(self) -> RunningAgent:
-        """The daemon, from when its first sync is accepted."""
+        """Start the agent if necessary, and return it after its first sync."""
         agent = self.launch()
         agent.wait_ready(_START_SECONDS)
         return agent
 
     def restart(self) -> RunningAgent:
-        """Another daemon in place of the one that runs."""
+        """Replace the running agent with a new process."""
         if self._agent is not None:
             self._agent.close()
         self._agent = None
@@ -97,12 +97,12 @@ class Cluster:
         )
 
     def close(self) -> None:
-        """End all."""
+        """Stop the agent and the API server, and delete the namespace."""
         self._stack.close()
 
 
 class Clusters:
-    """Clusters by their size, for all that measure in them; a context manager."""
+    """A context manager that shares one cluster of each size between benchmarks."""
 
     def __init__(self) -> None:
         self._made: dict[tuple[int, int], Cluster] = {}
@@ -114,33 +114,33 @@ class Clusters:
         self.close()
 
     def of(self, services: int, endpoints: int) -> Cluster:
-        """The one with so many Services of so many endpoints."""
+        """Return the cluster of the given size, and create it on first use."""
         size = services, endpoints
         if size not in self._made:
             self._made[size] = Cluster(services, endpoints)
         return self._made[size]
 
     def close(self) -> None:
-        """End them; whoever asks afterwards gets new ones."""
+        """Close all clusters. Later calls of ``of`` create new clusters."""
         for cluster in self._made.values():
             cluster.close()
         self._made.clear()
 
 
 def pid_of(agent: RunningAgent) -> int:
-    """Its process id."""
+    """Return the process ID of the agent."""
     if agent.process is None:
         raise RuntimeError("the agent was not started")
     return agent.process.pid
 
 
 def resident(agent: RunningAgent) -> float:
-    """Resident memory in MB of 2^20 bytes."""
+    """Return the resident memory of the agent in MiB."""
     return _status(agent, "VmRSS")
 
 
 def peak(agent: RunningAgent) -> float:
-    """The most that was ever resident, in MB of 2^20 bytes."""
+    """Return the peak resident memory of the agent in MiB."""
     return _status(agent, "VmHWM")
 
 
@@ -151,24 +151,24 @@ def _status(agent: RunningAgent, name: str) -> float:
 
 
 def cpu(agent: RunningAgent) -> float:
-    """Seconds that it and its children that ended have computed so far (proc(5))."""
+    """Return the CPU seconds of the agent and its exited child processes (proc(5))."""
     text = Path(f"/proc/{pid_of(agent)}/stat").read_text("utf-8")
     fields = text.rpartition(")")[2].split()
     return sum(map(int, fields[11:15])) / _TICKS
 
 
 class Writer:
-    """Replaces slices in the API server, over one connection, from inside of the namespace."""
+    """An API client that replaces EndpointSlices over one connection. Use it in the namespace."""
 
     def __init__(self, url: str) -> None:
         address = urlsplit(url)
         self._connection = http.client.HTTPConnection(str(address.hostname), address.port or 80)
 
     def put(self, endpoint_slice: objects.Object) -> None:
-        """Replace one.
+        """Replace an EndpointSlice.
 
         Raises:
-            RuntimeError: the server refused.
+            RuntimeError: the API server rejected the request.
         """
         meta = endpoint_slice["metadata"]
         path = (
@@ -176,11 +176,11 @@ class Writer:
             f"/endpointslices/{meta['name']}"
         )
         self._connection.request("PUT", path, json.dumps(endpoint_slice))
-        with self._connection.getresponse() as answer:
-            answer.read()
-            if answer.status != http.client.OK:
-                raise RuntimeError(f"PUT {path} was answered with {answer.status}")
+        with self._connection.getresponse() as response:
+            response.read()
+            if response.status != http.client.OK:
+                raise RuntimeError(f"PUT {path} was answered with {response.status}")
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._connection.close()

@@ -1,9 +1,10 @@
 """Measure one change, from its watch event until the kernel accepts the rules.
 
-The event is the bytes of a line of a watch; decoding is part of it. In turns with it, the bare
-tool restores the balancing chain of a Service like the changed one, with the same rules as
-before. Compared is the CPU of both with their children (see ``bench.timing``); what passed is in
-the notes. The agent's own share is what it computes up to where the restore begins.
+The measurement includes decoding the event. Each change alternates with a bare restore that
+rewrites the unchanged KUBE-SVC chain of a comparable Service. The results compare CPU time,
+including child processes (see ``bench.timing``). The notes show the elapsed time.
+
+The agent's own share is its CPU time before the restore starts.
 """
 
 from __future__ import annotations
@@ -31,27 +32,27 @@ if TYPE_CHECKING:
     from bench.scale import Scale
 
 _MILLI = 1000.0
-#: Turns that do not count: everything is loaded in them.
+#: Number of warm-up iterations, whose results are discarded.
 _WARM = 2
 _MEDIAN, _P99, _LEGACY = 1.5, 3.0, 1.1
 
 
 class Took(NamedTuple):
-    """Milliseconds: computed, children included, and passed."""
+    """CPU time (including child processes) and elapsed time, in milliseconds."""
 
     cpu: float
     wall: float
 
 
 class Pair(NamedTuple):
-    """A change, and the bare restore that took its turn."""
+    """The times of one change by the agent and of the bare restore that followed it."""
 
     ours: Took
     bare: Took
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
-    """All of target 2."""
+    """Measure every kind of change on nft, an endpoint change on legacy, and the agent's share."""
     with Bed(Backend.NFT) as bed, running(bed.kernel, Backend.NFT) as agent:
         bed.call(agent.list_all, scale.services, scale.endpoints)
         for kind in changes.ALL:
@@ -67,92 +68,92 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
 def _compare(
     scale: Scale, bed: Bed, agent: InProcess, change: Change, samples: int
 ) -> Sequence[Figure]:
-    """A change and a bare restore, in turns."""
+    """Compare a change with a bare restore, alternating between the two."""
     for line in change.before():
         agent.take_in(line)
     agent.settle()
     turns = itertools.count()
     for _ in range(_WARM):
         _pair(bed, agent, change, next(turns))
-    found: list[Pair] = []
+    pairs: list[Pair] = []
 
     def more() -> None:
-        found.extend(_pair(bed, agent, change, next(turns)) for _ in range(samples))
+        pairs.extend(_pair(bed, agent, change, next(turns)) for _ in range(samples))
 
     more()
-    return settled(lambda: list(_judged(scale, bed.backend, change, found)), more, scale.again)
+    return settled(lambda: list(_judged(scale, bed.backend, change, pairs)), more, scale.again)
 
 
 def _pair(bed: Bed, agent: InProcess, change: Change, turn: int) -> Pair:
     line = change.line(turn)
-    ours = _took(lambda: _take(agent, line))
+    agent_time = _took(lambda: _take(agent, line))
     text = _chain(agent, change.written(turn))
-    return Pair(ours, _took(lambda: bed.bare(text)))
+    return Pair(agent_time, _took(lambda: bed.bare(text)))
 
 
 def _took(function: Callable[[], object]) -> Took:
     children, own, wall = children_cpu(), time.process_time(), time.perf_counter()
     function()
-    passed, computed = time.perf_counter() - wall, time.process_time() - own
-    return Took((children_cpu() - children + computed) * _MILLI, passed * _MILLI)
+    elapsed, own_cpu = time.perf_counter() - wall, time.process_time() - own
+    return Took((children_cpu() - children + own_cpu) * _MILLI, elapsed * _MILLI)
 
 
 def _judged(scale: Scale, backend: Backend, change: Change, pairs: list[Pair]) -> Iterator[Figure]:
-    ours, bare = [pair.ours.cpu for pair in pairs], [pair.bare.cpu for pair in pairs]
-    passed = [pair.ours.wall for pair in pairs], [pair.bare.wall for pair in pairs]
+    agent_cpu, bare_cpu = [pair.ours.cpu for pair in pairs], [pair.bare.cpu for pair in pairs]
+    elapsed = [pair.ours.wall for pair in pairs], [pair.bare.wall for pair in pairs]
     details = {
         name: {f"p{p}": percentile(values, p) for p in (10, 50, 90, 99)}
         for name, values in (
-            ("ours", ours),
-            ("bare", bare),
-            ("ours passed", passed[0]),
-            ("bare passed", passed[1]),
+            ("ours", agent_cpu),
+            ("bare", bare_cpu),
+            ("ours passed", elapsed[0]),
+            ("bare passed", elapsed[1]),
         )
     }
-    of = (
+    label = (
         f"one {change.name}, {backend.value}, {scale.services} x {scale.endpoints}, over a bare one"
     )
     limit = _MEDIAN if backend is Backend.NFT else _LEGACY
     yield Figure(
-        f"{of}, median",
-        median([mine / other for mine, other in zip(ours, bare, strict=True)]),
+        f"{label}, median",
+        median([agent_ms / bare_ms for agent_ms, bare_ms in zip(agent_cpu, bare_cpu, strict=True)]),
         "x",
         limit,
-        note=f"{median(ours):.1f} ms of CPU over {median(bare):.1f} ms;"
-        f" {median(passed[0]):.0f} ms passed over {median(passed[1]):.0f} ms",
+        note=f"{median(agent_cpu):.1f} ms of CPU over {median(bare_cpu):.1f} ms;"
+        f" {median(elapsed[0]):.0f} ms passed over {median(elapsed[1]):.0f} ms",
         details=details,
     )
     if backend is Backend.NFT and isinstance(change, changes.Endpoint):
-        high, other = percentile(ours, 99), percentile(bare, 99)
-        note = f"{high:.1f} ms of CPU over {other:.1f} ms"
-        yield Figure(f"{of}, p99", high / other, "x", _P99, note=note, details=details)
+        agent_p99, bare_ms = percentile(agent_cpu, 99), percentile(bare_cpu, 99)
+        note = f"{agent_p99:.1f} ms of CPU over {bare_ms:.1f} ms"
+        yield Figure(f"{label}, p99", agent_p99 / bare_ms, "x", _P99, note=note, details=details)
 
 
 def _take(agent: InProcess, line: Line) -> float:
-    """Take in a line of a watch; milliseconds computed up to the beginning of its restore."""
+    """Process a watch event. Return the CPU milliseconds until its restore starts."""
     agent.kernel.began = 0.0
-    computed = time.thread_time()
-    found = read_line(*line)
-    if found.event is None:
+    cpu_start = time.thread_time()
+    decoded = read_line(*line)
+    if decoded.event is None:
         raise RuntimeError("the line holds no event")
-    agent.handle(found.event)
+    agent.handle(decoded.event)
     if not agent.kernel.began:
         raise RuntimeError("a change led to no restore")
-    return (agent.kernel.began - computed) * _MILLI
+    return (agent.kernel.began - cpu_start) * _MILLI
 
 
 def _chain(agent: InProcess, service: str) -> str:
-    """Restore input that writes the balancing chain of a Service as it is."""
+    """Return restore input that rewrites the KUBE-SVC chain of a Service unchanged."""
     rules = agent.syncer.rules
     key = next(k for k in rules.services if k.name == service)
-    own = dict(iter_chains(rules.services[key]))
-    chain = next(chain for chain in own if chain.startswith("KUBE-SVC-"))
-    lines = [f"-A {chain} {text}" for text in own[chain]]
+    service_chains = dict(iter_chains(rules.services[key]))
+    chain = next(chain for chain in service_chains if chain.startswith("KUBE-SVC-"))
+    lines = [f"-A {chain} {text}" for text in service_chains[chain]]
     return "\n".join(["*nat", f":{chain} - [0:0]", *lines, "COMMIT", ""])
 
 
 def _shares(scale: Scale) -> Iterator[Figure]:
-    """The agent's own share, for few and for many Services, in turns."""
+    """Measure the agent's own CPU time per change, alternating between two cluster sizes."""
     few, many = scale.python
     sizes = [dataclasses.replace(scale, services=services) for services in scale.python]
     with running(NoKernel(), Backend.NFT) as small, running(NoKernel(), Backend.NFT) as large:
@@ -167,17 +168,17 @@ def _shares(scale: Scale) -> Iterator[Figure]:
                     agent.take_in(line)
                 agent.settle()
             turns = min(scale.turns, few // 2)
-            taken = [
+            samples = [
                 [_take(agent, change.line(turn)) for agent, change in cases]
                 for turn in range(turns)
             ][_WARM:]
-            before, share = (median(values) for values in zip(*taken, strict=True))
-            of = f"one {kind.name}, event in to restore input out"
-            yield Figure(f"{of}, {many} Services", share, "ms", kind.share)
+            baseline, share = (median(values) for values in zip(*samples, strict=True))
+            label = f"one {kind.name}, event in to restore input out"
+            yield Figure(f"{label}, {many} Services", share, "ms", kind.share)
             yield Figure(
                 f"the same over that at {few} Services",
-                share / before,
+                share / baseline,
                 "x",
                 kind.growth,
-                note=f"{share:.2f} ms over {before:.2f} ms",
+                note=f"{share:.2f} ms over {baseline:.2f} ms",
             )

@@ -1,4 +1,4 @@
-"""Measured values with their limits, and how both are printed."""
+"""Benchmark results with their limits, and their output as a table and as JSON."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ if TYPE_CHECKING:
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """One measured number.
+    """One benchmark result.
 
     Attributes:
-        name: what was measured.
-        value: the number, in ``unit``.
-        unit: of value and target; ``x`` for a ratio.
-        target: what it is held against; None for a number that is only reported.
-        least: it must be at least the target; else at most.
-        note: what stands behind it, or how the target was adapted.
-        details: raw numbers, for whoever wants to look closer.
+        name: the label in the result table.
+        value: the measured value, in ``unit``.
+        unit: the unit of the value and the target, or ``x`` for a ratio.
+        target: the limit for the value, or None if the value is only reported.
+        least: True if the target is a minimum, False if it is a maximum.
+        note: the underlying measurements, or how the target was scaled.
+        details: raw measurements for the JSON file.
     """
 
     name: str
@@ -39,47 +39,47 @@ class Figure(msgspec.Struct, frozen=True):
 
     @property
     def ratio(self) -> float | None:
-        """Value over target: at most 1 is held; for ``least`` it is the target over the value."""
+        """The value divided by the target, inverted for a minimum. Above 1 is a miss."""
         if not self.target or not self.value:
             return None
         return self.target / self.value if self.least else self.value / self.target
 
     @property
     def verdict(self) -> str:
-        """``held``, ``MISSED``, or nothing if there is no target."""
+        """``held``, ``MISSED``, or an empty string if there is no target."""
         if self.target is None:
             return ""
-        held = self.value >= self.target if self.least else self.value <= self.target
-        return "held" if held else "MISSED"
+        is_met = self.value >= self.target if self.least else self.value <= self.target
+        return "held" if is_met else "MISSED"
 
 
 def settled(
     judge: Callable[[], Sequence[Figure]], more: Callable[[], object], times: int
 ) -> Sequence[Figure]:
-    """Figures of what was measured; as long as one misses, more is measured, up to so many times.
+    """Return the results of ``judge``. While one misses, call ``more``, at most ``times`` times.
 
-    All samples count in the end. What is near its target on a noisy machine gets more of them,
-    and what is far from it misses with all of them.
+    No sample is discarded. More samples reduce the noise in a value near its target. A value far
+    beyond its target still misses.
     """
-    found = judge()
+    results = judge()
     for _ in range(times):
-        if all(figure.verdict != "MISSED" for figure in found):
+        if all(figure.verdict != "MISSED" for figure in results):
             break
         more()
-        found = judge()
-    return found
+        results = judge()
+    return results
 
 
 _COLUMNS = (64, 11, 12, 5, 6)
 
 
 def head(out: TextIO) -> None:
-    """Print the head of the table."""
+    """Print the table header."""
     _row(out, "figure", "measured", "target", "ratio", "", "")
 
 
 def show(figure: Figure, out: TextIO) -> None:
-    """Print one line."""
+    """Print one result as a table row."""
     target = ""
     if figure.target is not None:
         target = f"{'>=' if figure.least else '<='} {_number(figure.target)} {figure.unit}".rstrip()
@@ -102,7 +102,7 @@ def _number(value: float) -> str:
 
 
 def machine() -> dict[str, Any]:
-    """What it was measured on."""
+    """Return the kernel version, Python version, core count and load of this machine."""
     return {
         "kernel": platform.release(),
         "python": platform.python_version(),
@@ -112,7 +112,7 @@ def machine() -> dict[str, Any]:
 
 
 def write(path: Path, figures: Sequence[Figure], scale: Scale, iptables: str) -> None:
-    """Write everything as JSON."""
+    """Write the results and the conditions of the run to a JSON file."""
     document = {
         "at": dt.datetime.now(dt.UTC).isoformat(timespec="seconds"),
         "machine": machine() | {"iptables": iptables},

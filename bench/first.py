@@ -1,10 +1,12 @@
 """Measure the first full sync of a node, and a full sync over existing rules.
 
-Compared by CPU (see ``bench.timing``): ours from compiled rules that are ready to be written (what
-it takes to get there is target 4's) to what the kernel accepted, and the bare tool from the text
-that is there. The yardstick on nft is one text with everything, as kube-proxy would write it: on
-nft itself, and at a size where that does not end, on legacy. Legacy is held against the bare
-restore of the very text that the agent writes, whose order the tool likes better.
+The results compare CPU time (see ``bench.timing``). The agent is measured from compiled rules until
+the kernel accepts them; ``bench.startup`` measures the compilation. A bare restore gets prepared
+input.
+
+The baseline for nft is one restore of all rules in kube-proxy's order. At the full size it runs on
+legacy, because it takes too long on nft. The baseline for legacy is a bare restore of the agent's
+own input, whose order is faster to restore.
 """
 
 from __future__ import annotations
@@ -28,21 +30,27 @@ if TYPE_CHECKING:
     from bench.scale import Scale
 
 
-#: First syncs on nft by the number of Services, and full ones over their rules. What others need to
-#: write all the same counts with them.
+#: Times on nft by number of Services: first syncs, and full syncs over existing rules.
+#: ``bench.audit`` runs the same syncs and adds its samples.
 FIRST: defaultdict[int, list[Spent]] = defaultdict(list)
 AGAIN: defaultdict[int, list[Spent]] = defaultdict(list)
 
 
 class Written(NamedTuple):
-    """What a first sync took, and a full one over its rules."""
+    """The times of a first sync and of a full sync over its rules."""
 
     first: Spent
     again: Spent
 
 
 class Legacy(NamedTuple):
-    """What a first sync took, and bare restores: of its text, and of kube-proxy's."""
+    """Times on the legacy backend.
+
+    Attributes:
+        ours: the agent's first sync.
+        same: a bare restore of the agent's input.
+        theirs: a bare restore in kube-proxy's order.
+    """
 
     ours: Spent
     same: Spent
@@ -50,24 +58,24 @@ class Legacy(NamedTuple):
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
-    """All of target 1."""
+    """Measure how full syncs scale, and compare them with bare restores on both backends."""
     size = f"{scale.services} x {scale.endpoints}"
     yield _growth(scale)
     yield _against_single(scale)
     figure, legacy = _legacy(scale)
     yield figure
     first, again = _nft(scale.services, scale.endpoints, scale.runs)
-    more = "; 4.65 x at 5000, where legacy takes ten times as long" if scale.quick else ""
-    for text, bare, target in (
+    hint = "; 4.65 x at 5000, where legacy takes ten times as long" if scale.quick else ""
+    for order, bare, target in (
         ("in kube-proxy's order", legacy.theirs, scale.legacy_times),
         ("in our order", legacy.same, None),
     ):
         yield Figure(
-            f"first sync, nft, {size}, over legacy {text}",
+            f"first sync, nft, {size}, over legacy {order}",
             first.cpu / bare.cpu,
             "x",
             target,
-            note=f"{first.cpu:.2f} s of CPU over {bare.cpu:.2f} s; {first.wall:.2f} s passed{more}",
+            note=f"{first.cpu:.2f} s of CPU over {bare.cpu:.2f} s; {first.wall:.2f} s passed{hint}",
             details=_details(ours=first, bare=bare),
         )
     yield Figure(
@@ -82,28 +90,28 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
 
 def _against_single(scale: Scale) -> Figure:
     size = f"{scale.single} x {scale.endpoints}"
-    ours = _nft(scale.single, scale.endpoints, scale.runs).first
+    first_sync = _nft(scale.single, scale.endpoints, scale.runs).first
     text = _as_kube_proxy(scale.single, scale.endpoints)
     with Bed(Backend.NFT) as bed:
-        ended, single = bed.call(spend, lambda: _ends(bed, text), tidy=False)
-    note = f"{single.cpu:.1f} s of CPU over {ours.cpu:.2f} s"
-    if not ended:
+        has_finished, single = bed.call(spend, lambda: _ends(bed, text), tidy=False)
+    note = f"{single.cpu:.1f} s of CPU over {first_sync.cpu:.2f} s"
+    if not has_finished:
         note += f"; it did not end in {TIMEOUT:.0f} s"
     if scale.quick:
         note += "; 9.7 x at 2000, where one takes 6 times as long"
     return Figure(
         f"first sync, nft, {size}, times faster than one restore",
-        single.cpu / ours.cpu,
+        single.cpu / first_sync.cpu,
         "x",
         scale.single_times,
         least=True,
         note=note,
-        details=_details(ours=ours, single=single),
+        details=_details(ours=first_sync, single=single),
     )
 
 
 def _ends(bed: Bed, text: str) -> bool:
-    """Restore with the bare tool; tells whether it ended in time."""
+    """Run a bare restore. Return False if it times out."""
     try:
         bed.bare(text)
     except ToolTimeoutError:
@@ -113,18 +121,18 @@ def _ends(bed: Bed, text: str) -> bool:
 
 @functools.cache
 def _as_kube_proxy(services: int, endpoints: int) -> str:
-    """All rules in one text: the flat layout, in kube-proxy's order."""
+    """Return restore input with all rules, in kube-proxy's flat layout and order."""
     rules, state = RuleSet(VIEW), store(services, endpoints)
     rules.update(state, state)
     return one_restore(rules)
 
 
 def _legacy(scale: Scale) -> tuple[Figure, Legacy]:
-    """Ours against its own text, and the best of each; ours and both bare restores in turns."""
-    found = [_written_in_turns(scale) for _ in range(scale.legacy_runs)]
+    """Compare a first sync on legacy with a bare restore. Also return the fastest times."""
+    samples = [_written_in_turns(scale) for _ in range(scale.legacy_runs)]
 
     def best() -> Legacy:
-        return Legacy(*[min(some, key=_cpu) for some in zip(*found, strict=True)])
+        return Legacy(*[min(times, key=_cpu) for times in zip(*samples, strict=True)])
 
     def judge() -> list[Figure]:
         legacy = best()
@@ -136,7 +144,7 @@ def _legacy(scale: Scale) -> tuple[Figure, Legacy]:
         ratio = legacy.ours.cpu / legacy.same.cpu
         return [Figure(name, ratio, "x", scale.bare_times, note=note, details=details)]
 
-    [figure] = settled(judge, lambda: found.append(_written_in_turns(scale)), scale.again)
+    [figure] = settled(judge, lambda: samples.append(_written_in_turns(scale)), scale.again)
     return figure, best()
 
 
@@ -146,26 +154,26 @@ def _written_in_turns(scale: Scale) -> Legacy:
         kernel = Recording(bed.kernel)
         agent = syncer(kernel, Backend.LEGACY)
         agent.prepare(state)
-        ours = bed.call(spend, lambda: agent.sync(state))[1]
+        first_sync = bed.call(spend, lambda: agent.sync(state))[1]
     texts = "".join(kernel.texts), _as_kube_proxy(scale.services, scale.endpoints)
-    return Legacy(ours, *[_bare(Backend.LEGACY, text) for text in texts])
+    return Legacy(first_sync, *[_bare(Backend.LEGACY, text) for text in texts])
 
 
 def _bare(backend: Backend, text: str) -> Spent:
-    """The bare tool in an empty kernel."""
+    """Measure a bare restore in an empty namespace."""
     with Bed(backend) as bed:
         return bed.call(spend, lambda: bed.bare(text), tidy=False)[1]
 
 
 def _nft(services: int, endpoints: int, runs: int) -> Written:
-    """The best first sync of so many or more, and the best full one over what one wrote."""
+    """Return the fastest first sync and the fastest later full sync of at least ``runs`` runs."""
     while len(AGAIN[services]) < runs:
         _run(services, endpoints)
     return Written(min(FIRST[services], key=_cpu), min(AGAIN[services], key=_cpu))
 
 
 def _run(services: int, endpoints: int, *, again: bool = True) -> Spent:
-    """One first sync, and a full one over its rules."""
+    """Record and return the time of a first sync. With ``again``, also record a second sync."""
     state = store(services, endpoints)
     with Bed(Backend.NFT) as bed:
         agent = syncer(bed.kernel, Backend.NFT)
@@ -173,15 +181,16 @@ def _run(services: int, endpoints: int, *, again: bool = True) -> Spent:
         first = bed.call(spend, lambda: agent.sync(state))[1]
         FIRST[services].append(first)
         if again:
-            over = bed.call(spend, lambda: agent.sync(state, full=True))[1]
-            AGAIN[services].append(over)
+            resync = bed.call(spend, lambda: agent.sync(state, full=True))[1]
+            AGAIN[services].append(resync)
     return first
 
 
 def _growth(scale: Scale) -> Figure:
-    """A large one over as many small ones as make up its size, half of them before and half behind.
+    """Compare one large first sync with several small syncs of the same total size.
 
-    What the machine shares with others makes it slower or faster for minutes.
+    The speed of a shared machine varies over minutes. So half of the small syncs run before the
+    large sync, and half after it.
     """
     few, many = scale.growth
     halves = many // few // 2
@@ -195,7 +204,7 @@ def _growth(scale: Scale) -> Figure:
         "x",
         1.5,
         note=f"{mean:.2f} s of CPU in the mean of {len(small)}, then {large.cpu:.2f} s",
-        details=_details(large=large) | {"small": [one.cpu for one in small]},
+        details=_details(large=large) | {"small": [sample.cpu for sample in small]},
     )
 
 
@@ -204,4 +213,4 @@ def _cpu(spent: Spent) -> float:
 
 
 def _details(**spent: Spent) -> dict[str, Any]:
-    return {name: one._asdict() for name, one in spent.items()}
+    return {name: sample._asdict() for name, sample in spent.items()}

@@ -44,16 +44,16 @@ _FACTS = KernelFacts(addresses=(f"{objects.NODE_IP}/24",))
 
 
 class InProcess:
-    """A controller of one family that syncs at once whenever something changes.
+    """An IPv4 controller that syncs every change immediately.
 
     Attributes:
-        kernel: records what is restored.
+        kernel: records the restore inputs.
         syncer: writes the rules.
-        controller: it.
+        controller: handles events and runs syncs.
     """
 
     def __init__(self, kernel: Kernel, backend: Backend, layout: Layout = "auto") -> None:
-        """Nothing is written before ``list_all``."""
+        """Build the controller. It writes no rules before ``list_all``."""
         families = (Family.V4,)
         metrics = Metrics(families)
         self._ports = HealthCheckServer(lambda: True, lambda _port, _reason: None)
@@ -69,7 +69,7 @@ class InProcess:
         )
         self.kernel = Recording(kernel)
         self.syncer = syncer(self.kernel, backend, layout)
-        # A change that meets an audit waits for it; audits are measured apart.
+        # An audit would delay the measured change. bench.audit measures audits separately.
         periods = SyncPeriods(min_period=0.0, audit_period=_NEVER, full_period=_NEVER)
         scheduler = SyncScheduler(periods, time.monotonic, lambda: 0.0)
         triggers, takeover = PendingTriggerTimes(time.time()), Takeover(FakeLeftovers())
@@ -84,46 +84,46 @@ class InProcess:
         )
 
     def list_all(self, services: int, endpoints: int) -> None:
-        """Take in the made-up cluster, and write it."""
+        """Load the generated cluster and sync its rules."""
         node = decode(Kind.NODE, msgspec.json.encode(objects.node()))
         if not isinstance(node, Node):
             raise TypeError(node)
         self.handle(ListReplaced(Kind.NODE, (node,)))
-        listed, slices = objects.decoded(services, endpoints)
-        self.handle(ListReplaced(Kind.SERVICE, listed))
+        service_objects, slices = objects.decoded(services, endpoints)
+        self.handle(ListReplaced(Kind.SERVICE, service_objects))
         self.handle(ListReplaced(Kind.SLICE, slices))
 
     def start(self) -> None:
-        """Start the thread."""
+        """Start the health check server."""
         self._ports.start()
 
     def stop(self) -> None:
-        """End the thread."""
+        """Stop the health check server."""
         self._ports.stop()
 
     def take_in(self, line: tuple[Kind, bytes]) -> None:
-        """A line of a watch; nothing is written yet."""
-        found = read_line(*line)
-        if found.event is not None:
-            self.controller.handle(found.event)
+        """Handle a watch event without syncing."""
+        decoded = read_line(*line)
+        if decoded.event is not None:
+            self.controller.handle(decoded.event)
 
     def settle(self) -> None:
-        """Write what was taken in."""
+        """Sync the pending changes."""
         self.controller.step()
 
     def handle(self, event: Event) -> None:
-        """One event, and all that it leads to."""
+        """Handle an event and sync the resulting changes."""
         self.controller.handle(event)
         self.controller.step()
 
 
 @contextlib.contextmanager
 def running(kernel: Kernel, backend: Backend, layout: Layout = "auto") -> Iterator[InProcess]:
-    """A controller whose log goes nowhere, with its thread for health check ports."""
+    """Yield a controller with a running health check server. Its log is discarded."""
     logs.setup("json", stream=io.StringIO())
-    made = InProcess(kernel, backend, layout)
-    made.start()
+    agent = InProcess(kernel, backend, layout)
+    agent.start()
     try:
-        yield made
+        yield agent
     finally:
-        made.stop()
+        agent.stop()

@@ -1,7 +1,7 @@
 """Write all rules in one transaction, as kube-proxy does, for comparison.
 
-The order is kube-proxy's: Services as its map happens to give them, for each of them its chains
-and its rules one after the other, chain lines in front. So chain lines are in no order of names.
+kube-proxy iterates over a Go map, so its Services are in random order. The chain declarations come
+before the rules and are not sorted by name.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ _SEED = 1
 
 
 def one_restore(rules: RuleSet) -> str:
-    """Restore input with all rules of a rule set that is flat."""
+    """Return restore input with all rules of a rule set in the flat layout."""
     services = [port for ports in rules.services.values() for port in ports.values()]
-    random.Random(_SEED).shuffle(services)  # noqa: S311 (an order, the same in every run)
-    own = {chain for port in services for chain, _ in port.chains}
+    random.Random(_SEED).shuffle(services)  # noqa: S311 (reproducible order)
+    service_chains = {chain for port in services for chain, _ in port.chains}
     lines: list[str] = []
     for table, chains in rules.tables().items():
-        shared = {chain: texts for chain, texts in chains.items() if chain not in own}
+        shared = {chain: texts for chain, texts in chains.items() if chain not in service_chains}
         lines += [f"*{table}", *(f":{chain} - [0:0]" for chain in shared)]
         if table == "nat":
             lines += [f":{chain} - [0:0]" for port in services for chain, _ in port.chains]

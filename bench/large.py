@@ -1,7 +1,7 @@
-"""Measure 20,000 Services with five endpoints, and which costs grow faster than the cluster.
+"""Measure 20,000 Services with five endpoints, to find costs that grow faster than the cluster.
 
-Everything is measured at a quarter of the size as well; the figures say how much more than four
-times as much four times as many Services take. There are no targets: this is for looking.
+Each step is also measured with 5,000 Services. The notes compare the actual growth with the
+expected growth. This benchmark has no targets.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
 _SERVICES, _ENDPOINTS, _TIMES = 20_000, 5, 4
 _CHANGES, _ROUNDS = 5, 3
-#: Pods that no Service has; state is made once and used on both backends.
+#: Unused pod numbers. The counter is global because both backends share one cached store.
 _FRESH = itertools.count(_SERVICES * _ENDPOINTS)
 
 
 @dataclasses.dataclass(frozen=True)
 class _Taken:
-    """Seconds of CPU of each step."""
+    """The CPU time of each step in seconds."""
 
     compiled: float
     first: float
@@ -42,26 +42,26 @@ class _Taken:
 
 
 def measure(_scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
-    """Both sizes, on both backends."""
+    """Measure both cluster sizes on both backends."""
     for backend in Backend:
         small = _all_steps(backend, _SERVICES // _TIMES)
         large = _all_steps(backend, _SERVICES)
-        for what, name, grows in (
+        for step, name, grows in (
             ("compiled", "compiling", True),
             ("first", "first sync", True),
             ("again", "full sync over live rules", True),
             ("endpoint", "one endpoint", False),
             ("audit", "audit round, others write", True),
         ):
-            taken, before = getattr(large, what), getattr(small, what)
-            growth = taken / before / (_TIMES if grows else 1)
+            seconds, baseline = getattr(large, step), getattr(small, step)
+            growth = seconds / baseline / (_TIMES if grows else 1)
             yield Figure(
                 f"{name}, {backend.value}, {_SERVICES} x {_ENDPOINTS}, CPU",
-                taken,
+                seconds,
                 "s",
                 note=f"{growth:.2f} x what {'linear' if grows else 'no'} growth from"
-                f" {_SERVICES // _TIMES} Services ({before:.3g} s) would make it",
-                details={"growth": growth, "small": before},
+                f" {_SERVICES // _TIMES} Services ({baseline:.3g} s) would make it",
+                details={"growth": growth, "small": baseline},
             )
 
 

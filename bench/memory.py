@@ -20,7 +20,7 @@ _SMALL, _LARGE = 62.0, 150.0
 
 
 def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
-    """All of target 5."""
+    """Measure the resident memory after the first sync, in a small and in a large cluster."""
     cluster = clusters.of(scale.services, scale.endpoints)
     cluster.launch()
     agent = clusters.of(FEW, scale.endpoints).agent()
@@ -34,18 +34,18 @@ def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
     size = f"{scale.services} x {scale.endpoints}"
     agent = cluster.agent()
     note = f"peak {peak(agent):.0f} MB"
-    adapted = scale.note(_SMALL, _LARGE, "MB")
+    scaling_note = scale.note(_SMALL, _LARGE, "MB")
     yield Figure(
         f"resident after the first sync, {size}",
         resident(agent),
         "MB",
         scale.of(_SMALL, _LARGE),
-        note=f"{note}; {adapted}" if adapted else note,
+        note=f"{note}; {scaling_note}" if scaling_note else note,
     )
     if scale.quick:
         return
-    with contextlib.closing(Cluster(scale.services, scale.endpoints, NFTABLES)) as other:
-        nftables, iptables = resident(other.agent()), resident(agent)
+    with contextlib.closing(Cluster(scale.services, scale.endpoints, NFTABLES)) as nft_cluster:
+        nftables, iptables = resident(nft_cluster.agent()), resident(agent)
     name = f"resident, nftables mode over iptables mode, {size}"
     yield Figure(name, nftables / iptables, "x", 1.0, note=f"{nftables:.0f} MB")
     agent = cluster.restart()

@@ -1,7 +1,7 @@
-"""nftables mode: the first sync, one changed endpoint, and an audit.
+"""Measure nftables mode: the first sync, one changed endpoint, and an audit.
 
-Compared by CPU (see ``bench.timing``) with a bare ``nft -f`` of the same commands and with iptables
-mode on nft. Both modes compile the rules within the measured time.
+The results compare CPU time (see ``bench.timing``) with a bare ``nft -f`` of the same commands and
+with iptables mode on nft. Both modes compile the rules within the measured time.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from bench.scale import Scale
 
 _MILLI = 1000.0
-#: How many times as long as a bare nft: a sync of any kind, and one endpoint among many Services
-#: over one among few.
+#: Limits: any sync relative to a bare nft, and an endpoint change in a large cluster relative to a
+#: small cluster.
 _BARE, _GROWTH = 2.0, 1.5
-#: How many times faster than iptables mode: the first sync, and one endpoint.
+#: Minimum speedup over iptables mode, for the first sync and for an endpoint change.
 _FIRST, _CHANGE = 3.0, 10.0
-#: What does not depend on the number of Services of the latter, whose time in iptables mode does.
+#: The constant part of _CHANGE. The rest scales, because iptables mode slows with more Services.
 _FIXED = 2.0
 _AUDIT = 50.0
 
@@ -41,9 +41,9 @@ class Node:
     """
 
     def __init__(self, bed: Bed, writer: FamilySyncer, services: int, endpoints: int) -> None:
-        """Write the first rules."""
+        """Run and measure the first sync."""
         self._bed, self._writer = bed, writer
-        self._store = store.__wrapped__(services, endpoints)  # not the shared one: it changes
+        self._store = store.__wrapped__(services, endpoints)  # uncached: change() modifies it
         self._services, self._endpoints = services, endpoints
         self._turns = itertools.count()
         self.first = bed.call(spend, lambda: writer.sync(self._store))[1].cpu * _MILLI
@@ -59,23 +59,25 @@ class Node:
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
-    """Measure everything."""
+    """Compare nftables mode with its baselines, and measure how an endpoint change scales."""
     services, endpoints = scale.services, scale.endpoints
     few, many = (services // 5, services * 4)
-    with Bed(Backend.NFT) as bed, Bed(Backend.NFT) as empty, Bed(Backend.NFT) as other:
+    with Bed(Backend.NFT) as bed, Bed(Backend.NFT) as empty, Bed(Backend.NFT) as iptables_bed:
         writer, applied = nftables_syncer(bed)
         node = Node(bed, writer, services, endpoints)
         bare = _nft(empty, applied[0])
-        iptables = Node(other, syncer(other.kernel, Backend.NFT), services, endpoints)
+        iptables = Node(iptables_bed, syncer(iptables_bed.kernel, Backend.NFT), services, endpoints)
         size = f"nftables mode, {services} x {endpoints}"
         yield from _compared(f"first sync, {size}", node.first, bare, iptables.first, _FIRST)
-        found = [
+        change_samples = [
             (node.change(), _nft(bed, applied[-1]), iptables.change())
             for _ in range(scale.legacy_samples)
         ]
-        ours, bare, theirs = (median(values) for values in zip(*found, strict=True))
-        faster = scale.of(_FIXED, _CHANGE)
-        yield from _compared(f"one endpoint, {size}", ours, bare, theirs, faster)
+        nftables_ms, bare, iptables_ms = (
+            median(values) for values in zip(*change_samples, strict=True)
+        )
+        min_speedup = scale.of(_FIXED, _CHANGE)
+        yield from _compared(f"one endpoint, {size}", nftables_ms, bare, iptables_ms, min_speedup)
         audit = bed.call(spend, writer.audit)[1].cpu * _MILLI
         yield Figure(f"audit, {size}", audit, "ms", _AUDIT)
     with Bed(Backend.NFT) as small, Bed(Backend.NFT) as large:
@@ -100,29 +102,29 @@ def _nft(bed: Bed, commands: str) -> float:
     Raises:
         RuntimeError: nft rejected them.
     """
-    done, spent = bed.call(
+    result, spent = bed.call(
         spend, lambda: bed.runner.run(["nft", "-f", "-"], stdin=commands, timeout=TIMEOUT)
     )
-    if done.status:
-        raise RuntimeError(f"nft failed with status {done.status}: {done.err}")
+    if result.status:
+        raise RuntimeError(f"nft failed with status {result.status}: {result.err}")
     return spent.cpu * _MILLI
 
 
 def _compared(
-    name: str, ours: float, bare: float, iptables: float, faster: float
+    name: str, nftables: float, bare: float, iptables: float, min_speedup: float
 ) -> Iterator[Figure]:
     yield Figure(
         f"{name}, over bare nft",
-        ours / bare,
+        nftables / bare,
         "x",
         _BARE,
-        note=f"{ours:.0f} ms of CPU over {bare:.0f} ms",
+        note=f"{nftables:.0f} ms of CPU over {bare:.0f} ms",
     )
     yield Figure(
         f"{name}, iptables mode over it",
-        iptables / ours,
+        iptables / nftables,
         "x",
-        faster,
+        min_speedup,
         least=True,
-        note=f"{iptables:.0f} ms of CPU over {ours:.0f} ms",
+        note=f"{iptables:.0f} ms of CPU over {nftables:.0f} ms",
     )

@@ -1,7 +1,7 @@
 """A generated cluster, with objects as large as those of a real API server.
 
-What the agent does not read (managed fields, owners, references to pods) is there all the same:
-it has to be received and skipped.
+The objects include fields that the agent ignores, such as managedFields and targetRef. Receiving
+and skipping these fields takes time.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ Object = dict[str, Any]
 
 NODE = "node-1"
 NODE_IP = "192.0.2.10"
-#: Pods' addresses; the agent is told so.
+#: The pod address range, passed to the agent as --cluster-cidr.
 CLUSTER_CIDR = "10.128.0.0/9"
-#: A Service takes its turn among so many namespaces.
+#: Number of namespaces. Services are assigned to them round-robin.
 NAMESPACES = 40
-#: Where a flow to a Service goes to.
+#: The port and targetPort of every Service.
 PORT, TARGET_PORT = 80, 8080
 
 _FIRST_IP = ipaddress.IPv4Address("10.64.0.1")
@@ -34,27 +34,27 @@ _TIME = "2026-05-04T10:11:12Z"
 
 
 def namespace(number: int) -> str:
-    """Namespace of a Service."""
+    """Return the namespace of a Service."""
     return f"team-{number % NAMESPACES}"
 
 
 def name(number: int) -> str:
-    """Name of a Service."""
+    """Return the name of a Service."""
     return f"service-{number:05d}"
 
 
 def cluster_ip(number: int) -> str:
-    """Cluster IP of a Service."""
+    """Return the cluster IP of a Service."""
     return str(_FIRST_IP + number)
 
 
 def pod_ip(number: int) -> str:
-    """Address of a pod."""
+    """Return the IP address of a pod."""
     return str(_FIRST_POD + number)
 
 
 def service(number: int, *, node_port: int = 0, protocol: str = "TCP") -> Object:
-    """A ClusterIP Service with one port, or one with a node port."""
+    """Return a Service with one port: NodePort if ``node_port`` is set, otherwise ClusterIP."""
     ip = cluster_ip(number)
     port: Object = {"name": "http", "port": PORT, "protocol": protocol, "targetPort": TARGET_PORT}
     spec = {"type": "ClusterIP"}
@@ -87,13 +87,13 @@ def endpoint_slice(
     protocol: str = "TCP",
     part: int = 0,
 ) -> Object:
-    """The slice of a Service (the ``part``-th) with these pods, as of a change at ``changed``."""
-    of = name(number)
+    """Return EndpointSlice number ``part`` of a Service, with ``changed`` as its trigger time."""
+    service_name = name(number)
     meta = _metadata(
-        f"{of}-x7k{part}p",
+        f"{service_name}-x7k{part}p",
         namespace(number),
         {
-            "kubernetes.io/service-name": of,
+            "kubernetes.io/service-name": service_name,
             "endpointslice.kubernetes.io/managed-by": "endpointslice-controller.k8s.io",
         },
         "kube-controller-manager",
@@ -104,18 +104,18 @@ def endpoint_slice(
         "apiVersion": "discovery.k8s.io/v1",
         "metadata": meta,
         "addressType": "IPv4",
-        "endpoints": [_endpoint(of, namespace(number), pod) for pod in pods],
+        "endpoints": [_endpoint(service_name, namespace(number), pod) for pod in pods],
         "ports": [{"name": "http", "port": TARGET_PORT, "protocol": protocol}],
     }
 
 
 def pods_of(number: int, endpoints: int) -> range:
-    """The pods behind a Service; no two Services share one."""
+    """Return the pod numbers of a Service. No two Services share a pod."""
     return range(number * endpoints, (number + 1) * endpoints)
 
 
 def node() -> Object:
-    """The Node that the agent runs on."""
+    """Return the Node that the agent runs on."""
     return {
         "kind": "Node",
         "apiVersion": "v1",
@@ -126,37 +126,38 @@ def node() -> Object:
 
 
 def cluster(services: int, endpoints: int) -> Iterator[Object]:
-    """So many Services, each with a slice of so many endpoints."""
+    """Yield ``services`` Services, each with an EndpointSlice of ``endpoints`` endpoints."""
     for number in range(services):
         yield service(number)
         yield endpoint_slice(number, pods_of(number, endpoints))
 
 
 def decoded_service(obj: Object) -> Service:
-    """As it comes out of a watch."""
-    found = decode(Kind.SERVICE, msgspec.json.encode(obj))
-    if not isinstance(found, Service):
-        raise TypeError(found)
-    return found
+    """Decode a Service with the agent's watch decoder."""
+    decoded_object = decode(Kind.SERVICE, msgspec.json.encode(obj))
+    if not isinstance(decoded_object, Service):
+        raise TypeError(decoded_object)
+    return decoded_object
 
 
 def decoded_slice(obj: Object) -> EndpointSlice:
-    """As it comes out of a watch."""
-    found = decode(Kind.SLICE, msgspec.json.encode(obj))
-    if not isinstance(found, EndpointSlice):
-        raise TypeError(found)
-    return found
+    """Decode an EndpointSlice with the agent's watch decoder."""
+    decoded_object = decode(Kind.SLICE, msgspec.json.encode(obj))
+    if not isinstance(decoded_object, EndpointSlice):
+        raise TypeError(decoded_object)
+    return decoded_object
 
 
 @functools.lru_cache(maxsize=2)
 def decoded(
     services: int, endpoints: int, protocol: str = "TCP"
 ) -> tuple[tuple[Service, ...], tuple[EndpointSlice, ...]]:
-    """The made-up cluster as it comes out of lists; kept, since it takes seconds to make."""
+    """Return the decoded Services and EndpointSlices. Cached, because this takes seconds."""
     numbers = range(services)
     pods = (pods_of(number, endpoints) for number in numbers)
     slices = (
-        endpoint_slice(n, some, protocol=protocol) for n, some in zip(numbers, pods, strict=True)
+        endpoint_slice(n, pod_numbers, protocol=protocol)
+        for n, pod_numbers in zip(numbers, pods, strict=True)
     )
     return (
         tuple(decoded_service(service(n, protocol=protocol)) for n in numbers),
@@ -164,16 +165,18 @@ def decoded(
     )
 
 
-def _metadata(called: str, inside: str, labels: dict[str, str], manager: str) -> Object:
+def _metadata(
+    object_name: str, namespace_name: str, labels: dict[str, str], manager: str
+) -> Object:
     return {
-        "name": called,
-        "namespace": inside,
-        "uid": f"0b3d9c6e-52b1-4f0a-9d1e-{abs(hash(called)) % 16**12:012x}",
+        "name": object_name,
+        "namespace": namespace_name,
+        "uid": f"0b3d9c6e-52b1-4f0a-9d1e-{abs(hash(object_name)) % 16**12:012x}",
         "creationTimestamp": _TIME,
         "generation": 3,
         "labels": labels
-        | {"app.kubernetes.io/name": called, "app.kubernetes.io/managed-by": "Helm"},
-        "annotations": {"meta.helm.sh/release-name": called},
+        | {"app.kubernetes.io/name": object_name, "app.kubernetes.io/managed-by": "Helm"},
+        "annotations": {"meta.helm.sh/release-name": object_name},
         "managedFields": [
             {
                 "manager": manager,
@@ -190,7 +193,7 @@ def _metadata(called: str, inside: str, labels: dict[str, str], manager: str) ->
     }
 
 
-def _endpoint(of: str, inside: str, pod: int) -> Object:
+def _endpoint(service_name: str, namespace_name: str, pod: int) -> Object:
     return {
         "addresses": [pod_ip(pod)],
         "conditions": {"ready": True, "serving": True, "terminating": False},
@@ -198,8 +201,8 @@ def _endpoint(of: str, inside: str, pod: int) -> Object:
         "zone": f"zone-{pod % 3}",
         "targetRef": {
             "kind": "Pod",
-            "namespace": inside,
-            "name": f"{of}-6d4cf56db6-{pod:05x}",
+            "namespace": namespace_name,
+            "name": f"{service_name}-6d4cf56db6-{pod:05x}",
             "uid": f"7f1c2a44-9e0b-4c4e-8a57-{pod:012x}",
         },
     }

@@ -1,12 +1,12 @@
-"""Measure what a new connection costs, to a Service and to an address without one.
+"""Measure the CPU time of a new connection, to a Service and to other destinations.
 
-A UDP sender on the node opens one flow after the other, each from a socket of its own with one
-packet, which leaves towards a namespace that drops it. Measured is the sender's CPU for a flow,
-all the way through OUTPUT and POSTROUTING with connection tracking, in batches that take turns
-between a node with ten Services, one with many in kube-proxy's flat layout, and one
-with as many in a tree. The Services have one endpoint each: the lottery is the same in all.
-Compared are batches that took their turns together: a machine that others share is slower or
-faster for seconds.
+A sender on the node opens UDP flows, each with a new socket and one packet. Another namespace drops
+the packets. The sender's CPU time covers OUTPUT, POSTROUTING and connection tracking.
+
+Batches alternate between three nodes: ten Services, many Services in kube-proxy's flat layout, and
+many Services in a tree. Every Service has one endpoint, so endpoint selection costs the same on all
+nodes. Only batches of the same round are compared, because the speed of a shared machine varies
+within seconds.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ _FEW = 10
 _BATCH = 200
 _FIRST_PORT = 5000
 _MICRO = 1e6
-#: How many times the cost with ten Services a flow for no Service may have.
+#: Limit for a flow that matches no Service, relative to a node with ten Services.
 _MOST = 1.2
-#: The same for every flow in nftables mode, which finds all Services in one map.
+#: Limit for any flow in nftables mode (one map lookup), relative to a node with ten Services.
 _MOST_IN_MAP = 1.1
-#: Rounds that do not count.
+#: Number of warm-up rounds, whose results are discarded.
 _WARM = 2
 Target = tuple[str, int]
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
-    """All of target 6."""
+    """Measure each kind of flow on both iptables backends and in nftables mode."""
     for backend in (Backend.NFT, Backend.LEGACY):
         with contextlib.ExitStack() as stack:
             nodes = {
@@ -56,30 +56,30 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
                 "flat": stack.enter_context(_Sender(backend, scale.packets, "flat")),
                 "tree": stack.enter_context(_Sender(backend, scale.packets, "tree")),
             }
-            for what in _AIMS:
-                yield from _compare(scale, backend.value, what, nodes)
+            for kind in _AIMS:
+                yield from _compare(scale, backend.value, kind, nodes)
     with (
         _NftablesSender(Backend.NFT, _FEW, "auto") as few,
         _NftablesSender(Backend.NFT, scale.packets, "auto") as many,
     ):
-        for what in [name for name in _AIMS if name != _REJECTED]:
-            yield from _compare(scale, "nftables mode", what, {"few": few, "map": many})
+        for kind in [name for name in _AIMS if name != _REJECTED]:
+            yield from _compare(scale, "nftables mode", kind, {"few": few, "map": many})
 
 
-def _compare(scale: Scale, rules: str, what: str, nodes: dict[str, _Sender]) -> Iterator[Figure]:
-    """One kind of flow, on all nodes in turns."""
-    aim, most = _AIMS[what]
-    rounds = scale.rounds if most else scale.rounds // 2
-    found = [_round(turn, nodes, aim) for turn in range(rounds)][_WARM:]
-    targets = {"tree": most, "flat": None, "map": _MOST_IN_MAP}
+def _compare(scale: Scale, rules: str, kind: str, nodes: dict[str, _Sender]) -> Iterator[Figure]:
+    """Measure one kind of flow, alternating between the nodes."""
+    aim, tree_limit = _AIMS[kind]
+    rounds = scale.rounds if tree_limit else scale.rounds // 2
+    samples = [_round(turn, nodes, aim) for turn in range(rounds)][_WARM:]
+    targets = {"tree": tree_limit, "flat": None, "map": _MOST_IN_MAP}
 
     def more() -> None:
-        found.extend(_round(turn, nodes, aim) for turn in range(rounds))
+        samples.extend(_round(turn, nodes, aim) for turn in range(rounds))
 
     def judge() -> list[Figure]:
-        cost = {name: median([one[name] for one in found]) * _MICRO for name in nodes}
-        ratio = {name: median([one[name] / one["few"] for one in found]) for name in nodes}
-        name = f"flow {what}, {rules}, {scale.packets} over {_FEW} Services"
+        cost = {name: median([times[name] for times in samples]) * _MICRO for name in nodes}
+        ratio = {name: median([times[name] / times["few"] for times in samples]) for name in nodes}
+        name = f"flow {kind}, {rules}, {scale.packets} over {_FEW} Services"
         return [
             Figure(
                 f"{name}, {layout}",
@@ -97,9 +97,9 @@ def _compare(scale: Scale, rules: str, what: str, nodes: dict[str, _Sender]) -> 
 
 
 def _round(turn: int, nodes: dict[str, _Sender], aim: Callable[[int], Target]) -> dict[str, float]:
-    """A batch on each node, one right behind the other; seconds of CPU for a flow."""
+    """Send one batch on each node. Return the CPU seconds per flow, by node."""
     names = list(nodes)
-    random.Random(turn).shuffle(names)  # noqa: S311 (an order)
+    random.Random(turn).shuffle(names)  # noqa: S311 (reproducible order)
     return {name: nodes[name].send(aim) for name in names}
 
 
@@ -108,7 +108,7 @@ def _to_no_service(_services: int) -> Target:
 
 
 def _beside_a_service(services: int) -> Target:
-    """The address of a Service and another port: a tree is gone through down to a leaf."""
+    """Return a cluster IP with an unused port. The packet traverses the tree down to a leaf."""
     return _one_of_few(services), objects.PORT + 1
 
 
@@ -117,17 +117,17 @@ def _to_a_service(services: int) -> Target:
 
 
 def _to_any_service(services: int) -> Target:
-    """Every flow for another one: nothing of what it needs is in a cache."""
+    """Return the address of a random Service, whose rules are unlikely to be in a CPU cache."""
     return objects.cluster_ip(random.randrange(services)), objects.PORT  # noqa: S311 (load)
 
 
 def _one_of_few(services: int) -> str:
-    """The address of one of ten Services, spread over all: the same traffic on every node."""
+    """Return one of ten evenly spaced cluster IPs, so that all nodes get comparable traffic."""
     number = random.randrange(_FEW)  # noqa: S311 (load)
     return objects.cluster_ip(number * services // _FEW + number % (services // _FEW))
 
 
-#: By what is opened: where to, and what is asked of a tree.
+#: For each kind of flow: the function that selects a destination, and the limit for the tree.
 _AIMS: dict[str, tuple[Callable[[int], Target], float | None]] = {
     "for no Service": (_to_no_service, _MOST),
     "beside a Service": (_beside_a_service, _MOST),
@@ -136,12 +136,12 @@ _AIMS: dict[str, tuple[Callable[[int], Target], float | None]] = {
 }
 
 
-#: What nftables mode rejects.
+#: The kind of flow that nftables mode rejects.
 _REJECTED = "beside a Service"
 
 
 class _Sender(Bed):
-    """A node with rules, from which flows are opened."""
+    """A node that has Service rules and opens flows."""
 
     def __init__(self, backend: Backend, services: int, layout: Layout) -> None:
         super().__init__(backend)
@@ -168,21 +168,21 @@ class _Sender(Bed):
         return syncer(self.kernel, self.backend, self._layout)
 
     def _attach(self) -> None:
-        """Send everything to a namespace in which no rule is and nobody listens."""
+        """Route all traffic to a namespace without rules or listening sockets."""
         Namespace.create(self._sink.name)
         for command in (
             f"link add out type veth peer name in netns {self._sink.name}",
             f"address add {objects.NODE_IP}/24 dev out",
             "link set out arp off up",
-            "route add default via 192.0.2.1 dev out",  # one neighbour for all
+            "route add default via 192.0.2.1 dev out",  # needs only one neighbour entry
         ):
             self.namespace.run(["ip", *command.split()])
         self._sink.run(["ip", "link", "set", "in", "up"])
 
     def send(self, aim: Callable[[int], Target]) -> float:
-        """Open a batch of flows; seconds of CPU for each."""
-        work = [((objects.NODE_IP, next(self._ports)), aim(self._services)) for _ in range(_BATCH)]
-        return self.call(_open_flows, work)
+        """Open a batch of flows. Return the CPU seconds per flow."""
+        flows = [((objects.NODE_IP, next(self._ports)), aim(self._services)) for _ in range(_BATCH)]
+        return self.call(_open_flows, flows)
 
 
 class _NftablesSender(_Sender):
@@ -192,15 +192,15 @@ class _NftablesSender(_Sender):
         return nftables_syncer(self)[0]
 
 
-def _open_flows(work: list[tuple[Target, Target]]) -> float:
-    """A socket, its port, a packet and the end, for each."""
+def _open_flows(flows: list[tuple[Target, Target]]) -> float:
+    """Send one packet per flow from a new socket. Return the CPU seconds per flow."""
     gc.disable()
     try:
         began = time.thread_time()
-        for source, target in work:
+        for source, target in flows:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                 sock.bind(source)
                 sock.sendto(b"x", target)
-        return (time.thread_time() - began) / len(work)
+        return (time.thread_time() - began) / len(flows)
     finally:
         gc.enable()

@@ -1,16 +1,15 @@
-"""The sizes of a benchmark run, and the limits for its values.
+"""The sizes of a benchmark run, and the limits for its results.
 
-The targets are for 5,000 Services with ten endpoints. A quick run is smaller, so that it can be
-made all the time; where a target is an absolute number at 5,000, it is made smaller by what
-grows with the number of Services, and the rest is kept. ``Scale.of`` does that, and every figure
-of a quick run says so.
+The targets apply to 5,000 Services with ten endpoints each. A quick run uses fewer Services.
+``Scale.of`` then reduces the part of an absolute target that grows with the number of Services. The
+note of the result reports this scaling.
 """
 
 from __future__ import annotations
 
 import dataclasses
 
-#: The size that the targets are for.
+#: The cluster size that the targets apply to.
 SERVICES, ENDPOINTS = 5000, 10
 #: A full sync on nft also reads the hashes of all chains. That may add 1.5 s of CPU time to 2.75 s.
 _HASHES = 1.55
@@ -18,29 +17,29 @@ _HASHES = 1.55
 
 @dataclasses.dataclass(frozen=True)
 class Scale:
-    """Sizes of one run.
+    """The sizes and limits of one run.
 
     Attributes:
-        quick: it is the small one.
-        services: Services in most measurements.
-        endpoints: of each.
-        single: Services for the comparison with a single restore.
-        single_times: how many times faster than that a full sync must be.
-        legacy_times: how many times as long as a single restore on legacy it may take on nft.
-        bare_times: how many times as long as the bare restore of its text it may take on legacy.
-        growth: two numbers of Services, for how a full sync grows.
-        runs: first syncs on nft of which the best counts.
-        legacy_runs: likewise on legacy, each with both bare restores.
-        python: two numbers of Services, for how the agent's own share grows.
-        packets: Services for what a packet costs.
-        turns: measurements of the agent's own share of a change.
-        samples: pairs of measurements of one changed endpoint, on nft.
-        legacy_samples: likewise on legacy.
-        singles: changes with a sync of their own, of which the cheapest counts.
-        storm: events of a storm.
-        storm_seconds: over so long.
-        rounds: batches of new flows for each kind of packet.
-        again: how many times a figure that misses is measured on.
+        quick: True for ``--quick``.
+        services: number of Services in most benchmarks.
+        endpoints: number of endpoints per Service.
+        single: number of Services for the comparison with a single restore on nft.
+        single_times: minimum speedup of a first sync over a single restore on nft.
+        legacy_times: limit for a first sync on nft, relative to a single restore on legacy.
+        bare_times: limit for a first sync on legacy, relative to a bare restore of its input.
+        growth: two numbers of Services, to measure how a first sync scales.
+        runs: number of first syncs on nft. The fastest counts.
+        legacy_runs: number of first syncs on legacy, each with both bare restores.
+        python: two numbers of Services, to measure how the agent's own CPU time scales.
+        packets: number of Services in the packet benchmark.
+        turns: number of samples of the agent's own CPU time per change.
+        samples: number of sample pairs for an endpoint change on nft.
+        legacy_samples: number of samples for an endpoint change on legacy and in nftables mode.
+        singles: number of separately synced changes before the storm. The fastest counts.
+        storm: number of changes in the storm.
+        storm_seconds: duration of the storm.
+        rounds: number of batches for each kind of flow.
+        again: maximum number of extra measurements for a result that misses its target.
     """
 
     quick: bool
@@ -65,21 +64,20 @@ class Scale:
     again: int
 
     def of(self, fixed: float, whole: float) -> float:
-        """A target that is ``whole`` at 5,000 Services, of which ``fixed`` does not grow."""
+        """Scale a target that is ``whole`` at 5,000 Services and has a constant part ``fixed``."""
         return fixed + (whole - fixed) * self.services / SERVICES
 
     def note(self, fixed: float, whole: float, unit: str) -> str:
-        """Says how a target was adapted; empty at the size that it is for."""
+        """Describe how a target was scaled. Return an empty string at 5,000 Services."""
         if self.services == SERVICES:
             return ""
         return f"{whole:g} {unit} at {SERVICES}, of which {fixed:g} does not grow"
 
 
-#: A single restore grows with more than the square of its chains: from 2,000 Services to 1,000
-#: it gets about three times nearer to ours, so fifteen times faster becomes five. One on legacy
-#: takes eight to twelve times as long for five times as many, where ours takes five to six times:
-#: three becomes four and a half. Before a restore the agent reads three tables, each with a
-#: program: 5 to 10 ms that do not grow, of 0.2 s here.
+#: Three limits differ from FULL. single_times: a single restore grows more than quadratically, so
+#: the speedup falls from 15 at 2,000 Services to 5 at 1,000. legacy_times: with five times the
+#: Services, legacy takes 8 to 12 times as long and the agent 5 to 6 times, so 3 becomes 4.5.
+#: bare_times: the agent first reads three tables, which takes a constant 5 to 10 ms out of 0.2 s.
 QUICK = Scale(
     quick=True,
     services=1000,

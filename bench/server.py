@@ -1,7 +1,7 @@
-"""The fake API server with a made-up cluster, as a process of its own.
+"""Run the fake API server with a generated cluster in a separate process.
 
-``python -m bench.server SERVICES ENDPOINTS KUBECONFIG`` prints its address when it serves, and ends
-with its input.
+``python -m bench.server SERVICES ENDPOINTS KUBECONFIG`` prints its URL when it is ready. It exits
+when standard input is closed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from tests.fakes.apiserver import FakeAPIServer, write_kubeconfig
 
 
 def main() -> None:
-    """Serve until the end of the input."""
+    """Serve until standard input is closed."""
     services, endpoints, kubeconfig = sys.argv[1:]
     with FakeAPIServer() as server:
         server.put(objects.node(), *objects.cluster(int(services), int(endpoints)))

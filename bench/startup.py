@@ -1,8 +1,7 @@
 """Measure the time from the start of a process until the first rules are compiled.
 
-``python -m bench.startup KUBECONFIG`` lists and decodes through the official client, compiles, and
-prints how many seconds of CPU it took when the first restore would have begun. The imports are
-part of it.
+``python -m bench.startup KUBECONFIG`` lists the objects with the official client, decodes them and
+compiles the rules. It prints the CPU seconds used before the first restore, including imports.
 """
 
 from __future__ import annotations
@@ -31,22 +30,22 @@ if TYPE_CHECKING:
     from bench.daemon import Cluster, Clusters
     from bench.scale import Scale
 
-#: Seconds of CPU: for everything, and the part that is for a process with no Services.
+#: Limits in CPU seconds: with 5,000 Services, and without Services.
 _WHOLE, _FIXED = 4.0, 1.0
 _TIMEOUT = 120.0
 
 
 def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
-    """All of target 4; the best start counts."""
+    """Measure the CPU time of the agent's startup. The fastest start counts."""
     cluster = clusters.of(scale.services, scale.endpoints)
     starts = [_started(cluster)]
 
     def judge() -> list[Figure]:
         best = min(starts, key=itemgetter("ready"))
         note = f"of it {best['imports']:.2f} s for imports"
-        adapted = scale.note(_FIXED, _WHOLE, "s")
+        scaling_note = scale.note(_FIXED, _WHOLE, "s")
         name = f"start: list, decode, compile {scale.services} x {scale.endpoints}, CPU"
-        note = f"{note}; {adapted}" if adapted else note
+        note = f"{note}; {scaling_note}" if scaling_note else note
         limit = scale.of(_FIXED, _WHOLE)
         return [Figure(name, best["ready"], "s", limit, note=note, details=best)]
 
@@ -54,7 +53,7 @@ def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
 
 
 def _started(cluster: Cluster) -> dict[str, float]:
-    """Seconds of CPU of a process of its own: of imports, and up to the first restore."""
+    """Start a new process. Return its CPU seconds after the imports and at the first restore."""
     argv = [sys.executable, "-m", "bench.startup", str(cluster.kubeconfig)]
     child = cluster.bed.namespace.popen(
         argv, cwd=ROOT, env=cluster.bed.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
@@ -62,24 +61,24 @@ def _started(cluster: Cluster) -> dict[str, float]:
     out, err = child.communicate(timeout=_TIMEOUT)
     if child.returncode:
         raise RuntimeError(err)
-    found: dict[str, float] = json.loads(out.splitlines()[-1])  # behind what was logged
-    return found
+    cpu_seconds: dict[str, float] = json.loads(out.splitlines()[-1])  # log lines come first
+    return cpu_seconds
 
 
 class ReadyError(Exception):
-    """The first restore would begin now."""
+    """Raised in place of the first restore, to stop the measurement."""
 
 
 class _Ready(NoKernel):
-    """Ends everything when something is to be written."""
+    """A kernel stub that stops the startup at the first restore."""
 
     def restore(self, text: str) -> None:
-        """Nothing is written."""
+        """Raise ``ReadyError`` instead of writing rules."""
         raise ReadyError(len(text))
 
 
 def start(path: str) -> None:
-    """Go through a start, and print the seconds of CPU that it took."""
+    """Run the agent's startup and print its CPU seconds as JSON."""
     imports = time.process_time()
     events: queue.SimpleQueue[Event] = queue.SimpleQueue()
     source = ApiSource(make_client(path), node_name=objects.NODE)

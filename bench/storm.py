@@ -1,9 +1,10 @@
-"""Measure the delay of many endpoint changes within seconds.
+"""Measure latency and CPU time during a storm: many endpoint changes within seconds.
 
-A change of its own for each of many Services, with the time of the change in the slice as the
-EndpointSlice controller writes it; the agent's metric tells how long each took from there to the
-kernel's acceptance. What one sync for each event would cost is measured in the same daemon, by
-changes that are so far apart that each has its own. Audits count in the storm only.
+Each change affects a different Service and sets the trigger time annotation, as the EndpointSlice
+controller does. The latency comes from the agent's network programming metric.
+
+The baseline is one sync per change, measured in the same process with changes that are far apart.
+The CPU time of the storm includes audits, but the baseline does not.
 """
 
 from __future__ import annotations
@@ -28,17 +29,17 @@ if TYPE_CHECKING:
 _BUCKET = "kubeproxy_network_programming_duration_seconds_bucket"
 _LEADS = re.compile(r"^-A KUBE-SVC-\S+ .*-j (KUBE-SEP-\S+)$", re.MULTILINE)
 _REWRITES = re.compile(r"^-A (KUBE-SEP-\S+) .*--to-destination (\S+)", re.MULTILINE)
-#: A sync that begins at once is over by then.
+#: Seconds to wait for an immediate sync to finish.
 _SYNC_SECONDS = 0.9
 _SETTLE_SECONDS = 30.0
 
 
 def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
-    """All of target 3."""
+    """Run a storm. Report wrong endpoints, CPU time and network programming latency."""
     cluster = clusters.of(scale.services, scale.endpoints)
     bed, agent = cluster.bed, cluster.agent()
     yield from bed.call(lambda: list(_storm(bed, agent, Writer(cluster.url), scale)))
-    clusters.close()  # it is another cluster now
+    clusters.close()  # the storm modified the cluster, so it cannot be reused
 
 
 def _storm(bed: Bed, agent: RunningAgent, writer: Writer, scale: Scale) -> Iterator[Figure]:
@@ -55,9 +56,9 @@ def _storm(bed: Bed, agent: RunningAgent, writer: Writer, scale: Scale) -> Itera
     programmed = _settle(agent, histogram, scale.storm)
     worst = max(line["latency"] or 0.0 for line in agent.logged("synced", family="IPv4"))
     spent = cpu(agent) - before
-    lost = len(expected ^ _destinations(bed))
+    wrong_count = len(expected ^ _destinations(bed))
     size = f"{scale.storm} changes in {scale.storm_seconds:g} s"
-    yield Figure(f"storm, {size}: endpoints that are wrong in the end", lost, "", 0)
+    yield Figure(f"storm, {size}: endpoints that are wrong in the end", wrong_count, "", 0)
     yield Figure(
         f"storm, {size}: CPU over one sync for each",
         spent / (single * scale.storm),
@@ -76,19 +77,19 @@ def _storm(bed: Bed, agent: RunningAgent, writer: Writer, scale: Scale) -> Itera
 
 
 def _one_by_one(agent: RunningAgent, writer: Writer, scale: Scale, expected: set[str]) -> float:
-    """CPU seconds for a change that has a sync of its own: the least, which no audit disturbed."""
-    found: list[float] = []
+    """Return the CPU seconds of a separately synced change: the minimum, to exclude audits."""
+    cpu_seconds: list[float] = []
     for number in range(scale.singles):
         before = cpu(agent)
         _change(writer, scale, number, expected)
         time.sleep(_SYNC_SECONDS)
-        found.append(cpu(agent) - before)
+        cpu_seconds.append(cpu(agent) - before)
         time.sleep(MIN_SYNC_PERIOD * 1.1 - _SYNC_SECONDS)
-    return min(found)
+    return min(cpu_seconds)
 
 
 def _change(writer: Writer, scale: Scale, number: int, expected: set[str]) -> None:
-    """Replace one endpoint of a Service, now."""
+    """Replace one endpoint of a Service and update ``expected``."""
     number %= scale.services
     pods = objects.pods_of(number, scale.endpoints)
     new = scale.services * scale.endpoints + number
@@ -103,23 +104,23 @@ def _pause(until: float) -> None:
 
 
 def _settle(agent: RunningAgent, before: dict[float, float], events: int) -> dict[float, float]:
-    """Wait until all events are in the kernel; how many took up to how many seconds.
+    """Wait until all changes are in the kernel, and return their latency histogram.
 
     Raises:
-        RuntimeError: some are not, after half a minute.
+        RuntimeError: changes are still pending after 30 seconds.
     """
     end = time.monotonic() + _SETTLE_SECONDS
     while time.monotonic() < end:
         now = _histogram(agent)
-        found = {bound: count - before.get(bound, 0) for bound, count in now.items()}
-        if max(found.values(), default=0) >= events:
-            return found
+        buckets = {bound: count - before.get(bound, 0) for bound, count in now.items()}
+        if max(buckets.values(), default=0) >= events:
+            return buckets
         time.sleep(0.2)
     raise RuntimeError(f"not all of {events} changes reached the kernel: {agent.story()}")
 
 
 def _histogram(agent: RunningAgent) -> dict[float, float]:
-    """Changes that took up to so many seconds; empty if there were none."""
+    """Return the cumulative latency buckets by upper bound. Empty before the first change."""
     return {
         float(dict(labels)["le"]): value
         for (name, labels), value in agent.metrics().items()
@@ -128,7 +129,7 @@ def _histogram(agent: RunningAgent) -> dict[float, float]:
 
 
 def _quantile(histogram: dict[float, float], share: float) -> float:
-    """A quantile as Prometheus computes it, evenly within a bucket."""
+    """Return a quantile with linear interpolation within a bucket, as Prometheus does."""
     total = max(histogram.values(), default=0.0)
     below, lower = 0.0, 0.0
     for bound in sorted(histogram):
@@ -140,7 +141,7 @@ def _quantile(histogram: dict[float, float], share: float) -> float:
 
 
 def _destinations(bed: Bed) -> set[str]:
-    """Where Services lead to; chains that nothing leads to may wait for their deletion."""
+    """Return the DNAT destinations of all Services. Ignore unused chains pending deletion."""
     text = bed.kernel.save("nat")
     rewrites = dict(_REWRITES.findall(text))
     return {rewrites[chain] for chain in _LEADS.findall(text)}

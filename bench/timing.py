@@ -1,10 +1,10 @@
 """Measure CPU time and elapsed time.
 
-*CPU* is what this process and the children that it waited for computed, in user and kernel mode.
-A restore does nothing but compute, one process at a time, so on an idle machine it is the time
-that passes; unlike that, it does not depend on what else runs. Whole restores are compared by it.
-*Wall* is the time that passed: for latencies, always measured in turns with what it is compared
-with.
+CPU time is the user and system time of this process and of the children that it waited for.
+Restores are CPU-bound and sequential, so on an idle machine their CPU time equals the elapsed time.
+The benchmarks compare restores by CPU time because it depends less on other load.
+
+Elapsed (wall) time is used for latencies. Its samples always alternate with the baseline's samples.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class Spent(NamedTuple):
-    """Seconds: passed, computed by this process, and by its children."""
+    """Elapsed time, CPU time of this process and CPU time of its children, in seconds."""
 
     wall: float
     own: float
@@ -29,33 +29,33 @@ class Spent(NamedTuple):
 
     @property
     def cpu(self) -> float:
-        """Computed in all."""
+        """The total CPU time in seconds."""
         return self.own + self.children
 
 
 def spend(function: Callable[[], T], *, tidy: bool = True) -> tuple[T, Spent]:
-    """Call a function, and tell what it took; ``tidy`` collects garbage before."""
+    """Call a function and return its result and times. ``tidy`` collects garbage first."""
     if tidy:
         gc.collect()
     children = children_cpu()
     own, wall = time.process_time(), time.perf_counter()
-    found = function()
-    passed, computed = time.perf_counter() - wall, time.process_time() - own
-    return found, Spent(passed, computed, children_cpu() - children)
+    result = function()
+    elapsed, own_cpu = time.perf_counter() - wall, time.process_time() - own
+    return result, Spent(elapsed, own_cpu, children_cpu() - children)
 
 
 def children_cpu() -> float:
-    """What children that ended have computed so far."""
+    """Return the total CPU seconds of the child processes that have exited."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The smallest value that so many percent of all are not above."""
+    """Return a percentile of the values, without interpolation."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(len(ordered) * percent / 100))]
 
 
 def median(values: Sequence[float]) -> float:
-    """The middle one."""
+    """Return the median. For an even count, return the higher of the two middle values."""
     return percentile(values, 50)

@@ -1,4 +1,4 @@
-"""Measure ``onenth verify`` on a live node, in turns with ``iptables-save``."""
+"""Compare the CPU time of ``onenth verify`` on a live node with ``iptables-save``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _ROUNDS = 3
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
-    """Measure with 215,000 rules. A quick run leaves it out: it would measure Python's start."""
+    """Measure with 215,000 rules. A quick run skips this: Python's startup would dominate."""
     if scale.quick:
         return
     with Bed(Backend.NFT) as bed:
