@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from e2e.cluster import Cluster
 
-#: In each node's network.
+#: Commands to run in each node's network namespace, by output file.
 _COMMANDS = {
     "nft-ipv4.rules": ("xtables-nft-multi", "iptables-save", "-c"),
     "nft-ipv6.rules": ("xtables-nft-multi", "ip6tables-save", "-c"),
@@ -31,29 +31,29 @@ with NFCTSocket() as socket:
 
 
 def collect(cluster: Cluster, folder: Path) -> None:
-    """Write everything that can be had into a folder; what cannot, is noted there."""
+    """Write the diagnostics of all nodes to ``folder``. A failed command leaves its error there."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "cluster.txt").write_text(cluster.description + "\n", "utf-8")
     for node in cluster.nodes:
-        here = folder / node
-        here.mkdir(exist_ok=True)
+        node_folder = folder / node
+        node_folder.mkdir(exist_ok=True)
         place = cluster.node(node)
         for name, argv in _COMMANDS.items():
-            _write(here / name, [*place.prefix, *argv])
-        _write(here / "conntrack.txt", place.command("-c", _CONNTRACK))
+            _write(node_folder / name, [*place.prefix, *argv])
+        _write(node_folder / "conntrack.txt", place.command("-c", _CONNTRACK))
         with contextlib.suppress(CommandError, OSError):
-            (here / "agent.log").write_text(cluster.agents.logs(node), "utf-8")
+            (node_folder / "agent.log").write_text(cluster.agents.logs(node), "utf-8")
         try:
-            (here / "metrics.txt").write_text(cluster.agents.metrics(node), "utf-8")
+            (node_folder / "metrics.txt").write_text(cluster.agents.metrics(node), "utf-8")
         except (CommandError, OSError) as error:
-            (here / "metrics.txt").write_text(f"none: {error}\n", "utf-8")
+            (node_folder / "metrics.txt").write_text(f"none: {error}\n", "utf-8")
     cluster.collect(folder)
 
 
 def _write(path: Path, argv: list[str]) -> None:
     try:
-        done = run(*argv, timeout=30, check=False)
+        result = run(*argv, timeout=30, check=False)
     except CommandError as error:
         path.write_text(f"{error}\n", "utf-8")
     else:
-        path.write_text(done.stdout + done.stderr, "utf-8")
+        path.write_text(result.stdout + result.stderr, "utf-8")

@@ -1,7 +1,7 @@
 """The interface of a test cluster, which each provider implements.
 
-Providers hide how pods and Services come about (containers beside each other, or the objects of
-a real cluster); tests see nodes, pods, Services, and the agent on each node.
+A provider creates pods and Services, either as plain containers or in a real cluster. Tests use
+only nodes, pods, Services and the agent on each node.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ PORT = 8080
 
 
 class UnsupportedError(Exception):
-    """This provider cannot do that; the test is skipped with this reason."""
+    """The provider does not support an operation. The test is skipped with this message."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Place:
-    """Somewhere to run a program: a pod, a node's network, or this machine.
+    """A place to run commands: a pod, a node's network namespace, or the test host.
 
     Attributes:
-        name: for messages.
-        prefix: command and arguments that run a command there, with its standard input.
-        python: the Python there; from a pod's it can import ``agent``.
-        ips: its addresses by family.
-        node: the node that it is on; empty for this machine.
+        name: the name in messages.
+        prefix: the command prefix that runs a command in this place and forwards standard input.
+        python: the Python executable. In a pod, it can import ``agent``.
+        ips: the IP addresses by family.
+        node: the name of the node, or an empty string for the test host.
     """
 
     name: str
@@ -42,13 +42,13 @@ class Place:
     node: str = ""
 
     def command(self, *argv: str) -> list[str]:
-        """The command that runs ``python argv`` there."""
+        """Return the command that runs Python with ``argv`` in this place."""
         return [*self.prefix, self.python, *argv]
 
 
 @dataclasses.dataclass(frozen=True)
 class ServicePort:
-    """A port of a Service: the port that clients use, and the pods' own."""
+    """A port of a Service, with the target port on its pods."""
 
     port: int
     target: int = PORT
@@ -58,12 +58,12 @@ class ServicePort:
 
 @dataclasses.dataclass(frozen=True)
 class Service:
-    """A Service as the cluster made it.
+    """A Service with the addresses and ports that the cluster allocated.
 
     Attributes:
-        ips: cluster IPs by family.
-        node_ports: by port.
-        health_check_node_port: 0 if there is none.
+        ips: the cluster IPs by family.
+        node_ports: the node ports by Service port.
+        health_check_node_port: the health check node port, or 0 if unset.
     """
 
     name: str
@@ -81,56 +81,56 @@ class Workload(Protocol):
     def name(self) -> str: ...
 
     def pods(self) -> Sequence[Place]:
-        """The pods that are ready."""
+        """Return the ready pods."""
 
     def scale(self, replicas: int) -> None:
-        """Change the number of pods; returns when it is reached."""
+        """Set the number of pods and wait until it is reached."""
 
     def rollout(self) -> None:
         """Replace every pod, one after the other, as a rolling update does."""
 
     def delete_pod(self, pod: Place) -> None:
-        """Delete a pod; another one takes its place. Returns when that is ready."""
+        """Delete a pod and wait until its replacement is ready."""
 
 
 class Agents(Protocol):
     """The agent on every node."""
 
     def wait_ready(self, timeout: float = 90.0) -> None:
-        """Wait until each is ready, and each node's rules are of now."""
+        """Wait until every agent is ready and has synced its rules."""
 
     def kill(self, node: str) -> None:
-        """End it with SIGKILL; it starts again by itself."""
+        """Kill the agent on a node with SIGKILL. It restarts automatically."""
 
     def restart(self) -> None:
-        """Restart all, one after the other."""
+        """Restart the agents one at a time."""
 
     def upgrade(self) -> None:
-        """Go over to the next image, and wait for it."""
+        """Switch to the other of the two images and wait until the agents are ready."""
 
     def remove(self) -> None:
-        """Remove the agent from every node; rules stay."""
+        """Remove the agent from every node. Its rules remain."""
 
     def deploy(self) -> None:
-        """Bring it (back) to every node, and wait until it is ready."""
+        """Deploy the agent on every node and wait until it is ready."""
 
     def logs(self, node: str) -> str:
-        """What it has logged."""
+        """Return the log of the agent on a node."""
 
     def images(self) -> set[str]:
-        """The images that run."""
+        """Return the images of the running agents."""
 
     def command(self, node: str, *argv: str) -> list[str]:
-        """The command that runs a program in the agent's own container, with its rights."""
+        """Return the command that runs ``argv`` in the agent's container, with its privileges."""
 
     def metrics(self, node: str) -> str:
-        """Its /metrics."""
+        """Return the /metrics response of the agent on a node."""
 
     def metrics_target(self, node: str) -> str:
-        """Host and port of its /metrics, as Prometheus on this machine reaches it."""
+        """Return the host and port at which Prometheus on the test host scrapes an agent."""
 
     def probe(self, node: str, which: str) -> int:
-        """The status of /healthz, /livez or /readyz."""
+        """Return the HTTP status of /healthz, /livez or /readyz."""
 
 
 class Cluster(Protocol):
@@ -138,7 +138,7 @@ class Cluster(Protocol):
 
     @property
     def description(self) -> str:
-        """One line for people: what is real in it."""
+        """A one-line summary of the cluster's components."""
 
     @property
     def families(self) -> Sequence[Family]: ...
@@ -152,27 +152,27 @@ class Cluster(Protocol):
 
     @property
     def outside(self) -> Place:
-        """This machine, which is no node."""
+        """The test host, which acts as an external client."""
 
     def node(self, name: str) -> Place:
-        """The network of a node, with the privilege to look at its rules."""
+        """Return a node's network namespace, with the privileges to read its rules."""
 
     def steady(self, place: Place) -> Place:
-        """The same place, by a way that does not need the API server."""
+        """Return ``place`` with a command prefix that works without the API server."""
 
     def backend(self, node: str) -> str:
-        """The iptables backend that the node's kubelet uses: legacy or nft."""
+        """Return the iptables backend of the node's kubelet: legacy or nft."""
 
     def workload(
         self, name: str, replicas: int = 1, *, nodes: Sequence[str] = (), dns: bool = False
     ) -> Workload:
-        """Start pods; returns when they are ready.
+        """Start pods and wait until they are ready.
 
         Args:
-            name: of the workload; pods' names begin with it, and servers answer with the pod's.
-            replicas: how many.
-            nodes: only there, in turns; any node if empty.
-            dns: a DNS server on port 53 instead of the server of the demo.
+            name: the workload name and prefix of the pod names. Each pod responds with its name.
+            replicas: the number of pods.
+            nodes: the nodes to spread the pods over. Empty means all nodes.
+            dns: run a DNS server on port 53 instead of the echo server.
         """
 
     def expose(
@@ -183,37 +183,37 @@ class Cluster(Protocol):
         kind: str = "ClusterIP",
         **spec: Any,
     ) -> Service:
-        """Make a Service for a workload; ``spec`` are further fields."""
+        """Create a Service for a workload. ``spec`` sets additional fields of the Service."""
 
     def wait_programmed(self, service: Service, endpoints: int) -> None:
-        """Wait until each node has rules for the Service with that many endpoints."""
+        """Wait until the rules of every node have ``endpoints`` endpoints for the Service."""
 
     def dns_service(self) -> tuple[Service, Workload]:
-        """The cluster's DNS: its Service, and its pods."""
+        """Return the Service and the workload of the cluster DNS."""
 
     def delete(self, what: Workload | Service) -> None:
-        """Remove it."""
+        """Delete a workload or a Service."""
 
     def api_service(self) -> str:
-        """The ClusterIP of the API server, "" if this cluster has none."""
+        """Return the cluster IP of the API server, or "" if it has no Service."""
 
     def outage(self) -> contextlib.AbstractContextManager[None]:
-        """The API server is away for as long as the block lasts."""
+        """Stop the API server for the duration of the ``with`` block."""
 
     def restart_node(self, node: str) -> None:
-        """Restart a node; returns when its pods and its agent are ready again."""
+        """Restart a node and wait until its pods and its agent are ready."""
 
     def other_proxy(
         self, service: Service, workload: Workload
     ) -> contextlib.AbstractContextManager[str]:
-        """Hand every node over to kube-proxy and, after the block, back to the agent.
+        """Replace the agent with kube-proxy on every node for the duration of the block.
 
-        The Service, whose name is takeover, is the only one that needs to work meanwhile.
-        Yields what stands for kube-proxy, for messages.
+        Only ``service``, which must be named "takeover", has to work during that time. Yields a
+        description of kube-proxy or its substitute.
         """
 
     def collect(self, folder: Path) -> None:
-        """Write down everything that helps to understand a failure."""
+        """Write provider-specific diagnostics to ``folder``."""
 
     def close(self) -> None:
-        """Take everything down."""
+        """Delete the resources that the provider created."""

@@ -1,5 +1,7 @@
-"""Options and fixtures of the end-to-end tests: one cluster for all of them, and what a failure
-leaves behind."""
+"""Options and fixtures of the end-to-end tests.
+
+All tests share one cluster. A failed test saves diagnostics as artifacts.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
     from e2e.cluster import Cluster
 
 HERE = Path(__file__).parent
-#: Modules in the order in which they run: what disturbs the cluster comes last.
+#: The run order of the test modules. Modules that disrupt the cluster come last.
 ORDER = (
     "test_documented", "test_image", "test_services", "test_policies", "test_rollout", "test_agent",
     "test_outage", "test_takeover", "test_node", "test_monitoring",
@@ -47,13 +49,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Order modules, not tests; a module that is not in the order is a mistake."""
-    mine = [item for item in items if HERE in item.path.parents]
-    others = [item for item in items if item not in mine]
-    items[:] = others + sorted(mine, key=lambda item: ORDER.index(item.path.stem))
-    for item in mine:
+    """Sort the tests by module and set a default timeout. ``ORDER`` must list every module."""
+    e2e_items = [item for item in items if HERE in item.path.parents]
+    other_items = [item for item in items if item not in e2e_items]
+    items[:] = other_items + sorted(e2e_items, key=lambda item: ORDER.index(item.path.stem))
+    for item in e2e_items:
         if item.get_closest_marker("timeout") is None:
-            # With the image and the cluster, which the first tests wait for.
+            # The first tests also wait for the image build and the cluster setup.
             item.add_marker(pytest.mark.timeout(900))
 
 
@@ -72,15 +74,15 @@ def _docker(request: pytest.FixtureRequest) -> Iterator[Docker]:
 
 @pytest.fixture(scope="session", name="cluster")
 def _cluster(request: pytest.FixtureRequest, docker: Docker) -> Iterator[Cluster]:
-    """The cluster."""
-    made = _make(request.config, docker)
+    """The cluster that all tests share."""
+    cluster = _make(request.config, docker)
     reporter = request.config.pluginmanager.get_plugin("terminalreporter")
     if reporter is not None:
-        reporter.write_line(f"\ncluster: {made.description}")
-    request.config.stash[_CLUSTER] = made
-    yield made
+        reporter.write_line(f"\ncluster: {cluster.description}")
+    request.config.stash[_CLUSTER] = cluster
+    yield cluster
     if not request.config.getoption("--keep-cluster"):
-        made.close()
+        cluster.close()
 
 
 def _make(config: pytest.Config, docker: Docker) -> Cluster:
@@ -103,7 +105,7 @@ _FOLDERS: pytest.StashKey[list[str]] = pytest.StashKey()
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Skip what a provider cannot do, and keep what helps to understand a failure."""
+    """Skip tests that the provider does not support, and save diagnostics after a failure."""
     report = yield
     if call.excinfo is not None and call.excinfo.errisinstance(UnsupportedError):
         report.outcome = "skipped"
@@ -121,7 +123,7 @@ def pytest_runtest_makereport(
 def pytest_terminal_summary(
     terminalreporter: pytest.TerminalReporter, config: pytest.Config
 ) -> None:
-    """Name the folders that failures left."""
+    """Print the artifact directories of the failed tests."""
     for folder in config.stash.get(_FOLDERS, []):
         terminalreporter.write_line(f"artefacts: {folder}")
 

@@ -1,9 +1,8 @@
-"""Docker: the daemon (started if there is none), the base image, and the project's image.
+"""Find or start a Docker daemon, and build the project's image.
 
-Nothing is pulled. Where there is no ``debian:trixie-slim``, debootstrap makes it from Debian's
-packages and it gets that name, so that what is built is the project's own Dockerfile. Such a base
-also carries this machine's settings for apt and pip and its certificates, without which a build
-could not reach the registries in the way that this machine does.
+If ``debian:trixie-slim`` is missing, debootstrap builds an image with that name. The project's
+Dockerfile then works without an image registry. This base image includes the host's apt settings,
+pip settings and CA certificates, so that the build reaches the host's package mirrors.
 """
 
 from __future__ import annotations
@@ -30,16 +29,16 @@ STATE = Path("/var/cache/onenth-e2e")
 RUN = Path("/run/onenth-e2e")
 BASE = "debian:trixie-slim"
 IMAGE = f"onenth:{__version__}"
-#: The same, with another digest: what an upgrade goes to.
+#: A copy of IMAGE with a different digest, for upgrade tests.
 NEXT = f"onenth:{__version__}-next"
 _SOCKET = f"unix://{RUN}/docker.sock"
-#: It must not touch the machine's own netfilter tables, addresses and sysctls.
+#: The daemon must not change the host's netfilter tables, addresses and sysctls.
 _DAEMON = (
     "dockerd", "--host", _SOCKET, "--data-root", f"{STATE}/docker", "--exec-root", f"{RUN}/exec",
     "--pidfile", f"{RUN}/docker.pid", "--bridge=none", "--iptables=false", "--ip6tables=false",
     "--ip-masq=false", "--ip-forward=false",
 )  # fmt: skip
-#: What a slim Debian image lacks, as in Debian's own images of that name.
+#: Directories that are emptied, as in Debian's slim images.
 _SLIM = (
     "usr/share/doc", "usr/share/man", "usr/share/info", "usr/share/locale", "usr/share/lintian",
     "var/cache/apt", "var/lib/apt/lists", "var/log",
@@ -48,18 +47,18 @@ _CAP_SYS_RESOURCE = 24
 
 
 class NoDockerError(Exception):
-    """Docker cannot be had here; the message says why."""
+    """Docker is unavailable on this machine."""
 
 
 class DockerError(Exception):
-    """Docker is here and does not work; the message says why."""
+    """Docker is installed but does not work."""
 
 
 class Docker:
     """A Docker daemon.
 
     Attributes:
-        started: it was started here and ends with ``stop``.
+        env: the environment for docker commands.
     """
 
     def __init__(self) -> None:
@@ -69,15 +68,15 @@ class Docker:
 
     @property
     def started(self) -> bool:
-        """Whether it was started here."""
+        """True if this object started the daemon, so that ``stop`` stops it."""
         return self._daemon is not None
 
     def start(self) -> None:
-        """Find a daemon that answers, or start one.
+        """Connect to a running daemon, or start one.
 
         Raises:
-            NoDockerError: neither is possible here.
-            DockerError: the one that was started ended.
+            NoDockerError: Docker is not installed, or this user cannot start a daemon.
+            DockerError: the new daemon exited or did not become ready.
         """
         if shutil.which("docker") is None:
             raise NoDockerError("there is no docker command; install docker.io")
@@ -85,7 +84,7 @@ class Docker:
             return
         self.env["DOCKER_HOST"] = _SOCKET
         self._wait_for_others()
-        if self._answers():  # of a run that was killed
+        if self._answers():  # a daemon left over from a killed run
             return
         if os.geteuid() != 0 or shutil.which("dockerd", path=_path()) is None:
             raise NoDockerError("no Docker daemon answers, and starting one takes root and dockerd")
@@ -103,9 +102,9 @@ class Docker:
             time.sleep(0.2)
 
     def _wait_for_others(self) -> None:
-        """Wait until no other run has a daemon of this kind: it would end with that run.
+        """Wait until no other test run uses the private daemon, because that run would stop it.
 
-        The lock is this process's until it ends.
+        This process holds the lock until it calls ``stop`` or exits.
         """
         if os.geteuid() == 0:
             RUN.mkdir(parents=True, exist_ok=True)
@@ -116,7 +115,7 @@ class Docker:
         return run("docker", "info", env=self.env, check=False, timeout=30).returncode == 0
 
     def stop(self) -> None:
-        """End the daemon, if it was started here."""
+        """Stop the daemon if this object started it."""
         if self._daemon is not None:
             self._daemon.terminate()
             try:
@@ -134,40 +133,40 @@ class Docker:
         self._daemon = None
 
     def __call__(self, *argv: str, **options: Any) -> str:
-        """Run a docker command; returns what it prints.
+        """Run a docker command and return its standard output.
 
         Raises:
-            CommandError: it failed.
+            CommandError: the command failed.
         """
         return run("docker", *argv, env=self.env, **options).stdout
 
     @property
     def command(self) -> tuple[str, ...]:
-        """How a command begins that reaches this daemon whatever environment it runs in."""
+        """The command prefix that reaches this daemon without environment variables."""
         host = self.env.get("DOCKER_HOST")
         return ("docker", "--host", host) if host else ("docker",)
 
     def inspect(self, name: str) -> dict[str, Any]:
-        """Everything about a container, an image or a network."""
-        found: dict[str, Any] = json.loads(self("inspect", name))[0]
-        return found
+        """Return the ``docker inspect`` data of a container, an image or a network."""
+        details: dict[str, Any] = json.loads(self("inspect", name))[0]
+        return details
 
     def has_image(self, name: str) -> bool:
-        """Whether an image of that name is there."""
+        """Return True if the image exists."""
         return run("docker", "image", "inspect", name, env=self.env, check=False).returncode == 0
 
     def has_container(self, name: str) -> bool:
-        """Whether a container of that name is there."""
+        """Return True if the container exists."""
         argv = ("docker", "container", "inspect", name)
         return run(*argv, env=self.env, check=False).returncode == 0
 
     def build(self) -> None:
-        """Build the project's image from its Dockerfile, and a next one from that."""
+        """Build ``IMAGE`` from the project's Dockerfile, and ``NEXT`` from ``IMAGE``."""
         if not self.has_image(BASE) and shutil.which("debootstrap", path=_path()):
             self._make_base()
-        # A build needs this machine's network: a daemon that was started here has no other.
+        # Build in the host network, because the private daemon has no bridge network.
         common = ("build", "--quiet", "--network", "host")
-        # kind cannot load an image that brings attestations beside itself.
+        # kind cannot load an image with attestations.
         self.env["BUILDX_NO_DEFAULT_ATTESTATIONS"] = "1"
         self(
             *common, "--tag", IMAGE, "--build-arg", f"VERSION={__version__}",
@@ -194,7 +193,7 @@ class Docker:
             self("import", str(archive), BASE, timeout=300)
 
     def privileged(self) -> tuple[str, ...]:
-        """Options that give a container everything that this machine can give.
+        """Return the options that give a container all privileges available on the host.
 
         ``--privileged`` asks for every capability and fails where this process lacks one, as in
         some virtual machines.
@@ -210,7 +209,7 @@ class Docker:
 
 @contextlib.contextmanager
 def docker_running() -> Iterator[Docker]:
-    """A daemon for as long as the block lasts."""
+    """Provide a Docker daemon for the duration of the ``with`` block."""
     docker = Docker()
     docker.start()
     try:
@@ -238,10 +237,10 @@ def _revision() -> str:
 
 
 def _copy_settings(tree: Path) -> None:
-    """Give the base this machine's apt and pip settings and its certificates."""
+    """Copy the host's apt settings, pip settings and CA certificates into the base image."""
     with contextlib.suppress(CommandError):
         dump = run("apt-config", "dump", "Acquire").stdout.splitlines()
-        # Of simple settings only; sections and lists belong to this machine's sources.
+        # Copy only scalar settings. Sections and lists are specific to the host's sources.
         kept = [line for line in dump if "::" in line and not line.endswith(' "";')]
         wanted = ("Proxy", "Check-", "Retries", "Timeout", "ForceIPv")
         lines = [line for line in kept if any(word in line for word in wanted)]
@@ -254,7 +253,7 @@ def _copy_settings(tree: Path) -> None:
                 settings[name.removeprefix("global.")] = value.strip("'\"")
     certificates = Path("/etc/ssl/certs/ca-certificates.crt")
     if certificates.is_file():
-        # Not in the place of Debian's own: installing ca-certificates would write over it.
+        # Use a separate path, because installing ca-certificates overwrites the default bundle.
         (tree / "etc/ssl").mkdir(exist_ok=True)
         shutil.copy(certificates, tree / "etc/ssl/host-certificates.crt")
         settings["cert"] = "/etc/ssl/host-certificates.crt"
@@ -266,7 +265,7 @@ def _copy_settings(tree: Path) -> None:
 
 
 def container_pid(docker: Docker, name: str) -> int:
-    """Process id of a container's first process, as this machine sees it."""
+    """Return the host PID of a container's main process."""
     pid = int(docker.inspect(name)["State"]["Pid"])
     if pid == 0:
         raise CommandError(f"container {name} does not run")

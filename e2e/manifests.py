@@ -1,4 +1,4 @@
-"""The objects of deploy/ as e2e applies them."""
+"""Render the manifests in deploy/ for the end-to-end tests."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ SYNC_PERIOD = 10
 
 
 def agent_objects(overlay: str, settings: Mapping[str, str], image: str) -> list[dict[str, Any]]:
-    """Render an overlay with the component monitoring.
+    """Render an overlay with the monitoring component.
 
     Args:
-        overlay: its name.
-        settings: added to the ConfigMap.
-        image: of the agent.
+        overlay: the name of a directory in deploy/overlays.
+        settings: additional entries for the ConfigMap.
+        image: the agent's image.
     """
     objects = add(DEPLOY / "components/monitoring", render(DEPLOY / "overlays" / overlay))
     for obj in objects:
@@ -35,7 +35,7 @@ def agent_objects(overlay: str, settings: Mapping[str, str], image: str) -> list
 
 
 def alert_rules() -> dict[str, Any]:
-    """The alerts as Prometheus itself takes them."""
+    """Return the alerts in the format of a Prometheus rule file."""
     objects = add(DEPLOY / "components/monitoring", render(DEPLOY / "base"))
     (rule,) = (obj for obj in objects if obj["kind"] == "PrometheusRule")
     spec: dict[str, Any] = rule["spec"]

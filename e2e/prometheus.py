@@ -31,32 +31,32 @@ INTERVAL = 2
 
 
 class Prometheus:
-    """Its HTTP API."""
+    """A client for the Prometheus HTTP API."""
 
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}/"
 
     def get(self, path: str, **query: str) -> Any:
-        """Ask; returns the answer's data.
+        """Send a GET request and return the ``data`` field of the response.
 
         Raises:
-            OSError: it does not answer, or not with a success.
+            OSError: the request failed or returned an error status.
         """
         url = self._url + path + ("?" + urllib.parse.urlencode(query) if query else "")
         try:
-            with urllib.request.urlopen(url, timeout=10) as answer:  # noqa: S310  always http
-                return json.load(answer).get("data")
+            with urllib.request.urlopen(url, timeout=10) as response:  # noqa: S310  always http
+                return json.load(response).get("data")
         except urllib.error.HTTPError as error:
-            error.close()  # it is an answer, too, and has a socket
+            error.close()  # an HTTPError holds an open socket
             raise
 
     def query(self, expr: str) -> list[dict[str, Any]]:
-        """The series that an expression answers with now."""
-        found: list[dict[str, Any]] = self.get("api/v1/query", query=expr)["result"]
-        return found
+        """Run an instant query and return its series."""
+        series: list[dict[str, Any]] = self.get("api/v1/query", query=expr)["result"]
+        return series
 
     def alerts(self) -> dict[str, str]:
-        """State of each alert that is not inactive."""
+        """Return the state of each pending or firing alert."""
         return {
             alert["labels"]["alertname"]: alert["state"]
             for alert in self.get("api/v1/alerts")["alerts"]
@@ -65,7 +65,7 @@ class Prometheus:
 
 @contextlib.contextmanager
 def prometheus(cluster: Cluster, folder: Path) -> Iterator[Prometheus]:
-    """Run it for as long as the block lasts; skips where there is none."""
+    """Run Prometheus during the ``with`` block. Skip the test if it is not installed."""
     path = os.pathsep.join((str(ROOT / ".venv/bin"), os.environ.get("PATH", "")))
     program = shutil.which("prometheus", path=path)
     if program is None:

@@ -17,37 +17,37 @@ TOOLS: dict[Family, str] = {"IPv4": "iptables", "IPv6": "ip6tables"}
 
 
 def save(cluster: Cluster, node: str, family: Family, backend: str = "", table: str = "nat") -> str:
-    """A table of a node, by default of the backend that it uses."""
+    """Return the iptables-save output of a table. The default backend is the node's."""
     program = f"xtables-{backend or cluster.backend(node)}-multi"
     argv = [program, f"{TOOLS[family]}-save", "-t", table]
     return run(*cluster.node(node).prefix, *argv).stdout
 
 
 def endpoints_of(cluster: Cluster, service: Service, node: str, family: Family) -> list[int]:
-    """For each port of a Service: to how many endpoints a node's rules lead.
+    """Return the number of endpoints in a node's rules for each port of a Service.
 
-    0 as long as packets to its address and its node port do not meet its chains: these have the
-    same names as those of another Service of the same name, a moment before.
+    The count is 0 until rules for the cluster IP and the node port jump to the Service's chains.
+    Until then, the chains may belong to a deleted Service with the same name.
     """
     argv = "nft", "list", "table", "ip" if family == "IPv4" else "ip6", "onenth"
     if table := run(*cluster.node(node).prefix, *argv, check=False).stdout:
         return _endpoints_in_table(table, service, family)
     text = save(cluster, node, family)
-    found = []
+    counts = []
     for port in service.ports:
         key = f"{service.namespace}/{service.name}" + (f":{port.name}" if port.name else "")
-        number = chain_names.service_hash(key, port.protocol.lower())
-        chains = (chain_names.SVC + number, chain_names.SVL + number)
+        chain_hash = chain_names.service_hash(key, port.protocol.lower())
+        chains = (chain_names.SVC + chain_hash, chain_names.SVL + chain_hash)
         targets: set[str] = set()
         for chain in chains:
             targets |= set(re.findall(rf"^-A {chain} .*-j (KUBE-SEP-\w+)$", text, re.MULTILINE))
-        met = _leads(text, f"-d {re.escape(service.ips[family])}/", *chains)
+        is_reachable = _leads(text, f"-d {re.escape(service.ips[family])}/", *chains)
         if port.port in service.node_ports:
-            met = met and _leads(
-                text, f"--dport {service.node_ports[port.port]} ", chain_names.EXT + number
+            is_reachable = is_reachable and _leads(
+                text, f"--dport {service.node_ports[port.port]} ", chain_names.EXT + chain_hash
             )
-        found.append(len(targets) if met else 0)
-    return found
+        counts.append(len(targets) if is_reachable else 0)
+    return counts
 
 
 def _endpoints_in_table(text: str, service: Service, family: Family) -> list[int]:
@@ -61,13 +61,13 @@ def _endpoints_in_table(text: str, service: Service, family: Family) -> list[int
 
 
 def _leads(text: str, match: str, *chains: str) -> bool:
-    """Whether a rule with a match jumps to one of some chains."""
+    """Return True if a rule that contains ``match`` jumps to one of ``chains``."""
     wanted = "|".join(chains)
     return re.search(rf"^-A .*{match}.*-j ({wanted})$", text, re.MULTILINE) is not None
 
 
 def wait_programmed(cluster: Cluster, service: Service, endpoints: int) -> None:
-    """Wait until every node's rules lead to that many endpoints."""
+    """Wait until the rules of every node have ``endpoints`` endpoints for the Service."""
     for node in cluster.nodes:
         for family in service.ips:
             wait_for(

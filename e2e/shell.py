@@ -14,11 +14,11 @@ T = TypeVar("T")
 
 
 class CommandError(Exception):
-    """A command failed; the message holds what it printed."""
+    """A command failed. The message includes its output."""
 
 
 class NotInTimeError(AssertionError):
-    """Something did not come true; the message says what, and what was seen last."""
+    """A wait timed out. The message includes the condition and the last result."""
 
 
 def run(
@@ -29,14 +29,13 @@ def run(
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end, without a shell.
+    """Run a command without a shell and wait until it exits.
 
     Raises:
-        CommandError: it ended with another status than 0 (unless ``check`` is off), or not in
-            time.
+        CommandError: the command cannot start, timed out, or failed while ``check`` is set.
     """
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             argv, input=stdin, capture_output=True, text=True, errors="backslashreplace",
             timeout=timeout, check=False, env=env, cwd=cwd,
         )  # fmt: skip
@@ -44,10 +43,10 @@ def run(
         raise CommandError(f"{_short(argv)} did not end in {timeout:g} s") from error
     except OSError as error:
         raise CommandError(f"{argv[0]} cannot be run: {error.strerror}") from error
-    if check and done.returncode != 0:
-        said = (done.stderr + done.stdout).strip()[-4000:]
-        raise CommandError(f"{_short(argv)} ended with {done.returncode}: {said}")
-    return done
+    if check and result.returncode != 0:
+        output = (result.stderr + result.stdout).strip()[-4000:]
+        raise CommandError(f"{_short(argv)} ended with {result.returncode}: {output}")
+    return result
 
 
 def wait_for(
@@ -58,12 +57,12 @@ def wait_for(
     interval: float = 0.1,
     accept: Callable[[T], bool] = bool,
 ) -> T:
-    """Ask until an answer is acceptable; errors of commands count as "not yet".
+    """Call ``ask`` until its result passes ``accept``. Retry after command errors.
 
     Raises:
-        NotInTimeError: it was not in time.
+        NotInTimeError: the timeout expired.
     """
-    end = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     while True:
         seen: object
         try:
@@ -74,7 +73,7 @@ def wait_for(
             if accept(answer):
                 return answer
             seen = answer
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise NotInTimeError(f"{what}: not in {timeout:g} s; last seen: {seen!s:.4000}")
         time.sleep(interval)
 

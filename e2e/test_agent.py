@@ -19,60 +19,60 @@ if TYPE_CHECKING:
 @pytest.fixture(scope="module", name="web")
 def _web(cluster: Cluster) -> Iterator[Workload]:
     """Four pods on two nodes; the first two are also the clients."""
-    made = cluster.workload("steady", 4, nodes=cluster.nodes[:2])
-    yield made
-    cluster.delete(made)
+    workload = cluster.workload("steady", 4, nodes=cluster.nodes[:2])
+    yield workload
+    cluster.delete(workload)
 
 
 @pytest.fixture(scope="module", name="service")
 def _service(cluster: Cluster, web: Workload) -> Iterator[Service]:
-    made = cluster.expose(web, kind="NodePort")
-    cluster.wait_programmed(made, 4)
-    yield made
-    cluster.delete(made)
+    service = cluster.expose(web, kind="NodePort")
+    cluster.wait_programmed(service, 4)
+    yield service
+    cluster.delete(service)
 
 
 def flawless(*loads: object) -> None:
-    """No connection failed, new or held, and there were many of both."""
-    for one in loads:
-        report = one.report  # type: ignore[attr-defined]
+    """Assert that no request failed, and that new and long-lived connections had traffic."""
+    for traffic in loads:
+        report = traffic.report  # type: ignore[attr-defined]
         assert report["failures"] == []
         assert sum(report["answers"].values()) > 20
         assert sum(report["held_answers"].values()) > 20
 
 
 def differences(cluster: Cluster, node: str) -> float:
-    """How many chains of a node's rules the agent has found changed by others, so far.
+    """Return the number of chains in which the agent on a node has detected drift.
 
-    Of the first family that the cluster has, as everything here.
+    Only the cluster's first IP family counts, as in all tests of this module.
     """
-    mine = f'ip_family="{cluster.families[0]}"'
+    family_label = f'ip_family="{cluster.families[0]}"'
     return sum(
         float(line.split()[-1])
         for line in cluster.agents.metrics(node).splitlines()
-        if line.startswith("onenth_audit_differences_total{") and mine in line
+        if line.startswith("onenth_audit_differences_total{") and family_label in line
     )
 
 
 def service_rules(cluster: Cluster, node: str) -> list[str]:
-    """The proxy's rules in a node's nat table, in order of their text."""
+    """Return the sorted KUBE rules of a node's nat table."""
     lines = save(cluster, node, cluster.families[0]).splitlines()
-    found = sorted(line for line in lines if "-A KUBE" in line)
-    assert found
-    return found
+    rules = sorted(line for line in lines if "-A KUBE" in line)
+    assert rules
+    return rules
 
 
 def not_ours(saved: str) -> str:
-    """Of a saved table, the chains and rules that are not a Service proxy's."""
+    """Return iptables-save output without the KUBE chains and rules."""
     kept = [line for line in saved.splitlines() if "KUBE-" not in line and not line.startswith("#")]
     return "\n".join([*kept, ""])
 
 
 def test_killed_under_load(cluster: Cluster, web: Workload, service: Service) -> None:
-    """SIGKILL of each node's agent breaks no connection, and it comes back ready."""
+    """SIGKILL breaks no connection, and the agent becomes ready again."""
     ip = next(iter(service.ips.values()))
     first, second = web.pods()[:2]
-    with load(first, ip, 80, held=5) as one, load(second, ip, 80, held=5) as two:
+    with load(first, ip, 80, held=5) as load_a, load(second, ip, 80, held=5) as load_b:
         for node in cluster.nodes[:2]:
             cluster.agents.kill(node)
             wait_for(
@@ -81,13 +81,13 @@ def test_killed_under_load(cluster: Cluster, web: Workload, service: Service) ->
                 interval=0.5,
             )
         time.sleep(1)
-    flawless(one, two)
+    flawless(load_a, load_b)
 
 
 def test_the_last_node_serves_through_a_kill_and_a_restart(
     cluster: Cluster, service: Service
 ) -> None:
-    """With the provider local, that node is in nftables mode."""
+    """With the local provider, the last node runs in nftables mode."""
     node = cluster.nodes[-1]
     with load(cluster.node(node), next(iter(service.ips.values())), 80, held=5) as traffic:
         cluster.agents.kill(node)
@@ -102,10 +102,10 @@ def test_restarted_under_load(cluster: Cluster, web: Workload, service: Service)
     node = cluster.nodes[0]
     first, second = web.pods()[:2]
     before = service_rules(cluster, node)
-    with load(first, ip, 80, held=5) as one, load(second, ip, 80, held=5) as two:
+    with load(first, ip, 80, held=5) as load_a, load(second, ip, 80, held=5) as load_b:
         cluster.agents.restart()
         time.sleep(1)
-    flawless(one, two)
+    flawless(load_a, load_b)
     assert service_rules(cluster, node) == before
 
 
@@ -114,22 +114,22 @@ def test_upgraded_under_load(cluster: Cluster, web: Workload, service: Service) 
     ip = next(iter(service.ips.values()))
     first, second = web.pods()[:2]
     old = cluster.agents.images()
-    with load(first, ip, 80, held=5) as one, load(second, ip, 80, held=5) as two:
+    with load(first, ip, 80, held=5) as load_a, load(second, ip, 80, held=5) as load_b:
         cluster.agents.upgrade()
         new = cluster.agents.images()
         time.sleep(1)
     assert len(new) == 1
     assert new != old
-    flawless(one, two)
+    flawless(load_a, load_b)
     cluster.agents.upgrade()
     assert cluster.agents.images() == old
 
 
 def test_flushed_behind_its_back(cluster: Cluster, web: Workload, service: Service) -> None:
-    """A firewall's reload flushes a node's nat and filter tables: our rules come back.
+    """The agent restores its rules after a firewall reload flushes the nat and filter tables.
 
-    The agent looks at least once in each syncPeriod. Rules that are not ours are put back, as
-    the firewall would: in kind they are what names are resolved by.
+    The agent checks for drift at least once per syncPeriod. The test restores the rules of other
+    programs, as a firewall would, because DNS in kind depends on them.
     """
     node = cluster.nodes[1]
     place = cluster.node(node)
@@ -140,12 +140,12 @@ def test_flushed_behind_its_back(cluster: Cluster, web: Workload, service: Servi
     began = time.monotonic()
     for table in ("nat", "filter"):
         foreign = not_ours(save(cluster, node, family, table=table))
-        # At one go: a repair in between would keep -X from its work.
+        # Use one command: -X fails if the agent repairs its rules after -F.
         steps = (f"{tool} --wait 10 -t {table} -F", f"{tool} --wait 10 -t {table} -X",
                  f"{tool}-restore --noflush --wait 10")  # fmt: skip
         script = " && ".join(f"{program} {step}" for step in steps)
         run(*place.prefix, "sh", "-c", script, stdin=foreign)
-    # The rules may be back before anybody can look: that they were gone, the agent tells.
+    # The repair may be too fast to observe, so check the drift metric.
     wait_for(
         "the loss is noticed",
         lambda: differences(cluster, node) - before,
@@ -167,7 +167,7 @@ def test_flushed_behind_its_back(cluster: Cluster, web: Workload, service: Servi
 def test_one_rule_changed_behind_its_back(
     cluster: Cluster, web: Workload, service: Service
 ) -> None:
-    """One endpoint's chain is emptied by somebody else: it is whole again soon, and said so."""
+    """The agent reports and repairs an endpoint chain that another program flushed."""
     node = cluster.nodes[0]
     place = cluster.node(node)
     program = f"xtables-{cluster.backend(node)}-multi"

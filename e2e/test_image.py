@@ -40,7 +40,7 @@ _OLD_CERTIFICATES = (
     "no key identifiers", "authority without key usage", "only an intermediate is trusted",
     "netscape type client",
 )  # fmt: skip
-#: As deploy/ gives it to the agent.
+#: The privileges of the agent's container in deploy/.
 _RIGHTS = (
     "--read-only", "--cap-drop", "ALL", "--cap-add", "NET_ADMIN", "--cap-add", "NET_RAW",
     "--security-opt", "no-new-privileges",
@@ -64,7 +64,7 @@ def _folder(tmp_path: Path) -> Path:
 
 @pytest.fixture(name="chains")
 def _chains(tmp_path: Path) -> Path:
-    """Certificates of API servers that Go's verifier accepts, and others."""
+    """API server certificates, grouped by whether Go's verifier accepts them."""
     write_accepted(tmp_path / "accepted")
     write_rejected(tmp_path / "rejected")
     tmp_path.chmod(0o755)
@@ -72,12 +72,12 @@ def _chains(tmp_path: Path) -> Path:
 
 
 def inside(docker: Docker, *argv: str) -> str:
-    """Run a program of the image; returns what it prints."""
+    """Run a program in the image and return its standard output."""
     return docker("run", "--rm", "--network", "none", "--entrypoint", argv[0], IMAGE, *argv[1:])
 
 
 def test_it_is_small(docker: Docker) -> None:
-    """The image has less than 150 MB."""
+    """The image is smaller than 150 MB."""
     assert docker.inspect(IMAGE)["Size"] < 150 * _MEGABYTE
 
 
@@ -102,25 +102,25 @@ def test_nothing_in_it_builds_or_installs(docker: Docker) -> None:
 
 
 def test_both_backends_are_in_it(docker: Docker) -> None:
-    """It brings iptables-nft and iptables-legacy of 1.8.11 or newer."""
-    found = json.loads(inside(docker, "onenth", "version", "-o", "json"))
+    """The image contains iptables-nft and iptables-legacy, version 1.8.11 or newer."""
+    versions = json.loads(inside(docker, "onenth", "version", "-o", "json"))
     for backend in ("iptables-nft", "iptables-legacy"):
-        assert tuple(map(int, found[backend].split("."))) >= (1, 8, 11)
+        assert tuple(map(int, versions[backend].split("."))) >= (1, 8, 11)
 
 
 def test_what_needs_no_root_runs_without_it(docker: Docker, folder: Path) -> None:
-    """Rendering works as the image's other user, without capabilities and network."""
-    said = docker(
+    """Rendering works as a non-root user without capabilities or a network."""
+    output = docker(
         "run", "--rm", "--network", "none", "--user", "65532:65532", "--cap-drop", "ALL",
         "--read-only", "--volume", f"{folder}:/manifests:ro", IMAGE, "render", "--manifests",
         "/manifests", "--node-name", "node-1", "--family", "IPv4",
     )  # fmt: skip
-    assert "-A KUBE-SERVICES" in said
-    assert "--to-destination 10.244.0.5:8080" in said
+    assert "-A KUBE-SERVICES" in output
+    assert "--to-destination 10.244.0.5:8080" in output
 
 
 def started_and_synced(docker: Docker, name: str) -> float | None:
-    """Seconds from a container's start until the last family's first rules; None if not yet."""
+    """Return the seconds from container start until all families are synced, or None if pending."""
     lines = [json.loads(line) for line in docker("logs", name).splitlines()]
     families = [line["families"] for line in lines if line["event"] == "iptables"]
     synced = {line["family"]: line["timestamp"] for line in lines if line["event"] == "synced"}
@@ -131,21 +131,21 @@ def started_and_synced(docker: Docker, name: str) -> float | None:
 
 
 def moment(text: str) -> dt.datetime:
-    """A time as Docker or the agent writes it; Docker has nanoseconds."""
+    """Parse a timestamp from Docker or the agent, truncated to microseconds."""
     return dt.datetime.fromisoformat(re.sub(r"(\.\d{1,6})\d*Z$", r"\1+00:00", text))
 
 
 def work(docker: Docker, name: str) -> float:
-    """CPU seconds that a container's first process and its children have taken."""
+    """Return the CPU seconds of a container's main process and its children."""
     fields = docker("exec", name, "cat", "/proc/1/stat").rpartition(")")[2].split()
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
 def test_it_starts_in_less_than_a_second(docker: Docker, container: str, folder: Path) -> None:
-    """From the container's start to the rules of both families in the kernel: under a second.
+    """The rules of both families are in the kernel within a second of the container's start.
 
-    On a machine that other programs keep busy the time tells of them: there the work counts, in
-    CPU seconds. The best of five.
+    Other load on the machine increases the elapsed time, so the CPU time counts if it is lower. The
+    fastest of five starts counts.
     """
     times: list[float] = []
     while len(times) < 5 and not (times and min(times) < 1.0):
@@ -154,8 +154,8 @@ def test_it_starts_in_less_than_a_second(docker: Docker, container: str, folder:
             "--volume", f"{folder}:/manifests:ro", IMAGE, "run", "--manifests", "/manifests",
             "--node-name", "node-1", "--logging-format", "json",
         )  # fmt: skip
-        took = wait_for("rules", lambda: started_and_synced(docker, container))
-        times.append(min(took or 0.0, work(docker, container)))
+        elapsed = wait_for("rules", lambda: started_and_synced(docker, container))
+        times.append(min(elapsed or 0.0, work(docker, container)))
         docker("rm", "--force", container)
     assert min(times) < 1.0, times
 
@@ -205,7 +205,7 @@ def test_it_serves_clusters_with_old_certificates(
 
 
 def test_init_sets_what_the_agent_may_not(docker: Docker, container: str) -> None:
-    """As a privileged init container it writes kernel settings; without privilege it says so."""
+    """``onenth init`` writes sysctls if it is privileged, and otherwise reports the refusal."""
     docker(
         "run", "--detach", "--name", container, "--network", "none",
         "--sysctl", "net.ipv4.conf.all.route_localnet=0", "--entrypoint", "sleep", IMAGE, "60",
@@ -215,7 +215,7 @@ def test_init_sets_what_the_agent_may_not(docker: Docker, container: str) -> Non
         "--env", "ONENTH_CONNTRACK_MAX_PER_CORE=0",
     )  # fmt: skip
     name = "net/ipv4/conf/all/route_localnet"
-    # A new namespace takes this machine's value over, whatever that is.
+    # A new network namespace inherits the host's value, so reset it.
     docker(
         *command, *docker.privileged(), "--entrypoint", "sh",
         IMAGE, "-c", f"echo 0 > /proc/sys/{name}",
@@ -230,9 +230,9 @@ def test_init_sets_what_the_agent_may_not(docker: Docker, container: str) -> Non
 def test_observe_looks_at_another_proxys_rules(
     docker: Docker, container: str, folder: Path
 ) -> None:
-    """Beside a proxy it tells that all is sound, and then what somebody broke; it mends nothing.
+    """``verify --watch`` reports correct rules, then reports broken rules without repairing them.
 
-    The proxy is this agent, held still meanwhile: it would mend what was broken within a second.
+    The observed proxy is a second onenth. The test pauses it, or it would repair the rules.
     """
     docker(
         "run", "--detach", "--name", container, "--network", "none", *_RIGHTS,
@@ -241,7 +241,7 @@ def test_observe_looks_at_another_proxys_rules(
     )  # fmt: skip
     wait_for("rules", lambda: docker("exec", container, "onenth", "status", "--probe", "readyz"))
     pid = docker("inspect", "--format", "{{.State.Pid}}", container).strip()
-    # Without a route to the endpoints, verify has a finding.
+    # verify would report a missing route to the endpoints.
     run("nsenter", "--net", "--target", pid, "ip", "route", "add", "default", "dev", "lo")
     observer = f"{container}-observer"
     docker(
@@ -251,22 +251,22 @@ def test_observe_looks_at_another_proxys_rules(
         "--healthz-bind-address", "127.0.0.1:10266",
         "--metrics-bind-address", "127.0.0.1:10269",
     )  # fmt: skip
-    ask = (
+    script = (
         "import urllib.request as r;"
         "print(r.urlopen('http://127.0.0.1:10269/metrics').read().decode())"
     )
 
     def metrics() -> str:
-        return docker("exec", observer, "python", "-c", ask)
+        return docker("exec", observer, "python", "-c", script)
 
     try:
-        wait_for("sound", metrics, accept=lambda told: "onenth_observe_sound 1.0" in told)
+        wait_for("sound", metrics, accept=lambda text: "onenth_observe_sound 1.0" in text)
         docker("pause", container)
         docker(
             "exec", observer, "xtables-nft-multi", "iptables", "-t", "nat", "-F", "KUBE-SERVICES"
         )
-        told = wait_for("not", metrics, accept=lambda told: "onenth_observe_sound 0.0" in told)
-        assert 'onenth_observe_findings{ip_family="IPv4",kind=' in told
+        text = wait_for("not", metrics, accept=lambda text: "onenth_observe_sound 0.0" in text)
+        assert 'onenth_observe_findings{ip_family="IPv4",kind=' in text
         rules = docker("exec", observer, "xtables-nft-multi", "iptables-save", "-t", "nat")
         assert "-A KUBE-SERVICES" not in rules
     finally:
@@ -276,7 +276,7 @@ def test_observe_looks_at_another_proxys_rules(
 def test_its_health_check_passes_and_it_stops_at_once(
     docker: Docker, container: str, folder: Path
 ) -> None:
-    """HEALTHCHECK turns healthy, and SIGTERM ends it with status 0 in less than 5 seconds."""
+    """HEALTHCHECK passes, and the agent exits with status 0 within 5 seconds of SIGTERM."""
     docker(
         "run", "--detach", "--name", container, "--network", "none", "--health-interval", "1s",
         *_RIGHTS, "--volume", f"{folder}:/manifests:ro", IMAGE, "run", "--manifests",

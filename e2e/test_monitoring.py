@@ -17,14 +17,13 @@ if TYPE_CHECKING:
     from e2e.cluster import Cluster
 
 PROBES = ("healthz", "livez", "readyz")
-#: Series that exist only once something of that kind has happened, or where the kernel has the
-#: nfacct match (the two packet counters).
+#: Panels whose series exist only after a matching event, or only if the kernel supports nfacct.
 MAY_BE_EMPTY = {"INVALID packets dropped"}
 
 
 @pytest.fixture(scope="module", name="server")
 def _server(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
-    """A Prometheus that has scraped for long enough for rates, while something happened."""
+    """A Prometheus with enough samples for rates, scraped during traffic and endpoint changes."""
     with prometheus(cluster, tmp_path_factory.mktemp("prometheus")) as server:
         time.sleep(2 * INTERVAL)
         web = cluster.workload("watched", 2, nodes=cluster.nodes[:2])
@@ -33,7 +32,7 @@ def _server(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
         assert connect(web.pods()[0], next(iter(service.ips.values())), 80, 20).failures == {}
         web.scale(1)
         cluster.wait_programmed(service, 1)
-        # As load balancers and kubelets do.
+        # Probe the agents, as load balancers and kubelets do.
         for node in cluster.nodes:
             assert {cluster.agents.probe(node, probe) for probe in PROBES} == {200}
         time.sleep(3 * INTERVAL)
@@ -43,7 +42,7 @@ def _server(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 
 def test_every_agent_is_scraped(cluster: Cluster, server: Prometheus) -> None:
-    """Prometheus reads /metrics of each node, and finds nothing wrong with the format."""
+    """Prometheus scrapes /metrics on every node without errors."""
     targets = server.get("api/v1/targets")["activeTargets"]
     assert {target["labels"]["node"] for target in targets} == set(cluster.nodes)
     assert [(target["health"], target["lastError"]) for target in targets] == [("up", "")] * len(
@@ -52,17 +51,17 @@ def test_every_agent_is_scraped(cluster: Cluster, server: Prometheus) -> None:
 
 
 def test_the_alerts_are_loaded_and_quiet(server: Prometheus) -> None:
-    """Every alert is evaluated without an error, and none is on while all is well."""
+    """Every alert evaluates without an error, and no alert fires in a healthy cluster."""
     groups = server.get("api/v1/rules")["groups"]
     rules = [rule for group in groups for rule in group["rules"]]
     assert len(rules) > 10
     assert {(rule["health"], rule.get("lastError", "")) for rule in rules} == {("ok", "")}
-    # Those of lasting trouble have a "for": what the tests before did may still be pending.
+    # Alerts with a "for" clause may still be pending because of earlier tests.
     assert "firing" not in server.alerts().values()
 
 
 def test_the_dashboards_queries_answer(server: Prometheus) -> None:
-    """Every query of the dashboard answers with series, as Grafana would send it."""
+    """Every dashboard query returns series after Grafana's variables are substituted."""
     empty = []
     for panel in json.loads(TARGET.read_text("utf-8"))["panels"]:
         for target in panel.get("targets", ()):
@@ -73,7 +72,7 @@ def test_the_dashboards_queries_answer(server: Prometheus) -> None:
 
 
 def test_an_agent_that_is_gone_is_noticed(cluster: Cluster, server: Prometheus) -> None:
-    """Without agents, the alerts about that become pending; with them, they go away again."""
+    """The availability alerts become pending without agents, and resolve after a new deployment."""
     cluster.agents.remove()
     wait_for(
         "OnenthDown and OnenthUnreachable are pending",

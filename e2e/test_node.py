@@ -10,26 +10,26 @@ if TYPE_CHECKING:
 
 
 def test_a_node_restarts(cluster: Cluster) -> None:
-    """After a restart a node's rules are all there again; the other node's traffic goes on."""
-    stay, leave = cluster.nodes[:2]
-    web = cluster.workload("staying", 2, nodes=[stay])
-    away = cluster.workload("leaving", 1, nodes=[leave])
-    service, other = cluster.expose(web, kind="NodePort"), cluster.expose(away)
+    """A restarted node gets all its rules back, and traffic on another node continues."""
+    stable_node, restarted_node = cluster.nodes[:2]
+    web = cluster.workload("staying", 2, nodes=[stable_node])
+    restarted_workload = cluster.workload("leaving", 1, nodes=[restarted_node])
+    service, other = cluster.expose(web, kind="NodePort"), cluster.expose(restarted_workload)
     cluster.wait_programmed(service, 2)
     cluster.wait_programmed(other, 1)
     ip = next(iter(service.ips.values()))
     with load(web.pods()[0], ip, 80, held=5) as running:
-        cluster.restart_node(leave)
+        cluster.restart_node(restarted_node)
     assert running.report["failures"] == []
     cluster.wait_programmed(service, 2)
     cluster.wait_programmed(other, 1)
     for family, address in service.ips.items():
-        tally = connect(cluster.node(leave), address, 80, 40)
+        tally = connect(cluster.node(restarted_node), address, 80, 40)
         assert tally.failures == {}
         assert set(tally.answers) == {pod.name for pod in web.pods()}
-        node_ip = cluster.node(leave).ips[family]
+        node_ip = cluster.node(restarted_node).ips[family]
         assert connect(cluster.outside, node_ip, service.node_ports[80], 20).answered == 20
-    for place in (cluster.node(stay), web.pods()[0]):
+    for place in (cluster.node(stable_node), web.pods()[0]):
         wait_for(
             f"{place.name} reaches the pod that was restarted",
             lambda place=place: (
@@ -39,5 +39,5 @@ def test_a_node_restarts(cluster: Cluster) -> None:
             ),
             accept=lambda answered: answered == 10,
         )
-    for made in (service, other, web, away):
-        cluster.delete(made)
+    for resource in (service, other, web, restarted_workload):
+        cluster.delete(resource)

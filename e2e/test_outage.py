@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def contact(cluster: Cluster, node: str) -> float:
-    """Longest silence of the API server that a node's agent tells, in seconds."""
+    """Return the agent's longest time without contact to the API server, in seconds."""
     return max(
         float(line.split()[-1])
         for line in cluster.agents.metrics(node).splitlines()
@@ -22,7 +22,7 @@ def contact(cluster: Cluster, node: str) -> float:
 
 
 def watches(cluster: Cluster, node: str) -> dict[str, float]:
-    """For each kind of object, how many watches the API server has accepted from a node."""
+    """Return the number of watches that a node's agent has opened, by kind of object."""
     return {
         line.split()[0]: float(line.split()[-1])
         for line in cluster.agents.metrics(node).splitlines()
@@ -31,7 +31,7 @@ def watches(cluster: Cluster, node: str) -> dict[str, float]:
 
 
 def test_api_server_away_and_back(cluster: Cluster, request: pytest.FixtureRequest) -> None:
-    """Without the API server traffic goes on and the agent stays healthy; then it catches up."""
+    """Traffic and health checks survive an API server outage. The agent then catches up."""
     seconds = float(request.config.getoption("--outage-seconds"))
     web = cluster.workload("lasting", 2, nodes=cluster.nodes[:2])
     service = cluster.expose(web)
@@ -41,18 +41,19 @@ def test_api_server_away_and_back(cluster: Cluster, request: pytest.FixtureReque
     before = watches(cluster, node)
     assert len(before) == 3
     first, second = map(cluster.steady, web.pods())
-    with load(first, ip, 80, held=5) as one, load(second, ip, 80, held=5) as two:
+    with load(first, ip, 80, held=5) as load_a, load(second, ip, 80, held=5) as load_b:
         with cluster.outage():
             began = time.monotonic()
             while time.monotonic() - began < seconds:
                 assert cluster.agents.probe(node, "healthz") == 200
                 time.sleep(min(5.0, seconds))
-            # Not the whole time: while it ends, an API server goes on with the watches it has.
+            # Expect only half, because the API server serves open watches while it shuts down.
             assert contact(cluster, node) > seconds / 2
         web.scale(3)
-        # It begins with 403 (no roles yet) and 410 (no history), and the agent waits after each.
+        # A starting API server returns 403 (no roles yet) and 410 (no history). The agent backs off
+        # after each error.
         cluster.wait_programmed(service, 3)
-    for report in (one.report, two.report):
+    for report in (load_a.report, load_b.report):
         assert report["failures"] == []
         assert sum(report["held_answers"].values()) > 100
     wait_for(

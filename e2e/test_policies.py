@@ -22,17 +22,17 @@ FAMILIES = pytest.mark.parametrize("family", ["IPv4", "IPv6"])
 @pytest.fixture(scope="module", name="local")
 def _local(cluster: Cluster) -> Iterator[Workload]:
     """Two pods, both on the first node."""
-    made = cluster.workload("local", 2, nodes=cluster.nodes[:1])
-    yield made
-    cluster.delete(made)
+    workload = cluster.workload("local", 2, nodes=cluster.nodes[:1])
+    yield workload
+    cluster.delete(workload)
 
 
 @pytest.fixture(scope="module", name="clients")
 def _clients(cluster: Cluster) -> Iterator[Workload]:
     """A pod on each of two nodes, to connect from."""
-    made = cluster.workload("clients", 2, nodes=cluster.nodes[:2])
-    yield made
-    cluster.delete(made)
+    workload = cluster.workload("clients", 2, nodes=cluster.nodes[:2])
+    yield workload
+    cluster.delete(workload)
 
 
 def need(cluster: Cluster, family: str) -> Family:
@@ -45,7 +45,7 @@ def need(cluster: Cluster, family: str) -> Family:
 def test_internal_traffic_policy_local(
     cluster: Cluster, local: Workload, clients: Workload, family: str
 ) -> None:
-    """Inside, Local leads to pods of the client's own node, and nowhere from another node."""
+    """Internal clients reach only pods on their own node, and fail on a node without pods."""
     need(cluster, family)
     service = cluster.expose(local, internalTrafficPolicy="Local")
     ip = service.ips[family]  # type: ignore[index]
@@ -55,7 +55,7 @@ def test_internal_traffic_policy_local(
         wait_for(
             f"pods of the same node answer {client.name}",
             lambda client=client: set(connect(client, ip, 80, 60).answers),  # type: ignore[misc]
-            accept=lambda found: found == names,
+            accept=lambda responders: responders == names,
         )
     for client in (far, cluster.node(cluster.nodes[1])):
         tally = connect(client, ip, 80, 3, timeout=1)
@@ -65,20 +65,20 @@ def test_internal_traffic_policy_local(
 
 @FAMILIES
 def test_external_traffic_policy_local(cluster: Cluster, local: Workload, family: str) -> None:
-    """From outside, Local keeps the client's address, and a node without a pod drops."""
-    which = need(cluster, family)
+    """Local preserves an external client's address. A node without pods drops the packets."""
+    ip_family = need(cluster, family)
     service = cluster.expose(local, kind="NodePort", externalTrafficPolicy="Local")
     port = service.node_ports[80]
-    with_pods, without = (cluster.node(name).ips[which] for name in cluster.nodes[:2])
+    with_pods, without = (cluster.node(name).ips[ip_family] for name in cluster.nodes[:2])
     wait_for(
         "both pods answer on their node",
         lambda: set(connect(cluster.outside, with_pods, port, 60).answers),
-        accept=lambda found: found == {pod.name for pod in local.pods()},
+        accept=lambda responders: responders == {pod.name for pod in local.pods()},
     )
     tally = connect(cluster.outside, with_pods, port, 60)
     assert tally.failures == {}
-    assert set(tally.peers) == {cluster.outside.ips[which]}
-    # Before the other node has the rule, it refuses.
+    assert set(tally.peers) == {cluster.outside.ips[ip_family]}
+    # The other node refuses connections until it has synced the rule.
     wait_for(
         "the node without a pod drops",
         lambda: connect(cluster.outside, without, port, 3, timeout=1).failures,
@@ -93,32 +93,32 @@ def test_external_traffic_policy_cluster_hides_the_client(
     cluster: Cluster, local: Workload, family: str
 ) -> None:
     """From outside, Cluster works on every node, and pods see a node's address."""
-    which = need(cluster, family)
+    ip_family = need(cluster, family)
     service = cluster.expose(local, kind="NodePort")
     cluster.wait_programmed(service, 2)
     for name in cluster.nodes[:2]:
-        ip = cluster.node(name).ips[which]
+        ip = cluster.node(name).ips[ip_family]
         tally = connect(cluster.outside, ip, service.node_ports[80], 40)
         assert tally.answered == 40
-        assert cluster.outside.ips[which] not in tally.peers
+        assert cluster.outside.ips[ip_family] not in tally.peers
     cluster.delete(service)
 
 
 def health(cluster: Cluster, node: str, port: int) -> tuple[int, int]:
-    """Status and local endpoints that a health check node port tells."""
+    """Return the HTTP status and the local endpoint count from a health check node port."""
     ip = cluster.node(node).ips[cluster.families[0]]
     host = f"[{ip}]" if ":" in ip else ip
     url = f"http://{host}:{port}/"
     try:
-        with urllib.request.urlopen(url, timeout=5) as answer:
-            return answer.status, json.load(answer)["localEndpoints"]
+        with urllib.request.urlopen(url, timeout=5) as response:
+            return response.status, json.load(response)["localEndpoints"]
     except urllib.error.HTTPError as error:
         with error:
             return error.code, json.load(error)["localEndpoints"]
 
 
 def test_health_check_node_port(cluster: Cluster, local: Workload) -> None:
-    """A load balancer learns which nodes have a pod: 200 with their number, else 503."""
+    """The port returns 200 and the endpoint count on a node with pods, and 503 on other nodes."""
     service = cluster.expose(local, kind="LoadBalancer", externalTrafficPolicy="Local")
     assert service.health_check_node_port
     port = service.health_check_node_port

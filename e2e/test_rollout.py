@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 @pytest.fixture(scope="module", name="clients")
 def _clients(cluster: Cluster) -> Iterator[Workload]:
     """A pod on each of two nodes, to connect from."""
-    made = cluster.workload("callers", 2, nodes=cluster.nodes[:2])
-    yield made
-    cluster.delete(made)
+    workload = cluster.workload("callers", 2, nodes=cluster.nodes[:2])
+    yield workload
+    cluster.delete(workload)
 
 
 def test_a_rolling_update_fails_no_request(cluster: Cluster, clients: Workload) -> None:
@@ -28,14 +28,14 @@ def test_a_rolling_update_fails_no_request(cluster: Cluster, clients: Workload) 
     before = {pod.name for pod in rolling.pods()}
     ip = next(iter(service.ips.values()))
     first, second = clients.pods()
-    with load(first, ip, 80) as one, load(second, ip, 80) as two:
+    with load(first, ip, 80) as load_a, load(second, ip, 80) as load_b:
         rolling.rollout()
         cluster.wait_programmed(service, 3)
     after = {pod.name for pod in rolling.pods()}
     assert not before & after
-    for report in (one.report, two.report):
+    for report in (load_a.report, load_b.report):
         assert report["failures"] == []
-        # Old and new pods answered while it lasted.
+        # Both old and new pods responded during the rollout.
         assert set(report["answers"]) >= before | after
     cluster.delete(service)
     cluster.delete(rolling)
@@ -45,10 +45,9 @@ def test_a_rolling_update_fails_no_request(cluster: Cluster, clients: Workload) 
 def test_dns_survives_the_replacement_of_its_pods(
     cluster: Cluster, clients: Workload, family: str
 ) -> None:
-    """A resolver that always uses one UDP port gets every answer while DNS pods are replaced.
+    """A resolver with a fixed UDP source port gets every response while DNS pods are replaced.
 
-    The connection table remembers where that port's questions went. If it went on sending them
-    to a pod that is gone, the resolver would never hear again.
+    A stale conntrack entry would keep sending its queries to a deleted pod.
     """
     service, workload = cluster.dns_service()
     if family not in service.ips:
@@ -56,11 +55,11 @@ def test_dns_survives_the_replacement_of_its_pods(
     ip = service.ips[family]  # type: ignore[index]
     first, second = clients.pods()
     name = "kubernetes.default.svc.cluster.local"
-    with resolve(first, ip, name) as one, resolve(second, ip, name) as two:
+    with resolve(first, ip, name) as load_a, resolve(second, ip, name) as load_b:
         for pod in workload.pods():
             workload.delete_pod(pod)
         cluster.wait_programmed(service, 2)
-    for report in (one.report, two.report):
+    for report in (load_a.report, load_b.report):
         assert report["failures"] == []
         assert report["answered"] > 50
         assert report["gap"] < 5

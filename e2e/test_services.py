@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from e2e.cluster import Cluster, Service, Workload
 
-#: Connections, and how far a share may be from 1/3 of them: five standard deviations.
+#: Number of connections, and the tolerance around a third of them (five standard deviations).
 COUNT, SLACK = 900, 71
 FAMILIES = pytest.mark.parametrize("family", ["IPv4", "IPv6"])
 PROTOCOLS = pytest.mark.parametrize("protocol", ["tcp", "udp"])
@@ -22,30 +22,30 @@ PROTOCOLS = pytest.mark.parametrize("protocol", ["tcp", "udp"])
 @pytest.fixture(scope="module", name="web")
 def _web(cluster: Cluster) -> Iterator[Workload]:
     """Three pods, on up to three nodes."""
-    made = cluster.workload("web", 3, nodes=cluster.nodes[:3])
-    yield made
-    cluster.delete(made)
+    workload = cluster.workload("web", 3, nodes=cluster.nodes[:3])
+    yield workload
+    cluster.delete(workload)
 
 
 @pytest.fixture(scope="module", name="service")
 def _service(cluster: Cluster, web: Workload) -> Iterator[Service]:
-    """Their Service, with a node port, for TCP and UDP."""
+    """A NodePort Service for the web pods, with a TCP port and a UDP port."""
     ports = (ServicePort(80, name="tcp"), ServicePort(81, protocol="UDP", name="udp"))
-    made = cluster.expose(web, ports, kind="NodePort")
-    cluster.wait_programmed(made, 3)
-    yield made
-    cluster.delete(made)
+    service = cluster.expose(web, ports, kind="NodePort")
+    cluster.wait_programmed(service, 3)
+    yield service
+    cluster.delete(service)
 
 
 def address(service: Service, family: str) -> str:
-    """The Service's address; skips a family that the cluster has not."""
+    """Return the cluster IP of a family. Skip the test if the cluster lacks the family."""
     if family not in service.ips:
         pytest.skip(f"this cluster has no {family}")
     return service.ips[family]  # type: ignore[index]
 
 
 def fair(answers: dict[str, int], web: Workload) -> bool:
-    """Whether three pods got a third each."""
+    """Return True if each of the three pods got about a third of the connections."""
     return set(answers) == {pod.name for pod in web.pods()} and all(
         abs(count - COUNT / 3) <= SLACK for count in answers.values()
     )
@@ -69,7 +69,7 @@ def test_cluster_ip_from_a_pod(
 def test_a_pod_reaches_itself_through_its_service(
     web: Workload, service: Service, family: str
 ) -> None:
-    """Hairpin: a pod's connection that the Service sends back to the same pod comes about."""
+    """Hairpin traffic works: a pod can connect to itself through its Service."""
     pod = web.pods()[0]
     tally = connect(pod, address(service, family), 80, 60)
     assert tally.failures == {}
@@ -103,7 +103,7 @@ def test_node_port_from_outside(
 
 
 def test_the_api_server_answers_through_its_service(cluster: Cluster, web: Workload) -> None:
-    """A pod finds the API server at its ClusterIP: nothing but our rules leads there."""
+    """A pod reaches the API server at its cluster IP, which requires onenth's rules."""
     ip = cluster.api_service()
     if not ip:
         pytest.skip("this cluster has no Service for its API server")
@@ -120,25 +120,25 @@ def test_the_api_server_answers_through_its_service(cluster: Cluster, web: Workl
 def test_the_agent_finds_its_own_rules_sound(
     cluster: Cluster, web: Workload, service: Service
 ) -> None:
-    """``onenth verify`` in the agent's container: right by themselves and by the API's objects."""
+    """``onenth verify`` confirms that the rules are consistent and match the API objects."""
     assert service.name == web.name
     for node in cluster.nodes:
-        done = run(*cluster.agents.command(node, "onenth", "verify"), check=False)
-        assert "compared with the API server" in done.stdout
-        assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "sound"), done.stdout
+        result = run(*cluster.agents.command(node, "onenth", "verify"), check=False)
+        assert "compared with the API server" in result.stdout
+        assert (result.returncode, result.stdout.splitlines()[-1]) == (0, "sound"), result.stdout
 
 
 def test_the_agent_explains_a_service(cluster: Cluster, service: Service) -> None:
-    """``onenth explain`` in the agent's container names each endpoint's exact chance."""
+    """``onenth explain`` in the agent's container shows the exact probability of each endpoint."""
     command = cluster.agents.command(
         cluster.nodes[0], "onenth", "explain", f"{service.namespace}/{service.name}:tcp"
     )
-    done = run(*command, check=False)
-    assert done.stdout.count("1/3") >= 3, done.stdout + done.stderr
+    result = run(*command, check=False)
+    assert result.stdout.count("1/3") >= 3, result.stdout + result.stderr
 
 
 def test_a_service_without_endpoints_refuses_at_once(cluster: Cluster) -> None:
-    """Without a pod a connection is refused, not left to a timeout; with one it works."""
+    """After the last pod is removed, connections are refused instead of timing out."""
     empty = cluster.workload("empty", 1)
     service = cluster.expose(empty)
     cluster.wait_programmed(service, 1)

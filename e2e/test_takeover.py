@@ -10,10 +10,10 @@ if TYPE_CHECKING:
 
 
 def test_hand_over_to_kube_proxy_and_back(cluster: Cluster) -> None:
-    """From the agent to kube-proxy and back: no connection breaks, new or held.
+    """Switching to kube-proxy and back breaks no new or long-lived connection.
 
-    The agent finds kube-proxy's rules and takes them over; kube-proxy, or what stands for it,
-    does the same the other way.
+    kube-proxy (or its substitute) takes over the agent's rules. Then the agent takes over
+    kube-proxy's rules.
     """
     web = cluster.workload("takeover", 2, nodes=cluster.nodes[:2])
     service = cluster.expose(web, kind="NodePort")
@@ -21,7 +21,7 @@ def test_hand_over_to_kube_proxy_and_back(cluster: Cluster) -> None:
     names = {pod.name for pod in web.pods()}
     first, second = web.pods()
     ip = next(iter(service.ips.values()))
-    with load(first, ip, 80, held=5) as one, load(second, ip, 80, held=5) as two:
+    with load(first, ip, 80, held=5) as load_a, load(second, ip, 80, held=5) as load_b:
         with cluster.other_proxy(service, web) as proxy:
             assert proxy
             time.sleep(3)
@@ -31,7 +31,7 @@ def test_hand_over_to_kube_proxy_and_back(cluster: Cluster) -> None:
                 assert tally.failures == {}
                 assert set(tally.answers) == names
         time.sleep(2)
-    for report in (one.report, two.report):
+    for report in (load_a.report, load_b.report):
         assert report["failures"] == []
         assert set(report["answers"]) == names
         assert sum(report["held_answers"].values()) > 20

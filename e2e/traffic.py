@@ -1,4 +1,4 @@
-"""Connections from places, and load that runs beside whatever a test does."""
+"""Generate test traffic: batches of connections, and continuous background load."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _RESOLVE = Path(__file__).with_name("pods") / "resolve.py"
 
 @dataclasses.dataclass(frozen=True)
 class Tally:
-    """What came of a number of connections (``agent.testbed.load_client``)."""
+    """The results of a batch of connections from ``agent.testbed.load_client``."""
 
     answers: Mapping[str, int]
     peers: Mapping[str, int]
@@ -33,22 +33,22 @@ class Tally:
 
     @property
     def answered(self) -> int:
-        """Connections that were answered."""
+        """The number of connections that got a response."""
         return sum(self.answers.values())
 
 
 def connect(place: Place, address: str, port: int, count: int = 1, **options: Any) -> Tally:
-    """Open connections and count the answers; ``options`` are those of the load client."""
+    """Open connections and count the responses. ``options`` are passed to the load client."""
     argv = ["-m", "agent.testbed.load_client", address, str(port), "--count", str(count)]
     for name, value in options.items():
         argv += [f"--{name.replace('_', '-')}", str(value)]
-    done = run(*place.command(*argv), timeout=120, cwd=ROOT)
-    found = json.loads(done.stdout)
-    return Tally(found["answers"], found["peers"], found["failures"])
+    result = run(*place.command(*argv), timeout=120, cwd=ROOT)
+    report = json.loads(result.stdout)
+    return Tally(report["answers"], report["peers"], report["failures"])
 
 
 class Background:
-    """A program in a place that ends with its standard input and then prints a report."""
+    """A background program that runs until its standard input closes, then prints a report."""
 
     def __init__(self, place: Place, source: Path, options: Mapping[str, Any]) -> None:
         self.place = place
@@ -75,7 +75,7 @@ class Background:
         if process.stdin is None or process.stdout is None:
             raise CommandError("a load without streams")
         with contextlib.suppress(BrokenPipeError):
-            # Both, because not everything on the way to a pod passes an end on.
+            # Also write a line, because some exec transports do not forward EOF.
             process.stdin.write("stop\n")
             process.stdin.close()
         try:
@@ -95,11 +95,11 @@ class Background:
 
 
 def load(place: Place, address: str, port: int, **options: Any) -> Background:
-    """Constant load from a place (``pods/load.py`` has the options), as a context manager."""
+    """Return a context manager that generates load. See ``pods/load.py`` for the options."""
     return Background(place, _LOAD, {"address": address, "port": port, **options})
 
 
 def resolve(place: Place, address: str, name: str, **options: Any) -> Background:
-    """Constant DNS questions from one source port (``pods/resolve.py`` has the options)."""
-    given = {"interval": 0.05, "timeout": 1.0, "tries": 3, "limit": 240.0, **options}
-    return Background(place, _RESOLVE, {"address": address, "name": name, **given})
+    """Return a context manager that sends DNS queries. See ``pods/resolve.py`` for the options."""
+    settings = {"interval": 0.05, "timeout": 1.0, "tries": 3, "limit": 240.0, **options}
+    return Background(place, _RESOLVE, {"address": address, "name": name, **settings})

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 SELECTOR = "app.kubernetes.io/name=onenth"
 _METRICS, _HEALTH = 10249, 10256
-#: Kills the processes of one container, as seen with the node's process ids.
+#: A script that kills the processes of one container. It runs in the node's PID namespace.
 _KILL = """
 import os, signal, sys
 found = []
@@ -39,10 +39,10 @@ class KubeAgents:
     """See ``e2e.cluster.Agents``.
 
     Args:
-        kubectl: on the cluster.
+        kubectl: the client for the cluster.
         objects: renders the manifests for an image.
-        images: the image to start with, and the next one.
-        node: the privileged place on a node, which sees the node's processes.
+        images: the initial image and the image to upgrade to.
+        node: returns a privileged ``Place`` in the PID namespace of a node.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class KubeAgents:
             )
 
     def kill(self, node: str) -> None:
-        """See ``Agents``: from the node's own process table; the kubelet starts it again."""
+        """See ``Agents``. The signal comes from the node, and the kubelet restarts the agent."""
         status = self._pod(node)["status"]["containerStatuses"][0]
         container = status["containerID"].rpartition("/")[2]
         run(*self._node(node).command("-c", _KILL, container))
@@ -136,15 +136,15 @@ class KubeAgents:
         return self._get(node, _HEALTH, which)[0]
 
     def _host(self, node: str) -> str:
-        """The address that the agent's servers have: the kubelet calls it the host's."""
+        """Return the address that the agent listens on (the pod's hostIP), formatted for a URL."""
         ip = next(iter(self._node(node).ips.values()))
         return f"[{ip}]" if ":" in ip else ip
 
     def _get(self, node: str, port: int, path: str) -> tuple[int, str]:
         url = f"http://{self._host(node)}:{port}/{path}"
         try:
-            with urllib.request.urlopen(url, timeout=5) as answer:
-                return answer.status, answer.read().decode()
+            with urllib.request.urlopen(url, timeout=5) as response:
+                return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             with error:
                 return error.code, error.read().decode()

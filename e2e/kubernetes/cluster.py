@@ -1,8 +1,7 @@
-"""A cluster of real nodes, through kubectl. Subclasses make it and know its machines.
+"""A real Kubernetes cluster, controlled with kubectl. Subclasses create it and manage its nodes.
 
-Two helpers run on it beside the agent: a privileged pod on each node that shares the node's
-network and process table (``toolbox``), to look at rules and to kill, and whatever pods a test
-asks for. All of them use the agent's image, so nothing else has to be pulled.
+Each node runs a privileged ``toolbox`` pod with hostNetwork and hostPID, to read rules and kill
+processes. The toolbox and the test pods use the agent's image, so no other image is pulled.
 """
 
 from __future__ import annotations
@@ -38,10 +37,10 @@ class KubeCluster:
     """See ``e2e.cluster.Cluster``.
 
     Args:
-        kubeconfig: file with the administrator's credentials.
-        overlay: of deploy/.
-        settings: for the agent's ConfigMap; among them the API server's address.
-        images: the agent's image and the next one, as nodes find them.
+        kubeconfig: the file with the administrator's credentials.
+        overlay: the name of a directory in deploy/overlays.
+        settings: entries for the agent's ConfigMap, such as the API server's address.
+        images: the initial image and the image to upgrade to, as named on the nodes.
     """
 
     def __init__(
@@ -63,7 +62,7 @@ class KubeCluster:
         """Deploy the agent and the helpers, and wait until the cluster works."""
         self.kubectl.apply([_namespace()])
         self.kubectl.apply(self._objects(self._image))
-        # A CNI plugin may need the API server's Service, which is the agent's to serve.
+        # Deploy the agent first, because a CNI plugin may need the API server's Service.
         self.kubectl("wait", "--for=condition=Ready", "nodes", "--all", "--timeout=300s",
                      timeout=330)  # fmt: skip
         self.kubectl.rolled_out("daemonset/onenth", SYSTEM)
@@ -75,7 +74,7 @@ class KubeCluster:
     def _objects(self, image: str) -> list[Object]:
         return agent_objects(self._overlay, self._settings, image)
 
-    # What there is -----------------------------------------------------------------------
+    # Cluster properties ------------------------------------------------------------------
 
     @property
     def description(self) -> str:
@@ -91,13 +90,13 @@ class KubeCluster:
 
     @property
     def nodes(self) -> list[str]:
-        """See ``Cluster``: workers first, and the control plane only if they are too few."""
-        found = self.kubectl.items("nodes")
-        names = [n["metadata"]["name"] for n in found]
-        workers = [n["metadata"]["name"] for n in found if _CONTROL_PLANE not in
+        """See ``Cluster``. The control plane is appended if there are fewer than two workers."""
+        items = self.kubectl.items("nodes")
+        names = [n["metadata"]["name"] for n in items]
+        workers = [n["metadata"]["name"] for n in items if _CONTROL_PLANE not in
                    n["metadata"]["labels"]]  # fmt: skip
-        others = [name for name in names if name not in workers]
-        return sorted(workers) if len(workers) >= 2 else sorted(workers) + sorted(others)
+        control_planes = [name for name in names if name not in workers]
+        return sorted(workers) if len(workers) >= 2 else sorted(workers) + sorted(control_planes)
 
     @property
     def outside(self) -> Place:
@@ -105,12 +104,12 @@ class KubeCluster:
         return Place("this machine", (), sys.executable, self._own_ips())
 
     def _own_ips(self) -> dict[Family, str]:
-        """This machine's addresses on the way to the first node."""
-        found: dict[Family, str] = {}
+        """Return the test host's source addresses for traffic to the first node."""
+        ips: dict[Family, str] = {}
         for family, ip in self.node(self.nodes[0]).ips.items():
             words = run("ip", "route", "get", ip).stdout.split()
-            found[family] = words[words.index("src") + 1]
-        return found
+            ips[family] = words[words.index("src") + 1]
+        return ips
 
     def _toolbox_pod(self, node: str) -> Object:
         for pod in self.kubectl.pods(f"app={TOOLBOX}"):
@@ -160,9 +159,9 @@ class KubeCluster:
             raise UnsupportedError("this cluster has a DNS of its own")
         wanted = list(nodes) or self.nodes
         self.kubectl.apply([deployment(name, replicas, wanted, self._image)])
-        made = KubeWorkload(self.kubectl, name, self._place)
-        made.scale(replicas)
-        return made
+        workload = KubeWorkload(self.kubectl, name, self._place)
+        workload.scale(replicas)
+        return workload
 
     def expose(
         self,
@@ -173,11 +172,11 @@ class KubeCluster:
         **spec: Any,
     ) -> Service:
         """See ``Cluster``."""
-        listed = [
+        port_specs = [
             {"name": p.name, "port": p.port, "targetPort": p.target, "protocol": p.protocol}
             for p in ports
         ]
-        self.kubectl.apply([service_object(workload.name, listed, kind, spec)])
+        self.kubectl.apply([service_object(workload.name, port_specs, kind, spec)])
         return self._read_service(workload.name, NAMESPACE)
 
     def _read_service(self, name: str, namespace: str) -> Service:
@@ -212,7 +211,7 @@ class KubeCluster:
         kind = "service" if isinstance(what, Service) else "deployment"
         self.kubectl.delete(kind, what.name)
 
-    # What may happen ---------------------------------------------------------------------
+    # Disruptions -------------------------------------------------------------------------
 
     def outage(self) -> contextlib.AbstractContextManager[None]:
         """See ``Cluster``."""
@@ -222,22 +221,22 @@ class KubeCluster:
     def _without_apiserver(
         self, *on_control_plane: str, env: dict[str, str] | None = None
     ) -> Iterator[None]:
-        """Take kube-apiserver's manifest from a control plane's kubelet for a while.
+        """Stop kube-apiserver temporarily by moving its static pod manifest.
 
         Args:
-            on_control_plane: runs the command that follows on the control plane's machine.
-            env: of that command.
+            on_control_plane: the command prefix that runs a command on the control plane node.
+            env: the environment for the command.
         """
-        manifest, away = f"/etc/kubernetes/manifests/{_APISERVER}", f"/root/{_APISERVER}"
-        run(*on_control_plane, "mv", manifest, away, env=env)
+        manifest, backup = f"/etc/kubernetes/manifests/{_APISERVER}", f"/root/{_APISERVER}"
+        run(*on_control_plane, "mv", manifest, backup, env=env)
         try:
-            # While it ends it is not ready any more, but goes on with what it has for a while.
+            # Check /version: during shutdown /readyz fails while requests are still served.
             wait_for(
                 "the API server is gone", lambda: not self._api_answers("/version"), timeout=120
             )
             yield
         finally:
-            run(*on_control_plane, "mv", away, manifest, env=env)
+            run(*on_control_plane, "mv", backup, manifest, env=env)
             wait_for("the API server is back", self._api_answers, timeout=240, interval=0.5)
 
     def _api_answers(self, path: str = "/readyz") -> bool:
@@ -249,8 +248,7 @@ class KubeCluster:
         before = {pod["metadata"]["uid"]: started(pod) for pod in self._pods_on(node)}
         self._restart_machine(node)
         self._places.clear()
-        # The API server goes on calling the node and its pods ready for some time: only pods
-        # that have started anew tell.
+        # The Ready conditions are stale for some time, so also compare the start times.
         wait_for(
             f"the pods of {node} have started again",
             lambda: self._pods_on(node),
@@ -265,8 +263,10 @@ class KubeCluster:
 
     def _pods_on(self, node: str) -> list[Object]:
         argv = ("pods", "-A", "--field-selector", f"spec.nodeName={node}")
-        ours = {NAMESPACE, SYSTEM}
-        return [pod for pod in self.kubectl.items(*argv) if pod["metadata"]["namespace"] in ours]
+        namespaces = {NAMESPACE, SYSTEM}
+        return [
+            pod for pod in self.kubectl.items(*argv) if pod["metadata"]["namespace"] in namespaces
+        ]
 
     def _restart_machine(self, node: str) -> None:
         raise UnsupportedError(f"{node} is not ours to restart")
@@ -274,7 +274,7 @@ class KubeCluster:
     @contextlib.contextmanager
     def other_proxy(self, service: Service, workload: Workload) -> Iterator[str]:
         """See ``Cluster``."""
-        del service, workload  # all Services work with it
+        del service, workload  # kube-proxy serves all Services
         image = kubeproxy.image_on_nodes(self.kubectl)
         config = self.kubectl.get("-n", SYSTEM, "configmap", "onenth")["data"]
         cidrs = self._cidrs_of_families(config.get("ONENTH_CLUSTER_CIDR", ""))
@@ -289,7 +289,7 @@ class KubeCluster:
             self.agents.wait_ready()
 
     def _cidrs_of_families(self, cidrs: str) -> str:
-        """Of ranges, those of families that the cluster has: kube-proxy takes no others."""
+        """Return only the CIDRs of the cluster's IP families. kube-proxy rejects other CIDRs."""
         wanted = {":" if family == "IPv6" else "." for family in self.families}
         return ",".join(c for c in cidrs.split(",") if any(mark in c for mark in wanted))
 
@@ -301,19 +301,19 @@ class KubeCluster:
             "pods.txt": ("describe", "pods", "-A"),
             "events.txt": ("get", "events", "-A", "--sort-by=.lastTimestamp"),
         }.items():
-            done = run(*self.kubectl.prefix, *argv, check=False)
-            (folder / name).write_text(done.stdout + done.stderr, "utf-8")
+            result = run(*self.kubectl.prefix, *argv, check=False)
+            (folder / name).write_text(result.stdout + result.stderr, "utf-8")
 
     def close(self) -> None:
-        """See ``Cluster``: remove what was added."""
+        """See ``Cluster``. Deletes the test namespace."""
         self.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found", timeout=180)
 
 
 def need_program(name: str) -> None:
-    """Skip where a program is missing.
+    """Require a program in PATH.
 
     Raises:
-        UnsupportedError: it is.
+        UnsupportedError: the program is missing.
     """
     if shutil.which(name) is None:
         raise UnsupportedError(f"needs {name} in PATH")

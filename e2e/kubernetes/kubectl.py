@@ -1,4 +1,4 @@
-"""kubectl, with one kubeconfig."""
+"""Run kubectl with a fixed kubeconfig."""
 
 from __future__ import annotations
 
@@ -11,61 +11,61 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-#: Where test objects live.
+#: The namespace of the test objects.
 NAMESPACE = "onenth-e2e"
 SYSTEM = "kube-system"
 Object = dict[str, Any]
 
 
 class Kubectl:
-    """The kubectl command on one cluster.
+    """The kubectl command for one cluster.
 
     Args:
-        kubeconfig: file; its current context is used.
+        kubeconfig: the file whose current context selects the cluster.
     """
 
     def __init__(self, kubeconfig: Path) -> None:
         self.prefix = ("kubectl", "--kubeconfig", str(kubeconfig))
 
     def __call__(self, *argv: str, stdin: str = "", timeout: float = 120.0) -> str:
-        """Run it; returns what it prints.
+        """Run kubectl and return its standard output.
 
         Raises:
-            CommandError: it failed.
+            CommandError: kubectl failed.
         """
         return run(*self.prefix, *argv, stdin=stdin, timeout=timeout).stdout
 
     def get(self, *argv: str) -> Object:
-        """An object, or a list of them."""
-        found: Object = json.loads(self("get", *argv, "-o", "json"))
-        return found
+        """Return the decoded output of ``kubectl get``: an object or a list."""
+        obj: Object = json.loads(self("get", *argv, "-o", "json"))
+        return obj
 
     def items(self, *argv: str) -> list[Object]:
-        """The objects of a list."""
-        found: list[Object] = self.get(*argv)["items"]
-        return found
+        """Return the items of a ``kubectl get`` list."""
+        objects: list[Object] = self.get(*argv)["items"]
+        return objects
 
     def apply(self, objects: Sequence[Object]) -> None:
         """Create or change objects."""
-        listed = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
-        self("apply", "-f", "-", stdin=json.dumps(listed))
+        manifest = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
+        self("apply", "-f", "-", stdin=json.dumps(manifest))
 
     def delete(self, kind: str, name: str, namespace: str = NAMESPACE) -> None:
-        """Delete an object and what belongs to it, and wait until it is gone."""
+        """Delete an object and its dependents, and wait for the deletion."""
         self(
             "-n", namespace, "delete", kind, name, "--ignore-not-found", "--cascade=foreground",
             "--timeout=120s", timeout=150,
         )  # fmt: skip
 
     def rolled_out(self, what: str, namespace: str = NAMESPACE, timeout: int = 240) -> None:
-        """Wait until a Deployment or DaemonSet has what it wants, and no old pod is left."""
+        """Wait until the rollout of a Deployment or DaemonSet is complete."""
         self(
             "-n", namespace, "rollout", "status", what, f"--timeout={timeout}s",
             timeout=timeout + 30,
         )  # fmt: skip
 
     def pods(self, selector: str, namespace: str = NAMESPACE) -> list[Object]:
-        """Pods by label, those that are being deleted too."""
+        """Return the pods that match a label selector, including terminating pods."""
         return self.items("-n", namespace, "pods", "-l", selector)
 
     def wait_gone(self, selector: str, namespace: str) -> None:
@@ -80,12 +80,12 @@ class Kubectl:
 
 
 def is_ready(pod: Object) -> bool:
-    """Whether a pod is ready, and not on its way out."""
+    """Return True if a pod is ready and not terminating."""
     conditions = {c["type"]: c["status"] for c in pod["status"].get("conditions", ())}
     return conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]
 
 
 def started(pod: Object) -> str:
-    """When the last start of a pod's container was; RFC 3339, so that later ones sort later."""
+    """Return the latest start time of a pod's containers, as a sortable RFC 3339 string."""
     statuses = pod["status"].get("containerStatuses", ())
     return max((s["state"].get("running", {}).get("startedAt", "") for s in statuses), default="")

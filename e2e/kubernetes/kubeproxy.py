@@ -1,4 +1,4 @@
-"""kube-proxy as a DaemonSet, from the image that Kubernetes' node images bring."""
+"""Run kube-proxy as a DaemonSet, from the image that is preloaded on the nodes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 
 def image_on_nodes(kubectl: Kubectl) -> str:
-    """The image of kube-proxy that nodes have.
+    """Return the name of the kube-proxy image on the nodes.
 
     Raises:
-        UnsupportedError: none has one.
+        UnsupportedError: no node has a kube-proxy image.
     """
     for node in kubectl.items("nodes"):
         for image in node["status"].get("images", ()):
@@ -35,13 +35,13 @@ def image_on_nodes(kubectl: Kubectl) -> str:
 
 
 def start(kubectl: Kubectl, image: str, api_server: str, cluster_cidr: str) -> None:
-    """Run it on every node."""
+    """Start kube-proxy on every node."""
     kubectl.apply(_objects(image, api_server, cluster_cidr))
     kubectl.rolled_out(f"daemonset/{NAME}", SYSTEM)
 
 
 def wait_synced(ips: Sequence[str]) -> None:
-    """Wait until it is healthy on nodes with these addresses."""
+    """Wait until kube-proxy is healthy on the nodes with these addresses."""
     for ip in ips:
         host = f"[{ip}]" if ":" in ip else ip
         wait_for(
@@ -52,12 +52,12 @@ def wait_synced(ips: Sequence[str]) -> None:
 
 
 def _status(url: str) -> int:
-    with urllib.request.urlopen(url, timeout=5) as answer:  # noqa: S310  always http
-        return int(answer.status)
+    with urllib.request.urlopen(url, timeout=5) as response:  # noqa: S310  always http
+        return int(response.status)
 
 
 def stop(kubectl: Kubectl) -> None:
-    """End it everywhere; its rules stay."""
+    """Remove kube-proxy from every node. Its rules remain."""
     kubectl.delete("daemonset", NAME, SYSTEM)
     kubectl.wait_gone(f"app={NAME}", SYSTEM)
     kubectl("delete", "clusterrolebinding", NAME, "--ignore-not-found")
@@ -94,7 +94,7 @@ def _configuration(cluster_cidr: str) -> Object:
         "clientConnection": {"kubeconfig": f"{_FOLDER}/kubeconfig.conf"},
         "mode": "iptables",
         "clusterCIDR": cluster_cidr,
-        # The connection table is the host's; its limits are not this cluster's to change.
+        # The nodes share the host's conntrack limits, so kube-proxy must not change them.
         "conntrack": {
             "maxPerCore": 0, "min": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s",
         },

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from e2e.docker import Docker
     from e2e.kubernetes.kubectl import Kubectl
 
-#: kind's and minikube's waits, and downloads where there are any.
+#: Timeout in seconds for kind and minikube commands, including downloads.
 _PATIENCE = 900
 
 
@@ -47,7 +47,7 @@ class KindCluster(KubeCluster):
         super().__init__(
             self._kubeconfig,
             "kind",
-            # The node's name is in the certificate, and Docker's DNS knows it.
+            # The node's name is in the certificate, and Docker's DNS resolves it.
             {"ONENTH_API_SERVER": f"https://{self.name}-control-plane:6443"},
         )
 
@@ -123,7 +123,7 @@ class MinikubeCluster(KubeCluster):
         super().__init__(kubeconfig, "minikube", {})
 
     def _create(self) -> None:
-        # Only the API server is waited for: system pods need the Services that the agent serves.
+        # Wait only for the API server. System pods need Services, which need the agent.
         self._minikube(
             "start", "--nodes", "3", "--wait", "apiserver",
             "--extra-config", "kubeadm.skip-phases=addon/kube-proxy",
@@ -134,7 +134,7 @@ class MinikubeCluster(KubeCluster):
         run("minikube", *argv, "--profile", self.name, env=self._env, timeout=_PATIENCE)
 
     def steady(self, place: Place) -> Place:
-        """See ``Cluster``: where minikube's driver is Docker."""
+        """See ``Cluster``. Requires minikube's Docker driver."""
         if not self._docker.has_container(self.name):
             return super().steady(place)
         return _through_runtime(self._docker, self.kubectl, place)
@@ -167,14 +167,14 @@ class MinikubeCluster(KubeCluster):
 
 
 class ExternalCluster(KubeCluster):
-    """A cluster that is there, without kube-proxy, whose nodes find the image.
+    """An existing cluster without kube-proxy, whose nodes can pull the agent's image.
 
-    The agent stays on it at the end, for without it the cluster would have no proxy.
+    The agent remains installed after the tests, because the cluster has no other proxy.
     """
 
 
 def _through_runtime(docker: Docker, kubectl: Kubectl, place: Place) -> Place:
-    """A pod, reached through its node's container and container runtime."""
+    """Return a ``Place`` that reaches a pod with crictl in its node's container."""
     namespace = place.prefix[place.prefix.index("-n") + 1]
     pod = kubectl.get("-n", namespace, "pod", place.prefix[-2])
     container = pod["status"]["containerStatuses"][0]["containerID"].rpartition("/")[2]
@@ -184,22 +184,22 @@ def _through_runtime(docker: Docker, kubectl: Kubectl, place: Place) -> Place:
 
 
 def make_cluster(provider: str, config: pytest.Config, docker: Docker, folder: Path) -> Cluster:
-    """Make a cluster ready for tests; skips with a reason where that cannot be done here."""
+    """Create and set up a cluster. Skip the tests if the provider is unavailable."""
     try:
         need_program("kubectl")
-        made = _make(provider, config, docker, folder)
+        cluster = _make(provider, config, docker, folder)
     except UnsupportedError as error:
         pytest.skip(str(error))
     try:
-        made.set_up()
+        cluster.set_up()
     except BaseException:
         folder = _failed_folder(config)
         folder.mkdir(parents=True, exist_ok=True)
-        made.collect(folder)
+        cluster.collect(folder)
         if not config.getoption("--keep-cluster"):
-            made.close()
+            cluster.close()
         raise
-    return made
+    return cluster
 
 
 def _failed_folder(config: pytest.Config) -> Path:

@@ -1,4 +1,4 @@
-"""Deployments of a real cluster, as the tests see them."""
+"""Test workloads as Deployments in a real cluster."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ if TYPE_CHECKING:
 
     from e2e.cluster import Family
 
-#: Seconds between "terminating" and the end of a pod: as its first process Python does not heed
-#: SIGTERM, so the pod serves until then.
+#: Termination grace period in seconds. Python ignores SIGTERM as PID 1, so a pod serves for the
+#: whole period.
 GRACE = 5
 APP = "app.kubernetes.io/name"
 
 
 def pod_ips(pod: Object) -> dict[Family, str]:
-    """A pod's addresses by family."""
-    found: dict[Family, str] = {}
+    """Return a pod's addresses by family."""
+    ips: dict[Family, str] = {}
     for entry in pod["status"].get("podIPs", ()):
-        found["IPv6" if ":" in entry["ip"] else "IPv4"] = entry["ip"]
-    return found
+        ips["IPv6" if ":" in entry["ip"] else "IPv4"] = entry["ip"]
+    return ips
 
 
 class KubeWorkload:
-    """A Deployment that is there."""
+    """An existing Deployment."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class KubeWorkload:
         return {pod["metadata"]["name"] for pod in pods}
 
     def _settled(self, replicas: int) -> None:
-        """Wait until so many pods are ready and no other is left."""
+        """Wait until exactly ``replicas`` pods exist and all are ready."""
         self._kubectl.rolled_out(f"deployment/{self.name}", self.namespace)
         wait_for(
             f"{replicas} pods of {self.name}",
@@ -93,7 +93,7 @@ class KubeWorkload:
 
 
 def deployment(name: str, replicas: int, nodes: Sequence[str], image: str) -> Object:
-    """A Deployment of demo servers, spread over nodes."""
+    """Return a Deployment of echo servers, spread over ``nodes``."""
     labels = {APP: name}
     spec: dict[str, Any] = {
         "terminationGracePeriodSeconds": GRACE,
@@ -136,7 +136,7 @@ def _container(image: str) -> Object:
         "imagePullPolicy": "IfNotPresent",
         "command": ["python", "-m", "agent.testbed.echo_server"],
         "args": ["--name", "$(POD_NAME)", "--port", str(PORT), "--protocol", "tcp,udp"],
-        # The server ends with its standard input.
+        # The server exits when its standard input closes.
         "stdin": True,
         "env": [
             {"name": "POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}
@@ -148,7 +148,7 @@ def _container(image: str) -> Object:
 def service_object(
     name: str, ports: Sequence[Mapping[str, Any]], kind: str, spec: Object
 ) -> Object:
-    """A Service for the pods of a workload."""
+    """Return a Service for the pods of a workload."""
     return {
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"name": name, "namespace": NAMESPACE, "labels": {APP: name}},

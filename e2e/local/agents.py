@@ -1,4 +1,4 @@
-"""The agent on the nodes of the local provider: containers as deploy/'s DaemonSet has them."""
+"""Run the agents of the local provider as containers, configured from the DaemonSet in deploy/."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class LocalAgents:
             )
 
     def kill(self, node: str) -> None:
-        """See ``Agents``: Docker restarts what dies by itself, as the kubelet does."""
+        """See ``Agents``. Docker restarts the container, as the kubelet would."""
         os.kill(container_pid(self._docker, self._container(self._node(node))), signal.SIGKILL)
 
     def restart(self) -> None:
@@ -121,18 +121,18 @@ class LocalAgents:
         self._docker("rm", name)
 
     def node_stops(self, node: Node) -> None:
-        """End the agent of a node with the node: at once."""
+        """Kill and remove the agent's container before its node restarts."""
         self._docker("rm", "--force", self._container(node))
 
     def node_restarted(self, node: Node) -> None:
-        """Start the agent of a node whose network is new."""
+        """Start the agent in the new network namespace of a restarted node."""
         self._start(node)
 
     def logs(self, node: str) -> str:
         """See ``Agents``."""
         name = self._container(self._node(node))
-        done = run("docker", "logs", name, env=self._docker.env, check=False)
-        return done.stdout + done.stderr
+        result = run("docker", "logs", name, env=self._docker.env, check=False)
+        return result.stdout + result.stderr
 
     def images(self) -> set[str]:
         """See ``Agents``."""
@@ -160,8 +160,8 @@ class LocalAgents:
     def _get(self, node: str, port: int, path: str) -> tuple[int, str]:
         url = f"http://{self._node(node).ips['IPv4']}:{port}/{path}"
         try:
-            with urllib.request.urlopen(url, timeout=5) as answer:
-                return answer.status, answer.read().decode()
+            with urllib.request.urlopen(url, timeout=5) as response:
+                return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             with error:
                 return error.code, error.read().decode()

@@ -1,9 +1,8 @@
-"""The control plane of the local provider: a real kube-apiserver with etcd, or the fake one.
+"""The control plane of the local provider: kube-apiserver with etcd, or the fake API server.
 
-The real one is used when ``ONENTH_KUBE_APISERVER`` and ``ONENTH_ETCD`` name the programs. Both
-listen on the address that this machine has in the nodes' network, speak TLS with a certificate
-for that address, and know two bearers: an administrator, and the agent, which is the
-ServiceAccount of deploy/ with its roles (the fake one checks the token and no roles).
+Set ``ONENTH_KUBE_APISERVER`` and ``ONENTH_ETCD`` to the executables to use kube-apiserver. Both
+servers use TLS on the host's address in the node network. With kube-apiserver, the agent uses the
+ServiceAccount and roles from deploy/. The fake server checks one shared token and no roles.
 """
 
 from __future__ import annotations
@@ -42,11 +41,11 @@ _PLURALS = {
 
 
 class ControlPlaneError(Exception):
-    """The control plane cannot be had, or refused something."""
+    """The control plane is unavailable or rejected a request."""
 
 
 class Certificates:
-    """An authority, and a server certificate for an address."""
+    """A CA certificate, and a server certificate for the given addresses."""
 
     def __init__(self, folder: Path, *names: str) -> None:
         authority = trustme.CA()
@@ -61,7 +60,7 @@ class Certificates:
 
 
 class Api:
-    """The API, as an administrator: objects in and out."""
+    """A Kubernetes API client with administrator credentials."""
 
     def __init__(self, url: str, authority: Path, token: str) -> None:
         self._url = url
@@ -69,50 +68,50 @@ class Api:
         self._pool = urllib3.PoolManager(ca_certs=str(authority), retries=False, timeout=15)
 
     def request(self, method: str, path: str, body: Any = None) -> tuple[int, Any]:
-        """Send a request; returns status and decoded answer.
+        """Send a request and return the HTTP status and the decoded body.
 
         Raises:
-            OSError: there is no answer.
+            OSError: the server did not respond.
         """
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
         data = None if body is None else json.dumps(body).encode()
         try:
-            answer = self._pool.request(method, self._url + path, headers=headers, body=data)
+            response = self._pool.request(method, self._url + path, headers=headers, body=data)
         except urllib3.exceptions.HTTPError as error:
             raise ConnectionError(str(error)) from error
-        content = answer.data.decode(errors="replace")
+        content = response.data.decode(errors="replace")
         try:
-            return answer.status, json.loads(content)
+            return response.status, json.loads(content)
         except ValueError:
-            return answer.status, content
+            return response.status, content
 
     def put(self, obj: dict[str, Any]) -> dict[str, Any]:
-        """Create an object, or replace the one that is there; returns it as it is stored."""
+        """Create or replace an object, and return the stored object."""
         folder, name = _paths(obj)
-        status, found = self.request("POST", folder, obj)
+        status, body = self.request("POST", folder, obj)
         if status == 409:
             _, present = self.request("GET", name)
             version = present["metadata"]["resourceVersion"]
             changed = {**obj, "metadata": {**obj["metadata"], "resourceVersion": version}}
-            status, found = self.request("PUT", name, changed)
-        if status not in {200, 201} or not isinstance(found, dict):
-            raise ControlPlaneError(f"{obj['kind']} {obj['metadata']['name']}: {status} {found}")
-        return found
+            status, body = self.request("PUT", name, changed)
+        if status not in {200, 201} or not isinstance(body, dict):
+            raise ControlPlaneError(f"{obj['kind']} {obj['metadata']['name']}: {status} {body}")
+        return body
 
     def put_status(self, obj: dict[str, Any]) -> None:
-        """Write an object's status, where that is a resource of its own."""
+        """Write the status subresource of an object."""
         _, name = _paths(obj)
         _, present = self.request("GET", name)
-        status, found = self.request("PUT", f"{name}/status", {**present, "status": obj["status"]})
+        status, body = self.request("PUT", f"{name}/status", {**present, "status": obj["status"]})
         if status != 200:
-            raise ControlPlaneError(f"status of {obj['metadata']['name']}: {status} {found}")
+            raise ControlPlaneError(f"status of {obj['metadata']['name']}: {status} {body}")
 
     def delete(self, obj: dict[str, Any]) -> None:
-        """Delete an object, if it is there."""
+        """Delete an object if it exists."""
         self.request("DELETE", _paths(obj)[1])
 
     def list(self, api_version: str, plural: str) -> list[dict[str, Any]]:
-        """All objects of a kind."""
+        """Return all objects of a kind."""
         root = "api" if "/" not in api_version else "apis"
         items: list[dict[str, Any]] = self.request("GET", f"/{root}/{api_version}/{plural}")[1][
             "items"
@@ -121,7 +120,7 @@ class Api:
 
 
 def _paths(obj: dict[str, Any]) -> tuple[str, str]:
-    """Paths of the collection that an object belongs to, and of the object."""
+    """Return the URL paths of an object's collection and of the object."""
     version, meta = obj["apiVersion"], obj["metadata"]
     root = f"/{'api' if '/' not in version else 'apis'}/{version}"
     namespace = f"/namespaces/{meta['namespace']}" if "namespace" in meta else ""
@@ -130,10 +129,10 @@ def _paths(obj: dict[str, Any]) -> tuple[str, str]:
 
 
 class ControlPlane(Protocol):
-    """An API server that can be taken away and brought back."""
+    """An API server that tests can stop and restart."""
 
     description: str
-    #: It checks roles and validates objects.
+    #: True if the server enforces RBAC and validates objects.
     real: bool
     api: Api
     url: str
@@ -141,16 +140,16 @@ class ControlPlane(Protocol):
     admin_token: str
 
     def start(self) -> None:
-        """Begin to serve."""
+        """Start the API server."""
 
     def agent_token(self) -> str:
-        """The bearer token of the agent's ServiceAccount."""
+        """Return the bearer token of the agent's ServiceAccount."""
 
     def outage(self) -> contextlib.AbstractContextManager[None]:
-        """Refuse connections, and end those that exist, for as long as the block lasts."""
+        """Close all connections and refuse new ones for the duration of the ``with`` block."""
 
     def stop(self) -> None:
-        """End it."""
+        """Stop the control plane."""
 
 
 class FakeControlPlane:
@@ -252,20 +251,20 @@ class RealControlPlane:
             wait_for(
                 f"kube-apiserver answers {path}",
                 functools.partial(self.api.request, "GET", path),
-                accept=lambda answer: answer[0] == 200,
+                accept=lambda response: response[0] == 200,
                 timeout=120,
             )
 
     def agent_token(self) -> str:
         """See ``ControlPlane``."""
-        status, found = self.api.request(
+        status, body = self.api.request(
             "POST",
             "/api/v1/namespaces/kube-system/serviceaccounts/onenth/token",
             {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}},
         )
         if status != 201:
-            raise ControlPlaneError(f"no token for the agent: {status} {found}")
-        return str(found["status"]["token"])
+            raise ControlPlaneError(f"no token for the agent: {status} {body}")
+        return str(body["status"]["token"])
 
     @contextlib.contextmanager
     def outage(self) -> Iterator[None]:
@@ -283,23 +282,23 @@ class RealControlPlane:
 
     def _spawn(self, name: str, *argv: str) -> subprocess.Popen[bytes]:
         with (self._folder / f"{name}.log").open("ab") as log:
-            # Debian's etcd on other machines than amd64 wants to be asked for.
+            # Debian's etcd needs this variable on architectures other than amd64.
             env = {**os.environ, "ETCD_UNSUPPORTED_ARCH": os.uname().machine}
             return subprocess.Popen(argv, stdout=log, stderr=log, env=env)
 
 
 def make_control_plane(folder: Path, address: str) -> ControlPlane:
-    """Choose by the environment; nothing runs yet.
+    """Return the control plane that the environment selects, without starting it.
 
     Raises:
-        ControlPlaneError: only one of the two variables is set, or a program is not there.
+        ControlPlaneError: only one of the two variables is set, or an executable is missing.
     """
     folder.mkdir(parents=True, exist_ok=True)
     programs = [os.environ.get(f"ONENTH_{name}", "") for name in ("KUBE_APISERVER", "ETCD")]
     if not any(programs):
         return FakeControlPlane(folder, address)
-    found = [shutil.which(program) for program in programs]
-    apiserver, etcd = found
+    paths = [shutil.which(program) for program in programs]
+    apiserver, etcd = paths
     if apiserver is None or etcd is None:
         raise ControlPlaneError(
             "ONENTH_KUBE_APISERVER and ONENTH_ETCD must both name programs; they name"

@@ -1,7 +1,7 @@
-"""What the kubelet makes of deploy/'s DaemonSet, as far as Docker can do the same.
+"""Translate the DaemonSet in deploy/ into ``docker run`` options.
 
-The agent of the local provider runs with exactly what the manifests say: environment, arguments,
-capabilities, read-only root, mounts. So a capability that is missing there is missing here.
+The agent gets its environment, arguments, capabilities, read-only root and mounts from the
+manifests. So the tests detect a capability that is missing from the manifests.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ TOKEN_PATH = "/var/run/secrets/kubernetes.io/serviceaccount"  # noqa: S105  a pa
 
 
 def daemonset(objects: list[dict[str, Any]]) -> dict[str, Any]:
-    """The DaemonSet among objects."""
-    (found,) = (obj for obj in objects if obj["kind"] == "DaemonSet")
-    return found
+    """Return the only DaemonSet in ``objects``."""
+    (manifest,) = (obj for obj in objects if obj["kind"] == "DaemonSet")
+    return manifest
 
 
 def container_options(
@@ -61,21 +61,21 @@ def _environment(
     objects: list[dict[str, Any]], container: dict[str, Any], node: Node
 ) -> list[tuple[str, str]]:
     fields = {"spec.nodeName": node.name, "status.hostIP": node.ips["IPv4"]}
-    found: dict[str, str] = {"KUBERNETES_SERVICE_HOST": "10.96.0.1"}
-    found["KUBERNETES_SERVICE_PORT"] = "443"
-    found["ONENTH_PROXY_MODE"] = node.mode
+    env: dict[str, str] = {"KUBERNETES_SERVICE_HOST": "10.96.0.1"}
+    env["KUBERNETES_SERVICE_PORT"] = "443"
+    env["ONENTH_PROXY_MODE"] = node.mode
     for source in container["envFrom"]:
         name = source["configMapRef"]["name"]
         (config,) = (
             obj for obj in objects if obj["kind"] == "ConfigMap" and obj["metadata"]["name"] == name
         )
-        found |= config["data"]
+        env |= config["data"]
     for variable in container.get("env", ()):
         if "value" in variable:
-            found[variable["name"]] = variable["value"]
+            env[variable["name"]] = variable["value"]
         else:
-            found[variable["name"]] = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
-    return list(found.items())
+            env[variable["name"]] = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+    return list(env.items())
 
 
 def _security(context: dict[str, Any], privileged: Sequence[str]) -> list[str]:
@@ -96,8 +96,8 @@ def _mounts(spec: dict[str, Any], container: dict[str, Any], node: Node) -> list
     options = []
     for mount in container["volumeMounts"]:
         path = hosts[mount["name"]]
-        own = node.folder / path.lstrip("/")
-        source = own if own.exists() else path
+        node_path = node.folder / path.lstrip("/")
+        source = node_path if node_path.exists() else path
         mode = ":ro" if mount.get("readOnly") else ""
         options += ["--volume", f"{source}:{mount['mountPath']}{mode}"]
     return options

@@ -1,9 +1,9 @@
-"""kube-proxy on the nodes of the local provider: the real one, or the rules that it leaves.
+"""Run kube-proxy on the nodes of the local provider, or restore its recorded rules.
 
-The real one is used when ``ONENTH_KUBE_PROXY`` names the program (a static one: it runs in the
-node's container). Without it, rules that kube-proxy 1.36 wrote for the Service of the takeover
-test (``data/kube-proxy-*.rules``) are restored in the way that kube-proxy does it: chains are
-replaced whole, in one transaction, and nothing else is touched.
+Set ``ONENTH_KUBE_PROXY`` to a statically linked kube-proxy to run it in the node containers.
+Otherwise the takeover test restores rules recorded from kube-proxy 1.36
+(``data/kube-proxy-*.rules``). Like kube-proxy, it replaces whole chains in one transaction and
+leaves other chains unchanged.
 """
 
 from __future__ import annotations
@@ -85,9 +85,9 @@ def _restore_recorded(docker: Docker, node: Node, service: Service, pods: Sequen
 
 
 def _start(docker: Docker, node: Node, control: ControlPlane, program: str) -> None:
-    """Run it in the node's container, with the node's iptables first in its path."""
-    found = shutil.which(program)
-    if found is None:
+    """Start kube-proxy in the node's container, with the node's iptables backend first in PATH."""
+    executable = shutil.which(program)
+    if executable is None:
         raise FileNotFoundError(f"ONENTH_KUBE_PROXY names {program}, which is not a program")
     folder = node.folder / "kube-proxy"
     folder.mkdir(exist_ok=True)
@@ -99,7 +99,7 @@ def _start(docker: Docker, node: Node, control: ControlPlane, program: str) -> N
     for name, content in files.items():
         (folder / name).write_text(yaml.safe_dump(content), "utf-8")
     docker("exec", node.container, "mkdir", "-p", f"{_SETTINGS}/bin")
-    docker("cp", found, f"{node.container}:{_PROGRAM}")
+    docker("cp", executable, f"{node.container}:{_PROGRAM}")
     docker("cp", f"{folder}/.", f"{node.container}:{_SETTINGS}")
     for tool in TOOLS.values():
         for verb in ("", "-save", "-restore"):
@@ -145,8 +145,8 @@ def _kubeconfig(control: ControlPlane) -> dict[str, Any]:
 
 
 def _wait_synced(docker: Docker, node: Node) -> None:
-    """Wait until it is healthy, and has written rules."""
-    ask = (
+    """Wait until kube-proxy is healthy and has written its rules."""
+    script = (
         "import urllib.request as r;"
         f"print(r.urlopen('http://127.0.0.1:{_HEALTHZ}/healthz').status);"
         "t=r.urlopen('http://127.0.0.1:10249/metrics').read().decode();"
@@ -155,19 +155,19 @@ def _wait_synced(docker: Docker, node: Node) -> None:
     )
     wait_for(
         f"kube-proxy on {node.name} has synced",
-        lambda: docker("exec", node.container, "python", "-c", ask),
-        accept=lambda said: said.startswith("200") and " 0'" not in said and "count" in said,
+        lambda: docker("exec", node.container, "python", "-c", script),
+        accept=lambda text: text.startswith("200") and " 0'" not in text and "count" in text,
         timeout=60,
     )
 
 
 def _stop(docker: Docker, node: Node) -> None:
-    """End it; its rules stay."""
+    """Stop kube-proxy. Its rules remain."""
     docker("exec", node.container, "sh", "-c", f"kill $(cat {_SETTINGS}/pid)")
-    ask = f"cat {_SETTINGS}/log; kill -0 $(cat {_SETTINGS}/pid) 2>/dev/null || echo gone"
+    script = f"cat {_SETTINGS}/log; kill -0 $(cat {_SETTINGS}/pid) 2>/dev/null || echo gone"
     wait_for(
         f"kube-proxy on {node.name} ended",
-        lambda: docker("exec", node.container, "sh", "-c", ask),
-        accept=lambda said: said.endswith("gone\n"),
+        lambda: docker("exec", node.container, "sh", "-c", script),
+        accept=lambda text: text.endswith("gone\n"),
         timeout=30,
     )

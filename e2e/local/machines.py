@@ -8,9 +8,9 @@
       |     +-- agent container: shares the node's network, as hostNetwork does
       +-- node container ...
 
-As in kind: a pod has one link to its node, whose end there has the gateway's address; what pods
-send out of the cluster is masqueraded by a chain that is not the agent's; and the kubelet's hint
-chain tells the backend. Pods of the node are routed, so netfilter sees all of their traffic.
+As in kind, each pod has a veth pair whose node end has the gateway address. A CNI chain masquerades
+traffic that leaves the cluster, and the kubelet's hint chain identifies the backend. Pods are
+routed, not bridged, so all their traffic passes through netfilter.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 LABEL = "onenth-e2e"
 POD_RANGES: dict[Family, str] = {"IPv4": "10.244.0.0/16", "IPv6": "fd00:10:244::/56"}
-#: What the kubelet and a CNI plugin leave in a node's rules; {ranges} are those of the cluster.
+#: The rules that the kubelet and a CNI plugin create on a node. {pods} is the cluster's pod CIDR.
 _FOREIGN = """*mangle
 :KUBE-IPTABLES-HINT - [0:0]
 :KUBE-KUBELET-CANARY - [0:0]
@@ -66,7 +66,7 @@ class Node:
     pod_cidrs: Mapping[Family, str]
     backend: str
     mode: str
-    #: A folder of this machine that holds what hostPath mounts need, such as the lock.
+    #: The host directory for the node's hostPath mounts, such as the xtables lock.
     folder: Path
 
 
@@ -97,7 +97,7 @@ class Machines:
         self._serial = 0
 
     def create(self) -> None:
-        """Make the network and the nodes."""
+        """Create the network and the nodes."""
         self._make_network()
         for number, (backend, mode) in enumerate(self._kinds, 1):
             self.nodes.append(self._make_node(number, backend, mode))
@@ -106,19 +106,19 @@ class Machines:
 
     def _make_network(self) -> None:
         ula = secrets.token_hex(5)
-        six = f"fd{ula[:2]}:{ula[2:6]}:{ula[6:10]}::/64"
+        ipv6 = f"fd{ula[:2]}:{ula[2:6]}:{ula[6:10]}::/64"
         for _ in range(20):
-            four = f"10.213.{random.randrange(256)}.0/24"  # noqa: S311  any free one will do
+            ipv4 = f"10.213.{random.randrange(256)}.0/24"  # noqa: S311  any free one will do
             try:
                 self._docker(
                     "network", "create", "--label", f"{LABEL}={self.id}", "--ipv6",
-                    "--subnet", four, "--subnet", six, self._network,
+                    "--subnet", ipv4, "--subnet", ipv6, self._network,
                 )  # fmt: skip
             except CommandError as error:
                 if "overlap" not in str(error):
                     raise
                 continue
-            self._subnets = {"IPv4": four, "IPv6": six}
+            self._subnets = {"IPv4": ipv4, "IPv6": ipv6}
             self.gateways = {
                 family: str(ipaddress.ip_network(subnet)[1])
                 for family, subnet in self._subnets.items()
@@ -149,11 +149,11 @@ class Machines:
         return node
 
     def _set_up_node(self, node: Node) -> None:
-        """Routes to the pods of the others, and what kubelet and CNI leave in the rules."""
-        others = [other for other in self.nodes if other is not node]
+        """Add routes to the pods of other nodes, and the rules of the kubelet and a CNI plugin."""
+        other_nodes = [other for other in self.nodes if other is not node]
         lines = [
             f"route replace {other.pod_cidrs[family]} via {other.ips[family]}"
-            for other in others
+            for other in other_nodes
             for family in self._subnets
         ]
         self._ip(node.container, lines)
@@ -166,12 +166,12 @@ class Machines:
             )  # fmt: skip
 
     def restart_node(self, node: Node) -> None:
-        """Stop a node and start it with nothing in its network but what a node starts with."""
+        """Restart a node with a new network namespace that has only its initial configuration."""
         self._docker("restart", "--time", "1", node.container)
         self._set_up_node(node)
 
     def start_pod(self, name: str, node: Node, argv: Sequence[str]) -> Pod:
-        """Start a pod; returns when it says that it is ready."""
+        """Start a pod and connect it to its node, without waiting for readiness."""
         pod = Pod(name, node, f"{self._network}-{name}", self._free_ips(node), argv)
         self.pods[name] = pod
         self._run_pod(pod)
@@ -179,9 +179,9 @@ class Machines:
 
     def _free_ips(self, node: Node) -> dict[Family, str]:
         taken = {pod.ips["IPv4"] for pod in self.pods.values()}
-        # An address is not given out again soon, as with most CNI plugins.
+        # Avoid reusing an address soon, as most CNI plugins do.
         self._serial += 1
-        for number in (2 + (self._serial + more) % 248 for more in range(248)):
+        for number in (2 + (self._serial + offset) % 248 for offset in range(248)):
             ips: dict[Family, str] = {
                 family: str(ipaddress.ip_network(cidr)[number])
                 for family, cidr in node.pod_cidrs.items()
@@ -191,7 +191,7 @@ class Machines:
         raise CommandError(f"{node.name} has no address left for a pod")
 
     def _run_pod(self, pod: Pod) -> None:
-        """Run a pod's container, and give it its link."""
+        """Start a pod's container and connect it to its node."""
         self._docker(
             "run", "--detach", "--interactive", "--name", pod.container, "--hostname", pod.name,
             "--label", f"{LABEL}={self.id}", "--network", "none",
@@ -201,34 +201,37 @@ class Machines:
         self.plug(pod)
 
     def plug(self, pod: Pod) -> None:
-        """Link a pod to its node."""
-        inside, outside = (
+        """Connect a pod to its node with a veth pair."""
+        pod_pid, node_pid = (
             container_pid(self._docker, name) for name in (pod.container, pod.node.container)
         )
-        # A new name: the kernel takes the link of a pod that ended away a moment later.
+        # Use a new name, because the kernel deletes the veth of a stopped pod asynchronously.
         link = f"veth{secrets.token_hex(4)}"
         run(
-            "ip", "link", "add", "name", link, "netns", str(outside), "type", "veth",
-            "peer", "name", "eth0", "netns", str(inside),
+            "ip", "link", "add", "name", link, "netns", str(node_pid), "type", "veth",
+            "peer", "name", "eth0", "netns", str(pod_pid),
         )  # fmt: skip
-        here, there = [f"link set {link} up"], ["link set lo up", "link set eth0 up"]
+        node_commands, pod_commands = (
+            [f"link set {link} up"],
+            ["link set lo up", "link set eth0 up"],
+        )
         for family, ip in pod.ips.items():
             gateway = str(ipaddress.ip_network(pod.node.pod_cidrs[family])[1])
             full, nodad = ("32", "") if family == "IPv4" else ("128", " nodad")
-            here += [
+            node_commands += [
                 f"addr add {gateway}/{full} dev {link}{nodad}",
                 f"route replace {ip}/{full} dev {link}",
             ]
-            there += [
+            pod_commands += [
                 f"addr add {ip}/{full} dev eth0{nodad}",
                 f"route add {gateway}/{full} dev eth0",
                 f"route add default via {gateway} dev eth0",
             ]
-        self._ip(pod.node.container, here)
-        self._ip(pod.container, there)
+        self._ip(pod.node.container, node_commands)
+        self._ip(pod.container, pod_commands)
 
     def kill_pod(self, pod: Pod) -> None:
-        """End a pod's server; its container stays."""
+        """Kill a pod's server without removing its container."""
         self._docker("kill", pod.container)
 
     def stop_pod(self, pod: Pod) -> None:
@@ -243,14 +246,14 @@ class Machines:
             self._run_pod(pod)
 
     def _ip(self, container: str, lines: Sequence[str]) -> None:
-        """Run commands of this machine's ``ip`` in a container's network."""
+        """Run the host's ``ip -batch`` in a container's network namespace."""
         pid = container_pid(self._docker, container)
         run("nsenter", "--net", "--target", str(pid), "ip", "-batch", "-", stdin="\n".join(lines))
 
     def close(self) -> None:
         """Remove every container and the network."""
-        found = self._docker("ps", "--all", "--quiet", "--filter", f"label={LABEL}={self.id}")
-        if found.split():
-            self._docker("rm", "--force", *found.split(), timeout=120)
+        ids = self._docker("ps", "--all", "--quiet", "--filter", f"label={LABEL}={self.id}")
+        if ids.split():
+            self._docker("rm", "--force", *ids.split(), timeout=120)
         if self._subnets:
             self._docker("network", "rm", self._network)

@@ -1,9 +1,8 @@
 """``--provider local``: a cluster of containers, without kind and without a registry.
 
-Real: the project's image, built from its Dockerfile, and the agent in it, with the rights that
-deploy/ gives it; nodes and pods as containers; rules and packets; and, if programs are named for
-it, the API server (``controlplane``). Ours: the kubelet and the controllers, as far as Services
-notice them (``workloads``).
+The agent runs from the project's image with the privileges from deploy/. Nodes and pods are
+containers with real rules and real traffic. The API server is real or fake (see ``controlplane``).
+The ``workloads`` module simulates the kubelet and the controllers.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ class LocalCluster:
 
     Args:
         docker: a daemon that has the images.
-        folder: for everything that is written.
+        folder: the directory for all generated files.
     """
 
     def __init__(self, docker: Docker, folder: Path) -> None:
@@ -85,7 +84,7 @@ class LocalCluster:
         return agent_objects("kind", {"ONENTH_API_SERVER": self._control.url}, image)
 
     def _register(self, node: Node) -> None:
-        """What a kubelet tells of its node."""
+        """Create the Node object, as a kubelet does."""
         addresses = [{"type": "InternalIP", "address": node.ips[f]} for f in self.families]
         cidrs = [node.pod_cidrs[family] for family in self.families]
         obj = {
@@ -99,7 +98,7 @@ class LocalCluster:
             self._control.api.put_status(obj)
 
     def _make_api_service(self, address: str) -> None:
-        """What a real API server makes for itself: the Service kubernetes."""
+        """Create the "kubernetes" Service, as a real API server does."""
         meta = {"name": "kubernetes", "namespace": "default"}
         port = {"name": "https", "port": 443, "targetPort": controlplane.PORT, "protocol": "TCP"}
         self._control.api.put({
@@ -117,7 +116,7 @@ class LocalCluster:
             "endpoints": [{"addresses": [address], "conditions": {"ready": True}}],
         })  # fmt: skip
 
-    # What there is -----------------------------------------------------------------------
+    # Cluster properties ------------------------------------------------------------------
 
     @property
     def description(self) -> str:
@@ -148,7 +147,7 @@ class LocalCluster:
         return Place(name, prefix, "python", node.ips, name)
 
     def steady(self, place: Place) -> Place:
-        """See ``Cluster``: no way here needs the API server."""
+        """See ``Cluster``. ``docker exec`` already works without the API server."""
         return place
 
     def backend(self, node: str) -> str:
@@ -165,12 +164,12 @@ class LocalCluster:
         self, name: str, replicas: int = 1, *, nodes: Sequence[str] = (), dns: bool = False
     ) -> LocalWorkload:
         """See ``Cluster``."""
-        chosen = [self._node(one) for one in nodes] or self._machines.nodes
+        chosen = [self._node(node) for node in nodes] or self._machines.nodes
         parts = (self._docker, self._machines, self._control.api)
-        made = LocalWorkload(name, chosen, parts, dns=dns)
-        self._workloads[name] = made
-        made.scale(replicas)
-        return made
+        workload = LocalWorkload(name, chosen, parts, dns=dns)
+        self._workloads[name] = workload
+        workload.scale(replicas)
+        return workload
 
     def expose(
         self,
@@ -188,8 +187,8 @@ class LocalCluster:
         if "ips" in spec:
             ips, name = spec.pop("ips"), spec.pop("name")
         ips = {family: ips[family] for family in self.families}
-        for old in [one for one in self._workloads[workload.name].services if one.name == name]:
-            self.delete(old)  # of a test that failed
+        for old in [svc for svc in self._workloads[workload.name].services if svc.name == name]:
+            self.delete(old)  # left over from a failed test
         node_ports = {} if kind == "ClusterIP" else {
             port.port: 30000 + number * 8 + i for i, port in enumerate(ports)
         }  # fmt: skip
@@ -225,7 +224,7 @@ class LocalCluster:
         else:
             self._workloads.pop(what.name).close()
 
-    # What may happen ---------------------------------------------------------------------
+    # Disruptions -------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def outage(self) -> Iterator[None]:
@@ -235,11 +234,11 @@ class LocalCluster:
 
     def restart_node(self, node: str) -> None:
         """See ``Cluster``."""
-        found = self._node(node)
-        self.agents.node_stops(found)
-        self._machines.restart_node(found)
-        self._machines.restart_pods(found)
-        self.agents.node_restarted(found)
+        machine = self._node(node)
+        self.agents.node_stops(machine)
+        self._machines.restart_node(machine)
+        self._machines.restart_pods(machine)
+        self.agents.node_restarted(machine)
         for workload in self._workloads.values():
             workload.wait_all_ready()
         self.agents.wait_ready()
@@ -258,7 +257,7 @@ class LocalCluster:
 
     def close(self) -> None:
         """See ``Cluster``."""
-        with contextlib.suppress(AttributeError):  # it never got that far
+        with contextlib.suppress(AttributeError):  # setup failed before _control was set
             self._control.stop()
         self._machines.close()
 

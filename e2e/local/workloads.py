@@ -1,8 +1,7 @@
-"""What a Deployment, its controllers and the kubelet do, for the pods of the local provider.
+"""Simulate a Deployment, the EndpointSlice controller and the kubelet for the local provider.
 
-A pod that is to go is first marked terminating in the EndpointSlice, keeps serving for its grace
-period, and is killed and taken out of the slice after that. A new one gets into the slice when it
-says that it listens.
+A new pod is added to the EndpointSlice when it logs "ready". A deleted pod is marked as terminating
+and serves for its grace period. Then it is killed and removed from the slice.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
     from e2e.local.controlplane import Api
     from e2e.local.machines import Machines, Node, Pod
 
-#: Seconds between "terminating" and the end of a pod.
+#: Termination grace period in seconds.
 GRACE = 3.0
 DNS_PORT = 53
 _DNS = Path(__file__).parents[1] / "pods/dns.py"
@@ -71,15 +70,15 @@ class LocalWorkload:
             self._remove(pod)
 
     def rollout(self) -> None:
-        """See ``Workload``: one more pod first, then one less, until all are new."""
+        """See ``Workload``. Adds each new pod before it removes an old pod."""
         for pod in list(self._pods):
             self._add(pod.node)
             self._publish()
             self._remove(pod)
 
     def delete_pod(self, pod: Place) -> None:
-        """See ``Workload``: a controller starts the next one when the deletion begins."""
-        (old,) = (one for one in self._pods if one.name == pod.name)
+        """See ``Workload``. Starts the replacement when the deletion begins, like a ReplicaSet."""
+        (old,) = (candidate for candidate in self._pods if candidate.name == pod.name)
         self._terminating.add(old.name)
         self._publish()
         self._add(old.node)
@@ -98,7 +97,7 @@ class LocalWorkload:
         self._pods.append(pod)
 
     def wait_ready(self, pod: Pod) -> None:
-        """Wait until a pod says that it listens."""
+        """Wait until a pod logs "ready"."""
         wait_for(
             f"pod {pod.name} listens",
             lambda: "ready" in self._docker("logs", "--tail", "5", pod.container),
@@ -118,8 +117,8 @@ class LocalWorkload:
         self._terminating.discard(pod.name)
         self._pods.remove(pod)
         self._publish()
-        # Last: on a busy machine it takes seconds, and until the slice is changed the resolvers
-        # that had this pod wait.
+        # Removing the container can take seconds. Update the slice first, so that resolvers stop
+        # using the killed pod.
         self._machines.stop_pod(pod)
 
     def attach(self, service: Service) -> None:

@@ -1,6 +1,6 @@
-"""A DNS server for tests: answers every A question with 192.0.2.53, and TXT with its own name.
+"""A DNS server for tests. It answers A queries with 192.0.2.53 and TXT queries with its name.
 
-Sent as source (``python -c SOURCE NAME PORT``), and it imports the standard library alone.
+It runs as ``python -c SOURCE NAME PORT`` and imports only the standard library.
 """
 
 import selectors

@@ -1,13 +1,20 @@
-"""Load from inside a pod: who answered, and what failed, and when.
+"""Generate load from a pod, and report responses and failures.
 
-It ends when standard input says something or ends. Sent as source (``python -c``), so that it
-runs in any image with Python, and it imports nothing else. Options are one JSON object:
-``address``, ``port``, ``protocol`` (tcp, udp), ``held`` (connections that stay open and keep
-asking), ``interval`` (seconds between new connections), ``timeout`` (seconds for one), ``limit``
-(seconds after which it ends by itself).
-The report is one JSON object: ``answers`` and ``held_answers`` per name of the server,
-``failures`` as [seconds since the start, what], ``seconds``, and ``gap``, the longest time
-without any answer. ``started`` is printed at the first answer.
+The script runs with ``python -c`` and imports only the standard library. It prints ``started`` at
+the first response. It exits on data or EOF on standard input.
+
+The options are one JSON object:
+    address, port, protocol: the destination. The protocol is tcp or udp.
+    held: number of long-lived connections that send requests repeatedly.
+    interval: seconds between new connections.
+    timeout: timeout of a connection attempt or request, in seconds.
+    limit: maximum run time in seconds.
+
+The report is one JSON object:
+    answers, held_answers: responses on new and long-lived connections, by server name.
+    failures: a list of [seconds since the start, error].
+    seconds: the run time.
+    gap: the longest time without a response.
 """
 
 import asyncio
@@ -51,16 +58,16 @@ class Load:
     async def connect(self) -> socket.socket:
         version = ipaddress.ip_address(self.address).version
         family = socket.AF_INET if version == 4 else socket.AF_INET6
-        made = socket.socket(family, socket.SOCK_DGRAM if self.udp else socket.SOCK_STREAM)
-        made.settimeout(0)
+        sock = socket.socket(family, socket.SOCK_DGRAM if self.udp else socket.SOCK_STREAM)
+        sock.settimeout(0)
         try:
             async with asyncio.timeout(self.timeout):
                 loop = asyncio.get_running_loop()
-                await loop.sock_connect(made, (self.address, self.port))
+                await loop.sock_connect(sock, (self.address, self.port))
         except BaseException:
-            made.close()
+            sock.close()
             raise
-        return made
+        return sock
 
     async def ask(self, connection: socket.socket) -> bytes:
         loop = asyncio.get_running_loop()
@@ -68,10 +75,10 @@ class Load:
             await loop.sock_sendall(connection, b"who\n")
             data = b""
             while not data.endswith(b"\n"):
-                more = await loop.sock_recv(connection, 4096)
-                if not more:
+                chunk = await loop.sock_recv(connection, 4096)
+                if not chunk:
                     raise ConnectionResetError("closed by the server")
-                data += more
+                data += chunk
         return data
 
     async def once(self) -> None:

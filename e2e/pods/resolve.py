@@ -1,10 +1,11 @@
-"""A resolver that asks one DNS server over and over from the same UDP port.
+"""Query one DNS server repeatedly from a fixed UDP source port.
 
-Sent as source (``python -c``). Options are one JSON object: ``address``, ``name``, ``interval``,
-``timeout`` (of one try), ``tries``, ``limit``. A question that no try answers is a failure. The
-same source port all the time is the worst case for a proxy: the connection table remembers where
-such a flow went, and would go on sending it to a pod that is gone. Ends when standard input says
-something or ends; the report is one JSON object: ``answered``, ``failures``, ``retried``, ``gap``.
+A fixed port is the worst case for a proxy: a stale conntrack entry keeps sending the queries to a
+deleted pod. A query fails if none of its attempts gets a response.
+
+The script runs with ``python -c`` and exits on data or EOF on standard input. The options are one
+JSON object: ``address``, ``name``, ``interval``, ``timeout`` (per attempt), ``tries``, ``limit``.
+The report is one JSON object: ``answered``, ``failures``, ``retried``, ``gap``.
 """
 
 import json
@@ -23,7 +24,7 @@ def question(number: int, name: str) -> bytes:
 
 
 def ask(connection: socket.socket, number: int) -> int:
-    """How many tries it took; 0 if none was answered."""
+    """Send a query. Return the number of attempts, or 0 if all attempts failed."""
     query = question(number, OPTIONS["name"])
     for attempt in range(1, OPTIONS["tries"] + 1):
         end = time.monotonic() + OPTIONS["timeout"]
@@ -35,7 +36,7 @@ def ask(connection: socket.socket, number: int) -> int:
                 reply = connection.recv(4096)
                 if reply[:2] == query[:2]:
                     return attempt
-        except OSError:  # an ICMP error of the try before: as good as no answer, and not sooner
+        except OSError:  # treat an ICMP error like a timeout
             time.sleep(max(0.0, end - time.monotonic()))
     return 0
 
@@ -52,13 +53,13 @@ def main() -> None:
         if select.select([sys.stdin], [], [], 0)[0]:
             break
         number = number % 65535 + 1
-        took = ask(connection, number)
+        attempts = ask(connection, number)
         now = time.monotonic()
-        if took:
+        if attempts:
             if not answered:
                 print("started", flush=True)
             answered += 1
-            retried += took > 1
+            retried += attempts > 1
             gap = max(gap, now - last)
             last = now
         else:

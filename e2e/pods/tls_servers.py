@@ -1,4 +1,4 @@
-"""API servers (tests/fakes) with each certificate of a folder, and a kubeconfig beside each."""
+"""Start a fake API server for each certificate in a directory, and write its kubeconfig."""
 
 from __future__ import annotations
 
