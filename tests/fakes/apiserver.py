@@ -1,4 +1,4 @@
-"""A fake Kubernetes API server: real HTTP, real watches, and every way in which those fail.
+"""A fake Kubernetes API server with real HTTP, real watches and fault injection.
 
 It serves Services, EndpointSlices and Nodes as an API server does (``store`` says how true it
 is) and takes Events. Tests hold it as an object and tell it to misbehave; by itself it serves
@@ -33,14 +33,14 @@ __all__ = ["FakeAPIServer", "Fault", "Request", "write_kubeconfig"]
 
 
 class FakeAPIServer(State):
-    """The server, on a thread of its own. A context manager; all controls are thread-safe.
+    """A context manager that runs the server in a thread. All methods are thread-safe.
 
     Args:
-        port: 0 chooses a free one.
-        host: address to listen on.
-        window: how many changes of each resource are remembered.
-        bookmark_seconds: how often a watch that wants bookmarks gets one.
-        token: the bearer token to ask for; None lets everybody in.
+        port: the port to listen on. 0 selects a free port.
+        host: the address to listen on.
+        window: the number of changes to keep for each resource.
+        bookmark_seconds: the interval between bookmark events.
+        token: the required bearer token. None disables the check.
         tls: certificate chain and key file for HTTPS.
     """
 
@@ -67,7 +67,7 @@ class FakeAPIServer(State):
         self._http = HTTPServer(address, Handler)
         self._http.fake = self
         if self._tls is not None:
-            # The handshake is the handler thread's, so that one slow client delays nobody.
+            # Do the handshake in the handler thread, so that a slow client blocks no other client.
             self._http.socket = self._tls.wrap_socket(
                 self._http.socket, server_side=True, do_handshake_on_connect=False
             )
@@ -109,13 +109,13 @@ class FakeAPIServer(State):
         self.user = user
 
     def change_certificate(self, chain: Path, key: Path) -> None:
-        """Show another certificate to connections that are made from now on."""
+        """Use another certificate for new connections."""
         if self._tls is None:
             raise ValueError("this server does without TLS")
         self._tls.load_cert_chain(chain, key)
 
     def stop_listening(self) -> None:
-        """Give the port back without having served: connections are refused from now on."""
+        """Close the port of a server that was never started, so that connections are refused."""
         self._http.server_close()
 
     def put(self, *objects: dict[str, Any]) -> None:
@@ -128,11 +128,11 @@ class FakeAPIServer(State):
         self.store.delete(kind, name, namespace)
 
     def compact(self) -> None:
-        """Make every version but the present one too old to watch from, and tokens too."""
+        """Expire all earlier resourceVersions and all continue tokens."""
         self.store.compact()
 
     def cut(self) -> None:
-        """End all connections in the middle of whatever they are doing."""
+        """Abort all connections."""
         for connection in list(self.connections):
             self.connections.discard(connection)
             with contextlib.suppress(OSError):
@@ -144,14 +144,14 @@ class FakeAPIServer(State):
         self.silent = True
 
     def speak(self) -> None:
-        """End a silence."""
+        """Resume sending after ``silence``."""
         self.silent = False
         self._wake()
 
     def slip(self, plural: str, raw: bytes, *, then_cut: bool = False) -> None:
-        """Send raw bytes into all open watches of a resource, behind all that has happened.
+        """Inject raw bytes into all open watches of a resource, after their pending events.
 
-        Perhaps cut them after it.
+        With ``then_cut``, abort the watches afterwards.
         """
         with self.store.condition:
             for watch in self.watches:
@@ -175,7 +175,7 @@ class FakeAPIServer(State):
             self.plans.append(Plan(fault, verb, plural, times, when))
 
     def heal(self) -> None:
-        """Forget all faults that are still waiting."""
+        """Remove all pending faults."""
         with self.store.condition:
             self.plans.clear()
 
@@ -184,7 +184,7 @@ class FakeAPIServer(State):
         return [r for r in list(self.requests) if verb in {"", r.verb} and plural in {"", r.plural}]
 
     def watching(self, plural: str) -> int:
-        """How many watches of a resource are open."""
+        """Return the number of open watches of a resource."""
         with self.store.condition:
             return sum(1 for watch in self.watches if watch.resource.plural == plural)
 
@@ -198,10 +198,10 @@ class UnreadableError(ValueError):
 
 
 def read_manifests(paths: list[Path]) -> list[dict[str, Any]]:
-    """Read the objects of YAML or JSON files; lists are unfolded, other kinds left out.
+    """Read the supported objects from YAML or JSON files, including the items of lists.
 
     Raises:
-        UnreadableError: a file is not there, not YAML, or has a slip where its objects begin.
+        UnreadableError: a file is missing, is invalid YAML, or has an invalid kind or name.
     """
     return [obj for path in paths for obj in _read_manifest(path)]
 
@@ -233,7 +233,7 @@ def _read_manifest(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def serve_manifests(server: FakeAPIServer, paths: list[Path], seconds: float = 0.5) -> None:
-    """Keep the server's objects equal to the files', for ever; half an edit changes nothing."""
+    """Reload the files whenever they change. An invalid file leaves the objects unchanged."""
     seen: list[int] | None = None
     keys: set[tuple[str, str, str]] = set()
     while True:
@@ -251,7 +251,7 @@ def serve_manifests(server: FakeAPIServer, paths: list[Path], seconds: float = 0
 def _serve(
     server: FakeAPIServer, objects: list[dict[str, Any]], keys: set[tuple[str, str, str]]
 ) -> set[tuple[str, str, str]]:
-    """Put objects, and delete those of ``keys`` that are none of them; returns the new keys."""
+    """Store ``objects`` and delete the other objects in ``keys``. Return the new keys."""
     stored = [(obj["kind"], server.store.put(obj)) for obj in objects]
     now = {(kind, item.namespace, item.name) for kind, item in stored}
     for kind, namespace, name in keys - now:

@@ -1,4 +1,4 @@
-"""Certificates of API servers, as clusters have them and as nobody should accept them."""
+"""API server certificates that the client must accept or must reject."""
 
 from __future__ import annotations
 

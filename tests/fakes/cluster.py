@@ -1,4 +1,4 @@
-"""Decoded objects for tests of the pure rooms, made the way that they come from the API server."""
+"""Build objects for unit tests, decoded as if they came from the API server."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def service(
     ``ingress`` are load-balancer addresses, as text or as whole entries.
     """
     entries = [{"ip": item} if isinstance(item, str) else item for item in ingress]
-    found = convert(
+    decoded = convert(
         Kind.SERVICE,
         {
             "metadata": {"namespace": namespace, "name": name, "creationTimestamp": created},
@@ -44,18 +44,18 @@ def service(
             "status": {"loadBalancer": {"ingress": entries}} if entries else None,
         },
     )
-    assert isinstance(found, Service)
-    return found
+    assert isinstance(decoded, Service)
+    return decoded
 
 
 def endpoint(ip: str, *, node: str | None = None, **fields: Any) -> dict[str, Any]:
     """One of a slice's endpoints; ``ready``, ``serving``, ``terminating`` are its conditions."""
     names = ("ready", "serving", "terminating")
     conditions = {name: fields.pop(name) for name in names if name in fields}
-    found: dict[str, Any] = {"addresses": [ip], "conditions": conditions, **fields}
+    entry: dict[str, Any] = {"addresses": [ip], "conditions": conditions, **fields}
     if node:
-        found["nodeName"] = node
-    return found
+        entry["nodeName"] = node
+    return entry
 
 
 def hints(*, zones: Sequence[str] = (), nodes: Sequence[str] = ()) -> dict[str, Any]:
@@ -76,7 +76,7 @@ def endpoint_slice(
     **fields: Any,
 ) -> EndpointSlice:
     """A slice of a Service with one TCP port ``http`` 8080; text stands for a ready endpoint."""
-    found = convert(
+    decoded = convert(
         Kind.SLICE,
         {
             "metadata": {
@@ -90,17 +90,17 @@ def endpoint_slice(
             **fields,
         },
     )
-    assert isinstance(found, EndpointSlice)
-    return found
+    assert isinstance(decoded, EndpointSlice)
+    return decoded
 
 
 def node(name: str = NODE, **parts: Any) -> Node:
     """A Node; ``parts`` are ``spec``, ``status`` and fields of its metadata."""
     outer: dict[str, Any] = {p: parts.pop(p) for p in ("spec", "status") if p in parts}
     meta: dict[str, Any] = {"name": name, **parts}
-    found = convert(Kind.NODE, {"metadata": meta, **outer})
-    assert isinstance(found, Node)
-    return found
+    decoded = convert(Kind.NODE, {"metadata": meta, **outer})
+    assert isinstance(decoded, Node)
+    return decoded
 
 
 def key(name: str = "web", namespace: str = "shop") -> Key:

@@ -1,4 +1,4 @@
-"""The HTTP side of the fake API server: requests in, answers and watches out."""
+"""The HTTP request handler of the fake API server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _ENCODE = msgspec.json.Encoder().encode
-#: A watch without ``timeoutSeconds`` lives so long (seconds).
+#: Duration in seconds of a watch without ``timeoutSeconds``.
 _WATCH_SECONDS = 3600.0
 
 
@@ -37,7 +37,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """How to answer wrongly.
+    """A faulty response to inject.
 
     Attributes:
         status: answer with this HTTP status and a Status object.
@@ -57,7 +57,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct):
-    """A fault that waits for its requests; ``left`` None is for ever."""
+    """A pending fault for matching requests. ``left`` is the remaining count, None unlimited."""
 
     fault: Fault
     verb: str
@@ -67,7 +67,7 @@ class Plan(msgspec.Struct):
 
 
 class Watch:
-    """An open watch: what it asked for, how far it got, and raw bytes to be slipped in."""
+    """An open watch: its resource, its current version, and raw bytes to inject."""
 
     def __init__(self, resource: Resource, version: int) -> None:
         self.resource = resource
@@ -76,7 +76,7 @@ class Watch:
 
 
 class State:
-    """What the server and its handlers share; ``store.condition`` guards all of it."""
+    """The state that the server and its handlers share, guarded by ``store.condition``."""
 
     def __init__(self, window: int, token: str | None, bookmark_seconds: float) -> None:
         self.store = Store(window)
@@ -93,7 +93,7 @@ class State:
         self.connections: set[socket.socket] = set()
         self.stopping = False
         self.silent = False
-        #: Seconds that every piece of an answer is late.
+        #: Delay of each response chunk in seconds.
         self.lag = 0.0
         self.plans: list[Plan] = []
 
@@ -123,7 +123,7 @@ class HTTPServer(ThreadingHTTPServer):
 
 
 class CutError(OSError):
-    """This connection ends here."""
+    """Raised to abort the current connection."""
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -141,7 +141,7 @@ class Handler(BaseHTTPRequestHandler):
         super().finish()
 
     def log_message(self, *_: Any) -> None:
-        """Say nothing; ``FakeAPIServer.requests`` holds the requests."""
+        """Log nothing. ``FakeAPIServer.requests`` records the requests."""
 
     def do_GET(self) -> None:
         self._serve(self._get)
@@ -197,7 +197,7 @@ class Handler(BaseHTTPRequestHandler):
         return "get" if name else "list"
 
     def _faulty(self, request: Request) -> bool:
-        """Misbehave if it is due; True if the request has had its answer."""
+        """Apply a pending fault. Return True if the fault sent the response."""
         fault = self.fake.fault_for(request)
         if fault is None:
             return False
@@ -286,7 +286,7 @@ class Handler(BaseHTTPRequestHandler):
         self._chunk(b"")
 
     def _follow(self, watch: Watch, selects: Callable[[Stored], bool]) -> None:
-        """Send what happens until the watch's time is over."""
+        """Send events until the watch times out."""
         now = time.monotonic()
         end = now + float(self.query.get("timeoutSeconds") or _WATCH_SECONDS)
         wanted = self.query.get("allowWatchBookmarks") == "true"
@@ -305,15 +305,15 @@ class Handler(BaseHTTPRequestHandler):
             lines = b"".join(_lines(watch.resource, changes, selects))
             if lines:
                 self._chunk(lines)
-            # Never in front of changes: a server that tells a version before an earlier one, and
-            # ends, has lost events that no client can know of.
+            # Inject after the changes. If a newer version came first and the watch then closed, the
+            # client would lose events without any way to detect it.
             for raw in slipped:
                 if raw is None:
                     raise CutError
                 self._chunk(raw)
 
     def _await(self, watch: Watch, until: float) -> tuple[list[Change], list[bytes | None]]:
-        """Wait for something to send; nothing if the time comes first."""
+        """Wait for changes or injected bytes. Return empty lists on timeout."""
         store = self.fake.store
         with store.condition:
             while True:

@@ -1,9 +1,9 @@
 """An in-memory kernel for one family: ``iptables-restore --noflush`` without iptables.
 
-What it accepts, where it names a line and what chains hold afterwards follow the real tools in
-both of their backends; ``tests/kernel/test_fake_kernel.py`` drives the same inputs through this
-and through them. Each table's part of an input is atomic, and parts in front of one that fails
-stay committed. Faults can be injected, and ``on_commit`` is called after every committed part.
+Accepted input, error line numbers and resulting chains match both real backends.
+``tests/kernel/test_fake_kernel.py`` verifies this. Each table's part of the input is atomic, and
+earlier parts stay committed if a later part fails. Tests can inject faults, and ``on_commit`` is
+called after every committed part.
 """
 
 from __future__ import annotations
@@ -61,11 +61,11 @@ class FakeKernel:
         self._fail_next += [refusal] * count
 
     def stop_after(self, parts: int, refusal: RestoreErrorKind = RestoreErrorKind.BROKEN) -> None:
-        """Fail the next restore behind so many committed parts, as when the tool is killed."""
+        """Fail the next restore after it commits ``parts`` tables, as if the tool was killed."""
         self._stop_after = (parts, refusal)
 
     def refuse(self, pattern: str, *, names: str = "own") -> None:
-        """Refuse lines that the pattern is found in, from now on."""
+        """Reject all future lines that match the pattern."""
         self.faults.append(Fault(re.compile(pattern), names))
 
     def fail_reads(self, count: int) -> None:
@@ -73,13 +73,13 @@ class FakeKernel:
         self._fail_reads += count
 
     def heal(self) -> None:
-        """Take back all faults that have not struck."""
+        """Remove all pending faults."""
         self._fail_next.clear()
         self._fail_reads = 0
         self._stop_after = None
         self.faults.clear()
 
-    # The port ----------------------------------------------------------------------------
+    # Kernel interface --------------------------------------------------------------------
 
     def restore(self, text: str) -> None:
         """Apply restore input, as ``agent.sync.kernel_interface.Kernel`` says."""
@@ -139,15 +139,15 @@ class FakeKernel:
         if self.legacy and table != "nat":
             return None
         self._read()
-        found = {}
+        digests = {}
         for chain in set(chains) & self._tables[table].keys():
             serial = self._written.get((table, chain), 0)
             text = "\n".join([str(serial), *(rule.text() for rule in self._tables[table][chain])])
-            found[chain] = hashlib.sha256(text.encode()).digest()
-        return found
+            digests[chain] = hashlib.sha256(text.encode()).digest()
+        return digests
 
     def foreign_changes(self) -> int | None:
-        """How often other programs have changed a rule; legacy cannot tell."""
+        """Return the number of changes by other programs, or None on legacy."""
         return None if self.legacy else self._foreign
 
     # Looking and tampering ---------------------------------------------------------------
@@ -196,7 +196,7 @@ class FakeKernel:
             self._written[at] = self._written.get(at, 0) + 1
 
     def _parts(self, text: str) -> Iterator[Part]:
-        """What each table of the input becomes, up to a line that is refused."""
+        """Yield the result for each table of the input, until a line is rejected."""
         part: Part | None = None
         number = 0
         for number, line in enumerate(text.split("\n"), 1):

@@ -1,10 +1,9 @@
-"""What a Kubernetes API server remembers: objects, one version counter, and a window of changes.
+"""The storage of the fake API server: objects, a version counter and recent changes.
 
-Only what a client can notice is here, but that is as the API concepts page has it
-(https://kubernetes.io/docs/reference/using-api/api-concepts/): one counter stamps every write
-of whatever kind; a list is a snapshot of one version, also when it is read by pages; a watch
-resumes after a version for as long as the window reaches back that far; an object that leaves
-a watch's selector is deleted as far as that watch is concerned.
+The visible behaviour follows https://kubernetes.io/docs/reference/using-api/api-concepts/. One
+counter versions the writes of all kinds. A list is a snapshot of one version, even if it is
+paginated. A watch can resume from any version in the window of recent changes. An object that stops
+matching a watch's selector appears as deleted.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _ENCODE = msgspec.json.Encoder().encode
-#: Fields that something can be selected by; the last two are a Service's.
+#: The supported field selectors. The last two apply to Services.
 _FIELDS = {"metadata.name", "metadata.namespace", "spec.clusterIP", "spec.type"}
-#: Snapshots that half-read lists may still need.
+#: Number of snapshots to keep for paginated lists.
 _SNAPSHOTS = 64
 
 
@@ -82,7 +81,7 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class GoneError(Exception):
-    """The version or the continue token is older than what is remembered."""
+    """The resourceVersion or the continue token has expired."""
 
 
 def parse_selector(labels: str, fields: str) -> Callable[[Stored], bool]:
@@ -117,10 +116,10 @@ def _field_test(part: str) -> Callable[[Stored], bool]:
         raise ValueError(f"field label not supported: {part}")
 
     def test(stored: Stored) -> bool:
-        found: Any = stored.content
+        field: Any = stored.content
         for name in key.split("."):
-            found = (found or {}).get(name)
-        return ((found or "") == value) is not differs
+            field = (field or {}).get(name)
+        return ((field or "") == value) is not differs
 
     return test
 
@@ -213,7 +212,7 @@ class Store:
             }
 
     def compact(self) -> None:
-        """Forget the past: older versions and half-read lists are gone; open watches live on."""
+        """Expire earlier versions and continue tokens. Open watches are unaffected."""
         with self.condition:
             for collection in self._collections.values():
                 collection.floor = self.version
@@ -249,7 +248,7 @@ class Store:
             return Page(int(version), items[start:end], more, max(0, len(items) - end))
 
     def check(self, resource: Resource, version: int) -> None:
-        """Whether a watch may begin at a version.
+        """Check that a watch can start at a version.
 
         Raises:
             GoneError: it is too old.

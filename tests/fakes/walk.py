@@ -1,8 +1,8 @@
-"""What happens to a packet of a new connection in the fake kernel, with exact probabilities.
+"""Trace the first packet of a connection through the fake kernel, with exact probabilities.
 
-Written without the product's own walker, like the fake kernel itself. A packet from outside meets
-nat PREROUTING and then filter FORWARD or INPUT; one of the node's own nat OUTPUT and filter
-OUTPUT. Affinity remembers nobody, so the lottery decides.
+This module is independent of the agent's tracer. An external packet traverses nat PREROUTING, then
+filter FORWARD or INPUT. A local packet traverses nat OUTPUT and filter OUTPUT. Session affinity
+rules never match, so the endpoint is always selected at random.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Packet:
 
 
 def fate(kernel: FakeKernel, packet: Packet) -> dict[str, Fraction]:
-    """Where it ends, and how likely: ``ip:port`` of an endpoint, or one of the words above."""
+    """Return the probability of each outcome: ``to ip:port``, refused, dropped or untranslated."""
     hook = "PREROUTING" if packet.interface else "OUTPUT"
     outcomes: dict[str, Fraction] = {}
     for chance, end, after in _walk(kernel, "nat", hook, packet, 0):
@@ -109,7 +109,7 @@ def _target(
 
 
 def _probability(rule: KernelRule, packet: Packet) -> Fraction:
-    """How likely the rule matches."""
+    """Return the probability that the rule matches."""
     for pair, address in ((rule.source, packet.source), (rule.destination, packet.destination)):
         if pair is not None and (ipaddress.ip_address(address) in pair[0]) == pair[1]:
             return Fraction(0)

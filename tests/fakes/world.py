@@ -1,4 +1,4 @@
-"""A controller on kernels in memory, with a clock that is set by hand, and what it tells."""
+"""A controller with fake kernels, a manual clock and a record of its events."""
 
 from __future__ import annotations
 
@@ -125,17 +125,17 @@ class World:
         return FamilySync(family, syncer, scheduler, triggers, takeover)
 
     def handle(self, *events: Event) -> None:
-        """Take events in, and do what is due."""
+        """Handle events and run the work that is due."""
         for event in events:
             self.controller.handle(event)
         self.controller.step()
 
     def list_all(self, *objects: Object) -> None:
-        """Hand over the first lists."""
+        """Deliver the initial lists."""
         self.handle(*lists(*objects))
 
     def wait(self) -> float:
-        """Let time pass until there is work, and do it; returns the seconds that passed."""
+        """Advance the clock to the next scheduled work and run it. Return the elapsed seconds."""
         before = self.now
         until = self.controller.wait_until()
         assert until < math.inf
@@ -144,12 +144,12 @@ class World:
         return self.now - before
 
     def later(self, seconds: float) -> None:
-        """Let time pass, and do what is due then."""
+        """Advance the clock and run the work that is due."""
         self.now += seconds
         self.controller.step()
 
     def restores(self, family: Family = V4) -> int:
-        """Restores so far."""
+        """Return the number of restores."""
         return len(self.kernels[family].inputs)
 
     def nat(self, family: Family = V4) -> str:

@@ -1,1 +1,1 @@
-"""A machine that attacks a live agent: random schedules of faults, replayable from their seeds."""
+"""Fault injection tests for a live agent. Each random schedule is reproducible from its seed."""

@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from tests.faults.run import Result
 
 _ROOT = Path(__file__).parents[2]
-#: Misses of one worker after which more would tell nothing new.
+#: A worker stops after this number of failed runs.
 _ENOUGH = 5
 
 
 def main() -> int:
-    """Parse the command line; the status is 1 if anything was missed."""
+    """Run the schedules. Return 1 if any run failed."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
     parser.add_argument("--seed", type=int, help="of the first run; drawn by default")
     parser.add_argument("--runs", type=int, default=20)
@@ -55,7 +55,7 @@ def main() -> int:
 
 
 def _all(options: argparse.Namespace) -> int:
-    """Start the workers, each in a mount namespace of its own: what it mounts ends with it."""
+    """Start each worker in a private mount namespace, so that it leaves no mounts behind."""
     print(f"seeds {options.seed} to {options.seed + options.runs - 1}", flush=True)
     began = time.monotonic()
     jobs = min(options.jobs, options.runs)
@@ -83,7 +83,7 @@ def _all(options: argparse.Namespace) -> int:
 
 
 def _worker(options: argparse.Namespace) -> int:
-    """Every n-th of the runs, until a few missed something; returns how many did."""
+    """Run this worker's share of the schedules. Return the number of failed runs."""
     missed = 0
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="onenth-faults-")))

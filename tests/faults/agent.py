@@ -1,10 +1,7 @@
-"""``onenth run`` in a hurry: the same program with times a fraction of the real ones.
+"""Run the agent with shorter timeouts: ``python -m tests.faults.agent run ...``.
 
-``python -m tests.faults.agent run ...`` is the command line of the agent. What has no setting is
-scaled here: how long a silent API server is waited for, how long a program may take, how long the
-xtables lock is waited for, and how long a refused Service is set aside. The proportions
-are those of production. ``FAULTS_BREAK`` names a way in which the agent is broken on
-purpose, to see that the machine notices (``broken``).
+This module shortens the times that have no setting: watch timeouts, tool timeouts, the xtables lock
+wait and the quarantine delay. ``FAULTS_BREAK`` selects a deliberate bug from ``broken``.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ LOCK_WAIT = 1
 
 
 def hurry() -> None:
-    """Scale what has no setting."""
+    """Shorten the timeouts and delays that have no setting."""
     quick = functools.partial(
         api_source.WatchSettings,
         connect_timeout=1.0,

@@ -1,4 +1,4 @@
-"""Ways to break the agent on purpose. A machine that does not notice them notices nothing."""
+"""Deliberate bugs in the agent, to verify that the fault tests detect them."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def _replace(owner: type, name: str, function: Callable[..., Any]) -> None:
 
 
 def _forgets_to_repair() -> None:
-    """It never looks at what the kernel holds."""
+    """Disable drift detection."""
     _replace(audit.Audit, "run", lambda _: [])
 
 
 def _loses_what_failed() -> None:
-    """A sync that failed is taken for done."""
+    """Treat a failed sync as successful."""
     sync = iptables_syncer.Syncer.sync
 
     def forgetful(
@@ -43,7 +43,7 @@ def _loses_what_failed() -> None:
 
 
 def _empties_before_it_lists() -> None:
-    """After every broken watch it forgets all that it knows, until the next list comes."""
+    """Drop all objects after a failed watch, until the next list."""
     failed = api_source._Reflector._pause
 
     def pause(self: api_source._Reflector, *args: Any, **options: Any) -> None:
@@ -54,7 +54,7 @@ def _empties_before_it_lists() -> None:
 
 
 def _merges_lists() -> None:
-    """What a new list lacks stays."""
+    """Keep objects that are missing from a new list."""
 
     def replace(self: controller.Controller, event: Any) -> None:
         for obj in event.objects:
@@ -65,7 +65,7 @@ def _merges_lists() -> None:
 
 
 def _trusts_silence() -> None:
-    """An API server that says nothing is waited for as long as it likes."""
+    """Wait an hour for an unresponsive API server."""
     send = client.Client._send_once
 
     def patient(self: client.Client, method: str, target: str, body: Any, timeouts: Any) -> Any:
@@ -75,13 +75,13 @@ def _trusts_silence() -> None:
 
 
 def _keeps_quiet() -> None:
-    """Somebody else keeps writing its rules, and it just repairs them."""
+    """Never report that another program keeps changing the rules."""
     _replace(takeover.ConflictDetector, "update", lambda _self, **_: False)
 
 
 @dataclasses.dataclass(frozen=True)
 class Way:
-    """How the agent is broken, and the faults that must show it."""
+    """A deliberate bug, and the faults that must reveal it."""
 
     do: Callable[[], None]
     shown_by: str
@@ -98,24 +98,24 @@ WAYS = {
 
 
 def break_it(way: str) -> None:
-    """Break this process's agent; nothing for an empty way."""
+    """Inject the named bug into this process. An empty name does nothing."""
     if way:
         WAYS[way].do()
 
 
 def main() -> int:
-    """See whether the machine notices each way; the status is 1 if it misses one."""
+    """Run the fault tests with each bug. Return 1 if a bug remains undetected."""
     unnoticed = []
     for name, way in WAYS.items():
         command = [sys.executable, "-m", "tests.faults", "--seed", "1", "--runs", "1"]
         command += ["--only", way.shown_by, "--broken", name, "--patience", "12"]
-        said = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-        noticed = "\nMISSED seed" in said and "\n  step " in said
+        output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+        noticed = "\nMISSED seed" in output and "\n  step " in output
         word = "noticed" if noticed else "NOT NOTICED"
         print(f"{word}: an agent that {name.replace('-', ' ')}", flush=True)
         if not noticed:
             unnoticed.append(name)
-            print(said)
+            print(output)
     return int(bool(unnoticed))
 
 

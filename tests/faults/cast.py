@@ -1,4 +1,4 @@
-"""The Services of a run: those that nothing touches, and those that change all the while."""
+"""The Services of a run: stable Services with traffic, and Services that change constantly."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NODE_PORT, LOCAL_NODE_PORT = 30080, 30090
 _PROTOCOL_PORT = {"tcp": 80, "udp": 53}
 _LB = ("203.0.113.10", "2001:db8:1::10")
 _FAMILIES = ("v4", "v6")
-#: Services that come, go and change; what is behind them need not exist.
+#: Services that are added, changed and removed. Their endpoints need not exist.
 CHURNED = tuple(f"churn-{number}" for number in range(8))
 
 
@@ -28,7 +28,7 @@ def _ips(number: int) -> tuple[str, str]:
 
 
 def untouched(pods: Sequence[Pod]) -> list[Object]:
-    """Services that must answer whatever happens; ``pods`` are three here and one elsewhere."""
+    """Return the stable Services and slices. ``pods`` are three local pods and a remote pod."""
     far = pods[3]
     ranges = [f"{CLIENT_IPS[0]}/32", f"{CLIENT_IPS[1]}/128"]
     sticky = {"clientIP": {"timeoutSeconds": 600}}
@@ -66,7 +66,7 @@ def untouched(pods: Sequence[Pod]) -> list[Object]:
 
 
 def targets(pods: Sequence[Pod], families: Sequence[int]) -> Iterator[Target]:
-    """Who connects to what; ``families`` are 0 for IPv4 and 1 for IPv6."""
+    """Yield the traffic targets. In ``families``, 0 is IPv4 and 1 is IPv6."""
     here = tuple(pod.name for pod in pods[:3])
     far = pods[3].name
     for n in families:
@@ -87,13 +87,13 @@ def targets(pods: Sequence[Pod], families: Sequence[int]) -> Iterator[Target]:
         yield to("local node port", "client", NODE_IPS[n], LOCAL_NODE_PORT, *here[:2])
         yield to("dns", "client", _ips(4)[n], 53, *here, protocol="udp")
         yield to("dns", "pod", _ips(4)[n], 53, *here, protocol="udp")
-        if n == 0:  # over IPv6 a SYN that is refused takes the kernel a second to tell
+        if n == 0:  # with IPv6, the kernel takes a second to report a refused SYN
             yield to("empty", "client", _ips(5)[n], 80, "refused")
         yield to("remote", "pod", _ips(6)[n], 80, far, held=1)
 
 
 def churn(rng: random.Random, present: set[str]) -> tuple[list[Object], list[tuple[str, str]]]:
-    """Some changes of Services that nobody connects to: objects to put, and to delete.
+    """Return random changes to Services without traffic: objects to put and objects to delete.
 
     One Service of each family changes at least, so every churn asks for a sync of both.
     """

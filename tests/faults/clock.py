@@ -1,7 +1,7 @@
-"""A clock of the agent's own, that can be set.
+"""An adjustable wall clock for the agent's process.
 
-Only the time of day jumps (for Python, OpenSSL and everything else in the process). Linux lets
-nobody set the monotonic clock, which everything that waits goes by.
+The offset applies to the whole process, including OpenSSL. The monotonic clock, which timeouts use,
+is unchanged because Linux does not allow setting it.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ _SOURCE = Path(__file__).with_name("clock.c")
 
 
 class Clock:
-    """``environment`` makes a program follow it; ``set`` moves it.
+    """A wall clock offset for programs that are started with ``environment``.
 
     Args:
-        folder: for the library and for the file that says how far it is off.
+        folder: the directory for the preload library and the offset file.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -29,11 +29,11 @@ class Clock:
         self.set(0)
 
     def set(self, seconds: int) -> None:
-        """Be off by so many seconds from now on."""
+        """Set the offset in seconds."""
         new = self._file.with_suffix(".new")
         new.write_text(f"{seconds}\n")
         new.replace(self._file)
 
     def environment(self) -> dict[str, str]:
-        """For a program that is started."""
+        """Return the environment variables that make a program use this clock."""
         return {"LD_PRELOAD": str(self._library), "FAULTS_CLOCK": str(self._file)}

@@ -1,8 +1,7 @@
-"""Filling the connection table of a network namespace to the last entry, and emptying it again.
+"""Fill the conntrack table of a network namespace, and empty it again.
 
-The limit is one number for the whole machine, but each namespace counts its own entries. So the
-table is really full, for everybody in the namespace and nobody else. Entries are marked as
-ASSURED, or the kernel would evict them for new ones, and carry a mark to be found by.
+The limit is machine-wide, but each namespace counts its own entries, so other namespaces are
+unaffected. The entries are ASSURED to prevent eviction, and have a mark for later deletion.
 
 Messages and attributes: ``linux/netfilter/nfnetlink_conntrack.h``.
 """
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace
 
 MARK = 0x6F6E6E
-#: Above this many entries a machine has too much room to be filled in a test.
+#: The largest conntrack table that a test fills.
 MOST = 600_000
 _NETLINK_NETFILTER = 12
 _NEW, _DELETE = 1 << 8, 1 << 8 | 2
@@ -29,22 +28,22 @@ _SEEN_REPLY_ASSURED_CONFIRMED = 0b1110
 _SECONDS = 600
 _BATCH = 400
 _UDP = 17
-#: A port that looks like nothing else in a message.
+#: A placeholder port whose bytes occur nowhere else in a message.
 _PORT = 0xABCD
 
 
 def limit() -> int:
-    """How many entries a namespace may have."""
+    """Return the maximum number of entries per namespace."""
     return int(Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text())
 
 
 def fill(namespace: Namespace) -> None:
-    """Make entries until there is no room for another one."""
+    """Add entries until the table is full."""
     namespace.call(_fill)
 
 
 def empty(namespace: Namespace) -> None:
-    """Delete what ``fill`` made, and nothing else."""
+    """Delete only the entries that ``fill`` added."""
     mark = _attribute(_MARK, struct.pack("!I", MARK)) + _attribute(_MARK_MASK, b"\xff" * 4)
     namespace.call(_send, _message(_DELETE, _ACK, mark), answered=True)
 
@@ -58,7 +57,7 @@ def _fill() -> None:
 
 
 def _entries(first: int, last: int) -> bytes:
-    """Messages of many entries: a template whose addresses and ports are replaced."""
+    """Return netlink messages that create a range of entries."""
     here, there = b"\xc6\x12\x00\x00", b"\xc6\x13\x00\x01"
     body = (
         _tuple(_ORIG, here, there, _PORT, 9)

@@ -1,4 +1,4 @@
-"""What an API server, and the way to it, can do wrong. Nothing of it may cost a connection."""
+"""Faults of the API server and of the connection to it. Service traffic must be unaffected."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _RESOURCES = {"Service": "services", "EndpointSlice": "endpointslices", "Node": 
 
 
 def _killed(run: Run, rng: random.Random) -> Iterator[None]:
-    """Connections are refused, then everything goes on at the same address."""
+    """Stop the API server, then restart it at the same address."""
     run.api.stop()
     yield
     if rng.random() < 0.3:
@@ -33,7 +33,7 @@ def _killed(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _cut(run: Run, rng: random.Random) -> Iterator[None]:
-    """Every connection ends in the middle of whatever it is doing, several times."""
+    """Abort all connections several times."""
     for _ in range(rng.randint(1, 4)):
         run.api.cut()
         time.sleep(rng.uniform(0.0, 0.3))
@@ -42,7 +42,7 @@ def _cut(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _slow(run: Run, rng: random.Random) -> Iterator[None]:
-    """Every piece of every answer is late, but comes."""
+    """Delay every chunk of every response."""
     run.api.lag = rng.uniform(0.1, 0.6)
     if rng.random() < 0.5:
         run.api.cut()
@@ -51,7 +51,7 @@ def _slow(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _silent(run: Run, rng: random.Random) -> Iterator[None]:
-    """Connections stay open and are accepted, and nothing comes any more."""
+    """Accept connections and keep them open, but send nothing."""
     run.api.silence()
     if rng.random() < 0.5:
         run.api.cut()
@@ -60,7 +60,7 @@ def _silent(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _gone(run: Run, rng: random.Random) -> Iterator[None]:
-    """The version to go on from is too old, as a status or in the stream."""
+    """Expire the resourceVersion, with HTTP 410 or with an error event."""
     run.api.gone_as_status = rng.random() < 0.5
     run.api.cut()
     run.churn(rng)
@@ -85,7 +85,7 @@ def _answers(code: int, retry_after: str = "") -> ChangeType:
 
 
 def _garbage(run: Run, rng: random.Random) -> Iterator[None]:
-    """Lines that are no JSON, or no event, in the middle of a watch; answers likewise."""
+    """Send invalid JSON and invalid events in watches and in other responses."""
     lines = (
         b"\x00\xff\xfe garbage\n", b"{]\n", b"[]\n", b'"text"\n', b"null\n", b'{"type":7}\n',
         b'{"type":"ADDED","object":{}}\n', b'{"type":"ADDED","object":null}\n',
@@ -117,7 +117,7 @@ def _half_an_object(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _expired_credentials(run: Run, rng: random.Random) -> Iterator[None]:
-    """The token is no longer taken; a new one lies in its file only after a while."""
+    """Reject the current token, and write a valid token to the token file later."""
     token = f"token-{rng.randrange(1 << 30)}"
     run.api.token = token
     run.api.cut()
@@ -126,7 +126,7 @@ def _expired_credentials(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _certificate(run: Run, rng: random.Random) -> Iterator[None]:
-    """Another certificate: of an authority that nobody trusts, then a renewed one."""
+    """Serve a certificate from an untrusted CA, then a trusted certificate."""
     certificates = run.stage.certificates
     run.api.change_certificate(*certificates.stranger)
     run.api.cut()
@@ -137,7 +137,7 @@ def _certificate(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _missing_in_a_list(run: Run, rng: random.Random) -> Iterator[None]:
-    """Objects go while no watch can tell: only the next list does, by not having them."""
+    """Delete objects while watches fail, so that only the next list reveals the deletions."""
     run.api.fail(Answer(status=503), verb="watch", times=None)
     run.api.cut()
     for kind, _, name in sorted(run.api.store.keys()):
@@ -149,7 +149,7 @@ def _missing_in_a_list(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _event(run: Run, what: str, rng: random.Random, kind: str = "Service") -> bytes:
-    """An event of an object as it is now."""
+    """Return a watch event with the current state of a random object."""
     names = [key for key in sorted(run.api.store.keys()) if key[0] == kind]
     return _line(run, what, rng.choice(names))
 
@@ -157,7 +157,7 @@ def _event(run: Run, what: str, rng: random.Random, kind: str = "Service") -> by
 def _line(run: Run, what: str, key: tuple[str, str, str]) -> bytes:
     kind, namespace, name = key
     stored = run.api.store.get(BY_KIND[kind], namespace, name)
-    if stored is None:  # gone meanwhile: the event says so
+    if stored is None:  # deleted in the meantime
         meta = {"namespace": namespace, "name": name, "resourceVersion": "1"}
         return json.dumps({"type": "DELETED", "object": {"metadata": meta}}).encode() + b"\n"
     body = stored.whole(BY_KIND[kind]).decode()
@@ -165,7 +165,7 @@ def _line(run: Run, what: str, key: tuple[str, str, str]) -> bytes:
 
 
 def _replayed(run: Run, rng: random.Random) -> Iterator[None]:
-    """Events come twice, in another order, of objects that are gone or never were."""
+    """Send duplicate and reordered events, and the deletion of an unknown object."""
     yield
     for _ in range(rng.randint(2, 6)):
         kind = rng.choice(["Service", "EndpointSlice", "Node"])
@@ -177,7 +177,7 @@ def _replayed(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _history_again(run: Run, rng: random.Random) -> Iterator[None]:
-    """A watch tells the past again, in order, before it goes on."""
+    """Replay old versions of objects, each followed by the current version."""
     keys = [key for key in sorted(run.api.store.keys()) if key[0] in _RESOURCES]
     chosen = rng.sample(keys, min(len(keys), 12))
     past = [(key, _line(run, "MODIFIED", key)) for key in chosen]
@@ -190,7 +190,7 @@ def _history_again(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _absurd_objects(run: Run, rng: random.Random) -> Iterator[None]:
-    """Objects that cannot be used, among those that can."""
+    """Add invalid objects among the valid objects."""
     bad: list[Object] = [
         {"kind": "Service", "metadata": {"name": "bad-1", "namespace": "default"}, "spec": None},
         {"kind": "Service", "metadata": {"name": "bad-2", "namespace": "default"},

@@ -1,4 +1,4 @@
-"""What the machine can do to the agent."""
+"""Faults of the agent's host: signals, addresses, disk, clock and conntrack."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _killed(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _away(run: Run, rng: random.Random) -> Iterator[None]:
-    """No agent for a while, in which things change."""
+    """Stop the agent while the cluster changes."""
     run.agent.stop(rng.choice([signal.SIGKILL, signal.SIGTERM]))
     yield
     run.agent.launch()
@@ -40,14 +40,14 @@ def _away(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _frozen(run: Run, _rng: random.Random) -> Iterator[None]:
-    """The process stands still, and goes on."""
+    """Suspend the agent, then resume it."""
     run.agent.send(signal.SIGSTOP)
     yield
     run.agent.send(signal.SIGCONT)
 
 
 def _read_only_sysctls(run: Run, _rng: random.Random) -> Iterator[None]:
-    """Started where /proc/sys cannot be written."""
+    """Restart the agent with a read-only /proc/sys."""
     run.agent.stop()
     with run.stage.tools.read_only_sysctls():
         run.agent.launch()
@@ -56,7 +56,7 @@ def _read_only_sysctls(run: Run, _rng: random.Random) -> Iterator[None]:
 
 
 def _addresses(run: Run, rng: random.Random) -> Iterator[None]:
-    """Addresses and interfaces come and go, quickly."""
+    """Add and remove addresses and an interface in quick succession."""
     with contextlib.ExitStack() as stack:
         run.node.run(["ip", "link", "add", "faults7", "type", "bridge"])
         stack.callback(run.node.run, ["ip", "link", "del", "faults7"])
@@ -70,7 +70,7 @@ def _addresses(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _disk_full(run: Run, rng: random.Random) -> Iterator[None]:
-    """Not a byte more for what the agent prints, nor for temporary files."""
+    """Fill the file system that holds the agent's log and temporary files."""
     filler = run.folder / "filler"
     with filler.open("wb", buffering=0) as file, contextlib.suppress(OSError):
         while True:
@@ -87,7 +87,7 @@ def _disk_full(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _clock(run: Run, rng: random.Random) -> Iterator[None]:
-    """The time of day jumps, both ways."""
+    """Step the wall clock forwards and backwards."""
     for _ in range(rng.randint(1, 3)):
         run.stage.clock.set(rng.choice([-1, 1]) * rng.choice([1, 60, 3600, 86_400, 40_000_000]))
         time.sleep(rng.uniform(0.0, 0.3))
@@ -96,7 +96,7 @@ def _clock(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _conntrack_full(run: Run, rng: random.Random) -> Iterator[None]:
-    """The connection table has no room: the kernel drops what is new, and nothing else."""
+    """Fill the conntrack table, so that the kernel drops only new connections."""
     if conntrack.limit() > conntrack.MOST:
         run.node.run(["nft", "add", "chain", "inet", "keeper", "full", _HOOK])
         run.node.run(["nft", "add", "rule", "inet", "keeper", "full", "ct", "state", "new", "drop"])

@@ -1,4 +1,4 @@
-"""Another proxy on the same node: said aloud, and over when it ends."""
+"""A second proxy on the node. The agent must report the conflict and recover afterwards."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.faults.run import Run
 
 CONTESTED = "another program keeps changing the rules, restoring them each time"
-#: Looks that it takes until the agent says so, with room for a slow machine.
+#: Seconds to wait for the conflict report, with a margin for slow machines.
 _PATIENCE = 45.0
 _TAKEOVER = {Family.V4: ("10.96.3.1", "10.67.0"), Family.V6: ("fd00:96:3::1", "fd00:10:67:")}
 
@@ -51,9 +51,9 @@ def _second_agent(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _kube_proxy(run: Run, rng: random.Random) -> Iterator[None]:
-    """The real one, if ONENTH_KUBE_PROXY names the program, else its rules.
+    """Run kube-proxy if ONENTH_KUBE_PROXY is set, otherwise restore its recorded rules.
 
-    Without TLS the real one sends no token.
+    Runs without TLS always use the recorded rules, because kube-proxy would send no token.
     """
     program = os.environ.get("ONENTH_KUBE_PROXY", "") if run.schedule.tls else ""
     return _real_kube_proxy(run, rng, program) if program else _recorded_kube_proxy(run, rng)
@@ -112,7 +112,7 @@ def _real_kube_proxy(run: Run, rng: random.Random, program: str) -> Iterator[Non
 
 
 def _remove_firewall(run: Run) -> None:
-    """What kube-proxy shares with the kubelet, and leaves; over IPv6 no agent needs it."""
+    """Remove the IPv6 KUBE-FIREWALL chain, which kube-proxy leaves and the agent does not use."""
     lines = [
         f"-D {chain} {rule}"
         for chain, rules in run.held(Family.V6)["filter"].items()
@@ -124,7 +124,7 @@ def _remove_firewall(run: Run) -> None:
 
 
 def _recorded_kube_proxy(run: Run, rng: random.Random) -> Iterator[None]:
-    """What kube-proxy writes for a Service of its own, with each of its syncs."""
+    """Simulate kube-proxy's syncs by restoring its recorded rules repeatedly."""
 
     def sync() -> bool:
         for family in run.families:
@@ -137,7 +137,7 @@ def _recorded_kube_proxy(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _written(family: Family) -> str:
-    """Recorded from a real one, for a Service that the API server does not have."""
+    """Return recorded kube-proxy rules for a Service that the API server does not have."""
     text = (DATA / f"kube-proxy-{family.value.lower()}.rules").read_text("ascii")
     ip, pods = _TAKEOVER[family]
     values = {"ip": ip, "node_port": "30999"}
@@ -151,10 +151,10 @@ def _written(family: Family) -> str:
 
 
 def _contested(run: Run) -> bool:
-    """Whether the agent says so now; in its log it says so once, when it begins."""
+    """Return True if the agent's metric shows a conflict and the agent has logged it."""
     name = "onenth_rules_contested"
-    said = any(run.agent.metric(name, ip_family=family.value) for family in run.families)
-    return said and bool(run.agent.logged(CONTESTED))
+    is_reported = any(run.agent.metric(name, ip_family=family.value) for family in run.families)
+    return is_reported and bool(run.agent.logged(CONTESTED))
 
 
 FAULTS = (

@@ -1,4 +1,4 @@
-"""What other programs do to the tables. Connections that are tracked go on; all is mended soon."""
+"""Faults in which other programs change the tables. The agent must repair its rules."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ if TYPE_CHECKING:
     from tests.faults.schedule import ChangeType
 
 _BUILT_IN = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
-#: What the agent finds; or a full sync that was due anyway wrote it before anybody looked.
+#: Log events that indicate a repair. A scheduled full sync may repair the drift before an audit.
 _REPAIRED = (
     "rules were modified externally, restoring them",
     "sync failed",
     FULL_SYNC,
 )
-#: Longer than it takes until the agent looks at the kernel.
+#: Slightly longer than the time between two audits.
 _NOTICED = PERIOD + 0.3
 
 
 def _flush(*, delete: bool) -> ChangeType:
     def act(run: Run, rng: random.Random) -> Iterator[None]:
-        """Tables are flushed, and emptied; of one family or both."""
+        """Flush tables of one or both families, and optionally delete their chains."""
         wanted = rng.choice([("nat",), ("filter",), ("nat", "filter", "mangle")])
         run.planted = False
         for family in _some(run, rng):
             for table in wanted:
                 run.iptables("-t", table, "-F", family=family)
                 if delete:
-                    # The agent may have been quicker: what is in use again cannot be deleted.
+                    # -X fails if the agent has already repaired its rules.
                     with contextlib.suppress(NamespaceError):
                         run.iptables("-t", table, "-X", family=family)
         yield
@@ -53,7 +53,7 @@ def _some(run: Run, rng: random.Random) -> list[Family]:
 
 
 def _delete_rules(run: Run, rng: random.Random) -> Iterator[None]:
-    """Single rules go, from anywhere among ours."""
+    """Delete a few of the agent's rules at random."""
     for family in _some(run, rng):
         for table, chain, number in _positions(run, rng, family):
             run.iptables("-t", table, "-D", chain, str(number), family=family)
@@ -61,19 +61,19 @@ def _delete_rules(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _positions(run: Run, rng: random.Random, family: Family) -> list[tuple[str, str, int]]:
-    """Some places of rules of ours, those further down a chain first."""
-    found = [
+    """Return random positions of the agent's rules, in descending order."""
+    positions = [
         (table, chain, number)
         for table, chains in run.held(family).items()
         for chain, rules in chains.items()
         for number, rule in enumerate(rules, 1)
         if FOREIGN not in rule and FOREIGN not in chain
     ]
-    return sorted(rng.sample(found, min(len(found), rng.randint(1, 4))), reverse=True)
+    return sorted(rng.sample(positions, min(len(positions), rng.randint(1, 4))), reverse=True)
 
 
 def _insert_rules(run: Run, rng: random.Random) -> Iterator[None]:
-    """Rules of others in front of ours, in our chains."""
+    """Insert foreign rules into the agent's chains."""
     for family in _some(run, rng):
         for table, chain, number in _positions(run, rng, family):
             if chain not in _BUILT_IN:
@@ -83,23 +83,22 @@ def _insert_rules(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _rename(run: Run, rng: random.Random) -> Iterator[None]:
-    """Chains get another name; jumps to them go with it."""
+    """Rename chains. Existing jumps follow the new names."""
     for family in _some(run, rng):
         chains = [c for c in run.held(family)["nat"] if c.startswith("KUBE-")]
         for chain in rng.sample(sorted(chains), rng.randint(1, 3)):
             name = f"{FOREIGN}-{rng.randrange(1 << 30)}"
             run.iptables("-t", "nat", "-E", chain, name, family=family)
     yield
-    # What was renamed is nobody's, and jumps to chains of ours, which cannot go before it does.
+    # The agent cannot delete its stale chains while a renamed chain jumps to them.
     for family in run.families:
         run.afterwards.append(functools.partial(_remove_renamed, run, family))
 
 
 def _remove_renamed(run: Run, family: Family) -> None:
-    """Delete chains that were ours, and the jumps to them.
+    """Delete the renamed chains and the jumps to them.
 
-    These are in built-in chains, or in stale ones of ours, which the agent tries to delete again
-    after a while.
+    The jumps are in built-in chains, or in stale chains that the agent deletes later.
     """
     nat = run.held(family)["nat"]
     named = [chain for chain in nat if chain.startswith(f"{FOREIGN}-")]
@@ -115,7 +114,7 @@ def _remove_renamed(run: Run, family: Family) -> None:
 
 
 def _reload(run: Run, rng: random.Random) -> Iterator[None]:
-    """Everything is replaced by somebody else's rules, as a firewall service does on reload."""
+    """Replace all nat and filter rules, as a firewall reload does."""
     run.planted = False
     foreign = """\
 *nat
@@ -143,15 +142,15 @@ COMMIT
 
 
 def _flush_ruleset(run: Run, _rng: random.Random) -> Iterator[None]:
-    """All that nft has is gone, and with it the hooks that translate tracked connections."""
+    """Flush the nftables ruleset, including the hooks that translate tracked connections."""
     run.planted = False
     run.node.run(["nft", "flush", "ruleset"])
     yield
-    run.keep_tracking()  # or the next one to flush our rules would end tracking with them
+    run.keep_tracking()  # otherwise the next flush would disable connection tracking
 
 
 def _canaries(run: Run, rng: random.Random) -> Iterator[None]:
-    """A canary goes."""
+    """Delete a canary chain."""
     for family in run.families:
         table = rng.choice(["mangle", "nat", "filter"])
         run.iptables("-t", table, "-X", "KUBE-PROXY-CANARY", family=family)
@@ -159,7 +158,7 @@ def _canaries(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _foreign_traffic(run: Run, rng: random.Random) -> Iterator[None]:
-    """Somebody else changes rules of their own all the while, which is no harm at all."""
+    """Change the rules of another program repeatedly. This must have no effect."""
     table = rng.choice(["nat", "filter"])
     for number in range(rng.randint(5, 15)):
         for family in run.families:

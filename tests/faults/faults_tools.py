@@ -1,6 +1,6 @@
-"""What the iptables programs, and the lock that they share, can do wrong.
+"""Faults of the iptables tools and of the xtables lock.
 
-While they fail nothing is written, so traffic goes on by the rules that are there.
+While the tools fail, the existing rules keep serving traffic.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tests.faults.run import Run
     from tests.faults.schedule import ChangeType
 
-#: Which commands a snippet is for: restores, all that read, or all.
+#: Prefixes that restrict a shell snippet to restores or to read commands.
 _RESTORE = 'case "$1" in *-restore | --check | --file) ;; *) exec "$real" "$@" ;; esac\n'
 _READ = 'case "$1" in *-restore | --check | --file) exec "$real" "$@" ;; esac\n'
 _SCOPES = (_RESTORE, _RESTORE, _READ, "")
@@ -30,14 +30,14 @@ _NOTICED = ("sync failed", "cannot read rules")
 
 
 def _missing(run: Run, _rng: random.Random) -> Iterator[None]:
-    """The program is not there, as in the middle of an upgrade of its package."""
+    """Remove the executable, as during a package upgrade."""
     program = "nft" if run.backend == NFTABLES else f"xtables-{run.backend}-multi"
     with run.stage.tools.missing(program):
         yield
 
 
 def _fails_once(run: Run, rng: random.Random) -> Iterator[None]:
-    """One command fails, whatever it is, with a complaint of some kind."""
+    """Fail one command with a random error message."""
     complaint, status = rng.choice(_complaints(run))
     done = run.stage.tools.mark("done")
     done.unlink(missing_ok=True)
@@ -62,7 +62,7 @@ def _listing_fails(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _complaints(run: Run) -> tuple[tuple[str, int], ...]:
-    """What the programs of a backend are known to say."""
+    """Return error messages and exit statuses for the run's backend."""
     name = "iptables-restore"
     common = (("", 1), ("", 111), (f"{name}: Unknown error", 1), (f"{name}: who knows", 3))
     if run.backend == "legacy":
@@ -81,7 +81,7 @@ def _complaints(run: Run) -> tuple[tuple[str, int], ...]:
 
 
 def _fails_on_a_line(run: Run, rng: random.Random) -> Iterator[None]:
-    """One line is refused, of a Service that nobody connects to; its neighbours must work."""
+    """Reject a rule of a Service without traffic. All other Services must keep working."""
     pattern = rng.choice(["10.96.2.1", "fd00:96:2::1", "default/always"])
     with run.stage.tools.doing(_rejecting(pattern)):
         yield
@@ -103,19 +103,19 @@ exit $?
 
 
 def _hangs(run: Run, rng: random.Random) -> Iterator[None]:
-    """A command does not end."""
+    """Make commands hang."""
     with run.stage.tools.doing(rng.choice([_RESTORE, ""]) + "exec sleep 600\n"):
         yield
 
 
 def _hangs_after(run: Run, _rng: random.Random) -> Iterator[None]:
-    """A restore does its work and then does not end."""
+    """Make restores hang after they have applied the rules."""
     with run.stage.tools.doing(_RESTORE + '"$real" "$@"; exec sleep 600\n'):
         yield
 
 
 def _killed(run: Run, rng: random.Random) -> Iterator[None]:
-    """A command is killed: before, in the middle, or when its work is done but not told."""
+    """Kill a restore before, during or just after its work."""
     delay = rng.choice(["0", "0.002", "0.005", "0.01"])
     middle = f'exec 3<&0; "$real" "$@" <&3 & sleep {delay}; kill -9 $!; kill -9 $$\n'
     how = rng.choice(["kill -9 $$\n", middle, '"$real" "$@"; kill -9 $$\n'])
@@ -124,21 +124,21 @@ def _killed(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _no_memory(run: Run, rng: random.Random) -> Iterator[None]:
-    """There is not enough memory: for the program (truly so), or in the kernel (as it tells)."""
-    told = (
+    """Limit the memory of the tool, or simulate an out-of-memory error from the kernel."""
+    error = (
         "iptables-restore: line 3 failed"
         if run.backend == "legacy"
         else "line 3: RULE_APPEND failed (Cannot allocate memory): rule in chain KUBE-SERVICES"
     )
     how = rng.choice(
-        [f"ulimit -v {rng.choice([1000, 4000, 6000, 8000])}\n", f"echo {told!r} >&2; exit 4\n"]
+        [f"ulimit -v {rng.choice([1000, 4000, 6000, 8000])}\n", f"echo {error!r} >&2; exit 4\n"]
     )
     with run.stage.tools.doing(rng.choice(_SCOPES) + how):
         yield
 
 
 def _garbled_output(run: Run, rng: random.Random) -> Iterator[None]:
-    """Reading succeeds and tells nonsense, half of it, or nothing."""
+    """Make read commands succeed with invalid, truncated or empty output."""
     how = rng.choice([
         "head -c 2000 /dev/urandom; exit 0\n",
         '"$real" "$@" | head -c 700; exit 0\n',
@@ -151,7 +151,7 @@ def _garbled_output(run: Run, rng: random.Random) -> Iterator[None]:
 
 def _no_match(name: str) -> ChangeType:
     def act(run: Run, _rng: random.Random) -> Iterator[None]:
-        """The kernel lacks a match from the start of an agent; rules do without what they can."""
+        """Restart the agent on a kernel that appears to lack a match extension."""
         option = {"nfacct": "-m nfacct", "recent": "-m recent"}[name]
         with run.stage.tools.doing(_rejecting(option)):
             _restart(run, counters=name != "nfacct", without=option)

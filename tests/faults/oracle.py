@@ -1,8 +1,8 @@
-"""What the kernel must hold: what a fresh agent would write, as the kernel itself words it.
+"""Compute the expected rules: the rules that a newly started agent would write.
 
-The rules are compiled anew from the objects that the API server holds, as at the start of an
-agent, restored into an empty network namespace with the same backend, and listed there. So both
-sides are the tool's own text, and no parser of the agent's comes between.
+The oracle compiles the API server's objects, restores the rules into an empty network namespace and
+lists them there. Expected and actual rules are both tool output, so the comparison does not depend
+on the agent's parser.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from tests.fakes.apiserver import FakeAPIServer
     from tests.kernel.running import Tables
 
-#: Marks chains and rules that somebody else owns, who must not notice anything.
+#: Marks the chains and rules of other programs, which the agent must not change.
 FOREIGN = "FOREIGN"
 LEFT_OVER = "should not be there"
 _KINDS = {"Service": Kind.SERVICE, "EndpointSlice": Kind.SLICE, "Node": Kind.NODE}
@@ -45,7 +45,7 @@ _KINDS = {"Service": Kind.SERVICE, "EndpointSlice": Kind.SLICE, "Node": Kind.NOD
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
-    """How the agent of a run is set."""
+    """The agent's settings in a run."""
 
     backend: str
     layout: Layout
@@ -54,17 +54,17 @@ class Settings:
 
 
 def clean(namespace: Namespace) -> None:
-    """Leave nothing in any table of either backend."""
+    """Remove all rules and chains of both backends."""
     for family in ("IPv4", "IPv6"):
-        held = iptables(namespace, "legacy", "save", family=family)
-        for table in [line[1:] for line in held.splitlines() if line.startswith("*")]:
+        saved = iptables(namespace, "legacy", "save", family=family)
+        for table in [line[1:] for line in saved.splitlines() if line.startswith("*")]:
             for verb in ("-F", "-X"):
                 iptables(namespace, "legacy", "-t", table, verb, family=family)
     namespace.run(["nft", "flush", "ruleset"])
 
 
 class Oracle:
-    """Works out what should be, in a namespace of its own.
+    """Computes the expected rules in a separate namespace.
 
     Args:
         scratch: an empty namespace.
@@ -79,29 +79,29 @@ class Oracle:
     def expected(
         self, settings: Settings, api: FakeAPIServer, *, counters: bool
     ) -> dict[Family, Tables]:
-        """The tables of each family, without what built-in chains and others hold."""
+        """Return the expected tables of each family, without the rules of other programs."""
         store = Store(settings.node.name)
         objects = _objects(api)
         store.replace_services([obj for obj in objects if isinstance(obj, Service)])
         store.replace_slices([obj for obj in objects if isinstance(obj, EndpointSlice)])
         nodes = [obj for obj in objects if isinstance(obj, Node)]
-        mine = [obj for obj in nodes if obj.metadata.name == settings.node.name]
-        info = node_info(mine[0]) if mine else NodeInfo()
+        own_nodes = [obj for obj in nodes if obj.metadata.name == settings.node.name]
+        info = node_info(own_nodes[0]) if own_nodes else NodeInfo()
         clean(self._scratch)
-        found = {}
+        by_family = {}
         for family in settings.families:
             view = self._view(settings, family, info, counters=counters)
             if settings.backend == NFTABLES:
                 table = NftablesRuleSet(view)
                 table.update(store)
                 self._scratch.run(["nft", "-f", "-"], stdin=table.everything())
-                found[family] = ours(tables(self._scratch, settings.backend, family.value))
+                by_family[family] = ours(tables(self._scratch, settings.backend, family.value))
                 continue
             rules = RuleSet(view, settings.layout)
             rules.update(store.snapshot(0).records, store)
             self._restore(settings.backend, family, render(rules))
-            found[family] = ours(tables(self._scratch, settings.backend, family.value))
-        return found
+            by_family[family] = ours(tables(self._scratch, settings.backend, family.value))
+        return by_family
 
     def _view(
         self, settings: Settings, family: Family, info: NodeInfo, *, counters: bool
@@ -118,15 +118,15 @@ class Oracle:
         return node_view(family, settings.node, info, self._node.call(ask))
 
     def _probe(self, backend: str) -> Capabilities | NftCapabilities:
-        """What the agent will find out about this machine when it starts."""
+        """Return the kernel capabilities that the agent detects at startup."""
         if backend == NFTABLES:
             return nft_program.probe(NamespaceRunner(self._scratch))
         if backend not in self._capabilities:
             runner = NamespaceRunner(self._scratch)
             choice = choose(backend, runner)
-            made = self._scratch.call(kernel_facts.ensure_counters)
-            found = probe(choice.tool, runner=runner, counters=made)
-            self._capabilities[backend] = found
+            counters = self._scratch.call(kernel_facts.ensure_counters)
+            capabilities = probe(choice.tool, runner=runner, counters=counters)
+            self._capabilities[backend] = capabilities
         for counter in kernel_facts.COUNTERS:
             self._scratch.call(nfacct.ensure, counter)
         return self._capabilities[backend]
@@ -138,10 +138,10 @@ class Oracle:
 
 
 def ours(held: Tables) -> Tables:
-    """Chains of ours, and of built-in chains the jumps to them, in order."""
+    """Return the agent's chains, and the jumps to them from built-in chains."""
     if "onenth" in held:
         return without_history(held)
-    found: Tables = {}
+    own_tables: Tables = {}
     for table, chains in held.items():
         kept = {
             chain: rules if chain.startswith("KUBE-") else [r for r in rules if "-j KUBE-" in r]
@@ -150,44 +150,44 @@ def ours(held: Tables) -> Tables:
         }
         kept = {c: rules for c, rules in kept.items() if rules or c.startswith("KUBE-")}
         if kept:
-            found[table] = kept
-    return found
+            own_tables[table] = kept
+    return own_tables
 
 
 def differences(wanted: Tables, held: Tables) -> list[str]:
-    """What is not as it should be, a line each; empty if all is right."""
-    found = []
+    """Return one line for each chain that differs from the expected tables."""
+    lines = []
     for table in sorted(wanted.keys() | held.keys()):
         left, right = wanted.get(table, {}), held.get(table, {})
         for chain in sorted(left.keys() | right.keys()):
             if chain not in right:
-                found.append(f"{table} {chain}: missing")
+                lines.append(f"{table} {chain}: missing")
             elif chain not in left:
-                found.append(f"{table} {chain}: {LEFT_OVER}")
+                lines.append(f"{table} {chain}: {LEFT_OVER}")
             elif not _same(chain, left[chain], right[chain]):
                 lacks = [rule for rule in left[chain] if rule not in right[chain]]
                 extra = [rule for rule in right[chain] if rule not in left[chain]]
-                found.append(f"{table} {chain}: lacks {lacks}, holds {extra}")
-    return found
+                lines.append(f"{table} {chain}: lacks {lacks}, holds {extra}")
+    return lines
 
 
-def _same(chain: str, wanted: Sequence[str], held: Sequence[str]) -> bool:
-    """Equal; in dispatch chains, Services may stand in any order in front of the node ports."""
-    if list(wanted) == list(held):
+def _same(chain: str, wanted: Sequence[str], actual: Sequence[str]) -> bool:
+    """Compare rules. In dispatch chains, only the position of the node port jump matters."""
+    if list(wanted) == list(actual):
         return True
     if not chain.startswith(("KUBE-SERVICES", "KUBE-NODEPORTS", "KUBE-EXTERNAL", "KUBE-PROXY-F")):
         return False
-    tails = [[rule for rule in rules if "KUBE-NODEPORTS" in rule] for rules in (wanted, held)]
-    return sorted(wanted) == sorted(held) and (not tails[1] or held[-1] == tails[1][-1])
+    tails = [[rule for rule in rules if "KUBE-NODEPORTS" in rule] for rules in (wanted, actual)]
+    return sorted(wanted) == sorted(actual) and (not tails[1] or actual[-1] == tails[1][-1])
 
 
 def _objects(api: FakeAPIServer) -> list[Any]:
-    found = []
+    objects = []
     for name, kind in _KINDS.items():
         resource = BY_KIND[name]
         keys = api.store.keys()
-        for of, namespace, obj in keys:
-            stored = api.store.get(resource, namespace, obj) if of == name else None
+        for kind_name, namespace, obj in keys:
+            stored = api.store.get(resource, namespace, obj) if kind_name == name else None
             if stored is not None:
-                found.append(convert(kind, stored.content))
-    return found
+                objects.append(convert(kind, stored.content))
+    return objects

@@ -1,4 +1,4 @@
-"""One run: a live agent, and what faults do to it, watched by the oracle after every step."""
+"""Run one schedule of faults against a live agent, and check rules and traffic after each step."""
 
 from __future__ import annotations
 
@@ -32,52 +32,52 @@ if TYPE_CHECKING:
     from tests.faults.schedule import Fault, Schedule, Step
     from tests.faults.stage import Stage
 
-#: Seconds between two looks of the agent at the kernel.
+#: Seconds between two audits.
 PERIOD = 1
-#: Seconds until everything must be right again.
+#: Seconds that the agent has to recover.
 PATIENCE = 30.0
 TOKEN = "a-token"  # noqa: S105  of the fake API server
 _BOOKMARKS = 0.5
 _FAMILIES = (Family.V4, Family.V6)
 
 
-#: What ``_told`` calls a full sync that no look at the kernel has asked for.
+#: The event name that ``_told`` returns for a full sync that was not caused by drift.
 FULL_SYNC = "synced in full"
 
 
-class Missed(Exception):  # noqa: N818  the machine's word for what it looks for
-    """Something that was promised did not hold."""
+class Missed(Exception):  # noqa: N818  matches MISSED in the output
+    """The agent violated a guarantee."""
 
 
 class Live(RunningAgent):
-    """The agent of a run; its log goes on when it is started again."""
+    """The agent of a run. It appends to its log after a restart."""
 
     def launch(self, *, mode: str = "a") -> RunningAgent:
-        """Start it."""
+        """Start the agent."""
         return super().launch(mode=mode)
 
     def logs(self) -> list[dict[str, Any]]:
-        """Its log so far; a line that a full disk has cut is left out."""
-        found = []
+        """Return the log entries. Skip lines that a full disk has truncated."""
+        entries = []
         for line in self._out.read_text(encoding="utf-8", errors="replace").splitlines():
             with contextlib.suppress(json.JSONDecodeError):
-                found.append(json.loads(line))
-        return found
+                entries.append(json.loads(line))
+        return entries
 
 
 class Run:
-    """A context manager: everything from the first rule to the last.
+    """A context manager that starts and stops the API server, agent and traffic of one run.
 
     Attributes:
-        stage: where it takes place.
-        schedule: what happens.
+        stage: the shared test environment.
+        schedule: the faults to inject.
         api: the API server.
-        agent: the agent.
-        folder: a small file system, for what the agent prints.
-        backend: of iptables.
-        families: that the agent serves.
-        counters: whether the agent could use nfacct counters when it started.
-        afterwards: what faults leave to be tidied up once everything is right again.
+        agent: the agent under test.
+        folder: a directory on a small file system, for the agent's output.
+        backend: the iptables backend, or nftables mode.
+        families: the IP families that the agent serves.
+        counters: True if nfacct counters were available when the agent started.
+        afterwards: cleanup functions to call after the agent has recovered.
     """
 
     def __init__(
@@ -144,11 +144,11 @@ class Run:
         self._stack.close()
 
     def make_agent(self, name: str, *flags: str, **options: Any) -> Live:
-        """An agent with the settings of this run; another one has flags that win."""
+        """Return an agent with the settings of this run. ``flags`` override the settings."""
         folder = self.folder / name
         folder.mkdir()
         token = folder / "token"
-        token.write_text(self.api.token or TOKEN)  # one may have expired by now
+        token.write_text(self.api.token or TOKEN)  # a fault may have replaced the token
         named = ",".join(family.value for family in self.families)
         arguments = [
             *("--kubeconfig", str(self._kubeconfig(folder, token))),
@@ -194,10 +194,9 @@ class Run:
         return path
 
     def keep_tracking(self) -> None:
-        """As on any node, somebody else needs connections to be tracked.
+        """Add a rule that keeps connection tracking enabled, as other programs do on a node.
 
-        The kernel stops doing that with the last rule that does, and what is not tracked is not
-        translated either.
+        The kernel disables tracking when no rule needs it, and NAT depends on tracking.
         """
         hook = "type filter hook prerouting priority -300;"
         for command in (
@@ -208,7 +207,7 @@ class Run:
             self.node.run(["nft", command])
 
     def _plant(self) -> None:
-        """Rules of somebody else, who must not notice anything."""
+        """Add rules of another program, which the agent must not change."""
         self.planted = True
         self.keep_tracking()
         for family in self.families:
@@ -223,36 +222,36 @@ class Run:
     # What faults use ---------------------------------------------------------------------
 
     def iptables(self, *argv: str, family: Family) -> str:
-        """A command of the run's backend on the node, as another tool gives it."""
+        """Run iptables on the node, as another program would."""
         return iptables(self.node, self._iptables, *argv, family=family.value)
 
     def restore(self, family: Family, text: str, *options: str) -> None:
-        """Restore input as another tool does."""
+        """Run iptables-restore on the node, as another program would."""
         name = "iptables-restore" if family is Family.V4 else "ip6tables-restore"
         self.node.run([f"xtables-{self.backend}-multi", name, "-w", *options], stdin=text)
 
     def held(self, family: Family) -> dict[str, dict[str, list[str]]]:
-        """What the kernel holds."""
+        """Return the actual tables in the kernel."""
         return tables(self.node, self.backend, family.value)
 
     def churn(self, rng: random.Random) -> None:
-        """Change some of the Services that nobody connects to."""
+        """Change some of the Services that have no traffic."""
         put, gone = cast.churn(rng, self._present)
         for kind, name in gone:
             self.api.delete(kind, name)
         self.api.put(*put)
 
     def started(self) -> None:
-        """The agent was started again, and can do what it could at first."""
+        """Wait until the restarted agent is ready."""
         self.agent.wait_ready(self._patience)
 
     # Judging -----------------------------------------------------------------------------
 
     def play(self, step: Step, catalogue: dict[str, Fault]) -> None:
-        """One step, and what it may and may not do.
+        """Inject the faults of one step, then check the rules and the traffic.
 
         Raises:
-            Missed: a promise did not hold.
+            Missed: the agent violated a guarantee.
         """
         faults = [catalogue[name] for name in step.faults]
         rng = random.Random(step.seed)
@@ -274,7 +273,7 @@ class Run:
         )
 
     def _wait_said(self, events: Sequence[str], lines: int) -> None:
-        """Wait until the agent has logged one of these, after so many lines."""
+        """Wait until the agent logs one of ``events`` after the first ``lines`` entries."""
         end = time.monotonic() + self._patience
         while not any(_told(line) in events for line in self.agent.logs()[lines:]):
             if time.monotonic() > end:
@@ -282,23 +281,23 @@ class Run:
             time.sleep(0.1)
 
     def settle(self) -> None:
-        """Wait until the kernel holds what a fresh agent would write.
+        """Wait until the kernel has the expected rules.
 
         Raises:
-            Missed: it does not come to that.
+            Missed: the timeout expired or the agent exited.
         """
         wanted = self.stage.oracle.expected(self.settings, self.api, counters=self.counters)
         end = time.monotonic() + self._patience
-        while found := self._differences(wanted, left_over=bool(self.afterwards)):
+        while drift := self._differences(wanted, left_over=bool(self.afterwards)):
             if time.monotonic() > end:
-                lines = "\n  ".join(found[:12])
+                lines = "\n  ".join(drift[:12])
                 raise Missed(f"after {self._patience:g} s the kernel is not right:\n  {lines}")
             if not self.agent.running:
                 raise Missed(f"the agent ended by itself, with {self.agent.wait(1)}")
             time.sleep(0.1)
 
     def _differences(self, wanted: dict[Family, Any], *, left_over: bool) -> list[str]:
-        """What is wrong; chains may be left over while chains of others jump to them."""
+        """Return the differences from ``wanted``. With ``left_over``, ignore stale chains."""
         return [
             f"{family.value} {line}"
             for family, should in wanted.items()
@@ -307,14 +306,14 @@ class Run:
         ]
 
     def judge(self, breaks: Breaks, touched: str = "") -> None:
-        """Look at the traffic since the last time, and at the agent.
+        """Check the traffic since the previous call, and check that the agent is running.
 
         Args:
-            breaks: what may have failed.
-            touched: of which Service alone; empty for all.
+            breaks: the connections that are allowed to fail.
+            touched: the only Service that is allowed to fail. Empty means all Services.
 
         Raises:
-            Missed: a connection failed that must not fail, or the agent is not well.
+            Missed: a connection failed unexpectedly, or the agent exited.
         """
         now = time.monotonic()
         time.sleep(INTERVAL + 0.05)
@@ -334,30 +333,30 @@ class Run:
             raise Missed(f"the agent ended by itself, with {self.agent.wait(1)}")
 
     def finish(self) -> None:
-        """The last look: what has to be so at the end of every run.
+        """Check health, error output and the rules of other programs at the end of a run.
 
         Raises:
-            Missed: it is not.
+            Missed: a check failed.
         """
         end = time.monotonic() + self._patience
         while (health := self.agent.get("/healthz")).status != 200:
             if time.monotonic() > end:
                 raise Missed(f"/healthz says {health.status} at the end: {health.body}")
             time.sleep(0.1)
-        if "Traceback" in (said := self.agent.stderr()):
-            raise Missed(f"a traceback: {said[-3000:]}")
+        if "Traceback" in (stderr := self.agent.stderr()):
+            raise Missed(f"a traceback: {stderr[-3000:]}")
         if self.api.crashes:
             raise Missed(f"the fake API server failed: {self.api.crashes}")
         for family in self.families if self.planted else ():
-            held = tables(self.node, self._iptables, family.value)
+            actual = tables(self.node, self._iptables, family.value)
             for table, chain in (("nat", "POSTROUTING"), ("filter", "FORWARD")):
-                lacks = not any(FOREIGN in rule for rule in held[table][chain])
-                if lacks or held[table].get(FOREIGN) != ["-j RETURN"]:
+                lacks = not any(FOREIGN in rule for rule in actual[table][chain])
+                if lacks or actual[table].get(FOREIGN) != ["-j RETURN"]:
                     raise Missed(f"rules of others in {family.value} {table} are gone")
 
 
 def _node_settings(backend: str) -> NodeSettings:
-    """The settings of the agent's node; both modes have other defaults for node ports."""
+    """Return the node settings. The node port defaults differ between the proxy modes."""
     nftables = backend == NFTABLES
     return NodeSettings(
         name=shapes.NODE,
@@ -368,7 +367,7 @@ def _node_settings(backend: str) -> NodeSettings:
 
 
 def _told(line: dict[str, Any]) -> str:
-    """What a line of the log says."""
+    """Return the event name of a log entry, or ``FULL_SYNC``."""
     event = str(line.get("event"))
     asked = "rules were modified externally" in line.get("why", ())
     return FULL_SYNC if event == "synced" and line.get("full") and not asked else event
@@ -376,7 +375,7 @@ def _told(line: dict[str, Any]) -> str:
 
 @dataclasses.dataclass(frozen=True)
 class Result:
-    """How a run ended; ``missed`` is empty if nothing was missed."""
+    """The result of a run. ``missed`` describes the failure, and is empty on success."""
 
     schedule: Schedule
     seconds: float
@@ -387,7 +386,7 @@ class Result:
 def play(
     stage: Stage, schedule: Schedule, catalogue: dict[str, Fault], way: str, patience: float
 ) -> Result:
-    """A whole run."""
+    """Run a whole schedule and return its result."""
     began = time.monotonic()
     done: Sequence[Step] = ()
     run = Run(stage, schedule, way=way, patience=patience)
@@ -402,8 +401,8 @@ def play(
             except BaseException:
                 story = run.agent.story()
                 raise
-    except Exception as error:  # noqa: BLE001  whatever it was, the run did not go well
+    except Exception as error:  # noqa: BLE001  any error fails the run
         at = f"step {len(done)}: {done[-1]}" if done else "the start"
-        told = error if isinstance(error, Missed) else traceback.format_exc()
-        missed = f"{at}\n{told}"
+        reason = error if isinstance(error, Missed) else traceback.format_exc()
+        missed = f"{at}\n{reason}"
     return Result(schedule, time.monotonic() - began, missed, story)

@@ -1,4 +1,4 @@
-"""What happens in a run, all of it drawn from one seed before anything happens."""
+"""Generate the schedule of a run from one seed, before the run starts."""
 
 from __future__ import annotations
 
@@ -19,40 +19,40 @@ if TYPE_CHECKING:
     ChangeType = Callable[[Run, random.Random], Iterator[None]]
 
 BACKENDS = ("nft", "legacy")
-#: Domains of faults that nftables mode has, too, and what only iptables has of them.
+#: The fault domains that apply to nftables mode, and their faults that apply only to iptables.
 _DOMAINS, _ONLY_IPTABLES = ("API server", "host", "tools"), ("listing fails", "garbled", "match")
-#: IPv4 and IPv6 by number; both more often than one.
+#: 0 is IPv4 and 1 is IPv6. Dual-stack is the most frequent choice.
 FAMILIES = ((0, 1), (0, 1), (0, 1), (0,), (1,))
 STEPS = (2, 4)
 SECONDS = (0.1, 1.2)
-#: Chance of a second fault at the same time.
+#: Probability of a second simultaneous fault.
 _TWO = 0.3
 
 
 class Breaks(enum.IntEnum):
-    """What a fault may take away until it is over and mended; nothing else may fail."""
+    """The connections that may fail until the agent has recovered from a fault."""
 
     NOTHING = 0
-    #: Connections that begin meanwhile.
+    #: New connections.
     NEW = 1
-    #: Those, and connections that are held: whoever did it removed what tracks them.
+    #: New and established connections, because the fault removes connection tracking or NAT hooks.
     HELD = 2
 
 
 @dataclasses.dataclass(frozen=True)
 class Fault:
-    """One way to do harm.
+    """A fault that a run can inject.
 
     Attributes:
-        name: ``domain: what``.
-        act: begins it, yields while it lasts, ends it; what it draws comes from its own seed.
-        breaks: what may fail.
-        backend: the only backend that it concerns; empty for both.
-        says: events of which the agent must log one, if it is the only fault of its step.
-        seconds: the shortest time that it lasts.
-        alone: never together with another one.
-        weight: how often it is drawn, compared with the others.
-        touches: the only Service that it may take anything away from; empty for all.
+        name: ``domain: description``.
+        act: a generator that starts the fault, yields, and ends the fault.
+        breaks: the connections that may fail.
+        backend: the only backend that the fault applies to. Empty means both.
+        says: the agent must log one of these events if the step has no other fault.
+        seconds: the minimum duration.
+        alone: True if the fault is never combined with another fault.
+        weight: the relative probability of selection.
+        touches: the only Service that may fail. Empty means all Services.
     """
 
     name: str
@@ -67,7 +67,7 @@ class Fault:
 
     @property
     def domain(self) -> str:
-        """What it harms."""
+        """The component that the fault affects."""
         return self.name.partition(":")[0]
 
     def is_possible(self, backend: str) -> bool:
@@ -79,13 +79,13 @@ class Fault:
         return self.domain in _DOMAINS or self.name == "tables: nft flush ruleset"
 
     def during(self, run: Run, rng: random.Random) -> contextlib.AbstractContextManager[None]:
-        """The fault, from ``__enter__`` to ``__exit__``."""
+        """Return a context manager during which the fault is active."""
         return contextlib.contextmanager(self.act)(run, rng)
 
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """Faults at the same time, how long, and the seed of what they draw."""
+    """Simultaneous faults, with their duration and random seed."""
 
     faults: tuple[str, ...]
     seconds: float
@@ -97,7 +97,7 @@ class Step:
 
 @dataclasses.dataclass(frozen=True)
 class Schedule:
-    """One run."""
+    """The configuration and the steps of one run."""
 
     seed: int
     backend: str
@@ -114,7 +114,7 @@ class Schedule:
 def draw(
     seed: int, catalogue: Mapping[str, Fault], only: str = "", *, nftables: bool = False
 ) -> Schedule:
-    """The schedule of a seed; with ``only``, of faults with this in their name."""
+    """Return the schedule for a seed. ``only`` selects faults by a part of their name."""
     rng = random.Random(seed)
     backend = rng.choice(BACKENDS)
     if nftables:
@@ -136,8 +136,8 @@ def draw(
 def _step(rng: random.Random, usable: list[Fault]) -> Step:
     first = rng.choices(usable, [fault.weight for fault in usable])[0]
     chosen = [first]
-    others = [one for one in usable if one.domain != first.domain and not one.alone]
-    if not first.alone and others and rng.random() < _TWO:
-        chosen += rng.choices(others, [fault.weight for fault in others])
+    compatible = [other for other in usable if other.domain != first.domain and not other.alone]
+    if not first.alone and compatible and rng.random() < _TWO:
+        chosen += rng.choices(compatible, [fault.weight for fault in compatible])
     seconds = max(rng.uniform(*SECONDS), *(fault.seconds for fault in chosen), 0.0)
     return Step(tuple(fault.name for fault in chosen), round(seconds, 2), rng.randrange(1 << 32))

@@ -1,4 +1,4 @@
-"""Where runs take place: the network, its servers and its traffic, made once for many runs."""
+"""The test environment that runs share: the network, its servers and the traffic generator."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True)
 class Certificates:
-    """Of the API server: what the agent trusts, and chains with their keys."""
+    """The CA that the agent trusts, and the API server's certificate chains with their keys."""
 
     authority: Path
     first: tuple[Path, Path]
@@ -33,16 +33,16 @@ class Certificates:
 
 
 class Stage:
-    """A context manager.
+    """A context manager that creates and removes the test environment.
 
     Attributes:
-        folder: for files; a small file system of its own, so that it can be full.
+        folder: a small separate file system that a fault can fill.
         bed: the network.
-        traffic: the process that connects.
-        clock: what time it is for the agent.
-        tools: what stands for ``/usr/sbin`` where the agent runs.
-        certificates: of the API server.
-        oracle: knows what the kernel should hold.
+        traffic: the traffic generator.
+        clock: the agent's wall clock.
+        tools: the wrappers that replace ``/usr/sbin`` for the agent.
+        certificates: the API server's certificates.
+        oracle: computes the expected rules.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -85,10 +85,10 @@ class Stage:
 
 def _certificates(folder: Path) -> Certificates:
     def make(authority: trustme.CA, name: str) -> tuple[Path, Path]:
-        made = authority.issue_cert("127.0.0.1", "localhost")
+        issued = authority.issue_cert("127.0.0.1", "localhost")
         chain, key = folder / f"{name}.pem", folder / f"{name}.key"
-        chain.write_bytes(b"".join(blob.bytes() for blob in made.cert_chain_pems))
-        made.private_key_pem.write_to_path(str(key))
+        chain.write_bytes(b"".join(blob.bytes() for blob in issued.cert_chain_pems))
+        issued.private_key_pem.write_to_path(str(key))
         return chain, key
 
     trusted, stranger = trustme.CA(), trustme.CA()
@@ -102,6 +102,6 @@ def _certificates(folder: Path) -> Certificates:
 
 
 def _answer_all(namespace: Namespace) -> None:
-    """Let the kernel send any number of ICMP errors, so that a refusal is always told."""
+    """Disable ICMP rate limits, so that every rejected connection gets an error."""
     namespace.write_sysctl("net/ipv4/icmp_ratemask", 1 << 30)
     namespace.write_sysctl("net/ipv6/icmp/ratemask", 255)

@@ -1,8 +1,7 @@
-"""The folder that stands for ``/usr/sbin`` in the agent's mount namespace, and what it may do.
+"""Wrappers that replace ``/usr/sbin`` in the agent's mount namespace.
 
-The agent runs where a folder with nothing but wrappers is mounted over ``/usr/sbin``. A wrapper
-runs the real program, unless a snippet of shell lies beside it: then that decides. The machine
-itself uses the real programs.
+Each wrapper runs an optional shell snippet before the real program. Faults use the snippet to
+change the program's behaviour. The tests themselves use the real programs.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ exec "$@"
 
 
 class Tools:
-    """The wrappers; ``snippet`` makes them do something else."""
+    """The wrapper scripts. ``doing`` changes their behaviour."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -54,7 +53,7 @@ class Tools:
 
     @property
     def prefix(self) -> Sequence[str]:
-        """A command that runs another one where the wrappers are."""
+        """The command prefix that runs a command with the wrappers mounted."""
         script = _PREPARE.format(folder=self._folder)
         return ["unshare", "--mount", "--propagation", "private", "sh", "-c", script, "sh"]
 
@@ -72,7 +71,7 @@ class Tools:
 
     @contextlib.contextmanager
     def missing(self, program: str) -> Iterator[None]:
-        """Take a program away."""
+        """Remove a program for the duration of the block."""
         (self.sbin / program).rename(self._folder / "away")
         try:
             yield
@@ -81,7 +80,7 @@ class Tools:
 
     @contextlib.contextmanager
     def read_only_sysctls(self) -> Iterator[None]:
-        """Whoever is started meanwhile cannot write sysctls."""
+        """Make /proc/sys read-only for agents that start within the block."""
         path = self._folder / "read-only"
         path.touch()
         try:
@@ -90,5 +89,5 @@ class Tools:
             path.unlink()
 
     def mark(self, name: str) -> Path:
-        """A file for a snippet to leave word in."""
+        """Return the path of a marker file for a snippet."""
         return self._folder / name

@@ -1,12 +1,11 @@
-"""Traffic that never rests, in a process of its own, from several network namespaces at once.
+"""Generate continuous traffic from several network namespaces, in a separate process.
 
-Every target is connected to again and again, each time from a new port, and a few connections
-are held and asked again and again. What failed is told with the moment at which the connection
-was begun, so that it can be set against what was going on then.
+The process keeps opening connections to every target, each from a new port. It also sends requests
+over a few long-lived connections. Each failure has the start time of its connection, to match it to
+a fault.
 
-As a script it reads orders as JSON from its standard input, a line each, and answers each with a
-line. It ends when its input ends. Sockets are made by a thread that lives inside the namespace: a
-socket stays in the namespace that it was made in.
+The script reads one JSON command per line from standard input, replies with one line, and exits at
+EOF. One thread per namespace creates the sockets, because a socket stays in its original namespace.
 """
 
 from __future__ import annotations
@@ -32,20 +31,20 @@ from agent.testbed.namespaces import Child, Namespace
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-#: Seconds for an answer; a SYN that is lost is sent again after one.
+#: Response timeout in seconds. A lost SYN is retransmitted after one second.
 PATIENCE = 3.0
-#: Seconds for an answer on a connection that is held: TCP sends again for longer.
+#: Response timeout on a long-lived connection in seconds, to allow for TCP retransmissions.
 HELD_PATIENCE = 8.0
 INTERVAL = 0.2
-#: A flow that met no rules is remembered by its ports, as one that needs none, for two minutes;
-#: so no port is used again for longer than that.
+#: The conntrack entry of an untranslated flow remains for two minutes. The range is large enough
+#: that no port is reused within that time.
 _PORTS = range(12_000, 60_000)
 ROOT = Path(__file__).parents[2]
 
 
 @dataclasses.dataclass(frozen=True)
 class Target:
-    """What is connected to, from where, and who may answer (``refused``: nobody)."""
+    """A destination, the client's namespace, and the allowed outcomes: pod names or ``refused``."""
 
     name: str
     place: str
@@ -58,7 +57,7 @@ class Target:
 
 @dataclasses.dataclass(frozen=True)
 class Failure:
-    """A connection that was begun at a moment (monotonic) and did not go as it should."""
+    """A failed connection, with its start time on the monotonic clock."""
 
     target: str
     at: float
@@ -67,7 +66,7 @@ class Failure:
 
 @dataclasses.dataclass(frozen=True)
 class Report:
-    """What happened since a moment; held connections that broke are told once."""
+    """The traffic results of a period. Each broken long-lived connection is reported once."""
 
     tried: int
     failures: tuple[Failure, ...]
@@ -76,7 +75,7 @@ class Report:
 
 
 class Traffic(Child):
-    """The process, seen from the machine."""
+    """Controls the traffic process."""
 
     def __init__(self, places: dict[str, Namespace]) -> None:
         host = next(iter(places.values()))
@@ -91,14 +90,14 @@ class Traffic(Child):
         )
 
     def start(self, targets: Sequence[Target]) -> None:
-        """Begin; returns when every target has been answered rightly once and all is held."""
+        """Start the traffic. Wait for the first result of each target and long-lived connection."""
         self._order(do="start", targets=[dataclasses.asdict(target) for target in targets])
 
     def report(self, since: float) -> Report:
-        """What was begun since a moment, once everything that had begun by now has ended."""
-        found = self._order(do="report", since=since)
-        failures = tuple(Failure(**failure) for failure in found["failures"])
-        return Report(found["tried"], failures, found["held"], tuple(found["broken"]))
+        """Wait for pending connections, then report all that started after ``since``."""
+        reply = self._order(do="report", since=since)
+        failures = tuple(Failure(**failure) for failure in reply["failures"])
+        return Report(reply["tried"], failures, reply["held"], tuple(reply["broken"]))
 
     def stop(self) -> None:
         """End all connections."""
@@ -232,7 +231,7 @@ class _Load:
 
 
 async def _ask(sock: socket.socket) -> str:
-    """Who is there; the first word of the answer."""
+    """Send a request and return the name of the responding pod."""
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(sock, b"who\n")
     answer = await loop.sock_recv(sock, 4096)
@@ -275,7 +274,7 @@ async def _serve(places: dict[str, ThreadPoolExecutor]) -> None:
 
 
 def main() -> None:
-    """Serve orders until there are no more."""
+    """Process commands until standard input closes."""
     places = {}
     for argument in sys.argv[1:]:
         name, _, path = argument.partition("=")

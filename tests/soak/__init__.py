@@ -1,1 +1,1 @@
-"""A live agent for a long time: what it holds must stay what it was (``make soak``)."""
+"""Long-running tests that check a live agent for resource leaks (``make soak``)."""

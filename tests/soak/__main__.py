@@ -11,7 +11,7 @@ from tests.soak.soak import Plan, Soak, say
 
 
 def main() -> int:
-    """Run, print the slopes."""
+    """Run the soak test and print the growth of each resource."""
     parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--services", type=int, default=2000)
@@ -21,7 +21,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
     plan = Plan(**vars(args))
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # and leave nothing behind
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # run the cleanup handlers
     sweep()
     with Soak(plan) as soak:
         say(f"running: {plan}")

@@ -1,10 +1,8 @@
-"""Random changes of a busy cluster, reproducible by a seed.
+"""Random changes of a busy cluster, reproducible from a seed.
 
-The cluster stays as large as it is: each kind of Service, with affinity or without, is there as
-often at the end as at the beginning, so that an agent that grows does so by itself.
-
-Names of Services are always new ones, since what remembers names would grow with them. Pods'
-addresses come from a pool that is used again, as a cluster's are.
+The number of Services of each kind is constant, so any growth of the agent is a leak. Service names
+are never reused, to reveal state that is kept by name. Pod addresses are reused from a pool, as in
+a real cluster.
 """
 
 from __future__ import annotations
@@ -23,8 +21,8 @@ if TYPE_CHECKING:
     from tests.fakes.apiserver import FakeAPIServer
 
 ENDPOINTS = 10
-#: Pods that Services take their endpoints from, for each Service, by family. Few, so that the first
-#: endpoints already have nearly all of them: caches by address fill at the start and not slowly.
+#: Size of the pod address pool per Service, by family. The pool is small, so that caches keyed by
+#: address fill at the start and do not look like a leak.
 _PODS = {"IPv4": 4.0, "IPv6": 0.5}
 _V4, _V6 = int(ipaddress.IPv4Address("10.96.0.0")), int(ipaddress.IPv6Address("fd00:96::"))
 _POD4, _POD6 = int(ipaddress.IPv4Address("10.64.0.0")), int(ipaddress.IPv6Address("fd00:64::"))
@@ -34,14 +32,14 @@ _AFFINITIES = ("None", "None", "None", "ClientIP")
 
 
 class Nature(NamedTuple):
-    """What a Service is like, which decides how many rules it has."""
+    """The properties of a Service that determine its number of rules."""
 
     kind: str
     affinity: str
 
 
 class Churn:
-    """The API server's objects, and what happens to them.
+    """Creates and changes the API server's objects.
 
     Attributes:
         steps: how many changes have been made.
@@ -62,7 +60,7 @@ class Churn:
             self._create(Nature(rng.choice(_KINDS), rng.choice(_AFFINITIES)))
 
     def step(self) -> None:
-        """Change one thing."""
+        """Make one random change."""
         self.steps += 1
         acts: list[tuple[int, Callable[[], None]]] = [
             (60, self._move), (15, self._replace), (10, self._retype), (10, self._noise),
@@ -93,7 +91,7 @@ class Churn:
         self._api.put(shapes.service(name, *ips, ports=[port], labels=labels, **spec))
 
     def _fill(self, name: str) -> None:
-        """Give a Service other endpoints; seldom none."""
+        """Replace the endpoints of a Service. Occasionally it gets no endpoints."""
         _, (kind, _) = self._alive[name]
         count = self._rng.choice([0, *range(ENDPOINTS - 4, ENDPOINTS + 5)])
         protocol = "UDP" if kind == "udp" else "TCP"
@@ -103,23 +101,23 @@ class Churn:
                 continue
             chosen = self._rng.sample(self._pods[family], count)
             ips = [str(ipaddress.ip_address(start + number)) for number in chosen]
-            made = shapes.endpoint_slice(
+            new_slice = shapes.endpoint_slice(
                 name,
                 *(shapes.endpoint(ip, self._rng.choice([shapes.NODE, "node-2"])) for ip in ips),
                 ports=ports, suffix=family.lower(), family=family,
             )  # fmt: skip
-            made["metadata"]["annotations"] = {_TRIGGER: dt.datetime.now(dt.UTC).isoformat()}
-            self._api.put(made)
+            new_slice["metadata"]["annotations"] = {_TRIGGER: dt.datetime.now(dt.UTC).isoformat()}
+            self._api.put(new_slice)
 
     def _any(self) -> str:
         return self._rng.choice(list(self._alive))
 
     def _move(self) -> None:
-        """Pods come and go."""
+        """Replace the endpoints of a random Service."""
         self._fill(self._any())
 
     def _replace(self) -> None:
-        """One Service goes, another comes."""
+        """Delete a Service and create a new Service of the same kind."""
         name = self._any()
         number, nature = self._alive.pop(name)
         self._free.append(number)
@@ -129,20 +127,20 @@ class Churn:
         self._create(nature)
 
     def _retype(self) -> None:
-        """Two Services become like each other."""
-        one, other = self._rng.sample(list(self._alive), 2)
-        natures = self._alive[one][1], self._alive[other][1]
-        for name, nature in ((one, natures[1]), (other, natures[0])):
+        """Swap the kind and affinity of two Services."""
+        first, second = self._rng.sample(list(self._alive), 2)
+        natures = self._alive[first][1], self._alive[second][1]
+        for name, nature in ((first, natures[1]), (second, natures[0])):
             self._alive[name] = (self._alive[name][0], nature)
             self._put(name)
             self._fill(name)
 
     def _noise(self) -> None:
-        """What no rule depends on changes."""
+        """Change a label that affects no rule."""
         self._put(self._any())
 
     def _spoil(self) -> None:
-        """Somebody writes nonsense, and takes it back."""
+        """Create and delete an invalid Service and EndpointSlice."""
         name = f"bad-{next(self._numbers):07}"
         bad = shapes.service(name, "10.96.255.300", externalIPs=["here"])
         self._api.put(bad, shapes.endpoint_slice(name, shapes.endpoint("nowhere")))

@@ -1,6 +1,6 @@
-"""``python -m tests.soak.flood``: how long a sync takes while every port of the agent is flooded.
+"""``python -m tests.soak.flood``: measure sync latency while the agent's ports are flooded.
 
-Quiet phases and flooded ones take turns, so that what else goes on on the machine meets both.
+Quiet and flooded phases alternate, so that other load on the machine affects both equally.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 
     from tests.kernel.running import RunningAgent
 
-#: Where the agent listens, and what is asked for there.
+#: The agent's ports, and the path to request on each.
 PORTS = ((10249, "/metrics"), (10256, "/healthz"), (30500, "/"))
 MOST = 2.0
 _SYNCS = 12
 _ROUNDS = 4
-#: Of three servers: 128 connections each, as many that are just being closed, and some new ones.
+#: Three servers, each with up to 128 open, 128 closing and 128 new connections.
 _DESCRIPTORS = 3 * 3 * 128
 _MEGABYTES = 32.0
 _NUMBERS = itertools.cycle(range(2, 250))
@@ -43,7 +43,7 @@ _NUMBERS = itertools.cycle(range(2, 250))
 
 @contextlib.contextmanager
 def flooded(namespace: Namespace, *, idle: bool) -> Iterator[None]:
-    """Flood meanwhile; print how much of it came through."""
+    """Flood the ports during the block, then print the request rates."""
     started = [
         namespace.popen(
             [
@@ -68,14 +68,14 @@ def flooded(namespace: Namespace, *, idle: bool) -> Iterator[None]:
 
 def measure(host: Host, agent: RunningAgent) -> list[float]:
     """Seconds from a change at the API server to its acceptance by the kernel."""
-    found = []
+    latencies = []
     for _ in range(_SYNCS):
         before = len(agent.logged("synced", family="IPv4"))
         host.api.put(shapes.endpoint_slice("probe", shapes.endpoint(f"10.99.0.{next(_NUMBERS)}")))
         started = time.monotonic()
         until(functools.partial(_synced, agent, before), 30.0, agent.story)
-        found.append(time.monotonic() - started)
-    return found
+        latencies.append(time.monotonic() - started)
+    return latencies
 
 
 def _synced(agent: RunningAgent, before: int) -> bool:
@@ -90,7 +90,7 @@ def say(text: str) -> None:
 
 @contextlib.contextmanager
 def running(services: int, backend: str) -> Iterator[tuple[Host, RunningAgent]]:
-    """An agent with so many Services, and one of them with the health check node port."""
+    """Run an agent with ``services`` Services, plus one with a health check node port."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="onenth-flood-")))
         namespace = Namespace.create(owned_name("flood"))
@@ -110,18 +110,18 @@ def running(services: int, backend: str) -> Iterator[tuple[Host, RunningAgent]]:
 
 
 def compare(host: Host, agent: RunningAgent) -> bool:
-    """Measure, print, and judge."""
-    found: dict[str, list[float]] = {"quiet": [], "requests": [], "idle": []}
+    """Compare quiet and flooded phases. Return True if all values are within their limits."""
+    latencies: dict[str, list[float]] = {"quiet": [], "requests": [], "idle": []}
     assert agent.process is not None
     before = vitals.read(agent.process.pid)
     worst = before
     for _ in range(_ROUNDS):
-        found["quiet"] += measure(host, agent)
+        latencies["quiet"] += measure(host, agent)
         for kind in ("requests", "idle"):
             with flooded(host.namespace, idle=kind == "idle"):
-                found[kind] += measure(host, agent)
+                latencies[kind] += measure(host, agent)
                 worst = worst.worse(vitals.read(agent.process.pid))
-    usual = {kind: statistics.median(values) for kind, values in found.items()}
+    usual = {kind: statistics.median(values) for kind, values in latencies.items()}
     for kind, seconds in usual.items():
         ratio = seconds / usual["quiet"]
         say(f"{kind:<9} {seconds * 1000:6.1f} ms from a change to the kernel, {ratio:.2f} times")
@@ -139,12 +139,12 @@ def compare(host: Host, agent: RunningAgent) -> bool:
 
 
 def main() -> int:
-    """Run, print the ratio; status 1 if it is above two, or if anything else has no bound."""
+    """Run the test. Return 1 if latency more than doubles or a resource exceeds its limit."""
     parser = argparse.ArgumentParser(prog="python -m tests.soak.flood", description=__doc__)
     parser.add_argument("--services", type=int, default=500)
     parser.add_argument("--backend", choices=("nft", "legacy"), default="nft")
     args = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # and leave nothing behind
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # run the cleanup handlers
     sweep()
     with running(args.services, args.backend) as (host, agent):
         fine = compare(host, agent)

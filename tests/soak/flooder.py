@@ -1,7 +1,7 @@
-"""``python -m tests.soak.flooder ADDRESS PORT PATH CONNECTIONS``: as many exchanges as will go.
+"""``python -m tests.soak.flooder ADDRESS PORT PATH CONNECTIONS``: flood a port with requests.
 
-Without a path it only connects and says nothing. Runs until it is ended, and prints how many
-exchanges came to their end each second.
+With an empty path, the connections stay idle. The script prints the number of completed connections
+every second until it is killed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _PAUSE = 0.002
 
 
 class Flooder:
-    """So many connections to one port at a time; each that ends is followed by another."""
+    """Keeps a fixed number of connections to one port open, and replaces closed connections."""
 
     def __init__(self, address: str, port: int, path: str, connections: int) -> None:
         self._where = (address, port)
@@ -27,8 +27,8 @@ class Flooder:
         self.ended = 0
 
     def run(self) -> None:
-        """Flood."""
-        said = time.monotonic()
+        """Send requests until the process is killed."""
+        last_report = time.monotonic()
         while True:
             while len(self._selector.get_map()) < self._wanted:
                 self._open()
@@ -36,8 +36,8 @@ class Flooder:
                 sock = key.fileobj
                 assert isinstance(sock, socket.socket)
                 self._serve(sock, sending=bool(key.data))
-            if time.monotonic() - said >= 1:
-                said += 1
+            if time.monotonic() - last_report >= 1:
+                last_report += 1
                 sys.stdout.write(f"{self.ended}\n")
                 sys.stdout.flush()
                 self.ended = 0
@@ -63,6 +63,6 @@ class Flooder:
 
 
 if __name__ == "__main__":
-    os.nice(19)  # what floods a node is not on the node: it must not take its processor
+    os.nice(19)  # a real flood comes from other machines and does not compete for the CPU
     address, port, path, connections = sys.argv[1:]
     Flooder(address, int(port), path, int(connections)).run()

@@ -1,9 +1,8 @@
-"""Decide by linear regression if a measured value grows.
+"""Detect the growth of a measured value with linear regression.
 
-Readings of memory are anything but independent of each other, so a line through all of them
-would look far surer than it is. They are put into twenty blocks of equal length, and the least
-value of each counts: what the process holds when it is at rest. A leak raises that as it raises all
-others; tables that are being read and pipes to programs that are running do not.
+Consecutive memory readings are correlated, so a fit through all of them would underestimate the
+error. The fit uses the minimum of each of twenty blocks instead. A leak raises the minimum, but
+temporary buffers and pipes do not.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ class Slope:
     """Growth from the first to the last reading.
 
     Attributes:
-        growth: of the line.
-        error: half of the 95 % interval around it.
-        level: mean of the blocks.
+        growth: the rise of the fitted line.
+        error: half the width of the 95 % confidence interval.
+        level: the mean of the block minimums.
     """
 
     growth: float
@@ -37,7 +36,7 @@ class Slope:
     level: float
 
     def flat(self, tolerance: float) -> bool:
-        """Whether growth above the tolerance can be ruled out (at 97.5 %)."""
+        """Return True if the growth is at most ``tolerance``, with 97.5 % confidence."""
         return self.growth + self.error <= tolerance
 
 

@@ -25,28 +25,28 @@ if TYPE_CHECKING:
 
 _PLURALS = ("services", "endpointslices", "nodes")
 _MB = 1024 * 1024
-#: Share of a run that is not judged: caches fill, the allocator finds its size.
+#: Fraction of a run that is ignored while caches fill and the heap reaches its size.
 _WARM_UP = 0.2
 _READINGS = 400
-#: What an agent has behind it before it is judged: lists of everything, and changes before each.
+#: Number of relists before the measurement, and number of changes before each relist.
 _SHAKES, _CHANGES = 20, 300
-#: Changes a second meanwhile.
+#: Changes per second before the measurement.
 _HASTE = 60.0
-#: Growth of memory that is allowed in a run, as a part of it.
+#: Allowed memory growth in a run, as a fraction of the resident memory.
 _MEMORY = 0.02
 
 
 @dataclasses.dataclass(frozen=True)
 class Plan:
-    """What to do.
+    """The parameters of a soak test.
 
     Attributes:
-        services: to begin with; churn keeps their number.
-        minutes: how long; 0 if reconnects decide.
+        services: the number of Services.
+        minutes: the duration. Ignored if ``reconnects`` is set.
         reconnects: how often to break all connections to the API server.
-        rate: changes a second.
-        backend: of iptables.
-        seed: of everything random.
+        rate: changes per second.
+        backend: the iptables backend.
+        seed: the random seed.
     """
 
     services: int
@@ -59,7 +59,7 @@ class Plan:
 
 @dataclasses.dataclass(frozen=True)
 class Line:
-    """The verdict on one value."""
+    """The growth of one resource, and its limit."""
 
     what: str
     unit: str
@@ -69,14 +69,14 @@ class Line:
 
     @property
     def flat(self) -> bool:
-        """Whether it stayed what it was."""
+        """True if the growth is within the limit."""
         return self.slope.flat(self.allowed)
 
     def __str__(self) -> str:
-        """Read like a row of a table."""
-        found = self.slope
+        """Format the result as a table row."""
+        fit = self.slope
         level, growth, error, allowed = (
-            value / self.scale for value in (found.level, found.growth, found.error, self.allowed)
+            value / self.scale for value in (fit.level, fit.growth, fit.error, self.allowed)
         )
         return (
             f"{self.what:<18} mean {level:8.2f} {self.unit:<4} growth {growth:+7.3f}"
@@ -120,7 +120,7 @@ class Soak:
         self._stack.close()
 
     def run(self) -> None:
-        """Do what is planned."""
+        """Warm up the agent, then run for the planned time or number of reconnects."""
         self._shake()
         if self._plan.reconnects:
             self._reconnect()
@@ -128,24 +128,24 @@ class Soak:
             self._endure()
 
     def lines(self) -> Iterator[Line]:
-        """Judge what was read after the warm-up."""
+        """Yield the growth of each resource after the warm-up."""
         warm = self._places[0] + (self._places[-1] - self._places[0]) * _WARM_UP
         start = next(i for i, place in enumerate(self._places) if place >= warm)
         places, readings = self._places[start:], self._readings[start:]
         memory = max(_MB, _MEMORY * slope.measure(places, [r.resident for r in readings]).level)
-        for what, unit, scale, values, allowed in (
-            ("threads", "", 1.0, [one.threads for one in readings], 0.5),
-            ("descriptors", "", 1.0, [one.descriptors for one in readings], 2.0),
-            ("resident memory", "MB", _MB, [one.resident for one in readings], memory),
-            ("of it anonymous", "MB", _MB, [one.anonymous for one in readings], memory),
+        for resource, unit, scale, values, allowed in (
+            ("threads", "", 1.0, [usage.threads for usage in readings], 0.5),
+            ("descriptors", "", 1.0, [usage.descriptors for usage in readings], 2.0),
+            ("resident memory", "MB", _MB, [usage.resident for usage in readings], memory),
+            ("of it anonymous", "MB", _MB, [usage.anonymous for usage in readings], memory),
         ):
-            yield Line(what, unit, scale, slope.measure(places, values), allowed)
+            yield Line(resource, unit, scale, slope.measure(places, values), allowed)
 
     def span(self) -> float:
-        """How much of the axis is judged: hours, or reconnects."""
+        """Return the length of the run after the warm-up, in hours or reconnects."""
         return (self._places[-1] - self._places[0]) * (1 - _WARM_UP)
 
-    # Ways to pass the time ---------------------------------------------------------------
+    # Workloads ---------------------------------------------------------------------------
 
     def _endure(self) -> None:
         seconds = self._plan.minutes * 60
@@ -160,11 +160,10 @@ class Soak:
             self._read((time.monotonic() - started) / 3600)
 
     def _shake(self) -> None:
-        """Bring memory to where it will be after many mishaps, which would otherwise take hours.
+        """Bring the agent's memory to its steady state, which would otherwise take hours.
 
-        A list of everything is decoded beside the one that it replaces, and a repair reads and
-        writes everything; what the allocator needs for both at once, it keeps. And where objects
-        lie is as good as new after a start, which some thousand changes end.
+        Relists and repairs cause memory peaks, and the allocator keeps that memory. Heap
+        fragmentation also takes a few thousand changes to level off.
         """
         for count in range(_SHAKES):
             for _ in range(_CHANGES):
@@ -188,7 +187,7 @@ class Soak:
         return len(self._agent.logged("synced")) > before
 
     def _pass(self, seconds: float) -> None:
-        """Let the cluster change for a while, and look at the agent as Prometheus does."""
+        """Change the cluster for some seconds, then request the agent's HTTP endpoints."""
         for _ in range(max(round(seconds * self._plan.rate), 1)):
             self._churn.step()
             time.sleep(1 / self._plan.rate)
@@ -206,7 +205,7 @@ class Soak:
                 self._read(count)
 
     def _connected(self, before: set[Watch]) -> bool:
-        """Whether there is a new watch of each kind, and none of the old ones."""
+        """Return True if every watch has been replaced by a new watch."""
         api = self._host.api
         return not before & api.watches and all(api.watching(plural) for plural in _PLURALS)
 
@@ -224,7 +223,7 @@ class Soak:
             api.slip(plural, raw, then_cut=True)
 
     def _mishap(self) -> None:
-        """What happens once in a while: a lost connection, an old version, a flushed table."""
+        """Inject a random fault: flush the nat table or break the watches."""
         if self._rng.random() < 0.3:
             iptables(self._host.namespace, self._plan.backend, "-t", "nat", "-F")
         else:
@@ -239,33 +238,33 @@ class Soak:
         return process.pid
 
     def _read(self, place: float) -> None:
-        found = vitals.read(self._pid())
+        usage = vitals.read(self._pid())
         self._places.append(place)
-        self._readings.append(found)
+        self._readings.append(usage)
         if time.monotonic() - self._said >= 60:
             self._said = time.monotonic()
             say(
-                f"{place:8.3f}  threads {found.threads}  descriptors {found.descriptors}"
-                f"  resident {found.resident / _MB:.2f} MB  anonymous {found.anonymous / _MB:.2f}"
-                f" MB  cpu {found.cpu:.1f} s  changes {self._churn.steps}"
+                f"{place:8.3f}  threads {usage.threads}  descriptors {usage.descriptors}"
+                f"  resident {usage.resident / _MB:.2f} MB  anonymous {usage.anonymous / _MB:.2f}"
+                f" MB  cpu {usage.cpu:.1f} s  changes {self._churn.steps}"
             )
 
     def verify(self) -> bool:
-        """Whether the kernel holds what the API server says, whatever has happened.
+        """Return True if the rules in the kernel match the API server's objects.
 
-        In a large cluster, chains of the past may stay for a syncPeriod.
+        The check is retried, because a large cluster may keep stale chains for one syncPeriod.
         """
-        said = ""
+        output = ""
         for _ in range(4):
             time.sleep(35)
-            said = self._differences()
-            if not said:
+            output = self._differences()
+            if not output:
                 return True
-        say(said)
+        say(output)
         return False
 
     def _differences(self) -> str:
-        """The end of what verify finds; empty if that is nothing."""
+        """Return the end of the ``onenth verify`` output, or an empty string on success."""
         argv = [
             "env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", "verify",
             "--kubeconfig", str(self._host.folder / "agent-0" / "kubeconfig"),

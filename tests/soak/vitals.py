@@ -8,14 +8,14 @@ from pathlib import Path
 
 @dataclasses.dataclass(frozen=True)
 class Vitals:
-    """One reading.
+    """The resource usage of a process at one time.
 
     Attributes:
-        threads: of the process.
-        descriptors: open file descriptors.
-        resident: bytes of memory.
-        anonymous: of these, bytes that belong to no file.
-        cpu: seconds of its own so far, without its children's.
+        threads: number of threads.
+        descriptors: number of open file descriptors.
+        resident: resident memory in bytes.
+        anonymous: resident memory that is not backed by a file, in bytes.
+        cpu: CPU seconds, excluding child processes.
     """
 
     threads: int
@@ -25,7 +25,7 @@ class Vitals:
     cpu: float
 
     def worse(self, other: Vitals) -> Vitals:
-        """The higher one of each value."""
+        """Return the maximum of each value."""
         pairs = zip(dataclasses.astuple(self), dataclasses.astuple(other), strict=True)
         return Vitals(*(max(pair) for pair in pairs))
 
