@@ -89,10 +89,10 @@ def _make(config: pytest.Config, docker: Docker) -> Cluster:
     provider = config.getoption("--provider")
     folder = Path(tempfile.mkdtemp(prefix="onenth-e2e-"))
     if provider == "local":
-        from e2e.local.provider import LocalCluster  # noqa: PLC0415  others need none of it
+        from e2e.local.provider import LocalCluster  # noqa: PLC0415  provider-specific
 
         return LocalCluster(docker, folder)
-    from e2e.kubernetes.providers import make_cluster  # noqa: PLC0415  likewise
+    from e2e.kubernetes.providers import make_cluster  # noqa: PLC0415  provider-specific
 
     return make_cluster(provider, config, docker, folder)
 

@@ -184,7 +184,7 @@ def test_one_rule_changed_behind_its_back(
     before = differences(cluster, node)
     run(*place.prefix, program, TOOLS[family], "--wait", "10", "-t", "nat", "-F", chain)
     wait_for(
-        "the difference is told",
+        "the drift is reported",
         lambda: differences(cluster, node) > before,
         timeout=6 * SYNC_PERIOD,
         interval=0.5,

@@ -138,7 +138,7 @@ def test_an_ipv6_address_gets_brackets(pod: Path, monkeypatch: pytest.MonkeyPatc
 def test_a_kubeconfig_s_address_is_overridden_for_good(
     server: FakeAPIServer, tmp_path: Path
 ) -> None:
-    """Likewise with a kubeconfig whose server does not answer, and a token of its own."""
+    """The address also overrides a kubeconfig with an unreachable server and its own token."""
     path = write_kubeconfig(tmp_path / "kubeconfig", server, token="abc")  # noqa: S106
     _edit(path, lambda c: c["clusters"][0]["cluster"].update(server="https://192.0.2.1:6443"))
     client = make_client(str(path), api_server=server.url)
@@ -295,7 +295,7 @@ def test_a_bad_address_is_named(url: str, pod: Path) -> None:
 def test_the_certificate_is_verified_against_the_given_name(
     secure: FakeAPIServer, pod: Path
 ) -> None:
-    """The address is not in the certificate: that fails, and --tls-server-name mends it."""
+    """An address that is missing from the certificate fails, unless --tls-server-name is set."""
     with pytest.raises(UnreachableError, match="certificate"):
         _get(make_client(api_server=secure.url, service_account=pod))
     client = make_client(api_server=secure.url, tls_server_name=_NAME, service_account=pod)

@@ -54,7 +54,7 @@ def test_stop_is_prompt_and_final(server: FakeAPIServer, source: Start, state: s
 
 
 def test_a_thread_that_dies_ends_the_source(server: FakeAPIServer, tmp_path: Path) -> None:
-    """An exception that nobody expected comes out as SourceFailed, not refused."""
+    """An unexpected exception is reported as SourceFailed, and not as a refusal."""
     client = make_client(str(write_kubeconfig(tmp_path / "kubeconfig", server)))
     source = ApiSource(client, node_name="here", settings=FAST)
     failures: list[SourceFailed] = []

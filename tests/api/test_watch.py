@@ -155,7 +155,7 @@ def test_bookmarks_keep_a_quiet_watch_alive(
 
 
 def test_requests_are_told(server: FakeAPIServer, source: Start, notes: Notes) -> None:
-    """Each request with its method, host and status; one that nobody answers as ``<error>``."""
+    """Each request is reported with method, host and status, or ``<error>`` without a response."""
     server.fail(Fault(status=500), verb="list", plural="services")
     _, sink = source()
     _watching(server, sink)

@@ -39,7 +39,7 @@ CASES = (
     # Six agents answered once, and none does any more.
     Case("OnenthDown", {f"up{{{NODE}}}": "1 0x40"}, ("1x40",), 15, 17, CRITICAL),
     Case("OnenthUnreachable", {f"up{{{NODE}}}": "1 0x40"}, ("1x40",), 15, 17, f"{NODE}, {WARNING}"),
-    # Started anew every five minutes; once is an update.
+    # A restart every five minutes. A single restart is just an update.
     Case(
         "OnenthRestarting",
         {f"process_start_time_seconds{{{NODE}}}": "1x4 2x4 3x4 4x4 5x4 6x4"},

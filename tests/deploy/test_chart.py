@@ -104,7 +104,7 @@ def test_values_make_what_kustomize_makes(
 
 
 def test_the_charts_copies_have_not_drifted() -> None:
-    """``make install-yaml`` mends it."""
+    """Run ``make install-yaml`` to update the copies."""
     assert {path: path.read_bytes() for path in CHART_COPIES} == {
         path: source.read_bytes() for path, source in CHART_COPIES.items()
     }

@@ -140,7 +140,7 @@ def test_every_request_stays_what_the_role_can_express(
 
 
 def test_bindings_bind_these_roles_to_the_agent_alone() -> None:
-    """Each role is bound once, to the ServiceAccount of the DaemonSet, and to nobody else."""
+    """Each role is bound once, and only to the ServiceAccount of the DaemonSet."""
     roles = {(role["kind"], role["metadata"]["name"]) for role in RBAC if "rules" in role}
     bound = [
         (binding["roleRef"]["kind"], binding["roleRef"]["name"])

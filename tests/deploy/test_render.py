@@ -48,12 +48,12 @@ def unordered(value: Any) -> Any:
 
 
 def test_install_yaml_is_what_the_base_renders_to() -> None:
-    """deploy/install.yaml has not drifted from deploy/base (hack/render.py --write mends it)."""
+    """deploy/install.yaml matches deploy/base. Run hack/render.py --write to update it."""
     assert INSTALL.read_text("utf-8") == install_yaml()
 
 
 def test_the_dashboard_is_what_its_table_builds() -> None:
-    """The committed dashboard has not drifted from hack/dashboard.py (run it to mend it)."""
+    """The committed dashboard matches hack/dashboard.py. Run that script to update it."""
     assert dashboard.TARGET.read_text("utf-8") == dashboard.text()
 
 

@@ -80,7 +80,7 @@ def spiced(honest: Any, evil: st.SearchStrategy[Any] = EVIL) -> st.SearchStrateg
 def mostly(honest: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     """What the field's type allows, absent, or (rarely) anything at all."""
     return st.integers(0, 99).flatmap(
-        lambda dice: JUNK if dice == 0 else st.none() if dice < 10 else honest
+        lambda number: JUNK if number == 0 else st.none() if number < 10 else honest
     )
 
 

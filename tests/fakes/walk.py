@@ -61,7 +61,7 @@ def _filter(kernel: FakeKernel, end: str, packet: Packet) -> str:
         hook = "OUTPUT"
     ((chance, verdict, _),) = _walk(kernel, "filter", hook, packet, 0)
     if chance != 1:
-        raise AssertionError(f"the filter table rolls dice about {packet}")
+        raise AssertionError(f"the filter table has a random verdict for {packet}")
     if verdict in {"REJECT", "DROP"}:
         return REFUSED if verdict == "REJECT" else DROPPED
     return end if end.startswith("to ") else UNTRANSLATED

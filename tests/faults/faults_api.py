@@ -128,7 +128,7 @@ def _expired_credentials(run: Run, rng: random.Random) -> Iterator[None]:
 def _certificate(run: Run, rng: random.Random) -> Iterator[None]:
     """Serve a certificate from an untrusted CA, then a trusted certificate."""
     certificates = run.stage.certificates
-    run.api.change_certificate(*certificates.stranger)
+    run.api.change_certificate(*certificates.untrusted)
     run.api.cut()
     yield
     run.api.change_certificate(*rng.choice([certificates.renewed, certificates.first]))

@@ -29,7 +29,7 @@ class Certificates:
     authority: Path
     first: tuple[Path, Path]
     renewed: tuple[Path, Path]
-    stranger: tuple[Path, Path]
+    untrusted: tuple[Path, Path]
 
 
 class Stage:
@@ -91,13 +91,13 @@ def _certificates(folder: Path) -> Certificates:
         issued.private_key_pem.write_to_path(str(key))
         return chain, key
 
-    trusted, stranger = trustme.CA(), trustme.CA()
+    trusted, untrusted = trustme.CA(), trustme.CA()
     trusted.cert_pem.write_to_path(str(folder / "ca.pem"))
     return Certificates(
         folder / "ca.pem",
         make(trusted, "first"),
         make(trusted, "renewed"),
-        make(stranger, "stranger"),
+        make(untrusted, "untrusted"),
     )
 
 

@@ -50,7 +50,7 @@ WRONG = {
     "a rule without a comment": (
         f"-A KUBE-SERVICES -m tcp -p tcp -d 10.96.0.1 --dport 80 -j KUBE-SVC-{SVC}", "no form",
     ),
-    "everybody": (f"-A KUBE-SERVICES {PORTAL} -j KUBE-SVC-{SVC}".replace("10.96.0.1", "0/0"),
+    "any destination": (f"-A KUBE-SERVICES {PORTAL} -j KUBE-SVC-{SVC}".replace("10.96.0.1", "0/0"),
                   "no form"),
     "octal": (f"-A KUBE-SERVICES {PORTAL} -j KUBE-SVC-{SVC}".replace("10.96.0.1", "010.96.0.1"),
               "does not appear"),
@@ -60,7 +60,7 @@ WRONG = {
     "another Service's chain": (
         f"-A KUBE-SERVICES {PORTAL} -j KUBE-SVC-{OTHER}", "not of shop/web:http",
     ),
-    "another Service's lottery": (
+    "another Service's SVC chain": (
         f"-A KUBE-EXT-{SVC} -j KUBE-SVC-{OTHER}", "another Service's chain",
     ),
     "another endpoint": (f"-A KUBE-SEP-{SEP} {DNAT} 10.0.0.2:8080", "not of shop/web:http at"),

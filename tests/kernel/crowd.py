@@ -218,7 +218,7 @@ class Callers:
         self._thread.start()
 
     def broken(self) -> Mapping[Target, str]:
-        """Ask over every connection that stays; those that another pod answers, or nobody."""
+        """Return the long-lived connections that get no response, or one from another pod."""
         found = {}
         for target, (line, name) in self._held.items():
             try:

@@ -1,9 +1,10 @@
-"""Many connections from one place at once, each reported by name.
+"""Open many connections from one namespace at once, and report each by name.
 
-As a script it runs inside a namespace, reads what to try as JSON from its standard input and
-prints what came back; ``dial`` runs it. An outcome is one word and, if somebody answered, the
-source address that the server saw: ``pod-1 192.168.0.1``, ``refused``, ``dropped`` (nothing came
-back, or the packet did not even leave), ``reset``, ``unreachable``.
+``dial`` runs this script in a namespace. It reads the targets as JSON from standard input and
+prints the outcomes. An outcome is the server's name and the source address that it saw (``pod-1
+192.168.0.1``), or ``refused``, ``dropped`` (no response, or not sent), ``reset`` or
+``unreachable``.
+
 It imports only the standard library and ``agent.testbed.echo_server``, so that it starts quickly.
 """
 

@@ -137,7 +137,7 @@ def foreign(rng: random.Random, family: Family, addresses: Sequence[str]) -> str
         if rng.random() < 0.5:
             lines.append(f"-I {hook} {_match(rng, known)} -j OTHER-B")
         lines.append(f"-I {hook} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT")
-        if family is Family.V6:  # without it, nobody finds a neighbour
+        if family is Family.V6:  # required for neighbour discovery
             lines.append(f"-I {hook} -p ipv6-icmp -j ACCEPT")
     lines += ["COMMIT", "*mangle", ":OTHER-M - [0:0]"]
     lines.append(f"-A OTHER-M {_match(rng, known)} -j MARK --set-xmark 0x20000/0x20000")

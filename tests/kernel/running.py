@@ -166,7 +166,7 @@ class RunningAgent:
     # Its life ----------------------------------------------------------------------------
 
     def launch(self, *, mode: str = "w") -> RunningAgent:
-        """Start it, again if it has ended; its log begins anew, or goes on with ``mode`` "a"."""
+        """Start or restart the agent. The log is truncated unless ``mode`` is "a"."""
         assert self.process is None or self.process.poll() is not None
         argv = [*self._prefix, sys.executable, "-m", self._module, "run", "--log-format", "json"]
         argv += ["--iptables-min-sync-period", "0s", "--conntrack-max-per-core", "0"]

@@ -128,7 +128,7 @@ def test_what_somebody_else_holds_is_named(filled: tuple[Host, Everything]) -> N
     It is named, with what to do, and the status says that something is left.
     """
     host, before = filled
-    rule = '-A OUTPUT -p udp -m comment --comment "somebody else" -j KUBE-SERVICES'
+    rule = '-A OUTPUT -p udp -m comment --comment "another tool" -j KUBE-SERVICES'
     for backend in BACKENDS:
         restore(host.namespace, backend, "nat", rule)
     done = cleanup(host.namespace)

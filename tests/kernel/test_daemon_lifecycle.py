@@ -153,7 +153,7 @@ def test_an_unusable_configuration_changes_nothing(
 
 
 def test_what_is_said_before_the_start_is_a_log_line(host: Host) -> None:
-    """What is found while credentials are looked at is told in the log's own format."""
+    """Messages from loading the credentials use the configured log format."""
     agent = host.agent("--api-server", host.api.url).start()
     told = [line["event"] for line in agent.logs()]
 

@@ -46,7 +46,7 @@ def test_other_settings_end_it(host: Host, config: Path) -> None:
 
 
 def test_what_cannot_be_used_or_means_the_same_ends_nothing(host: Host, config: Path) -> None:
-    """All that is wrong with the file is told, and the agent goes on; likewise without a change."""
+    """The agent logs all errors in the file and keeps running. It also ignores a no-op reload."""
     agent = start(host, config)
     config.write_text("iptables: {masqueradeBit: 77, syncPeriod: 60s}\n", encoding="utf-8")
     agent.send(signal.SIGHUP)

@@ -113,7 +113,7 @@ def test_a_health_check_port_that_is_taken(host: Host) -> None:
 
 
 def test_a_load_balancer_that_is_open_by_mistake(host: Host) -> None:
-    """With no usable source range it is open to everybody, as with kube-proxy: an Event says so."""
+    """Without a valid source range all clients are allowed, as in kube-proxy. An Event warns."""
     host.api.put(
         service(
             "web", "10.96.0.1", type="LoadBalancer", ingress=["203.0.113.1"],

@@ -104,7 +104,7 @@ def test_what_was_deleted_while_the_watch_was_down_goes(host: Host, *, as_status
 
 
 def test_an_api_server_that_goes_away_and_comes_back(host: Host) -> None:
-    """Rules stay while nobody answers, health stays, and changes follow afterwards."""
+    """Rules and health are unchanged during the outage, and changes are applied afterwards."""
     put_two(host)
     agent = host.agent("--iptables-sync-period", "1s").start()
     before = agent.tables()
@@ -194,7 +194,7 @@ def zoned(host: Host, zone: str) -> shapes.Object:
 
 
 def test_rules_follow_the_zone_of_the_node(host: Host) -> None:
-    """When the zone label changes, endpoints are chosen anew by their hints."""
+    """When the zone label changes, endpoints are selected again by their hints."""
     zoned(host, "east")
     hints = {"east": "10.0.0.1", "west": "10.0.0.2"}
     host.api.put(

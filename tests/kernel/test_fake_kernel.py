@@ -81,7 +81,7 @@ class Inputs:
     """Random restore inputs, many of which make sense."""
 
     def __init__(self, seed: int, family: Family) -> None:
-        self.random = random.Random(seed)  # noqa: S311  a test's dice
+        self.random = random.Random(seed)  # noqa: S311  not for secrets
         self.rules = [rule.format(**VALUES[family]) for rule in RULES]
 
     def __call__(self) -> str:
@@ -97,13 +97,13 @@ class Inputs:
         return "\n".join([f"*{table}", *lines, "COMMIT", ""])
 
     def _line(self, table: str) -> str:
-        dice = self.random
-        chain = dice.choice((*CHAINS, *BUILT_IN[table]))
-        rule = dice.choice(self.rules)
+        rng = self.random
+        chain = rng.choice((*CHAINS, *BUILT_IN[table]))
+        rule = rng.choice(self.rules)
         jumps_back = CHAINS[: CHAINS.index(chain) + 1] if chain in CHAINS else ()
         if rule.endswith(jumps_back) and jumps_back:
             return f"-F {chain}"  # whether a loop is noticed depends on the kernel's version
-        return dice.choice(
+        return rng.choice(
             [f"-A {chain} {rule}"] * 12
             + [f"-I {chain} {rule}"] * 3
             + [
@@ -111,9 +111,9 @@ class Inputs:
                 f"-D {chain} {rule}",
                 f"-F {chain}",
                 f"-N {chain}",
-                f"-X {dice.choice(CHAINS)}",
-                f"-X {dice.choice(CHAINS)}",
-                f":{dice.choice(CHAINS)} - [0:0]",
+                f"-X {rng.choice(CHAINS)}",
+                f"-X {rng.choice(CHAINS)}",
+                f":{rng.choice(CHAINS)} - [0:0]",
                 "nonsense",
             ]
         ).rstrip()
@@ -155,7 +155,7 @@ def test_the_fake_kernel_does_what_the_real_tools_do(
 
 
 ONE_FAULT = {
-    "a line that is none": ("*nat\n:ONE - [0:0]\nnonsense\nCOMMIT\n", 3),
+    "an invalid line": ("*nat\n:ONE - [0:0]\nnonsense\nCOMMIT\n", 3),
     "an unknown option": ("*nat\n:ONE - [0:0]\n-A ONE --nonsense 1\nCOMMIT\n", 3),
     "a missing value": ("*nat\n:ONE - [0:0]\n-A ONE -j\nCOMMIT\n", 3),
     "a jump to a missing chain": ("*nat\n:ONE - [0:0]\n-A ONE -j TWO\nCOMMIT\n", 3),

@@ -41,10 +41,10 @@ def restore(namespace: Namespace, backend: str, table: str, *lines: str) -> None
 
 
 def without_foreign(found: Tables) -> Tables:
-    """Tables without the rules that a test added as somebody else."""
+    """Return the tables without the foreign rules that a test added."""
     return {
         table: {
-            chain: [rule for rule in rules if "somebody else" not in rule]
+            chain: [rule for rule in rules if "another tool" not in rule]
             for chain, rules in chains.items()
             if chain != "FOREIGN"
         }
@@ -78,7 +78,7 @@ def test_what_others_destroy_is_back_within_the_sync_period(host: Host, backend:
     period = 0.5
     agent = host.agent("--iptables-sync-period", f"{period}s", backend=backend).start()
     good = agent.tables()
-    foreign = '-A FORWARD -m comment --comment "somebody else" -j RETURN'
+    foreign = '-A FORWARD -m comment --comment "another tool" -j RETURN'
     seen = []
     for number, (table, *lines) in enumerate(SABOTAGE.values(), 1):
         restore(host.namespace, backend, "mangle", foreign)
@@ -88,7 +88,7 @@ def test_what_others_destroy_is_back_within_the_sync_period(host: Host, backend:
             return len(agent.logged(REPAIRED)) == number and without_foreign(agent.tables()) == good
 
         until(repaired, period + 3, agent.story)
-        seen.append("somebody else" in str(agent.tables()["mangle"]))
+        seen.append("another tool" in str(agent.tables()["mangle"]))
 
     assert WEB_CHAIN in good["nat"]
     assert seen == [True] * len(SABOTAGE)
@@ -184,7 +184,7 @@ def test_a_failed_sync_loses_no_change(
 def test_one_service_that_the_kernel_refuses_costs_only_itself(
     host: Host, tmp_path: Path, backend: str
 ) -> None:
-    """It is set aside, named in the log, a metric and an Event; all others are programmed."""
+    """The Service is quarantined and reported in log, metric and Event. Other Services work."""
     put_one(host)
     shim = Shim(tmp_path)
     agent = host.agent(*QUICK, backend=backend, prefix=shim.prefix).start()

@@ -95,7 +95,7 @@ def senders(
 
 
 def asks(client: LoadClient) -> str:
-    """Who answers one more packet of a sender; empty if nobody does."""
+    """Send one more packet. Return the responding pod, or an empty string."""
     return "".join(client.ask().answers)
 
 
@@ -111,8 +111,8 @@ def agree(found: dict[str, LoadClient], wanted: dict[str, str]) -> bool:
 def test_flows_follow_the_endpoints_on_every_way_in(cluster: SmallCluster, family: int) -> None:
     """1 -> another 1 -> 0 -> 1: every steady sender is moved, on all four kinds of address.
 
-    With no endpoint left nobody answers, and what was sent meanwhile, untranslated, does not
-    keep its sender from the next endpoint.
+    Without endpoints there is no response. The untranslated flow from that time does not prevent
+    the sender from reaching the next endpoint.
     """
     name = f"moving-{family}"
     everywhere = dict.fromkeys(ways_in(1, family))
@@ -265,16 +265,16 @@ def test_a_changed_target_port_moves_flows(cluster: SmallCluster, family: int) -
         ),
         senders(cluster, {"it": (address, 53)}) as found,
     ):
-        nobody = asks(found["it"])
+        responder = asks(found["it"])
         cluster.put(udp_slice(cluster, name, family, 1))
         until(lambda: asks(found["it"]) == "pod-1", 10)
 
-    assert nobody == ""
+    assert responder == ""
 
 
 @FAMILIES
 def test_a_changed_port_of_the_service_ends_flows(cluster: SmallCluster, family: int) -> None:
-    """Nobody answers at the old port any more, though the pod is the same."""
+    """The old port stops responding, although the pod is unchanged."""
     name = f"renumbered-{family}"
     address = ip("cluster", 9, family)
     with (

@@ -104,7 +104,7 @@ def test_what_a_transaction_does_not_name_stays(iptables: Iptables) -> None:
 
 
 def test_tables_that_do_not_exist_are_not_made_by_reading_all(iptables: Iptables) -> None:
-    """save lists what is there; on legacy a table that nobody used is not."""
+    """save lists only existing tables. On legacy, an unused table does not exist."""
     before = iptables.save()
     iptables.restore("*filter\n:ONE - [0:0]\nCOMMIT\n")
     after = iptables.save()
@@ -163,7 +163,7 @@ def test_what_the_kernel_refuses_is_the_inputs_fault(
 
 
 def test_a_chain_that_is_jumped_to_cannot_be_deleted(iptables: Iptables) -> None:
-    """Deleting a chain that somebody else jumps to is refused at its line, on both backends."""
+    """Both backends reject the deletion of a referenced chain, and report its line."""
     iptables.restore("*nat\n:ONE - [0:0]\n:TWO - [0:0]\n-A ONE -j TWO\nCOMMIT\n")
 
     assert refuse(iptables, "*nat", ":NEW - [0:0]", "-X TWO", "COMMIT") == (

@@ -1,4 +1,4 @@
-"""Jumps from built-in chains that somebody has put into another order, on a real kernel."""
+"""Jumps from built-in chains that another program has reordered, on a real kernel."""
 
 from __future__ import annotations
 

@@ -28,10 +28,10 @@ STILL, ROLLING = "10.97.4.1", "10.97.4.2"
 def test_no_connection_fails_while_rules_change(
     clusters: Callable[[str, str], SmallCluster], backend: str, layout: str
 ) -> None:
-    """Eighty Services come, change and go, one rolls through its pods: nothing is refused or lost.
+    """No connection fails while eighty Services change and one Service replaces its pods.
 
-    Neither connections to a Service that nobody changes, nor those to the one that rolls; and
-    established ones to pods that left it go on.
+    This covers an unchanged Service and the Service with the rollout. Established connections to
+    removed endpoints keep working.
     """
     cluster = clusters(backend, layout)
     bed, api = cluster.bed, cluster.api

@@ -178,7 +178,7 @@ def test_a_shorter_affinity_timeout_applies_at_once(
     with cluster.putting(*objects):
         first = ask_sticky(bed, family, sources)
         cluster.put(sticky(family, 1))
-        time.sleep(1.2)  # with no connection meanwhile: each begins the time anew
+        time.sleep(1.2)  # stay idle, because each connection resets the timeout
         later = ask_sticky(bed, family, sources)
 
     assert later != first  # by chance once in 3**20 times

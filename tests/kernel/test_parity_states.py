@@ -89,7 +89,7 @@ def test_the_kernel_holds_what_was_meant(namespace: Namespace, backend: Backend)
 def test_the_kernel_holds_recorded_states(
     namespace: Namespace, backend: Backend, part: int
 ) -> None:
-    """Likewise the states recorded of kube-proxy: a share of them, or all if asked for."""
+    """The kernel accepts a sample of kube-proxy's recorded states, or all on request."""
     share = 1 if given("ONENTH_ALL_STATES") else SHARE
     cases = load_cases(golden_file())[::share][part::PARTS]
 

@@ -71,8 +71,10 @@ def tables(agent: RunningAgent) -> dict[str, Tables]:
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_the_fifty_do_not_notice(host: Host, backend: str) -> None:
-    """A bad object for each field, all at once, and a giant: the kernel takes everything at the
-    first attempt, the rules of the fifty stay as they are, and each bad one is named and counted.
+    """Invalid objects for every field and an oversized Service affect no other Service.
+
+    The kernel accepts the first restore, and the rules of the fifty valid Services are unchanged.
+    Each invalid object is reported and counted.
     """
     for n in range(1, GOOD + 1):
         host.api.put(
@@ -86,7 +88,7 @@ def test_the_fifty_do_not_notice(host: Host, backend: str) -> None:
         for number, (kind, path, value, reason) in enumerate(evils())
     ]
     many = [{"name": f"p{n}", "port": n + 1, "protocol": "TCP"} for n in range(1500)]
-    host.api.put(service("evil-giant", "10.96.9.1", ports=many))
+    host.api.put(service("evil-large", "10.96.9.1", ports=many))
     host.api.put(service("last", "10.96.1.99"), endpoint_slice("last", endpoint("10.0.1.99")))
     agent.wait_rules("10.0.1.99:8080", seconds=90)
 
@@ -98,7 +100,7 @@ def test_the_fifty_do_not_notice(host: Host, backend: str) -> None:
 
     rejected = {f"default/{name}" for name, _, reason in bad if reason == REJECTED}
     partly = {f"default/{name}" for name, _, reason in bad if reason not in {REJECTED, QUIET, None}}
-    partly.add("default/evil-giant")
+    partly.add("default/evil-large")
     assert named("invalid object ignored") == rejected
     whatever = {f"default/{name}" for name, _, reason in bad if reason is None}
     found = named("invalid part of object ignored")

@@ -69,7 +69,7 @@ def test_the_capabilities_of_the_container_are_enough(host: Host, backend: str) 
 
 
 def as_nobody(*capabilities: str) -> Sequence[str]:
-    """Return a command that runs another one as nobody with these capabilities."""
+    """Return a command prefix that runs as an unprivileged user with these capabilities."""
     names = ",".join(f"+{name}" for name in capabilities)
     return (
         "setpriv", f"--reuid={NOBODY}", "--clear-groups",
@@ -79,7 +79,7 @@ def as_nobody(*capabilities: str) -> Sequence[str]:
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_another_user_needs_the_same(host: Host, backend: str, tmp_path: Path) -> None:
-    """As nobody with ambient capabilities, child processes write the rules."""
+    """As an unprivileged user with ambient capabilities, child processes write the rules."""
     lock = tmp_path / "lock"
     lock.touch()
     lock.chmod(0o666)

@@ -20,10 +20,11 @@ GOOD = 60
 @pytest.mark.usefixtures("counters")
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_two_that_the_kernel_refuses_cost_nobody_else(host: Host, backend: str) -> None:
-    """The kernel takes no rule that names a counter which is gone, as those of node ports do. nft
-    names the line; legacy says that the commit failed and no more, so it is found by halving. All
-    others are programmed, in few restores; the guilty ones are named, and work once they changed.
-    The log has the rejected rule and its table.
+    """Two rejected Services are reported, and all other Services are programmed in few restores.
+
+    The kernel rejects node port rules that refer to a deleted counter. nft reports the line. legacy
+    only reports a failed commit, so the agent bisects. The log has the rejected rule and its table.
+    The Services work again after they change.
     """
     for n in range(1, GOOD + 1):
         host.api.put(

@@ -193,7 +193,7 @@ def test_an_exception_removes_everything() -> None:
     ids=["SIGTERM", "SIGHUP", "SIGINT"],
 )
 def test_a_signal_removes_everything(number: signal.Signals, status: int) -> None:
-    """A process that is told to end removes its testbed first."""
+    """A process removes its testbed before it exits on a signal."""
     holder, names = hold_testbed()
     before = existing(names)
     holder.send_signal(number)

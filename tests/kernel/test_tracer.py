@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace
 
 PODS = 3
-#: The same packet is sent so often: the dice decide, and an endpoint that is impossible may show.
+#: How often each packet is sent. Selection is random, so a wrong endpoint may not show at once.
 TIMES = 6
 _UNLIMITED = {
     "ipv4/icmp_ratelimit": 0,
@@ -148,8 +148,8 @@ def _may_be(said: str, outcome: Outcome, source: str, names: dict[str, str]) -> 
             and translated == outcome.masqueraded
         )
     if outcome.end is End.PASSED:
-        # To an address that nobody has, or to the node, where nobody listens; or a pod gets a
-        # packet with its own source, which it does not believe.
+        # The address is unassigned, or the node has no listener on the port, or a pod drops a
+        # packet that has its own address as the source.
         ip = outcome.endpoint.rpartition(":")[0].strip("[]")
         return not ip or (ip == source and not outcome.masqueraded)
     return said == {End.REJECTED: "refused", End.DROPPED: "dropped"}.get(outcome.end)

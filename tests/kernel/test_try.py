@@ -172,7 +172,7 @@ def test_killed_hard_it_leaves_nothing_that_runs(script: Try) -> None:
 
 
 def test_a_slip_in_the_manifest_is_told_once_with_its_file(script: Try) -> None:
-    """What was there stays; after the slip is mended, the change is served."""
+    """The old objects remain. After the error is fixed, the change is served."""
     script.start()
     good = script.manifests.read_text("utf-8")
 

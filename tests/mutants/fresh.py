@@ -33,9 +33,9 @@ _collected: list[pytest.Session] = []
 
 
 def _run_collected(runner: PytestRunner, *, mutant_name: str | None, tests: Iterable[str]) -> int:
-    """Run a mutant's tests, first those of its module, as they were collected for all mutants.
+    """Run a mutant's tests, starting with the tests of its module.
 
-    To collect them anew takes longer than to run them.
+    All mutants share one collection, because collecting the tests takes longer than running them.
     """
     if mutant_name is None or _is_called_at_import(mutant_name):
         code: int = _run_tests(runner, mutant_name=mutant_name, tests=tests)

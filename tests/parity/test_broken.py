@@ -55,7 +55,7 @@ def other(pattern: str, part: str, becomes: str) -> Way:
 
 
 def with_stranger(pattern: str, rule: str) -> Way:
-    """A rule of somebody else in front."""
+    """Insert a foreign rule before the matching line."""
     return Way(pattern, lambda line: [f"-A {line.split(' ')[1]} {rule}", line])
 
 
@@ -71,8 +71,8 @@ WAYS = {
     "translated twice": twice("^-A KUBE-SEP-.*DNAT"),
     "no translation": dropped("^-A KUBE-SEP-.*DNAT"),
     "no mark in an endpoint's chain": dropped("^-A KUBE-SEP-.*MARK-MASQ"),
-    "a stranger drops": with_stranger("^-A KUBE-(SVC|SVL|EXT|FW|SEP)-", f"{MARKED} -j DROP"),
-    "a stranger returns": with_stranger("^-A KUBE-SERVICES", f"{MARKED} -j RETURN"),
+    "a foreign rule drops": with_stranger("^-A KUBE-(SVC|SVL|EXT|FW|SEP)-", f"{MARKED} -j DROP"),
+    "a foreign rule returns": with_stranger("^-A KUBE-SERVICES", f"{MARKED} -j RETURN"),
     "an address twice": twice(PORTAL),
     "an address is gone": dropped(PORTAL),
     "another port": other(PORTAL, r"--dport \d+", "--dport 1"),
@@ -87,8 +87,8 @@ WAYS = {
     "accepted": other("-j REJECT", "-j REJECT.*", "-j ACCEPT"),
     "no drop of other sources": dropped("^-A KUBE-PROXY-FIREWALL"),
     "open to all sources": other(r"^-A KUBE-FW-\S+ .*-s ", r"(! )?-s \S+ ", ""),
-    "nobody is remembered": other("recent.*--set", r"-m recent --name \S+ --set ", ""),
-    "nobody is recognised": dropped("--rcheck"),
+    "no client is remembered": other("recent.*--set", r"-m recent --name \S+ --set ", ""),
+    "no client is recognised": dropped("--rcheck"),
     "remembered for too short": other("--rcheck", r"--seconds \d+", "--seconds 7"),
     "a comment that lies": other(rf"{SERVICE}.*->", r'-> [^" ]+:(\d+)', r"-> 9.9.9.9:\1"),
     "no canary": dropped("^:KUBE-PROXY-CANARY"),
@@ -147,7 +147,7 @@ def test_every_state_broken_in_every_way_that_fits() -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_recorded_states_broken_in_every_way_that_fits(part: int) -> None:
-    """Likewise those recorded of kube-proxy: a share of them, or all if asked for."""
+    """Broken rules are detected in a sample of kube-proxy's recorded states, or all on request."""
     cases = load_cases(golden_file())[:: 1 if given("ONENTH_ALL_STATES") else SHARE]
     counts: Counter[str] = Counter()
 

@@ -46,7 +46,7 @@ def test_states_written_down_from_documentation(case: Case) -> None:
 
 
 def test_there_are_states_for_both_families() -> None:
-    """Nobody removes the states by accident."""
+    """Guard against the accidental removal of states."""
     families = [case["config"]["ipFamily"] for case in WRITTEN.values()]
 
     assert len(families) >= 60

@@ -22,7 +22,7 @@ OWN = Path(__file__).parent / "own"
 
 @functools.cache
 def load_written() -> dict[str, Case]:
-    """All states by file and name; not to be changed, since everybody gets the same."""
+    """Return all states by file and name. Callers share the result and must not modify it."""
     standing = _load(OWN / "standing.yaml")
     found: dict[str, Case] = {}
     for path in sorted(OWN.glob("*.yaml")):

@@ -6,7 +6,7 @@ from hypothesis import HealthCheck, Phase, settings
 
 SLOW = [HealthCheck.too_slow]
 settings.register_profile("onenth", deadline=None, max_examples=100, suppress_health_check=SLOW)
-#: Quick, and the same every time (``make mutants``); nobody looks at the example that fails.
+#: Fast and deterministic, for ``make mutants``, which does not need the failing example.
 settings.register_profile(
     "mutants",
     deadline=None,

@@ -39,7 +39,7 @@ def test_a_schedule_keeps_to_what_its_faults_need() -> None:
 
 
 def test_only_some() -> None:
-    """``only`` draws nothing else; a name that nothing has is told."""
+    """``only`` selects just the matching faults. A name without a match is an error."""
     schedule = draw(3, FAULTS, "tables:")
 
     assert all(name.startswith("tables:") for step in schedule.steps for name in step.faults)

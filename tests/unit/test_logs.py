@@ -69,7 +69,7 @@ def test_json_lines_have_time_level_and_event_first() -> None:
     ],
 )
 def test_the_format_fits_the_reader(log_format: Any, stream: io.StringIO, *, is_json: bool) -> None:
-    """People at a terminal get text, everybody else JSON, unless told otherwise."""
+    """The default format is text on a terminal and JSON elsewhere."""
     logs.setup(log_format, stream=stream)
     logs.get().info("hello")
     assert stream.getvalue().startswith("{") is is_json

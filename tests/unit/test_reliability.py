@@ -67,7 +67,7 @@ def test_every_known_fault_has_its_test() -> None:
 
 
 def test_affinity_lets_go_of_an_endpoint_that_is_not_ready() -> None:
-    """Its rule that asks for known clients goes in the same sync, in both lotteries (faults 26)."""
+    """The same sync removes the affinity rule from the SVC and SVL chains (faults 26)."""
     store, kernel = Store(NODE), FakeKernel()
     store.put_service(
         service(
@@ -79,8 +79,8 @@ def test_affinity_lets_go_of_an_endpoint_that_is_not_ready() -> None:
 
     def asks() -> list[list[str]]:
         chains = kernel.texts("nat").items()
-        lotteries = [rules for chain, rules in chains if chain.startswith(("KUBE-SVC", "KUBE-SVL"))]
-        return [[rule for rule in rules if "--rcheck" in rule] for rules in lotteries]
+        selectors = [rules for chain, rules in chains if chain.startswith(("KUBE-SVC", "KUBE-SVL"))]
+        return [[rule for rule in rules if "--rcheck" in rule] for rules in selectors]
 
     ready = [endpoint(f"10.0.0.{n}", node=NODE) for n in (1, 2)]
     store.put_slice(endpoint_slice(*ready, endpoint("10.0.0.3", node=NODE)))

@@ -81,7 +81,7 @@ cases:
         KUBE-SERVICES:
           - -m comment --comment "shop/web:http has no endpoints" -m tcp -p tcp -d 10.96.0.1 --dport 80 -j REJECT
 
-  - name: ports are matched by name and protocol, and one without a number serves nobody
+  - name: ports are matched by name and protocol, and one without a number is ignored
     services:
       - metadata: {namespace: shop, name: web}
         spec:
@@ -248,7 +248,7 @@ cases:
           - -m comment --comment shop/web:http -s 10.64.0.1 -j KUBE-MARK-MASQ
           - -m comment --comment shop/web:http -m tcp -p tcp -j DNAT --to-destination 10.64.0.1:8080
 
-  - name: affinity asks for each endpoint before the lottery, for three hours by default
+  - name: affinity asks for each endpoint before the random selection, for three hours by default
     services:
       - metadata: {namespace: shop, name: web}
         spec: {type: ClusterIP, clusterIP: 10.96.0.1, ports: [{name: http, port: 80}], sessionAffinity: ClientIP}

@@ -256,7 +256,7 @@ cases:
           - -m comment --comment "other traffic to shop/web:http will be dropped by KUBE-PROXY-FIREWALL"
         KUBE-SEP-KZ2AHDPWGJUWU6GP: *sep
 
-  - name: a source range of length zero lets everybody in
+  - name: a source range of length zero allows all clients
     services:
       - metadata: {namespace: shop, name: web}
         spec: {type: LoadBalancer, clusterIP: 10.96.0.1, ports: [{name: http, port: 80}], loadBalancerSourceRanges: [198.51.100.0/24, 0.0.0.0/0]}

@@ -308,7 +308,7 @@ def test_a_file_does_not_tell_the_nodes_source(dump: str) -> None:
 
 
 def test_a_service_without_endpoints_says_why(tmp_path: Path) -> None:
-    """From the slices: here, nobody is ready."""
+    """The reason comes from the slices: no endpoint is ready."""
     flags = agent_flags(manifests(tmp_path / "m", ready=(False, False, False)))
     rendered = onenth("render", *flags, "--family", "IPv4").output
     result = onenth("explain", "shop/web", "--from-file", "-", *flags, stdin=rendered)
@@ -432,7 +432,7 @@ def test_a_kernel_without_rules_of_services_is_told(target: str) -> None:
 
 
 def test_the_address_of_an_endpoint_is_told(dump: str) -> None:
-    """No rule is for it, but it is no stranger: the Services are named that it serves."""
+    """No rule matches an endpoint's address, so the output lists the Services that use it."""
     result = onenth("explain", "10.64.0.1:8080", "--from-file", dump)
 
     assert result.exit_code == 1
@@ -443,7 +443,7 @@ def test_the_address_of_an_endpoint_is_told(dump: str) -> None:
 
 @pytest.mark.parametrize("target", ["10.96.0.99:80", "[fd00::1]:80", "30099", "10.96.0.1:81"])
 def test_an_address_that_no_rule_knows_ends_with_status_1(dump: str, target: str) -> None:
-    """Its packets are walked all the same."""
+    """The packets are still traced."""
     result = onenth("explain", target, "--from-file", dump)
 
     assert result.exit_code == 1
@@ -452,7 +452,7 @@ def test_an_address_that_no_rule_knows_ends_with_status_1(dump: str, target: str
 
 
 def test_an_address_that_only_the_manifests_know_says_so(tmp_path: Path) -> None:
-    """By its cluster IP and by its node port; one that nobody has is told apart."""
+    """This works for a cluster IP and a node port. An unknown address gets another message."""
     flags = agent_flags(manifests(tmp_path / "m"))
     without = saved(rules_for(sample_store("web")))
 

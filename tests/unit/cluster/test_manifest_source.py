@@ -302,7 +302,7 @@ def test_stop_is_final(tmp_path: Path, feed: Callable[..., _Feed]) -> None:
 
 
 def test_a_thread_that_dies_says_so(tmp_path: Path, logs: list[Any]) -> None:
-    """An exception that nobody expected comes out as SourceFailed, not refused."""
+    """An unexpected exception is reported as SourceFailed, and not as a refusal."""
     failures: queue.Queue[SourceFailed] = queue.Queue()
 
     def put(event: Event) -> None:

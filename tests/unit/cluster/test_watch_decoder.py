@@ -94,7 +94,7 @@ def test_an_unknown_type_is_reported_as_that() -> None:
 
 
 def test_error_events_have_their_code() -> None:
-    """410 in a stream is told from other errors; a Status that is none has code 0."""
+    """410 in a stream is distinguished from other errors. An invalid Status has code 0."""
     gone = b'{"kind":"Status","code":410,"reason":"Expired","message":"too old"}'
     with pytest.raises(StatusError, match="too old") as caught:
         read_line(Kind.SERVICE, _line(b"ERROR", gone))

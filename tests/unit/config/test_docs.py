@@ -96,7 +96,7 @@ def _markdown(text: str) -> str:
     ids=["commands", "configuration", "metrics"],
 )
 def test_tables_are_up_to_date(name: str, table: str) -> None:
-    """The table between the marks is what the code says; ``UPDATE_DOCS=1`` writes it anew."""
+    """The table between the markers matches the code. ``UPDATE_DOCS=1`` regenerates it."""
     file = DOCS / name
     before, _, rest = file.read_text().partition(BEGIN)
     shown, _, after = rest.partition(END)

@@ -32,15 +32,15 @@ SEP = "KUBE-SEP-KZ2AHDPWGJUWU6GP"  # shop/web:http at 10.64.0.1:8080
 
 
 class Fault(NamedTuple):
-    """One thing that is broken, and what must be found.
+    """A way to break a dump, and the expected finding.
 
     Attributes:
-        kind: of the finding.
+        kind: the kind of the finding.
         break_it: breaks the dump.
-        chain: named in the finding.
-        service: likewise.
-        number: of the rule at fault, 0 if there is none.
-        table: likewise.
+        chain: the chain in the finding.
+        service: the Service in the finding.
+        number: the number of the wrong rule, or 0.
+        table: the table in the finding.
     """
 
     kind: FindingKind
@@ -121,7 +121,7 @@ FAULTS = {
         "shop/web:http",
         2,
     ),
-    "a probability that is nobody's share": Fault(
+    "a probability that is no endpoint's share": Fault(
         FindingKind.RULE_DIFFERS,
         lambda d: d.replace("0.33333333349", "0.41000000000", within=f"-A {SVC} .*0.33"),
         SVC,
@@ -231,7 +231,7 @@ FAULTS = {
         number=1,
         table="filter",
     ),
-    "a stranger among the rules for forwarding": Fault(
+    "a foreign rule among the rules for forwarding": Fault(
         FindingKind.RULE_UNEXPECTED,
         lambda d: d.append("-A KUBE-FORWARD -j DROP", "--ctstate INVALID -j DROP"),
         "KUBE-FORWARD",
@@ -268,7 +268,7 @@ FAULTS = {
         "KUBE-SERVICES",
         number=8,
     ),
-    "a tail for nobody": Fault(
+    "a node port jump for the wrong address type": Fault(
         FindingKind.RULE_DIFFERS,
         lambda d: d.replace("--dst-type LOCAL", "--dst-type UNICAST", within="KUBE-NODEPORTS$"),
         "KUBE-SERVICES",
@@ -421,7 +421,7 @@ FAULTS = {
         "shop/api:http",
         table="filter",
     ),
-    "a firewall that lets everybody pass": Fault(
+    "a firewall that allows all sources": Fault(
         FindingKind.RULE_DIFFERS,
         lambda d: d.replace("-s 192.0.2.0/24 ", "", within=f"-A KUBE-FW-{API}"),
         f"KUBE-FW-{API}",
@@ -482,14 +482,14 @@ FAULTS = {
         1,
         "filter",
     ),
-    "somebody's rule in a Service's chain": Fault(
+    "a foreign rule in a Service's chain": Fault(
         FindingKind.RULE_UNEXPECTED,
         lambda d: d.insert(f"-A {SVC} -s 203.0.113.9/32 -j DROP", f"-A {SVC} "),
         SVC,
         "shop/web:http",
         1,
     ),
-    "somebody's rule among the portals": Fault(
+    "a foreign rule among the portals": Fault(
         FindingKind.RULE_UNEXPECTED,
         lambda d: d.insert("-A KUBE-SERVICES -d 10.96.0.0/16 -j RETURN", "-A KUBE-SERVICES -d"),
         "KUBE-SERVICES",
@@ -502,7 +502,7 @@ FAULTS = {
         "shop/web:http",
         1,
     ),
-    "marking behind the dice": Fault(
+    "marking after the random selection": Fault(
         FindingKind.RULE_ORDER,
         lambda d: d.append(d.drop(f"-A {SVC} .*KUBE-MARK-MASQ"), f"-A {SVC} .*10.64.1.3"),
         SVC,

@@ -47,7 +47,7 @@ def test_the_chain_of_a_former_endpoint_is_counted_and_no_finding(tmp_path: Path
 
 
 def test_a_lottery_that_nothing_leads_to_is_a_finding() -> None:
-    """Its Service may have gone, or the rules that lead to it: nobody can tell."""
+    """The dump cannot show whether the Service or only the jump to its chain was deleted."""
     found = verify(index_of(left_over(SVC, "-j KUBE-SEP-43AHXAV7RWTHCVFD")), tcp_be_liberal=False)
 
     assert (FindingKind.CHAIN_UNEXPECTED, SVC) in [(one.kind, one.chain) for one in found]

@@ -97,7 +97,7 @@ def test_a_service_without_endpoints_is_rejected() -> None:
 
 
 def test_affinity_is_a_way_of_its_own() -> None:
-    """A remembered client goes where it was, another one by the dice."""
+    """A known client reaches its previous endpoint. A new client gets a random endpoint."""
     result = trace(SOUND, packet("10.96.0.3"), HOST)
     paths = result.tables[0].paths
     remembered = [

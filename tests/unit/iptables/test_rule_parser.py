@@ -260,7 +260,7 @@ def test_what_each_match_says(text: str, expected: list[Match]) -> None:
     ],
 )
 def test_what_each_target_says(text: str, expected: Target) -> None:
-    """Likewise for targets."""
+    """Each target is parsed with its options."""
     assert parse_rule(f"-s ::1 {text}") == rules.Rule((S("::1"),), expected)
 
 

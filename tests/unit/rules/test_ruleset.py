@@ -47,7 +47,7 @@ class World:
 
 
 def test_an_update_names_what_may_differ() -> None:
-    """A change without consequences (an endpoint that is not used) touches nobody."""
+    """A change without effect, such as an unused endpoint, updates no Service."""
     world = World().put(service("a"), service("b", "10.96.0.2"), a=1)
 
     assert world.update() == {"a", "b"}
@@ -120,7 +120,7 @@ def test_what_is_set_aside_compiles_to_nothing() -> None:
 
 
 def test_comments_go_in_a_large_cluster_and_come_back() -> None:
-    """Crossing the limit compiles everybody anew."""
+    """Crossing the limit recompiles all Services."""
     with mock.patch.object(ruleset, "LARGE_CLUSTER", 3):
         world = World().put(service("a"), service("b", "10.96.0.2"), a=1)
         found = [(world.put(b=count).update(), world.rules.comments) for count in (2, 3, 4, 2)]

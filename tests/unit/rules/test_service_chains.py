@@ -68,7 +68,7 @@ def detect(mode: DetectLocal, value: str) -> NodeConfig:
 
 
 def test_a_cluster_ip_with_two_endpoints() -> None:
-    """One rule leads to the lottery, and one chain for each endpoint rewrites the destination."""
+    """One rule jumps to the SVC chain, and one chain per endpoint rewrites the destination."""
     found = build(HERE, THERE)
 
     assert chains(found) == {SVC: LOTTERY, EP1: SEP1, EP2: SEP2}
@@ -127,7 +127,7 @@ def test_a_cluster_ip_without_endpoints() -> None:
 
 
 def test_a_local_cluster_ip() -> None:
-    """Policy Local goes to the local lottery, which has the masquerade rule then."""
+    """Policy Local jumps to the SVL chain, which then has the masquerade rule."""
     found = build(HERE, THERE, internal_local=True, node=detect(DetectLocal.BRIDGE, "cbr0"))
 
     assert chains(found) == {
@@ -160,7 +160,7 @@ def test_a_local_cluster_ip_without_a_local_endpoint() -> None:
 
 
 def test_affinity() -> None:
-    """One question for each endpoint in front of the lottery; the answer is kept at the DNAT."""
+    """One check per endpoint precedes the random selection. The DNAT rule records the client."""
     found = chains(build(HERE, THERE, affinity_seconds=60))
 
     assert found[SVC] == [
@@ -184,7 +184,7 @@ def test_affinity() -> None:
 
 
 def test_affinity_in_the_local_lottery() -> None:
-    """Both lotteries ask, before any dice (faults 26)."""
+    """The SVC and SVL chains both check affinity before the random selection (faults 26)."""
     found = chains(build(HERE, THERE, affinity_seconds=60, node_port=30000, external_local=True))
 
     assert found[SVL] == [
@@ -201,7 +201,7 @@ def test_affinity_in_the_local_lottery() -> None:
 
 
 def test_a_node_port() -> None:
-    """Everything from outside is masqueraded on its way to the lottery."""
+    """All external traffic is marked for masquerading before the SVC chain."""
     found = build(HERE, node_port=30000)
 
     assert chains(found)[EXT] == [
@@ -291,7 +291,7 @@ def test_external_policy_local_without_a_local_endpoint() -> None:
 
 
 def test_both_policies_local() -> None:
-    """The cluster IP goes to the local lottery, from outside the node's own traffic to all."""
+    """The cluster IP uses SVL. The node's own traffic to external addresses uses SVC."""
     found = build(HERE, THERE, node_port=30000, external_local=True, internal_local=True)
 
     assert set(chains(found)) == {SVC, SVL, EXT, EP1, EP2}
@@ -360,7 +360,7 @@ def test_a_node_in_the_range_may_use_the_address_itself(ip: str, *, inside: bool
 
 
 def test_source_ranges_without_an_address_or_without_endpoints() -> None:
-    """There is nothing to protect then: no firewall chain, and everybody is refused alike."""
+    """There is nothing to protect: no firewall chain exists, and all clients are refused."""
     without_address = build(HERE, source_ranges=("198.51.100.0/24",), node_port=30000)
     without_endpoints = build(**RANGES)
 
@@ -371,7 +371,7 @@ def test_source_ranges_without_an_address_or_without_endpoints() -> None:
 
 
 def test_source_ranges_do_not_filter_other_ways_in() -> None:
-    """Node ports and external addresses are open to everybody (faults 29)."""
+    """Node ports and external addresses are open to all clients (faults 29)."""
     found = build(HERE, node_port=30000, external_ips=("198.51.100.1",), **RANGES)
 
     assert dispatch_rules(found, DispatchChain.NAT_NODEPORTS)[0].endswith(f"-j {EXT}")
@@ -434,7 +434,7 @@ def test_what_each_portal_matches(*, local: bool) -> None:
 
 
 def test_affinity_in_a_large_cluster() -> None:
-    """Likewise without comments."""
+    """Affinity rules are also written without comments."""
     found = chains(build(HERE, THERE, comments=False, affinity_seconds=60))
 
     assert found[SVC] == [
@@ -493,7 +493,7 @@ def test_ipv6() -> None:
 
 
 def test_one_address_with_two_ports_has_two_chains() -> None:
-    """Endpoints are told apart by address and port."""
+    """Endpoints are distinguished by address and port."""
     found = build(Endpoint("10.0.0.1", 8080), Endpoint("10.0.0.1", 9090))
 
     assert len(found.chains) == 3

@@ -59,7 +59,7 @@ STORIES = [
         set(),
     ),
     (
-        "a change after that waits anew",
+        "a change after that restarts the timeout",
         [(0, QUEUED, V4), (500, UPDATED, V4), (10, QUEUED, V4), (60, None, V4)],
         {V4},
     ),

@@ -77,7 +77,7 @@ def ask(port: int, path: str = "/", host: str = LOCAL) -> tuple[int, bytes, dict
     [(0, True, 503), (1, True, 200), (3, True, 200), (3, False, 503), (0, False, 503)],
 )
 def test_answers_as_kube_proxy_does(count: int, status: int, *, healthy: bool) -> None:
-    """200 takes a local ready endpoint and a healthy agent; the weight is told in any case."""
+    """200 requires a ready local endpoint and a healthy agent. The weight is always reported."""
     response = answer(A, count, healthy=healthy)
     assert response.status == status
     assert response.content_type == "application/json"
@@ -153,7 +153,7 @@ def test_a_port_can_change_hands_in_one_sync(node: Node) -> None:
 
 
 def test_a_taken_port_is_reported_once_and_tried_again(node: Node) -> None:
-    """Another program's port costs one report and nobody else anything; later it is had."""
+    """A port in use is reported once, affects no other port, and is bound later."""
     (other,) = free_ports(1)
     with socket.create_server((LOCAL, 0)) as holder:
         taken = holder.getsockname()[1]
@@ -231,7 +231,7 @@ def test_syncing_never_waits_for_clients(node: Node) -> None:
 
 
 def test_syncs_in_quick_succession_end_in_the_last(node: Node) -> None:
-    """Syncs that nobody waits for are applied in order, without getting into each other's way."""
+    """Syncs are applied in order even if the caller does not wait for them."""
     ports = free_ports(5)
     for port in ports * 10:
         last = node.ports.set_services(V4, {A: (port, 1)})

@@ -80,7 +80,7 @@ class Agent:
 
 
 def jump(agent: Agent, seconds: float) -> None:
-    """The time of day is set anew."""
+    """Step the wall clock."""
     agent.run()
     agent.day += seconds
 
@@ -146,7 +146,7 @@ class Row:
 
 
 TABLE = [
-    # Before the first rules: nothing is late, so nobody should restart it or take the node away.
+    # Before the first sync nothing is overdue, so the liveness and health probes must pass.
     Row("started, no list is complete", lambda _: None, 200, 200, 503, 200),
     Row("an hour without an API server", lambda a: a.wait(3600), 200, 200, 503, 200),
     Row("lists complete, first sync runs", Agent.start, 200, 200, 503, 200),

@@ -88,7 +88,7 @@ def test_answers(method: str, path: str, status: int, body: bytes) -> None:
 
 
 def test_a_post_with_a_body_gets_its_answer() -> None:
-    """The answer arrives although the client is still sending what nobody will read."""
+    """The response arrives while the client is still sending a body that the server ignores."""
     with (
         serving(HttpServer("test", ANY, {"/hello": hello})) as port,
         socket.create_connection(("127.0.0.1", port), timeout=5) as client,
@@ -110,7 +110,7 @@ def test_a_client_may_close_its_side_before_the_answer() -> None:
 
 
 def test_a_request_may_come_in_pieces() -> None:
-    """Bytes that trickle in make a request all the same."""
+    """A request that arrives in small pieces is served."""
     with (
         serving(HttpServer("test", ANY, {"/hello": hello})) as port,
         socket.create_connection(("127.0.0.1", port), timeout=5) as client,
@@ -229,7 +229,7 @@ def test_a_taken_address_is_fatal_if_configured() -> None:
 
 
 def test_stopping_frees_the_port_and_the_thread() -> None:
-    """After stop the port can be had at once and no thread is left, open connections or not."""
+    """stop frees the port immediately and leaves no thread, even with open connections."""
     before = threading.active_count()
     server = HttpServer("test", ANY, {"/hello": hello})
     server.start()

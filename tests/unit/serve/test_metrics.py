@@ -186,7 +186,7 @@ def test_registries_are_apart() -> None:
 
 
 def test_the_process_is_there_and_creation_times_are_not(metrics: Metrics) -> None:
-    """Memory, descriptors and Python are told; series that kube-proxy does not have are not."""
+    """Memory, descriptors and Python are reported. Creation times are not, as in kube-proxy."""
     text = generate_latest(metrics.registry).decode()
     for name in ("process_resident_memory_bytes", "process_open_fds", "python_info"):
         assert f"\n{name}" in text

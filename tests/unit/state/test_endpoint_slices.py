@@ -332,10 +332,10 @@ SLICES = st.lists(st.lists(ENTRIES, max_size=4), min_size=1, max_size=4).map(
 
 
 @given(SLICES, st.randoms(use_true_random=False))
-def test_the_order_of_slices_has_no_meaning(slices: list[EndpointSlice], dice: Any) -> None:
+def test_the_order_of_slices_has_no_meaning(slices: list[EndpointSlice], rng: Any) -> None:
     """Whatever the same slices are, and in whatever order they come, the outcome is the same."""
     shuffled = list(slices)
-    dice.shuffle(shuffled)
+    rng.shuffle(shuffled)
 
     assert merged(*shuffled) == merged(*slices)
 

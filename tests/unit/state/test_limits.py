@@ -182,7 +182,7 @@ def test_more_ports_are_named_and_the_first_ones_work() -> None:
 
 
 def test_addresses_and_ranges_are_bounded_with_the_ports() -> None:
-    """Ten of each for a thousand ports; a range that is left out lets nobody in."""
+    """The limit is ten of each for a thousand ports. An omitted range allows no client."""
     many = [f"198.51.{n // 250}.{n % 250}" for n in range(1000)]
     balanced = [f"203.0.{n // 250}.{n % 250}" for n in range(1000)]
     found = service(
@@ -207,11 +207,11 @@ def test_addresses_and_ranges_are_bounded_with_the_ports() -> None:
 @pytest.mark.parametrize(("services", "count"), [(1, 30_000), (10_000, 1), (1000, 2000)])
 def test_a_giant_has_a_bounded_number_of_rules(services: int, count: int) -> None:
     """Whatever its shape; and the Service beside it has the rules that it has alone."""
-    small, giant = Store(NODE), store(services, count)
+    small, large = Store(NODE), store(services, count)
     small.put_service(service())
     small.put_slice(endpoint_slice("10.0.0.1"))
     tables = []
-    for found in (small, giant):
+    for found in (small, large):
         rules = RuleSet(NodeConfig(Family.V4, NODE))
         rules.comments = False  # as in a large cluster
         rules.update(found.snapshot(0).records, found)

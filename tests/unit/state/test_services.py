@@ -89,7 +89,7 @@ def test_a_plain_service_has_only_what_it_says() -> None:
     "spec", [{"ip": "None"}, {"ip": ""}, {"ip": None}, {"type": "ExternalName"}]
 )
 def test_headless_and_external_name_services_have_no_ports(spec: dict[str, Any]) -> None:
-    """They are nobody's to proxy, and that is no problem (faults 34)."""
+    """These Services are not proxied, and no problem is reported (faults 34)."""
     assert service_ports(service(**spec)) == ({}, ())
 
 
@@ -192,7 +192,7 @@ def test_load_balancer_addresses_that_count() -> None:
     ],
 )
 def test_source_ranges(ranges: Any, expected: tuple[str, ...], problem: list[str]) -> None:
-    """Blanks and host bits are mended, one range of length zero means everybody (faults 9, 29)."""
+    """Spaces and host bits are removed, and a /0 range allows all clients (faults 9, 29)."""
     obj = service(type="LoadBalancer", loadBalancerSourceRanges=ranges)
 
     assert one(obj).source_ranges == expected
@@ -209,7 +209,7 @@ def test_source_ranges(ranges: Any, expected: tuple[str, ...], problem: list[str
         (["192.0.2.0/24", "bogus"], ["203.0.113.1"], []),  # what can be used restricts
         (["bogus"], [], []),  # there is no way in yet
         (["bogus"], [{"ip": "203.0.113.1", "ipMode": "Proxy"}], []),
-        (["0.0.0.0/0", "bogus"], ["203.0.113.1", "2001:db8::1"], []),  # everybody was meant
+        (["0.0.0.0/0", "bogus"], ["203.0.113.1", "2001:db8::1"], []),  # open on purpose
         (None, ["203.0.113.1"], []),
     ],
 )

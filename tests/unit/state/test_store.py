@@ -195,7 +195,7 @@ def test_forgetting_spares_slices_without_a_service(store: Store) -> None:
 
 
 def test_slices_before_their_service_wait_in_silence(store: Store) -> None:
-    """They wake nobody until the Service exists; then they are there."""
+    """Slices trigger no sync until their Service exists."""
     assert store.put_slice(endpoint_slice("10.0.0.1")).families == set()
     assert changed(store, 0) == []
     assert store.put_service(service()).families == {V4}
@@ -244,7 +244,7 @@ def test_addresses_that_the_configuration_does_not_allow() -> None:
 
 @pytest.mark.parametrize("labels", [{}, {"kubernetes.io/service-name": ""}])
 def test_a_slice_that_loses_its_label_is_gone(store: Store, labels: dict[str, str]) -> None:
-    """Without a Service's name its endpoints count for nobody (faults 34)."""
+    """Without the service-name label, the endpoints belong to no Service (faults 34)."""
     store.put_service(service())
     store.put_slice(endpoint_slice("10.0.0.1"))
     bare = {"namespace": "shop", "name": "web-1", "labels": labels}

@@ -193,7 +193,7 @@ ENDPOINTS = st.lists(
 
 @given(st.sampled_from(sorted(PORTS)), ENDPOINTS)
 def test_what_every_selection_promises(which: str, endpoints: list[Endpoint]) -> None:
-    """Only usable endpoints are chosen, local ones are local, and nobody else is reachable."""
+    """Only usable endpoints are chosen, local ones are local, and no other is reachable."""
     found = select(PORTS[which], endpoints, NODE, ZONE)
 
     assert all(e.ready or (e.serving and e.terminating) for e in found.reachable)

@@ -134,10 +134,10 @@ def test_what_is_no_services_is_left_alone() -> None:
 
 @pytest.mark.parametrize("now", [{"port": 54}, {"protocol": "TCP"}])
 def test_a_flow_to_a_port_that_the_service_has_no_longer(now: dict[str, Any]) -> None:
-    """At the cluster IP it is stale, if it was translated (faults 37).
+    """A translated flow to the cluster IP is stale (faults 37).
 
-    Elsewhere it may be somebody else who translates, and an untranslated flow keeps nobody from
-    anything.
+    At other addresses, another program may have translated the flow. An untranslated flow blocks no
+    traffic.
     """
     spec: dict[str, Any] = {"type": "NodePort", "externalIPs": ["198.51.100.1"]}
     world = World().put("10.0.0.1", ports=[DNS | {"nodePort": 30123}], **spec)

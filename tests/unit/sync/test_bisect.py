@@ -1,4 +1,4 @@
-"""The guilty Service among thousands is found in few tries, and nobody is blamed for nothing."""
+"""Bisection finds a rejected Service among thousands in few tries, without false positives."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MANY = 5_000
 
 
 class Questions:
-    """Something that refuses what it is told to, and counts."""
+    """A stub that rejects sets according to a predicate, and counts the calls."""
 
     def __init__(self, refuses: Callable[[set[int]], bool]) -> None:
         self.asked = 0
@@ -44,12 +44,12 @@ class Questions:
         return rejected_items(range(number), self.accepts)
 
 
-@pytest.mark.parametrize("guilty", [0, 1, 2_499, 2_500, 4_998, 4_999])
-def test_one_among_five_thousand_takes_few_questions(guilty: int) -> None:
+@pytest.mark.parametrize("rejected", [0, 1, 2_499, 2_500, 4_998, 4_999])
+def test_one_among_five_thousand_takes_few_questions(rejected: int) -> None:
     """At most 2 * log2(5,000) + 1 = 25."""
-    questions = Questions(lambda some: guilty in some)
+    questions = Questions(lambda some: rejected in some)
 
-    assert questions.culprits(MANY) == [guilty]
+    assert questions.culprits(MANY) == [rejected]
     assert questions.asked <= 2 * math.log2(MANY) + 1
 
 
@@ -58,11 +58,11 @@ def test_one_among_five_thousand_takes_few_questions(guilty: int) -> None:
 ))  # fmt: skip
 def test_several_are_all_found_and_nobody_else(case: tuple[int, set[int]]) -> None:
     """Each costs at most its own questions, and never more than two for every suspect."""
-    number, guilty = case
-    questions = Questions(lambda some: bool(some & guilty))
+    number, rejected = case
+    questions = Questions(lambda some: bool(some & rejected))
 
-    assert set(questions.culprits(number)) == guilty
-    most = len(guilty) * (2 * math.log2(number) + 1) if number > 1 else 1
+    assert set(questions.culprits(number)) == rejected
+    most = len(rejected) * (2 * math.log2(number) + 1) if number > 1 else 1
     assert questions.asked <= min(most, 2 * number) + 1
 
 
@@ -78,7 +78,7 @@ def test_of_those_guilty_together_one_goes(pact: set[int]) -> None:
 
 
 def test_what_is_refused_for_its_size_is_nobodys_fault() -> None:
-    """In two halves it is accepted, and nobody is blamed."""
+    """The input is accepted in two halves, so no Service is reported."""
     questions = Questions(lambda _some: False)
     questions.accepts(())
 
@@ -95,9 +95,9 @@ class Counting(Kernel):
     It keeps no rules: what five thousand Services cost is their text.
     """
 
-    def __init__(self, guilty: Collection[str], *, names: bool) -> None:
+    def __init__(self, rejected: Collection[str], *, names: bool) -> None:
         self.tries = 0
-        self.guilty = guilty
+        self.rejected = rejected
         self.failing: RestoreErrorKind | None = None
         self.together: tuple[str, ...] = ()
         self._names = names
@@ -108,8 +108,8 @@ class Counting(Kernel):
             raise RestoreError("not now", self.failing, line=None, stderr="not now")
         if self.together and all(one in text for one in self.together):
             raise RestoreError("refused", RestoreErrorKind.INPUT, line=None, stderr="injected")
-        for guilty in self.guilty:
-            before, found, _ = text.partition(guilty)
+        for rejected in self.rejected:
+            before, found, _ = text.partition(rejected)
             if found:
                 line = before.count("\n") + 1 if self._names else None
                 raise RestoreError("refused", RestoreErrorKind.INPUT, line=line, stderr="injected")
@@ -197,7 +197,7 @@ def test_two_that_are_refused_only_together(store: Store) -> None:
 def test_a_want_of_memory_or_a_lock_is_nobodys_fault(
     store: Store, max_chains: int | None, refusal: RestoreErrorKind
 ) -> None:
-    """One restore fails, and the sync with it; nothing is searched for, nobody is set aside."""
+    """One restore fails the sync, without bisection or quarantine."""
     kernel = Counting((), names=False)
     kernel.failing = refusal
     rules = RuleSet(NodeConfig(Family.V4, NODE))
@@ -212,7 +212,7 @@ def test_a_want_of_memory_or_a_lock_is_nobodys_fault(
 
 
 def test_a_want_of_memory_in_the_middle_of_the_search_blames_nobody(store: Store) -> None:
-    """Only what the kernel refused for good counts; the search begins anew with the next sync."""
+    """Only permanent rejections count. The next sync restarts the search."""
     kernel = Counting((SHARED,), names=False)
     rules = RuleSet(NodeConfig(Family.V4, NODE))
     syncer = Syncer(rules, kernel, lambda: 0.0)

@@ -78,7 +78,7 @@ def test_the_first_rules_know_the_node() -> None:
 
 
 def test_a_missing_node_is_told_and_does_not_stop_the_start() -> None:
-    """A list without our Node means that it does not exist; rules are written all the same."""
+    """A list without the agent's Node means that it does not exist. Rules are still written."""
     world = World()
     services, slices, _ = lists(cluster.service())
     world.handle(services, slices, ListReplaced(Kind.NODE, (cluster.node("another"),)))
@@ -88,7 +88,7 @@ def test_a_missing_node_is_told_and_does_not_stop_the_start() -> None:
 
 
 def test_what_rules_depend_on_is_told_even_if_the_node_adds_nothing() -> None:
-    """The addresses of node ports are told before the first sync, changed or not."""
+    """Node port addresses are reported before the first sync, even if they are unchanged."""
     world = World(ips=("192.0.2.10",), node_port_addresses=("192.0.2.0/24",))
     world.list_all()
     views = {view.family: view.node_port_ips for (view,) in world.notes.of(NodeViewChanged)}
@@ -116,7 +116,7 @@ def test_noise_wakes_nobody() -> None:
     world = World()
     world.list_all(cluster.service(), cluster.endpoint_slice("10.0.0.1"))
     told = len(world.notes.of(SyncRequested))
-    noise = {"control-plane.alpha.kubernetes.io/leader": "somebody"}
+    noise = {"control-plane.alpha.kubernetes.io/leader": "node-b"}
     world.handle(upsert(annotate(cluster.endpoint_slice("10.0.0.1"), noise)))
 
     assert len(world.notes.of(SyncRequested)) == told
@@ -262,7 +262,7 @@ def test_another_zone_of_the_node_is_a_full_sync() -> None:
 
 
 def test_a_node_that_is_deleted_and_comes_back_is_told() -> None:
-    """Deletion of our Node, and of no other, is told once; so is its return."""
+    """Deletion and recreation are each reported once, and only for the agent's Node."""
     world = World()
     world.list_all()
     other = Deleted(Kind.NODE, Key("", "another"))

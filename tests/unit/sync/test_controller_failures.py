@@ -181,7 +181,7 @@ def trigger(obj: EndpointSlice, seconds: float) -> EndpointSlice:
 
 
 def test_latency_is_measured_from_the_first_change_to_acceptance() -> None:
-    """Trigger times wait through failures, and are told once, with the sync that worked."""
+    """Trigger times stay pending during failures. The successful sync reports them once."""
     world = World()
     world.list_all(cluster.service())
     world.kernels[V4].fail_next(1)
@@ -283,7 +283,7 @@ def test_flows_wait_for_the_rules() -> None:
 
 
 def test_health_check_ports_follow_accepted_syncs() -> None:
-    """A Local load balancer's port is told with the local ready endpoints, to zero and away."""
+    """A health check port is reported with its ready local endpoints until it is removed."""
     world = World()
     service = cluster.service(
         type="LoadBalancer",

@@ -281,9 +281,9 @@ def test_the_guard_stays_when_localhost_is_no_longer_wanted() -> None:
 
 
 def test_a_missing_jump_comes_back_in_its_place(world: World) -> None:
-    """All jumps of its chain are put in anew at one instant, so their order is as it was.
+    """All jumps of the chain are replaced atomically, which preserves their order.
 
-    Foreign rules keep theirs, also one with the same target, and no chain but this one is touched.
+    Foreign rules keep their order, even with the same target. No other chain changes.
     """
     jump = '-m comment --comment "kubernetes forwarding rules" -j KUBE-FORWARD'
     foreign = ["-p udp -j ACCEPT", "-p tcp -j KUBE-FORWARD"]
@@ -372,7 +372,7 @@ def test_to_zero_and_back_while_restores_fail(world: World) -> None:
 
 @pytest.mark.parametrize("max_chains", [None, 1])
 def test_chains_that_others_deleted_before_a_partial_sync(max_chains: int | None) -> None:
-    """That is nobody's fault: no Service is set aside, and a full sync follows (faults 11)."""
+    """No Service is quarantined, and a full sync follows (faults 11)."""
     world = World(max_chains=max_chains)
     world.several(3)
     world.sync()
@@ -416,8 +416,10 @@ GUILTY = {
 def test_one_service_at_fault_costs_only_itself(
     where: str, names: str, max_chains: int | None
 ) -> None:
-    """Whether the tool names a line or only says that it failed, and in whichever chain the line
-    stands: the Service is found and set aside, and all others are programmed."""
+    """The rejected Service is quarantined, and all other Services are programmed.
+
+    This holds for a rule in any chain, whether or not the tool reports the line.
+    """
     world = World(max_chains=max_chains)
     world.several(5)
     if where == "its refusal":
@@ -515,7 +517,7 @@ def test_what_is_set_aside_is_tried_again_when_its_time_has_come() -> None:
 
 
 def test_what_is_set_aside_is_tried_again_when_it_changes() -> None:
-    """A Service that was mended does not wait."""
+    """A corrected Service is retried immediately."""
     world = World()
     world.several(2)
     world.kernel.refuse(r"-d 10\.96\.0\.2 ")

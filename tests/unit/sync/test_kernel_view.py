@@ -90,7 +90,7 @@ def test_jumps_in_another_order_are_put_right_in_one_transaction(backend: str) -
 
 @pytest.mark.parametrize("backend", ["legacy", "nft"])
 def test_jumps_are_put_right_wherever_they_are_seen(backend: str) -> None:
-    """One that is there twice, some that are gone, and a chain with a rule of somebody else's."""
+    """Covers a duplicate jump, missing jumps, and a chain with another program's rule."""
     kernel = FakeKernel(backend=backend)
     syncer, store = made(kernel)
     syncer.sync(store)

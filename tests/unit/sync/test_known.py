@@ -94,7 +94,7 @@ def test_only_hashes_are_read_after_a_sync() -> None:
 
 
 def test_the_whole_table_is_read_once_if_others_wrote_during_the_sync() -> None:
-    """Nobody knows whose rules the hashes stand for, so all rules are compared."""
+    """The hashes may include another program's changes, so all rules are compared."""
     world = World(learns=False)
 
     # The nat table; chains of the filter table and built-in chains are few, and read one by one.

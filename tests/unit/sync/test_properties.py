@@ -277,8 +277,8 @@ class World:
             refused = set(found) <= {REFUSED, DROPPED}
             if self.failed and refused and not (translated(was) and translated(will)):
                 continue
-            # In parts, a Service's own chains come before its portals: it may be met by an old
-            # address with its new endpoints, but always with a whole lottery.
+            # A sync in parts writes a Service's chains before its dispatch rules. An old address
+            # may reach the new endpoints, but always a complete set of them.
             whole = [
                 fate_
                 for fates_ in (self.before, self.after)
@@ -379,8 +379,11 @@ def test_any_history_ends_like_one_full_sync(
 def test_whatever_the_kernel_refuses_of_one_service_costs_no_other(
     setup: Setup, rounds: list[list[tuple[str, Any]]], bad: str, blamed: str, what: str
 ) -> None:
-    """Any of its lines, named or not, at any time: at the latest the second attempt goes in, the
-    Service is set aside if it has such a line, and all others work as if nothing was."""
+    """If any rule of a Service is rejected, the second attempt succeeds at the latest.
+
+    The Service is quarantined if it has such a rule, whether or not the tool reports the line.
+    Other Services are unaffected.
+    """
     with setup.limits():
         world = World(setup)
         world.kernel.on_commit = lambda _table: None

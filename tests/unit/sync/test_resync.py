@@ -92,7 +92,7 @@ def test_rules_that_are_right_are_not_written(world: World) -> None:
     ],
 )
 def test_what_is_wrong_is_written_alone(world: World, damage: str, written: str) -> None:
-    """Whatever somebody did to one chain, a full sync rights that one."""
+    """A full sync rewrites only the chain that another program changed."""
     before = world.tables()
     world.kernel.tamper("nat", damage)
     _, sent = world.full()
@@ -119,7 +119,7 @@ def test_a_changed_service_is_written_with_its_full_sync(world: World) -> None:
 
 @pytest.mark.parametrize("names", ["own", "commit"])
 def test_a_refusal_in_between_loses_nothing(world: World, names: str) -> None:
-    """A Service that is refused is set aside with its rule in a dispatch chain that was right."""
+    """A rejected Service is quarantined, including its rule in an unchanged dispatch chain."""
     world.kernel.tamper("nat", f"-A {SVC} -j ACCEPT")
     world.kernel.refuse("shop/web:http -> ", names=names)
     outcome, _ = world.full()
@@ -176,7 +176,7 @@ def test_branches_that_are_right_are_not_written(forest: World) -> None:
 
 
 def test_a_refused_branch_is_left_to_the_switch(forest: World) -> None:
-    """There the Service at fault is found; it is set aside, and all others are programmed."""
+    """The switch finds and quarantines the rejected Service, and programs all other Services."""
     forest.kernel.refuse(r"-d 10\.96\.0\.2 --dport 80 -j KUBE-SVC")
     outcome, _ = forest.full()
 
