@@ -71,7 +71,7 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
                 judge, lambda: cpu_ms.extend(bed.call(rounds, count, others=others)), scale.again
             )
 
-        yield from figures("nobody else writes", _ROUNDS, others=False)
+        yield from figures("no other writer", _ROUNDS, others=False)
         yield from figures("others write, first lap", _LAP, others=True)
         yield from figures("others write", _ROUNDS, others=True)
         AGAIN[scale.services].append(sync(full=True))

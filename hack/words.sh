@@ -8,10 +8,7 @@ words+='|\b[Ll]ooking commands\b|\b[Ss]et aside\b'
 words+='|\b[Ss]trangers?\b|\b[Gg]iants?\b|\b[Gg]uilty\b|\b[Aa]miss\b'
 texts=(README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md Makefile Dockerfile docs deploy agent hack .github bench e2e tests)
 recorded=(':!e2e/data' ':!tests/data' ':!tests/parity/recorded')
-exempt=(':!hack/words.sh' ':!tests/unit/rules/test_dispatch.py')
-# The name of a benchmark row. It is unchanged so that results remain comparable.
-row='"nobody else writes"'
-if git grep --untracked -nE -e "$words" --and --not -e "$row" -- "${texts[@]}" "${recorded[@]}" "${exempt[@]}"; then
+if git grep --untracked -nE "$words" -- "${texts[@]}" "${recorded[@]}" ':!hack/words.sh'; then
   echo "Replace these words, for example: reported, invalid, the same, repair, again, random selection, quarantined." >&2
   exit 1
 fi

@@ -161,7 +161,7 @@ def test_branches_go_and_come_back() -> None:
 
 
 def test_a_tree_by_port() -> None:
-    """Rules without an address are told apart by port, and stand behind those with one."""
+    """Rules without an address are split by port, and follow those with one."""
     found = tree(DispatchChain.NODEPORTS, *(("", 30000 + n) for n in range(33)))
     found.put(owner("x"), (portal("x", place=DispatchChain.NODEPORTS),))
 
