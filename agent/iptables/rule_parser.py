@@ -114,10 +114,22 @@ def parse_canonical(text: str) -> Rule | None:
 def equal(first: Iterable[str], second: Iterable[str]) -> bool:
     """Return whether two lists of rules have the same meaning. Invalid text is equal to nothing."""
     left, right = list(first), list(second)
-    return len(left) == len(right) and all(
-        text == other
-        or ((rule := parse_canonical(text)) is not None and rule == parse_canonical(other))
-        for text, other in zip(left, right, strict=True)
+    return len(left) == len(right) and all(map(_is_same_rule, left, right))
+
+
+def _is_same_rule(text: str, other: str) -> bool:
+    # Most rules of a table have one of a few lists of matches, and differ only in their target.
+    matches, _, target = text.partition(" -j ")
+    other_matches, _, other_target = other.partition(" -j ")
+    if target and target == other_target and _means_the_same(matches, other_matches):
+        return True
+    return _means_the_same(text, other)
+
+
+@functools.lru_cache(maxsize=1024)
+def _means_the_same(text: str, other: str) -> bool:
+    return text == other or (
+        (rule := parse_canonical(text)) is not None and rule == parse_canonical(other)
     )
 
 

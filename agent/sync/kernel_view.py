@@ -46,7 +46,9 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     view = KernelView({}, {}, {})
     for table, chains in tables.items():
         view.chains.update(((table, name), None) for name in chains if name.startswith("KUBE-"))
-    if chain_names.CANARY in kernel.chains("mangle"):
+    # On nft, one hash takes less time than the names, which the kernel lists for all tables.
+    mangle = kernel.hashes("mangle", [chain_names.CANARY])
+    if chain_names.CANARY in (kernel.chains("mangle") if mangle is None else mangle):
         view.chains["mangle", chain_names.CANARY] = ()
     desired = rules.tables()
     for table, chains in tables.items():

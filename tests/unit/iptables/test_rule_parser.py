@@ -424,6 +424,7 @@ def test_the_tools_say_the_same_in_other_words(ours: str, theirs: str) -> None:
         ("-m recent --name K --set -j A", "-m recent --update --name K -j A"),
         ("-m recent --name K --set -j A", "-m recent --set --name K --rdest -j A"),
         ("-i cali+ -j A", "-i cali -j A"),
+        ('-m comment --comment "a  b -j A" -j A', '-m comment --comment "a b -j A" -j A'),
         ("-m comment --comment a -j A", "-m comment --comment b -j A"),
         ("-m conntrack --ctstate NEW -j A", "-m conntrack ! --ctstate NEW -j A"),
         ("-j DNAT --to-destination 10.0.0.1:80", "-j DNAT --to-destination 10.0.0.1:81"),
