@@ -15,11 +15,9 @@ import click
 import msgspec
 
 from agent.cli.common import BLIND, Failure, backend_option, family_option
-from agent.inspect.kernel_settings import KernelQueries
 from agent.inspect.nft_ruleset import NftRuleset, NftTable
 from agent.inspect.nft_services import TABLES as SERVICE_TABLES
 from agent.inspect.nft_services import index_services, service_table
-from agent.inspect.packet import Host
 from agent.inspect.rule_index import RuleIndex
 from agent.inspect.tables import Tables, read_tables
 from agent.inspect.tracer import TooLongError
@@ -27,20 +25,15 @@ from agent.iptables.dump_formats import read_attached, without_surroundings
 from agent.iptables.tokenizer import ParseError
 from agent.kernel.backend_choice import Backend, choose, installed
 from agent.kernel.errors import HostError, KernelError, ToolMissingError
-from agent.kernel.interface_addresses import list_addresses
-from agent.kernel.kernel_queries import THIS_KERNEL
-from agent.kernel.leftovers import KUBE_PROXY_TABLE, IptablesLeftovers, KernelLeftovers
+from agent.kernel.leftovers import KUBE_PROXY_TABLE
 from agent.kernel.nft_reader import is_ruleset, parse_ruleset, read_ruleset
 from agent.kernel.nftables_netlink import has_table
-from agent.kernel.routes import interface_towards, source_towards
 from agent.kernel.save_by_chain import UNREADABLE
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.kernel.sysctl import ROUTE_LOCALNET, TCP_BE_LIBERAL, is_settable, read_int
 from agent.nftables.chains import TABLE
 from agent.rules import chain_names
 from agent.state.model import Family
 from agent.sync.kernel_interface import ReadError
-from agent.sync.takeover import LeftoverError
 from agent.text import counted
 
 if TYPE_CHECKING:
@@ -89,21 +82,6 @@ class ActualTables(msgspec.Struct, frozen=True):
     def family(self) -> Family:
         """The IP family."""
         return self.index.tables.family
-
-
-class NodeFacts(msgspec.Struct, frozen=True):
-    """Addresses, routes and sysctls of the node, which are mostly unknown for a file.
-
-    ``localnet``: route_localnet is set, or can be. ``live``: it is this node.
-    ``kernel`` is None for a file.
-    """
-
-    host: Host
-    cidrs: tuple[str, ...] = ()
-    tcp_be_liberal: bool | None = None
-    localnet: bool = True
-    live: bool = False
-    kernel: KernelQueries | None = None
 
 
 class TableSelection(msgspec.Struct, frozen=True):
@@ -371,52 +349,3 @@ def chosen_tool(options: TableSelection, runner: Runner) -> Tool | None:
     if tool is None:
         raise HostError("no iptables is installed")
     return tool
-
-
-def find_leftovers(
-    options: TableSelection, mode: str = "iptables"
-) -> tuple[list[tuple[Family, str]], str]:
-    """Return what proxy modes other than this one left in the kernel, and a warning if any."""
-    if options.file:
-        return [], ""
-    runner = SubprocessRunner()
-    leftovers: list[tuple[Family, str]] = []
-    try:
-        for family in options.families:
-            of_family = (
-                KernelLeftovers(family, (), runner)
-                if mode == "iptables"
-                else IptablesLeftovers(family, runner)
-            )
-            leftovers += ((family, name) for name in sorted(of_family.find()))
-    except LeftoverError as error:
-        return leftovers, str(error)
-    return leftovers, ""
-
-
-def this_node(options: TableSelection) -> NodeFacts:
-    """Return the facts about this node; for a file, only the given addresses.
-
-    Raises:
-        InspectionError: its addresses cannot be listed.
-    """
-    if options.file:
-        return NodeFacts(Host(_without_prefixes(options.addresses)), options.addresses)
-    try:
-        cidrs = (*list_addresses(), *options.addresses)
-    except KernelError as error:
-        raise InspectionError(str(error)) from error
-    liberal = read_int(TCP_BE_LIBERAL)
-    return NodeFacts(
-        Host(_without_prefixes(cidrs), interface_towards, source_towards),
-        cidrs,
-        None if liberal is None else bool(liberal),
-        # A container without privileges cannot set it, and its agent writes rules without it.
-        is_settable(ROUTE_LOCALNET, 1),
-        live=True,
-        kernel=THIS_KERNEL,
-    )
-
-
-def _without_prefixes(cidrs: Sequence[str]) -> frozenset[str]:
-    return frozenset(cidr.partition("/")[0] for cidr in cidrs)

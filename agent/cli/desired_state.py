@@ -16,7 +16,6 @@ from agent.cli.actual_state import (
     ActualTables,
     InspectionError,
     NoAnswerError,
-    NodeFacts,
     TableSelection,
     read_actual,
 )
@@ -37,6 +36,7 @@ from agent.state.node import KernelFacts, NodeInfo, node_info, node_port_ips, no
 from agent.state.store import Store
 
 if TYPE_CHECKING:
+    from agent.cli.node_facts import NodeFacts
     from agent.state.model import Family, NodeConfig
 
 #: Seconds that the API server has for each list, and seconds until a note says that it is slow.

@@ -14,11 +14,9 @@ from agent.cli.actual_state import (
     ActualTables,
     InspectionError,
     NoAnswerError,
-    NodeFacts,
     TableSelection,
     read_actual,
     table_options,
-    this_node,
     with_nftables_services,
 )
 from agent.cli.common import (
@@ -38,6 +36,7 @@ from agent.cli.explain_hints import (
     hints_for_sender,
     unknown_target,
 )
+from agent.cli.node_facts import NodeFacts, this_node
 from agent.config.loader import settings_options
 from agent.inspect.explain_target import (
     ExplainTarget,

@@ -11,10 +11,8 @@ import msgspec
 from agent.cli.actual_state import (
     InspectionError,
     TableSelection,
-    find_leftovers,
     read_actual,
     table_options,
-    this_node,
 )
 from agent.cli.common import (
     COMPARED,
@@ -33,6 +31,7 @@ from agent.cli.desired_state import (
     node_warning,
     read_objects,
 )
+from agent.cli.node_facts import find_leftovers, this_node
 from agent.config.loader import settings_options
 from agent.inspect.diff import ChangeType, diff
 from agent.inspect.diff_summary import SHARED, Group, group_by_service
@@ -46,8 +45,8 @@ from agent.text import counted, indented
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.cli.actual_state import NodeFacts
     from agent.cli.desired_state import Objects
+    from agent.cli.node_facts import NodeFacts
     from agent.config.loader import LoadedConfig
     from agent.config.settings import Config
 

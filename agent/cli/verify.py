@@ -13,10 +13,8 @@ import msgspec
 
 from agent.cli.actual_state import (
     TableSelection,
-    find_leftovers,
     has_service_table,
     table_options,
-    this_node,
     with_nftables_services,
 )
 from agent.cli.common import (
@@ -37,6 +35,7 @@ from agent.cli.desired_state import (
     node_warning,
     read_actual_and_desired,
 )
+from agent.cli.node_facts import find_leftovers, this_node
 from agent.config.loader import settings_options
 from agent.inspect.check_destinations import check_destinations
 from agent.inspect.check_foreign_rules import check_firewalls
@@ -65,8 +64,9 @@ from agent.text import counted, indented
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from agent.cli.actual_state import ActualTables, NodeFacts
+    from agent.cli.actual_state import ActualTables
     from agent.cli.desired_state import Objects
+    from agent.cli.node_facts import NodeFacts
     from agent.config.loader import LoadedConfig
     from agent.config.settings import Config
     from agent.inspect.kernel_settings import KernelQueries
