@@ -30,7 +30,7 @@ NFTABLES_PROXIES = (NFTABLES, KUBE_PROXY) if PROGRAM else (NFTABLES,)
 
 
 class KubeProxy(RunningAgent):
-    """A kube-proxy in mode ``iptables`` or ``nftables``; its rules stay when it stops."""
+    """A kube-proxy in any of its modes; its rules stay when it stops."""
 
     def __init__(
         self,
@@ -40,6 +40,8 @@ class KubeProxy(RunningAgent):
         folder: Path,
         mode: str = "iptables",
     ) -> None:
+        # The ipvs mode has no partial syncs, and no metric for full ones.
+        self._sync_metric = "kubeproxy_sync" if mode == "ipvs" else "kubeproxy_sync_full"
         folder /= "kube-proxy"
         folder.mkdir()
         super().__init__(
@@ -87,6 +89,6 @@ class KubeProxy(RunningAgent):
         counts = [
             float(line.rpartition(" ")[2])
             for line in text.splitlines()
-            if line.startswith("kubeproxy_sync_full_proxy_rules_duration_seconds_count")
+            if line.startswith(f"{self._sync_metric}_proxy_rules_duration_seconds_count")
         ]
         return len(counts) == 2 and all(counts)

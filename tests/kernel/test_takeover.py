@@ -7,7 +7,9 @@ ONENTH_KUBE_PROXY names the program. Otherwise the recorded states of ``tests/pa
 from __future__ import annotations
 
 import contextlib
+import shutil
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
@@ -29,11 +31,11 @@ from tests.kernel.running import (
     until,
 )
 from tests.kernel.shapes import OTHER_NODE, endpoint, endpoint_slice, port, service
+from tests.kernel.test_leftovers import sets_and_interfaces
 from tests.parity.case import UNORDERED
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
     from agent.testbed.namespaces import LoadClient
     from tests.fakes.apiserver import FakeAPIServer
@@ -42,6 +44,10 @@ pytestmark = [
     pytest.mark.skipif(not PROGRAM, reason="ONENTH_KUBE_PROXY does not name a kube-proxy program"),
     pytest.mark.timeout(180),
 ]
+needs_ipvs = pytest.mark.skipif(
+    not (Path("/proc/net/ip_vs").exists() and shutil.which("ipset") and shutil.which("ipvsadm")),
+    reason="needs the kernel module ip_vs, and the programs ipset and ipvsadm",
+)
 A, B, LOCAL, UDP = "10.97.0.1", "fd00:97::1", "10.97.0.2", "10.97.0.3"
 NODE_PORT = 30001
 #: Number of new connections while the proxies change.
@@ -171,8 +177,54 @@ def test_take_over_from_nftables_mode(tmp_path: Path, backend: str) -> None:
     assert (fresh.answered, fresh.failures) == (NEW, {})
 
 
+@needs_ipvs
+@pytest.mark.parametrize("backend", [*BACKENDS, NFTABLES])
+def test_take_over_from_ipvs_mode(tmp_path: Path, backend: str) -> None:
+    """No connection fails while the virtual servers still have connections."""
+    with Testbed(pods=3, remote_pods=1) as bed, serve_api(bed.node) as api:
+        bed.serve(protocols=["tcp", "udp"])
+        put_services(api, bed)
+        proxy = KubeProxy(bed, api, backend.replace(NFTABLES, "nft"), tmp_path, mode="ipvs")
+        flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS))
+        agent = RunningAgent(bed.node, tmp_path, api, *flags, backend=backend)
+        proxy.start()
+        with connections(bed) as (established, stream):
+            proxy.stop()
+            agent.start()
+            answered, fresh = established.ask(), stream.tally()
+        agent.stop()
+
+    assert agent.logged("cannot remove leftovers of kube-proxy, retrying") == []
+    assert (answered.answered, answered.failures) == (90, {})
+    assert (fresh.answered, fresh.failures) == (NEW, {})
+
+
+@needs_ipvs
+@pytest.mark.parametrize("backend", [*BACKENDS, NFTABLES])
+def test_virtual_servers_without_connections_are_deleted(tmp_path: Path, backend: str) -> None:
+    """The IP sets and the interface are deleted with them. Another program's server stays."""
+    with Testbed(pods=3, remote_pods=1) as bed, serve_api(bed.node) as api:
+        put_services(api, bed)
+        proxy = KubeProxy(bed, api, backend.replace(NFTABLES, "nft"), tmp_path, mode="ipvs")
+        proxy.start().stop()
+        bed.node.run(["ipvsadm", "--add-service", "--tcp-service", "192.0.2.1:80", "-s", "rr"])
+        agent = RunningAgent(bed.node, tmp_path, api, backend=backend).start()
+        agent.wait_logged("removed leftovers of kube-proxy", family="IPv6")
+        agent.stop()
+        servers = bed.node.run(["ipvsadm", "--save", "--numeric"]).stdout
+
+        assert servers == "-A -t 192.0.2.1:80 -s rr\n", agent.story()
+        assert bed.node.call(sets_and_interfaces) == (set(), False)
+
+
 @pytest.mark.parametrize(
-    ("backend", "mode"), [("nft", "nftables"), ("legacy", "nftables"), ("legacy", "iptables")]
+    ("backend", "mode"),
+    [
+        ("nft", "nftables"),
+        ("legacy", "nftables"),
+        ("legacy", "iptables"),
+        pytest.param("nft", "ipvs", marks=needs_ipvs),
+    ],
 )
 def test_hand_back_by_way_of_nftables_mode(tmp_path: Path, backend: str, mode: str) -> None:
     """No connection fails if onenth changes to its own nftables mode first.
