@@ -26,11 +26,6 @@ NOT_RUN = {
     "make bench": "needs an idle machine for minutes",
     "make bench-quick": "needs an idle machine",
     "modprobe *": "changes the kernel of the machine, also from a node of kind",
-    "minikube start *": "needs minikube and its images",
-    "minikube image load *": "needs a minikube cluster",
-    "minikube ssh *": "needs a minikube cluster",
-    "minikube delete": "needs a minikube cluster",
-    "kubectl apply -k deploy/overlays/minikube": "needs a minikube cluster",
 }
 #: Commands that tests/kernel/test_try.py and test_demo.py run.
 RUN_ELSEWHERE = ("hack/try.sh", "ip netns exec onenth-try", "onenth demo")

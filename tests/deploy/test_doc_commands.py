@@ -8,20 +8,21 @@ import subprocess
 import pytest
 
 from agent import __version__
-from e2e.test_documented import DOCUMENTED, SCENARIOS, steps
+from e2e.reader import DOCUMENTED, steps
+from e2e.test_documented import KIND_SCENARIOS, MINIKUBE_SCENARIOS
 from hack.render import ROOT
 from tests.doc_commands import COMMANDS, NOT_RUN, find_command, is_run
 
 
 def test_each_command_is_executed_or_has_a_reason() -> None:
     """A new command needs a step in e2e/test_documented.py, or an entry in NOT_RUN."""
-    on_kind = {
+    on_cluster = {
         command
-        for scenario in SCENARIOS
-        for method, command, _ in steps(scenario)
+        for script in (*KIND_SCENARIOS.values(), *MINIKUBE_SCENARIOS.values())
+        for method, command, _ in steps(script)
         if method in DOCUMENTED
     }
-    remaining = {command for command in COMMANDS if not is_run(command)} - on_kind
+    remaining = {command for command in COMMANDS if not is_run(command)} - on_cluster
     assert remaining == set(map(find_command, NOT_RUN))
 
 
