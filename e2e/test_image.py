@@ -287,3 +287,29 @@ def test_its_health_check_passes_and_it_stops_at_once(
     docker("stop", "--time", "20", container)
     assert time.monotonic() - began < 5
     assert docker.inspect(container)["State"]["ExitCode"] == 0
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_the_nft_of_the_host_reads_the_rules(docker: Docker, container: str, folder: Path) -> None:
+    """Some sets of the image's nft crash an older one, such as that of Debian 12 or kube-proxy."""
+    all_kinds_of_sets = """
+status: {loadBalancer: {ingress: [{ip: 203.0.113.1}]}}
+spec:
+  type: LoadBalancer
+  loadBalancerSourceRanges: [192.0.2.0/24, 198.51.100.0/24]
+  sessionAffinity: ClientIP"""
+    (folder / "web.yaml").write_text(_MANIFEST.replace("\nspec:", all_kinds_of_sets), "utf-8")
+    docker(
+        "run", "--detach", "--name", container, "--network", "none", *_RIGHTS,
+        "--volume", f"{folder}:/manifests:ro", IMAGE,
+        "run", "--manifests", "/manifests", "--proxy-mode", "nftables",
+    )  # fmt: skip
+    wait_for(
+        "rules", lambda: docker("exec", container, "onenth", "status", "--probe", "readyz") or True
+    )
+    process = docker.inspect(container)["State"]["Pid"]
+
+    rules = run("nsenter", "--net", f"--target={process}", "nft", "list", "ruleset").stdout
+
+    assert "set endpoint-default/web/tcp//10.244.0.5/8080" in rules
+    assert "saddr != { 192.0.2.0/24, 198.51.100.0/24 }" in rules

@@ -60,21 +60,21 @@ def ip_keyword(family: Family) -> str:
     return "ip" if family is Family.V4 else "ip6"
 
 
-def address_type(family: Family) -> str:
-    """Return nft's type of the family's addresses."""
-    return "ipv4_addr" if family is Family.V4 else "ipv6_addr"
-
-
 def declarations(family: Family) -> dict[str, str]:
-    """Return the declarations of the sets and maps that always exist, by name."""
-    ip, address = ip_keyword(family), address_type(family)
-    service, node_port = f"{address} . inet_proto . inet_service", "inet_proto . inet_service"
+    """Return the declarations of the sets and maps that always exist, by name.
+
+    All sets use ``typeof``. If nft 1.1.3 writes a set with ``type``, or an anonymous map, an older
+    nft on the same node crashes, such as the host's or kube-proxy's (kubernetes/kubernetes#136786).
+    """
+    ip = ip_keyword(family)
+    node_port = "meta l4proto . tcp dport"  # also for UDP and SCTP
+    service = f"{ip} daddr . {node_port}"
     declared = {
-        CLUSTER_IPS: f"set {CLUSTER_IPS} {{ type {address} ; }}",
-        NODE_PORT_IPS: f"set {NODE_PORT_IPS} {{ type {address} ; }}",
-        HAIRPIN: f"set {HAIRPIN} {{ type {address} . {address} ; }}",
+        CLUSTER_IPS: f"set {CLUSTER_IPS} {{ typeof {ip} daddr ; }}",
+        NODE_PORT_IPS: f"set {NODE_PORT_IPS} {{ typeof {ip} daddr ; }}",
+        HAIRPIN: f"set {HAIRPIN} {{ typeof {ip} saddr . {ip} daddr ; }}",
         **{
-            name: f"map {name} {{ type {key} : verdict ; }}"
+            name: f"map {name} {{ typeof {key} : verdict ; }}"
             for name, key in (
                 (SERVICES, service),
                 (NODE_PORTS, node_port),

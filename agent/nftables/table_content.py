@@ -218,7 +218,7 @@ class _Commands:
 
     def __init__(self, node: NodeConfig) -> None:
         self.table = f"{ip_keyword(node.family)} {TABLE}"
-        self._address = chains.address_type(node.family)
+        self._ip = chains.ip_keyword(node.family)
         self._lines: list[str] = []
 
     def add(self, line: str) -> None:
@@ -246,7 +246,7 @@ class _Commands:
         """Create sets and chains, and write rules and elements that the old content lacks."""
         for name in new.clients.keys() - old.clients.keys():
             # The kernel's own limit is 65,535 clients. With a size, it allocates 2 MB in advance.
-            self.declare(f"set {name} {{ type {self._address} ; flags dynamic,timeout ; }}")
+            self.declare(f"set {name} {{ typeof {self._ip} saddr ; flags dynamic,timeout ; }}")
         written = {
             name: chain for name, chain in new.chains.items() if old.chains.get(name) != chain
         }
