@@ -25,7 +25,7 @@ HERE = Path(__file__).parent
 #: The run order of the test modules. Modules that disrupt the cluster come last.
 ORDER = (
     "test_documented", "test_image", "test_services", "test_policies", "test_rollout", "test_agent",
-    "test_outage", "test_takeover", "test_node", "test_monitoring",
+    "test_outage", "test_takeover", "test_node", "test_monitoring", "test_documented_host",
 )  # fmt: skip
 PROVIDERS = ("local", "kind", "minikube", "external")
 
@@ -40,6 +40,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--ip-family", choices=("ipv4", "ipv6", "dual"), default="dual", help="of a kind cluster"
     )
+    group.addoption("--host-commands", action="store_true", help="run test_documented_host.py")
     group.addoption("--keep-cluster", action="store_true", help="leave it there at the end")
     group.addoption("--outage-seconds", type=float, default=60.0, help="without an API server")
     group.addoption(

@@ -1,7 +1,8 @@
 """The commands that README.md and docs/ print.
 
 Those of onenth, and programs that only read, are run in ``tests/kernel/test_doc_commands.py``.
-Those that need a cluster are run in ``e2e/test_documented.py``. ``NOT_RUN`` lists all others.
+Those that need a cluster are run in ``e2e/test_documented.py``, and all others in
+``e2e/test_documented_host.py``.
 """
 
 from __future__ import annotations
@@ -19,14 +20,6 @@ _PROGRAMS = (
     "kubectl", "helm", "make", "docker", "kind", "minikube", "kubeadm", "apt", "python3", "ln",
     "cp", "systemctl", "modprobe",
 )  # fmt: skip
-#: Commands that no test executes, and why. Each pattern selects one command.
-NOT_RUN = {
-    "make test": "runs the tests; CI runs it",
-    "make audit": "needs a database on the internet; the GitHub workflow runs it",
-    "make bench": "needs an idle machine for minutes",
-    "make bench-quick": "needs an idle machine",
-    "modprobe *": "changes the kernel of the machine, also from a node of kind",
-}
 #: Commands that tests/kernel/test_try.py and test_demo.py run.
 RUN_ELSEWHERE = ("hack/try.sh", "ip netns exec onenth-try", "onenth demo")
 #: A usage line, or a part of a command.

@@ -1,4 +1,4 @@
-"""Each documented command is executed by a test, or is listed with a reason."""
+"""Each documented command is executed by a test."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ import pytest
 from agent import __version__
 from e2e.reader import DOCUMENTED, steps
 from e2e.test_documented import KIND_SCENARIOS, MINIKUBE_SCENARIOS
+from e2e.test_documented_host import HOST_COMMANDS
 from hack.render import ROOT
-from tests.doc_commands import COMMANDS, NOT_RUN, find_command, is_run
+from tests.doc_commands import COMMANDS, find_command, is_run
 
 
-def test_each_command_is_executed_or_has_a_reason() -> None:
-    """A new command needs a step in e2e/test_documented.py, or an entry in NOT_RUN."""
+def test_each_command_is_executed() -> None:
+    """A new command needs a step in e2e/test_documented.py, or an entry in HOST_COMMANDS."""
     on_cluster = {
         command
         for script in (*KIND_SCENARIOS.values(), *MINIKUBE_SCENARIOS.values())
@@ -23,7 +24,7 @@ def test_each_command_is_executed_or_has_a_reason() -> None:
         if method in DOCUMENTED
     }
     remaining = {command for command in COMMANDS if not is_run(command)} - on_cluster
-    assert remaining == set(map(find_command, NOT_RUN))
+    assert remaining == set(map(find_command, HOST_COMMANDS))
 
 
 @pytest.mark.parametrize("command", [command for command in COMMANDS if command[:5] == "make "])

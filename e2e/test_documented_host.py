@@ -1,0 +1,36 @@
+"""The commands of README.md and docs/ that take long, need the internet or load kernel modules."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from e2e.docker import ROOT
+from e2e.shell import run
+from tests.doc_commands import find_command
+
+#: A pattern that selects a command, and a regular expression for its output.
+HOST_COMMANDS = {
+    "modprobe *": r"\A\Z",
+    "make audit": "No known vulnerabilities found",
+    "make test": r"\d+ passed",
+    "make bench-quick": r"\d+ missed, \d+ s; wrote",
+    "make bench": r"\d+ missed, \d+ s; wrote",
+}
+_SECONDS = 1800
+
+
+@pytest.mark.timeout(_SECONDS)
+@pytest.mark.parametrize("pattern", HOST_COMMANDS)
+def test_the_command_works(pytestconfig: pytest.Config, pattern: str) -> None:
+    """Each command succeeds. A benchmark only has to finish, since its times depend on the load."""
+    if not pytestconfig.getoption("--host-commands"):
+        pytest.skip("needs --host-commands")
+    # make passes the arguments of 'make e2e' on in these variables.
+    argv = "env", "-u", "MAKEFLAGS", "-u", "PYTEST_ARGS", *find_command(pattern).split()
+
+    result = run(*argv, cwd=ROOT, timeout=_SECONDS, check="bench" not in pattern)
+
+    print(result.stdout)  # noqa: T201  shown after a failure, and with -s
+    assert re.search(HOST_COMMANDS[pattern], result.stdout + result.stderr), result.stderr
