@@ -28,9 +28,10 @@ demo: ## show onenth in a small cluster of network namespaces (BACKEND=legacy|nf
 	@hack/setup.sh run
 	@$(BIN)/onenth demo --backend $(BACKEND)
 
+# Three processes keep two cores busy, because many tests wait for an agent.
 test: ## run all tests; as root also those with real rules and packets
 	@hack/setup.sh test
-	@$(BIN)/python -m pytest -n 2 --dist worksteal $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest -n 3 --dist worksteal $(PYTEST_ARGS)
 
 kill: ## kill the agent in the middle of 200 full syncs, with traffic (KILLS; root)
 	@hack/setup.sh test
