@@ -302,11 +302,9 @@ spec:
     docker(
         "run", "--detach", "--name", container, "--network", "none", *_RIGHTS,
         "--volume", f"{folder}:/manifests:ro", IMAGE,
-        "run", "--manifests", "/manifests", "--proxy-mode", "nftables",
+        "run", "--manifests", "/manifests", "--node-name", "node-1", "--proxy-mode", "nftables",
     )  # fmt: skip
-    wait_for(
-        "rules", lambda: docker("exec", container, "onenth", "status", "--probe", "readyz") or True
-    )
+    wait_for("rules", lambda: docker("exec", container, "onenth", "status", "--probe", "readyz"))
     process = docker.inspect(container)["State"]["Pid"]
 
     rules = run("nsenter", "--net", f"--target={process}", "nft", "list", "ruleset").stdout
