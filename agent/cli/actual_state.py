@@ -167,6 +167,7 @@ def read_actual(options: TableSelection) -> list[ActualTables]:
     if options.file:
         return _from_file(options)
     runner = SubprocessRunner()
+    saved: _Saved = {}
     try:
         backend, saved = _save(options, runner)
         families = [family for family in options.families if (backend, family) in saved]
@@ -177,14 +178,15 @@ def read_actual(options: TableSelection) -> list[ActualTables]:
         actual = [ActualTables(RuleIndex(Tables(f)), f.value) for f in options.families]
     except ParseError as error:
         raise InspectionError(f"cannot parse the kernel's rules: {error}") from error
-    return [_with_ruleset(tables, runner) for tables in actual]
+    return [_with_ruleset(tables, saved, runner) for tables in actual]
 
 
-def _with_ruleset(actual: ActualTables, runner: Runner) -> ActualTables:
+def _with_ruleset(actual: ActualTables, saved: _Saved, runner: Runner) -> ActualTables:
     """Add the tables of nftables that iptables-save does not print."""
     printed = actual.tables.tables if actual.backend is Backend.NFT else ()
+    text = saved.get((Backend.NFT, actual.family), "")
     try:
-        ruleset = read_ruleset(actual.family, printed, runner)
+        ruleset = read_ruleset(actual.family, printed, text, runner)
     except ReadError as error:
         raise InspectionError(str(error)) from error
     return msgspec.structs.replace(actual, ruleset=ruleset)
