@@ -16,7 +16,7 @@ import msgspec
 from agent.inspect.rule_index import DISPATCH_CHAINS, name_hash, service_from_comment
 from agent.inspect.tables import comment_of, target_name
 from agent.iptables.rule import Comment, Destination, Nfacct
-from agent.iptables.rule_parser import canonical, parse_rule
+from agent.iptables.rule_parser import canonical, is_same_rule, parse_rule
 from agent.rules import chain_names
 from agent.rules.base_chains import (
     BASE_CHAINS,
@@ -97,17 +97,12 @@ def port_name(owner: Owner) -> str:
 
 
 class _Comparison:
-    """Compares chains.
-
-    A large cluster has a hundred thousand rules that differ only in names, addresses and ports. So
-    the result for two chains is kept with numbers in place of the values that both have, and most
-    rules are never parsed.
-    """
+    """Compares chains."""
 
     def __init__(self, index: RuleIndex) -> None:
         self._index = index
         self._tables = index.tables
-        self._results: dict[tuple[str | int, ...], bool] = {}
+        self._host_prefix = f"/{index.tables.family.host_bits} "
 
     def run(self, rules: RuleSet) -> Iterator[Change]:
         shared = {chain: rules.shared(chain) for chain in rules.shared_ids()}
@@ -224,26 +219,13 @@ class _Comparison:
 
     def _are_equal(self, texts: Sequence[str], entries: Sequence[Entry]) -> bool:
         """Return whether the rules of a chain have the same meaning, in the same order."""
-        desired = " \n ".join(texts).split(" ")
-        printed = " \n ".join([entry.text for entry in entries])
-        actual = printed.replace("/32 ", " ").replace("/128 ", " ").split(" ")
-        values = {word for word in {*desired}.intersection(actual) if _is_value(word)}
-        numbers: dict[str, int] = {}
-        key = tuple(
-            [
-                numbers.setdefault(word, len(numbers)) if word in values else word
-                for word in (*desired, "", *actual)
-            ]
-        )
-        if key not in self._results:
-            rules = [canonical(parse_rule(text)) for text in texts]
-            self._results[key] = rules == [canonical(entry.rule) for entry in entries]
-        return self._results[key]
-
-
-def _is_value(word: str) -> bool:
-    """Return whether a word is an address, a port or a name, not an option or keyword."""
-    return len(word) > 1 and word[0] != "-" and not word.isalpha()
+        for text, entry in zip(texts, entries, strict=False):
+            # Most rules of a large cluster differ only in these spellings, and need no parser.
+            printed = entry.text.replace(self._host_prefix, " ")
+            printed = printed.replace("-p tcp -m tcp", "-m tcp -p tcp")
+            if text != printed and not is_same_rule(text, entry.text):
+                return False
+        return len(texts) == len(entries)
 
 
 def _surplus(

@@ -114,10 +114,11 @@ def parse_canonical(text: str) -> Rule | None:
 def equal(first: Iterable[str], second: Iterable[str]) -> bool:
     """Return whether two lists of rules have the same meaning. Invalid text is equal to nothing."""
     left, right = list(first), list(second)
-    return len(left) == len(right) and all(map(_is_same_rule, left, right))
+    return len(left) == len(right) and all(map(is_same_rule, left, right))
 
 
-def _is_same_rule(text: str, other: str) -> bool:
+def is_same_rule(text: str, other: str) -> bool:
+    """Return whether two rules have the same meaning."""
     # Most rules of a table have one of a few lists of matches, and differ only in their target.
     matches, _, target = text.partition(" -j ")
     other_matches, _, other_target = other.partition(" -j ")
