@@ -149,10 +149,12 @@ def _lines(text: str, number: int) -> Iterator[tuple[int, str]]:
     position = 0
     while position < len(text):
         line = text[position : end if (end := text.find("\n", position)) >= 0 else None]
-        if line.count('"') % 2 and (match := _LINE.match(text, position)):
+        line_ends = 1
+        if '"' in line and line.count('"') % 2 and (match := _LINE.match(text, position)):
             line = match[0]
-        position += len(line) + 1
-        if text[position - 1 : position] not in {"", "\n"}:
-            raise ParseError(f"line {number}: a quotation mark is not closed: {shorten(line)}")
+            line_ends += line.count("\n")
+            if text[match.end() : match.end() + 1] not in {"", "\n"}:
+                raise ParseError(f"line {number}: a quotation mark is not closed: {shorten(line)}")
         yield number, line
-        number += line.count("\n") + 1
+        position += len(line) + 1
+        number += line_ends

@@ -315,9 +315,7 @@ class _Texts(NamedTuple):
 def _texts(rules: EndpointRules, address: str) -> _Texts:
     name = chain_names.SEP + chain_names.service_hash(rules.name, rules.protocol, address)
     ip = address.rpartition(":")[0].strip("[]")
-
-    def fill(template: str) -> str:
-        return template.replace(_ADDRESS, address).replace(_IP, ip).replace(_CHAIN, name)
-
-    chain = (name, (fill(rules.masquerade), fill(rules.translate)))
-    return _Texts(chain, name, fill(rules.comment), fill(rules.affinity))
+    translate = rules.translate.replace(_ADDRESS, address).replace(_CHAIN, name)
+    chain = (name, (rules.masquerade.replace(_IP, ip), translate))
+    affinity = rules.affinity.replace(_ADDRESS, address).replace(_CHAIN, name)
+    return _Texts(chain, name, rules.comment.replace(_ADDRESS, address), affinity)
