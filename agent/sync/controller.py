@@ -124,7 +124,8 @@ class Controller:
         listed = {key_of(obj) for obj in event.objects}
         changes += [self._delete(kind, key) for key in self.store.keys(kind) if key not in listed]
         for families, count in Counter(change.families for change in changes).items():
-            if families:
+            # The first list of slices changes no rules if it arrives before that of Services.
+            if families or kind not in self._listed:
                 self.report(events.ObjectsChanged(kind, families, count))
         change = join(changes)
         self._request(change.families)

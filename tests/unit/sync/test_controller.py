@@ -18,6 +18,7 @@ from agent.sync.events import (
     ListChecked,
     NodeChanged,
     NodeViewChanged,
+    ObjectsChanged,
     Synced,
     SyncRequested,
 )
@@ -57,6 +58,16 @@ def test_changes_before_the_lists_are_complete_are_not_lost() -> None:
 
     assert "10.0.0.9:8080" in world.nat()
     assert "10.0.0.1:8080" not in world.nat()
+
+
+def test_slices_that_are_listed_before_their_services_are_counted() -> None:
+    """The metric of endpoint changes does not depend on the order of the first lists."""
+    world = World()
+    services, slices, _ = lists(cluster.service(), cluster.endpoint_slice("10.0.0.1"))
+    world.handle(slices, services)
+
+    counted = {kind: number for kind, _, number in world.notes.of(ObjectsChanged)}
+    assert counted == {Kind.SLICE: 1, Kind.SERVICE: 1}
 
 
 def test_the_first_rules_know_the_node() -> None:
