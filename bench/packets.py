@@ -193,14 +193,19 @@ class _NftablesSender(_Sender):
 
 
 def _open_flows(flows: list[tuple[Target, Target]]) -> float:
-    """Send one packet per flow from a new socket. Return the CPU seconds per flow."""
+    """Send one packet per flow from a new socket. Return the CPU seconds per flow.
+
+    Sockets are connected, like those of TCP. For other sockets, the kernel looks up the IP ID by
+    destination. That costs 3 % more for 10,000 destinations than for ten, whatever the rules are.
+    """
     gc.disable()
     try:
         began = time.thread_time()
         for source, target in flows:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                 sock.bind(source)
-                sock.sendto(b"x", target)
+                sock.connect(target)
+                sock.send(b"x")
         return (time.thread_time() - began) / len(flows)
     finally:
         gc.enable()
