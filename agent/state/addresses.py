@@ -33,7 +33,7 @@ _MAPPED = 96
 _FAMILIES = {4: Family.V4, 6: Family.V6}
 
 
-@functools.lru_cache(maxsize=65536)
+@functools.lru_cache(maxsize=4096)  # more than the endpoints of an EndpointSlice
 def parse_ip(text: str) -> tuple[Family, str] | None:
     """Return the family and canonical text of an address, or None if it is invalid.
 
