@@ -16,7 +16,7 @@ import msgspec
 from agent.inspect.rule_index import DISPATCH_CHAINS, name_hash, service_from_comment
 from agent.inspect.tables import comment_of, target_name
 from agent.iptables.rule import Comment, Destination, Nfacct
-from agent.iptables.rule_parser import canonical, is_same_rule, parse_rule
+from agent.iptables.rule_parser import canonical, equal, parse_rule
 from agent.rules import chain_names
 from agent.rules.base_chains import (
     BASE_CHAINS,
@@ -102,7 +102,6 @@ class _Comparison:
     def __init__(self, index: RuleIndex) -> None:
         self._index = index
         self._tables = index.tables
-        self._host_prefix = f"/{index.tables.family.host_bits} "
 
     def run(self, rules: RuleSet) -> Iterator[Change]:
         shared = {chain: rules.shared(chain) for chain in rules.shared_ids()}
@@ -207,7 +206,7 @@ class _Comparison:
         self, change: Change, texts: Sequence[str], entries: Sequence[Entry]
     ) -> Iterator[Change]:
         """Compare two lists of rules; yield the change with what differs."""
-        if self._are_equal(texts, entries):
+        if equal(texts, [entry.text for entry in entries]):
             return
         desired = [canonical(parse_rule(text)) for text in texts]
         actual = [canonical(entry.rule) for entry in entries]
@@ -216,16 +215,6 @@ class _Comparison:
         removed = _surplus(actual, desired, lines)
         moved = not (added or removed)
         yield msgspec.structs.replace(change, removed=removed, added=added, moved=moved)
-
-    def _are_equal(self, texts: Sequence[str], entries: Sequence[Entry]) -> bool:
-        """Return whether the rules of a chain have the same meaning, in the same order."""
-        for text, entry in zip(texts, entries, strict=False):
-            # Most rules of a large cluster differ only in these spellings, and need no parser.
-            printed = entry.text.replace(self._host_prefix, " ")
-            printed = printed.replace("-p tcp -m tcp", "-m tcp -p tcp")
-            if text != printed and not is_same_rule(text, entry.text):
-                return False
-        return len(texts) == len(entries)
 
 
 def _surplus(

@@ -43,7 +43,7 @@ from agent.iptables.tokenizer import ParseError, integer, is_number, join, short
 from agent.state.addresses import IPV4
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Sequence
 
 #: Order of matches in a canonical rule. A rule may have several matches of the last kinds.
 _KINDS: tuple[type[Match], ...] = (
@@ -68,6 +68,7 @@ _OPTIONS = {
 _STATES = ("INVALID", "NEW", "RELATED", "ESTABLISHED", "UNTRACKED", "SNAT", "DNAT")
 _PROTOCOLS = {"6": "tcp", "17": "udp", "132": "sctp", "tcp": "tcp", "udp": "udp", "sctp": "sctp"}
 _V4 = re.compile(rf"{IPV4}(?:/(?:3[0-2]|[12]?\d|{IPV4}))?", re.ASCII)
+_SOURCE_HOST = re.compile(r"(-s [0-9.]+)/32|(-s [0-9a-f:]+)/128")
 _LAST_PORT = 65535
 _FULL_MASKS = {"", "255.255.255.255", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"}
 _DEFAULT_REJECTS = {"icmp-port-unreachable", "icmp6-port-unreachable"}
@@ -111,19 +112,19 @@ def parse_canonical(text: str) -> Rule | None:
         return None
 
 
-def equal(first: Iterable[str], second: Iterable[str]) -> bool:
-    """Return whether two lists of rules have the same meaning. Invalid text is equal to nothing."""
-    left, right = list(first), list(second)
-    return len(left) == len(right) and all(map(is_same_rule, left, right))
+def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
+    """Return whether two lists of rules have the same meaning, in the same order."""
+    return len(written) == len(printed) and all(map(_is_same_rule, written, printed))
 
 
-def is_same_rule(text: str, other: str) -> bool:
-    """Return whether two rules have the same meaning."""
-    # Most rules of a table have one of a few lists of matches, and differ only in their target.
+def _is_same_rule(text: str, other: str) -> bool:
+    # Most rules of a table match one source address, or have one of a few lists of matches.
     matches, _, target = text.partition(" -j ")
     other_matches, _, other_target = other.partition(" -j ")
-    if target and target == other_target and _means_the_same(matches, other_matches):
-        return True
+    if target and target == other_target:
+        host = _SOURCE_HOST.fullmatch(other_matches)
+        if (host and matches in host.groups()) or _means_the_same(matches, other_matches):
+            return True
     return _means_the_same(text, other)
 
 
