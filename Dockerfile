@@ -46,7 +46,7 @@ COPY --from=build /opt/onenth /opt/onenth
 ENV PATH=/opt/onenth/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1 \
-    GLIBC_TUNABLES=glibc.malloc.mmap_threshold=2097152:glibc.malloc.trim_threshold=1048576
+    GLIBC_TUNABLES=glibc.malloc.mmap_threshold=524288:glibc.malloc.trim_threshold=1048576
 # The tunables return the memory of large texts to the kernel. By default, glibc raises its limits
 # after the first one, and up to 20 MB stay allocated.
 #

@@ -24,7 +24,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 _START_SECONDS = 180.0
 #: The malloc settings of the container image and the systemd unit.
 _TUNABLES = {
-    "GLIBC_TUNABLES": "glibc.malloc.mmap_threshold=2097152:glibc.malloc.trim_threshold=1048576"
+    "GLIBC_TUNABLES": "glibc.malloc.mmap_threshold=524288:glibc.malloc.trim_threshold=1048576"
 }
 
 
