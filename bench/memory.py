@@ -53,5 +53,6 @@ def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
         f"resident after a start over live rules, {size}",
         resident(agent),
         "MB",
+        _LARGE,
         note=f"peak {peak(agent):.0f} MB",
     )

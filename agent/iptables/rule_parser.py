@@ -114,7 +114,9 @@ def parse_canonical(text: str) -> Rule | None:
 
 def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
     """Return whether two lists of rules have the same meaning, in the same order."""
-    return len(written) == len(printed) and all(map(_is_same_rule, written, printed))
+    return len(written) == len(printed) and (
+        written is printed or all(map(_is_same_rule, written, printed))
+    )
 
 
 def _is_same_rule(text: str, other: str) -> bool:

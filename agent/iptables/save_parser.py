@@ -52,7 +52,7 @@ class Entry(msgspec.Struct, gc=False, eq=False):
         return self._rule
 
 
-class Chain(msgspec.Struct, gc=False):
+class Chain(msgspec.Struct, gc=False, eq=False):
     """A chain with its rules."""
 
     name: str
@@ -80,7 +80,7 @@ def parse_save(text: str) -> dict[str, dict[str, list[str]]]:
     }
 
 
-def read_save(text: str, first_line: int = 1) -> Saved:  # noqa: C901  one branch for each kind of line
+def read_save(text: str, first_line: int = 1) -> Saved:
     """Parse the output with counters, policies, line numbers and remarks.
 
     ``-I CHAIN`` inserts a rule at the front, so restore input for an empty kernel is parsed, too.
@@ -89,8 +89,24 @@ def read_save(text: str, first_line: int = 1) -> Saved:  # noqa: C901  one branc
         ParseError: the text is not what ``iptables-save`` prints; names the line.
     """
     saved = Saved()
+    for chain in set(stream_save(text, saved, first_line)):
+        for number, entry in enumerate(chain.entries, 1):
+            entry.number = number
+    return saved
+
+
+def stream_save(text: str, saved: Saved, first_line: int = 1) -> Iterator[Chain]:
+    """Parse into ``saved``, and yield a chain after each sequence of its rules.
+
+    The caller may remove the chain's entries, so that a large table is never in memory at once.
+
+    Raises:
+        ParseError: the text is not what ``iptables-save`` prints; names the line.
+    """
     chains: dict[str, Chain] | None = None  # of the table that is being read
+    last = None
     for number, line in _lines(text, first_line):
+        chain = None
         if chains and line[:3] == "-A " and (chain := chains.get(line[3:].partition(" ")[0])):
             chain.entries.append(Entry(line[4 + len(chain.name) :], number))
         elif line.startswith("#"):
@@ -99,21 +115,19 @@ def read_save(text: str, first_line: int = 1) -> Saved:  # noqa: C901  one branc
             chains = None
         elif chains is None and (table := _TABLE.fullmatch(line)) and table[1] not in saved.tables:
             chains = saved.tables[table[1]] = {}
-        elif line and (chains is None or not _read_declaration(chains, number, line)):
+        elif line and (chains is None or not (chain := _read_declaration(chains, number, line))):
             raise ParseError(
                 f"line {number}: unexpected {shorten(line)!r}; iptables-save prints each table"
                 " once, and each chain before its rules"
             )
+        if last is not chain and last and last.entries:
+            yield last
+        last = chain
     if chains is not None:
         end = text.count("\n") + first_line
         raise ParseError(f"line {end}: the text ends without COMMIT, so it has been cut short")
     if not saved.tables and not saved.generator and not saved.remarks and text.strip():
         raise ParseError("line 1: the text has no table")
-    for read in saved.tables.values():
-        for chain in read.values():
-            for number, entry in enumerate(chain.entries, 1):
-                entry.number = number
-    return saved
 
 
 def _read_comment(saved: Saved, line: str) -> None:
@@ -123,22 +137,21 @@ def _read_comment(saved: Saved, line: str) -> None:
         saved.generator = line.removeprefix(_GENERATED[0]).partition(" on ")[0]
 
 
-def _read_declaration(chains: dict[str, Chain], number: int, line: str) -> bool:
-    """Read a chain, or a rule that is inserted or has counters. Return whether it is valid."""
+def _read_declaration(chains: dict[str, Chain], number: int, line: str) -> Chain | None:
+    """Read a chain, or a rule that is inserted or has counters. Return None if it is invalid."""
     if (match := _CHAIN.fullmatch(line)) and match[1] not in chains:
-        chains[match[1]] = Chain(match[1], match[2].strip("-"))
-        return True
+        return chains.setdefault(match[1], Chain(match[1], match[2].strip("-")))
     if not (match := _RULE.fullmatch(line)):
-        return False
+        return None
     packets, size, action, name, text = match.groups()
     if action == "I" and name.isupper() and name.isalpha():
         chains.setdefault(name, Chain(name, "ACCEPT"))  # restore input need not declare it
     if name not in chains:
-        return False
+        return None
     entries = chains[name].entries
     position = 0 if action == "I" else len(entries)
     entries.insert(position, Entry(text or "", number, int(packets or 0), int(size or 0)))
-    return True
+    return chains[name]
 
 
 def _lines(text: str, number: int) -> Iterator[tuple[int, str]]:

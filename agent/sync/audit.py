@@ -25,7 +25,7 @@ from agent.sync.kernel_view import check_jumps, jumps_by_chain, read_chain, read
 from agent.sync.planner import is_deletable
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
     from agent.rules.dispatch import ChainId
     from agent.sync.iptables_syncer import Syncer
@@ -190,12 +190,12 @@ class Audit:
             elif hashes is not None and chain in hashes:
                 known[chain] = hashes[chain]
 
-    def _read(self, table: str, chains: Collection[str]) -> Mapping[str, list[str]]:
+    def _read(self, table: str, chains: Collection[str]) -> Mapping[str, Sequence[str]]:
         """Return the rules of those chains that exist."""
         kernel = self._syncer.kernel
         # A backend that does not count changes copies its whole table for each chain.
         if len(chains) > (1 if self._syncer.foreign_changes is None else _ONE_BY_ONE):
-            return read_table(kernel, table)
+            return read_table(kernel, table, self._syncer.rules.tables().get(table, {}))
         listed = {chain: read_chain(kernel, table, chain) for chain in chains}
         return {chain: rules for chain, rules in listed.items() if rules is not None}
 

@@ -58,7 +58,7 @@ class Syncer(FamilySyncer):
         self._clock = clock
         self._max_chains = max_chains
         self._pending: set[Key] = set()
-        self._written: dict[str, set[str]] = {}  # chains of the present sync, by table
+        self._written: dict[str, set[str]] = {}  # chains of the present partial sync, by table
         self._deletion_failures = 0  # full syncs in a row that left unused chains
         self._deletion_at = math.inf
         self._audit = Audit(self)
@@ -215,7 +215,8 @@ class Syncer(FamilySyncer):
             raise
         for update in updates:
             outcome.lines[update.table] = outcome.lines.get(update.table, 0) + update.size
-            self._written.setdefault(update.table, set()).update(update.chains)
+            if not outcome.full:
+                self._written.setdefault(update.table, set()).update(update.chains)
 
     def _locate(self, error: RestoreError, updates: Sequence[TableUpdate], text: str) -> None:
         """Add the table, the rule and the Service of the line that an error names."""

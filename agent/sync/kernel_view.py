@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.iptables.rule_parser import canonical, equal, parse_canonical
-from agent.iptables.save_parser import parse_save
+from agent.iptables.save_parser import Saved, stream_save
 from agent.iptables.tokenizer import ParseError
 from agent.rules import chain_names
 from agent.rules.base_chains import base_jumps, misplaced_jumps
@@ -19,7 +19,7 @@ from agent.sync.kernel_interface import ReadError
 from agent.sync.reject_rules import DISPATCH_CHAINS, rules_below
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from agent.rules.base_chains import BaseJump
     from agent.rules.ruleset import RuleSet
@@ -42,20 +42,19 @@ class KernelView(msgspec.Struct):
 
 def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     """Compare the kernel's rules with the desired ones."""
-    tables = {table: read_table(kernel, table) for table in ("filter", "nat")}
+    desired = rules.tables()
+    tables = {table: read_table(kernel, table, desired[table]) for table in ("filter", "nat")}
     view = KernelView({}, {}, {})
     for table, chains in tables.items():
-        view.chains.update(((table, name), None) for name in chains if name.startswith("KUBE-"))
+        desired[table][chain_names.CANARY] = ()
+        for name, texts in chains.items():
+            if name.startswith("KUBE-"):
+                is_desired = name in desired[table] and texts == tuple(desired[table][name])
+                view.chains[table, name] = texts if is_desired else None
     # On nft, one hash takes less time than the names, which the kernel lists for all tables.
     mangle = kernel.hashes("mangle", [chain_names.CANARY])
     if chain_names.CANARY in (kernel.chains("mangle") if mangle is None else mangle):
         view.chains["mangle", chain_names.CANARY] = ()
-    desired = rules.tables()
-    for table, chains in tables.items():
-        for name, texts in (desired[table] | {chain_names.CANARY: ()}).items():
-            actual = chains.get(name)
-            if actual is not None and equal(texts, actual):
-                view.chains[table, name] = tuple(texts)
     # Rules with the meaning of a desired one get its text, so that texts can be compared.
     known = {parse_canonical(text): text for texts in desired["filter"].values() for text in texts}
     for root in DISPATCH_CHAINS:
@@ -69,15 +68,25 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     return view
 
 
-def read_table(kernel: Kernel, table: str) -> dict[str, list[str]]:
-    """Return the rules of each chain of a table without ``-A CHAIN``."""
+def read_table(
+    kernel: Kernel, table: str, desired: Mapping[str, Sequence[str]]
+) -> dict[str, tuple[str, ...]]:
+    """Return the rules of each chain of a table without ``-A CHAIN``.
+
+    A chain with the meaning of the desired one shares its texts, and so needs no more memory.
+    """
+    saved, rules = Saved(), dict[str, tuple[str, ...]]()
     try:
-        tables = parse_save(kernel.save(table))
+        for chain in stream_save(kernel.save(table), saved):
+            printed = (*rules.get(chain.name, ()), *[entry.text for entry in chain.entries])
+            chain.entries.clear()
+            texts = desired.get(chain.name, ())
+            rules[chain.name] = tuple(texts) if equal(texts, printed) else printed
     except ParseError as error:
         raise ReadError(f"cannot parse table {table}: {error}") from error
-    if table not in tables:  # it is printed even if it does not exist
+    if table not in saved.tables:  # it is printed even if it does not exist
         raise ReadError(f"iptables-save printed no table {table}")
-    return tables[table]
+    return {name: rules.get(name, ()) for name in saved.tables[table]}
 
 
 def read_chain(kernel: Kernel, table: str, chain: str) -> list[str] | None:

@@ -21,7 +21,7 @@ from agent.rules.service_chains import DispatchChain
 from agent.sync.kernel_interface import TableUpdate
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from agent.rules.ruleset import ServiceChains
 
@@ -88,7 +88,7 @@ def targets_and_rules(services: Iterable[ServiceChains]) -> tuple[set[Target], d
     return translated, rules
 
 
-def rules_below(filters: Mapping[str, list[str]], root: str) -> Iterator[str]:
+def rules_below(filters: Mapping[str, Sequence[str]], root: str) -> Iterator[str]:
     """Yield the rules that packets reach through a dispatch chain, as they are printed.
 
     Only rules that onenth or kube-proxy may have written.
