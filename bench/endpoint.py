@@ -47,7 +47,7 @@ class Took(NamedTuple):
 class Pair(NamedTuple):
     """The times of one change by the agent and of the bare restore that followed it."""
 
-    ours: Took
+    agent: Took
     bare: Took
 
 
@@ -99,15 +99,15 @@ def _took(function: Callable[[], object]) -> Took:
 
 
 def _judged(scale: Scale, backend: Backend, change: Change, pairs: list[Pair]) -> Iterator[Figure]:
-    agent_cpu, bare_cpu = [pair.ours.cpu for pair in pairs], [pair.bare.cpu for pair in pairs]
-    elapsed = [pair.ours.wall for pair in pairs], [pair.bare.wall for pair in pairs]
+    agent_cpu, bare_cpu = [pair.agent.cpu for pair in pairs], [pair.bare.cpu for pair in pairs]
+    elapsed = [pair.agent.wall for pair in pairs], [pair.bare.wall for pair in pairs]
     details = {
         name: {f"p{p}": percentile(values, p) for p in (10, 50, 90, 99)}
         for name, values in (
-            ("ours", agent_cpu),
+            ("agent", agent_cpu),
             ("bare", bare_cpu),
-            ("ours passed", elapsed[0]),
-            ("bare passed", elapsed[1]),
+            ("agent elapsed", elapsed[0]),
+            ("bare elapsed", elapsed[1]),
         )
     }
     label = (

@@ -47,12 +47,12 @@ class Legacy(NamedTuple):
     """Times on the legacy backend.
 
     Attributes:
-        ours: the agent's first sync.
+        agent: the agent's first sync.
         same: a bare restore of the agent's input.
         theirs: a bare restore in kube-proxy's order.
     """
 
-    ours: Spent
+    agent: Spent
     same: Spent
     theirs: Spent
 
@@ -76,7 +76,7 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
             "x",
             target,
             note=f"{first.cpu:.2f} s of CPU over {bare.cpu:.2f} s; {first.wall:.2f} s passed{hint}",
-            details=_details(ours=first, bare=bare),
+            details=_details(agent=first, bare=bare),
         )
     yield Figure(
         f"full sync over live rules, nft, {size}, over the first",
@@ -106,7 +106,7 @@ def _against_single(scale: Scale) -> Figure:
         scale.single_times,
         least=True,
         note=note,
-        details=_details(ours=first_sync, single=single),
+        details=_details(agent=first_sync, single=single),
     )
 
 
@@ -137,11 +137,11 @@ def _legacy(scale: Scale) -> tuple[Figure, Legacy]:
     def judge() -> list[Figure]:
         legacy = best()
         name = f"first sync, legacy, {scale.services} x {scale.endpoints}, over the bare restore"
-        note = f"{legacy.ours.cpu:.2f} s of CPU over {legacy.same.cpu:.2f} s for the same text"
+        note = f"{legacy.agent.cpu:.2f} s of CPU over {legacy.same.cpu:.2f} s for the same text"
         if scale.quick:
             note += "; 1.25 x at 5000; reading three tables before does not grow"
-        details = _details(ours=legacy.ours, bare=legacy.same)
-        ratio = legacy.ours.cpu / legacy.same.cpu
+        details = _details(agent=legacy.agent, bare=legacy.same)
+        ratio = legacy.agent.cpu / legacy.same.cpu
         return [Figure(name, ratio, "x", scale.bare_times, note=note, details=details)]
 
     [figure] = settled(judge, lambda: samples.append(_written_in_turns(scale)), scale.again)

@@ -116,11 +116,11 @@ def chart(result: dict[str, Any]) -> str:
     groups = (
         ("First sync of 2,000 Services with 10 endpoints, seconds of CPU time", (
             ("one transaction, as kube-proxy writes it", _cpu(first["single"])),
-            ("onenth", _cpu(first["ours"])),
+            ("onenth", _cpu(first["agent"])),
         )),
         ("One changed endpoint among 5,000 Services, milliseconds of CPU time", (
             ("iptables-restore alone", endpoint["bare"]["p50"]),
-            ("onenth", endpoint["ours"]["p50"]),
+            ("onenth", endpoint["agent"]["p50"]),
         )),
         ("New connection on a node with 10,000 Services, microseconds of CPU time", (
             ("list of all Services, as in kube-proxy", flow["flat"]),
