@@ -18,10 +18,20 @@ from e2e.reader import MinikubeReader, Reader
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+_FIRST_SERVICE = """
+    host * status daemonset/onenth --timeout=180s
+    host kubectl wait *
+    host * apply -f docs/try/web.yaml
+    host * status deployment/web
+    check_service
+    host * exec *load_client* => "failures": {}
+    host * exec * explain default/web => 1/3
+    host * exec daemonset/onenth -- onenth verify
+""".strip()
 #: One step per line: a method of ``Reader``, its argument, and after "=>" a regular expression for
 #: its output.
 KIND_SCENARIOS = {
-    "getting started": """
+    "getting started": f"""
         host make image
         create kind create cluster *
         host kind load docker-image *
@@ -32,14 +42,7 @@ KIND_SCENARIOS = {
         host * status deployment/coredns *
         host * patch configmap onenth *ONENTH_API_SERVER*
         host * restart daemonset/onenth
-        host * status daemonset/onenth --timeout=180s
-        host kubectl wait *
-        host * apply -f docs/try/web.yaml
-        host * status deployment/web
-        check_service
-        host * exec *load_client* => "failures": {}
-        host * exec * explain default/web => 1/3
-        host * exec daemonset/onenth -- onenth verify
+        {_FIRST_SERVICE}
     """,
     "inspect": """
         host * get pods -l * => Running
@@ -174,20 +177,13 @@ KIND_SCENARIOS = {
     """,
 }
 MINIKUBE_SCENARIOS = {
-    "getting started": """
+    "getting started": f"""
         host make image
         host minikube start --nodes *
         shell kubectl -n kube-system get daemonsets => ^(?!.*kube-proxy)
         host minikube image load *
         host * apply -k deploy/overlays/minikube
-        host * status daemonset/onenth --timeout=180s
-        host kubectl wait *
-        host * apply -f docs/try/web.yaml
-        host * status deployment/web
-        check_service
-        host * exec *load_client* => "failures": {}
-        host * exec * explain default/web => 1/3
-        host * exec daemonset/onenth -- onenth verify
+        {_FIRST_SERVICE}
     """,
     "kube-proxy from kubeadm": """
         host * delete daemonset onenth
