@@ -388,6 +388,9 @@ def test_the_tools_say_the_same_in_other_words(ours: str, theirs: str) -> None:
     ("one", "other"),
     [
         ("-d 10.96.0.1 -j A", "-d 10.96.0.2 -j A"),
+        ("-s 10.0.0.1 -j A", "-s 10.0.0.11/32 -j A"),
+        ("-s 10.0.0.1 -j A", "-s 10.0.0.1/32 -i eth0 -j A"),
+        ("-s fd00:: -j A", "-s fd00::/32 -j A"),
         ("-d 10.96.0.1 -j A", "! -d 10.96.0.1 -j A"),
         ("-d 10.96.0.1 -j A", "-s 10.96.0.1 -j A"),
         ("-d 10.96.0.0/24 -j A", "-d 10.96.0.0/25 -j A"),

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import re
+import tracemalloc
 from typing import TYPE_CHECKING
 
 import pytest
@@ -9,6 +10,7 @@ from agent.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from agent.sync.iptables_syncer import Syncer
+from agent.sync.kernel_view import read_table
 from tests.fakes.cluster import NODE, endpoint_slice, service
 from tests.fakes.kernel import FakeKernel
 from tests.fakes.kernel_wrapper import KernelWrapper
@@ -139,3 +141,41 @@ def test_a_match_that_the_tool_does_not_print_adds_no_jump(backend: str, match: 
     kernel.tamper("filter", f"-D FORWARD {first}", f"-A INPUT {before['filter']['INPUT'][1]}")
     syncer.sync(store, full=True)
     assert {table: kernel.texts(table) for table in before} == before
+
+
+class Printed(KernelWrapper):
+    """Prints a given nat table."""
+
+    def __init__(self, *lines: str) -> None:
+        super().__init__(FakeKernel())
+        self._texts = {"nat": "\n".join(["*nat", *lines, "COMMIT"])}
+
+    def save(self, table: str) -> str:
+        """Return the table."""
+        return self._texts[table]
+
+
+def test_desired_rules_are_not_kept_twice() -> None:
+    """Reading 10,000 desired rules needs less memory than their text, which has about 280 KB."""
+    desired = {f"C{n}": tuple(f"-s 10.0.{n}.{m} -j X" for m in range(100)) for n in range(100)}
+    kernel = Printed(
+        *(f":{chain} - [0:0]" for chain in desired),
+        *(f"-A C{n} -s 10.0.{n}.{m}/32 -j X" for n in range(100) for m in range(100)),
+    )
+
+    tracemalloc.start()
+    try:
+        rules = read_table(kernel, "nat", desired)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert rules == desired
+    assert peak < 250_000
+
+
+def test_rules_of_a_chain_are_collected_from_the_whole_table() -> None:
+    """A rule behind another chain's rules is not lost, although the first ones were as desired."""
+    kernel = Printed(":A - [0:0]", ":B - [0:0]", "-A A -j X", "-A B -j Y", "-A A -j Z")
+
+    assert read_table(kernel, "nat", {"A": ("-j X",)}) == {"A": ("-j X", "-j Z"), "B": ("-j Y",)}
