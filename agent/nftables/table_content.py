@@ -217,8 +217,8 @@ class _Commands:
     """Commands for nft(8), in the order in which they must be applied."""
 
     def __init__(self, node: NodeConfig) -> None:
-        self.table = f"{ip_keyword(node.family)} {TABLE}"
-        self._ip = chains.ip_keyword(node.family)
+        self._ip = ip_keyword(node.family)
+        self.table = f"{self._ip} {TABLE}"
         self._lines: list[str] = []
 
     def add(self, line: str) -> None:
