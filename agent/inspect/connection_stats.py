@@ -6,6 +6,9 @@ count separately, since their connections say nothing about the random selection
 
 A chain is written as a whole, so its counters start together. They start again at 0 when the chain
 is written again: a counter that fell is a new start, never a negative rate.
+
+In nftables mode, each element of a map has a counter, and an older endpoint has counted for longer.
+So the split includes only connections since the first reading with the present endpoints.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ class ChainCounters(msgspec.Struct, frozen=True):
     Each tuple of numbers has the connections that were selected at random, by endpoint, and then
     those of clients with session affinity: the kernel's ``counters``, ``new`` connections since the
     last reading, and the ``total`` since the chain was written, or since the first reading.
+    ``untested`` is the part of the total from before all counters ran; None if they start together.
     """
 
     service: str
@@ -51,14 +55,23 @@ class ChainCounters(msgspec.Struct, frozen=True):
     counters: tuple[int, ...]
     new: tuple[int, ...] = ()
     total: tuple[int, ...] = ()
+    untested: tuple[int, ...] | None = None
 
     @property
     def selected(self) -> tuple[int, ...]:
         """Connections of each endpoint that were selected at random."""
         return self.total[: len(self.endpoints)]
 
+    @property
+    def tested(self) -> tuple[int, ...]:
+        """The selected connections that should be split evenly."""
+        selected = self.selected
+        return tuple(map(operator.sub, selected, self.untested)) if self.untested else selected
+
     def after(self, before: ChainCounters | None) -> ChainCounters:
         """Return the counters with the connections since an earlier reading, and the total."""
+        if self.untested is not None:
+            return self._elements_after(before)
         if before is None or before.endpoints != self.endpoints:
             return msgspec.structs.replace(self, new=self.counters, total=self.counters)
         new = tuple(map(operator.sub, self.counters, before.counters))
@@ -68,11 +81,30 @@ class ChainCounters(msgspec.Struct, frozen=True):
             self, new=new, total=tuple(map(operator.add, before.total, new))
         )
 
+    def _elements_after(self, before: ChainCounters | None) -> ChainCounters:
+        """Compare counters that start separately. They never count clients with affinity."""
+        earlier, untested = {}, None
+        if before and before.untested is not None:
+            numbers = zip(before.counters, before.total, strict=True)
+            earlier = dict(zip(before.endpoints, numbers, strict=False))
+            untested = before.untested if before.endpoints == self.endpoints else None
+        new, total = list(self.counters), list(self.counters)
+        for position, endpoint in enumerate(self.endpoints):
+            counter, total[position] = earlier.get(endpoint, (0, 0))
+            if new[position] >= counter:
+                new[position] -= counter
+            else:
+                untested = None
+            total[position] += new[position]
+        return msgspec.structs.replace(
+            self, new=tuple(new), total=tuple(total), untested=untested or tuple(total)
+        )
+
 
 class EndpointRow(msgspec.Struct, frozen=True):
     """An endpoint in the output of ``top``. Attributes are as in ``Row``.
 
-    ``proportion`` is that of all connections that were selected at random; None before the first.
+    ``proportion`` is that of the connections in the test of the split; None before the first.
     """
 
     endpoint: str
@@ -159,7 +191,7 @@ class ConnectionStats:
     def rows(self, seconds: float) -> list[Row]:
         """Return a row for each service port, in no order; ``seconds`` is the time of a reading."""
         chains = (self._chains or {}).values()
-        p_values = [_p_value_if_enough(chain.selected) for chain in chains]
+        p_values = [_p_value_if_enough(chain.tested) for chain in chains]
         tests = sum(p is not None for p in p_values)
         return [
             self._row(chain, seconds, p, None if p is None else p * tests >= _FALSE_ALARM)
@@ -167,20 +199,20 @@ class ConnectionStats:
         ]
 
     def _row(self, chain: ChainCounters, seconds: float, p: float | None, fair: bool | None) -> Row:  # noqa: FBT001
-        size, total = len(chain.endpoints), sum(chain.selected)
+        size, tested = len(chain.endpoints), sum(chain.tested)
         rates = [sum(chain.new[i::size]) / (seconds or math.inf) for i in range(size)]
         established: list[int | None] = [None] * size
         if self._established is not None:
             keys = [(chain.service, chain.protocol, *split_endpoint(e)) for e in chain.endpoints]
             established = [self._established[key] for key in keys]
-        proportions = [count / total if total else None for count in chain.selected]
+        proportions = [count / tested if tested else None for count in chain.tested]
         return Row(
             self._family,
             chain.service,
             chain.protocol,
             chain.local,
             sum(rates),
-            total,
+            sum(chain.selected),
             f"1/{size}",
             p,
             fair,

@@ -10,6 +10,7 @@ So readings at shorter intervals find every connection.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
@@ -44,21 +45,32 @@ def read_table(listing: Listing) -> TableCounters:
         for destination, comment, _ in _destinations(listing, chains.SERVICES, chains.NODE_PORTS)
     }
     rows: dict[_Row, _Counts] = defaultdict(Counter)
-    for protocol in chains.PROTOCOLS:
-        for node_port in (False, True):
-            name = chains.endpoint_map(protocol, node_port=node_port)
-            for key, endpoint in listing.elements.get(name, {}).items():
-                *address, port, number = key.split(" . ")
-                service = services.get((protocol, "".join(address), int(port)), "")
-                counts = rows[service, protocol, int(number) >= chains.FIRST_LOCAL]
-                ip, _, target_port = endpoint.partition(" . ")
-                counts[f"{bracketed(ip)}:{target_port}", True] += listing.packets[name][key]
     for name, rules in listing.chains.items():
         if match := _AFFINITY_CHAIN.fullmatch(name):
             row = f"{match[2]}:{match[4]}".removesuffix(":"), match[3], match[1] == "here"
             for clients, packets, chain in _COUNTED_JUMP.findall("\n".join(rules)):
                 rows[row][_endpoint_of(listing, chain), not clients] += int(packets)
-    return _as_counters(rows), services
+    return _as_counters(_read_elements(listing, services), ()) | _as_counters(rows), services
+
+
+def _read_elements(listing: Listing, services: dict[SocketAddress, str]) -> dict[_Row, _Counts]:
+    """Read the counters in the maps of endpoints."""
+    lists: dict[tuple[SocketAddress, bool], _Counts] = defaultdict(Counter)
+    for protocol, node_port in itertools.product(chains.PROTOCOLS, (False, True)):
+        name = chains.endpoint_map(protocol, node_port=node_port)
+        for key, endpoint in listing.elements.get(name, {}).items():
+            *address, port, number = key.split(" . ")
+            destination = protocol, "".join(address), int(port)
+            counts = lists[destination, int(number) >= chains.FIRST_LOCAL]
+            ip, _, target_port = endpoint.partition(" . ")
+            counts[f"{bracketed(ip)}:{target_port}", True] += listing.packets[name][key]
+    rows: dict[_Row, _Counts] = defaultdict(Counter)
+    for (destination, is_local), counts in sorted(lists.items(), key=lambda item: -len(item[1])):
+        service = services.get(destination, ""), destination[0]
+        # A cluster IP with other endpoints than the node port has internalTrafficPolicy Local.
+        is_different = rows.get((*service, False), counts).keys() != counts.keys()
+        rows[*service, is_local or is_different].update(counts)
+    return rows
 
 
 class TrackedConnections:
@@ -121,10 +133,14 @@ def _endpoint_of(listing: Listing, chain: str) -> str:
     return next((rule.split()[-1] for rule in rules if "dnat " in rule), chain)
 
 
-def _as_counters(rows: dict[_Row, _Counts]) -> dict[str, ChainCounters]:
+def _as_counters(
+    rows: dict[_Row, _Counts], untested: tuple[()] | None = None
+) -> dict[str, ChainCounters]:
     counters = {}
     for row, counts in rows.items():
         if endpoints := tuple(sorted({endpoint for endpoint, _ in counts})):
             numbers = tuple(counts[e, is_random] for is_random in (True, False) for e in endpoints)
-            counters[" ".join(map(str, row))] = ChainCounters(*row, endpoints, numbers)
+            counters[" ".join(map(str, row))] = ChainCounters(
+                *row, endpoints, numbers, untested=untested
+            )
     return counters

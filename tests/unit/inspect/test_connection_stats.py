@@ -5,7 +5,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.inspect.connection_stats import ConnectionStats, Row, p_value, read_counters
+from agent.inspect.connection_stats import (
+    ChainCounters,
+    ConnectionStats,
+    Row,
+    p_value,
+    read_counters,
+)
 from tests.fakes.dumps import IPS, rules_for, sample_store, saved
 
 if TYPE_CHECKING:
@@ -178,3 +184,37 @@ def test_p_of_many_endpoints_is_a_sum_of_powers(pairs: int) -> None:
 def test_p_is_1_without_a_difference(counts: tuple[int, ...]) -> None:
     """One endpoint, no connections, or equal counts."""
     assert p_value(counts) == 1
+
+
+def row_of_elements(*readings: dict[str, int]) -> Row:
+    """Return the row after readings of counters that start separately, one second apart."""
+    stats = ConnectionStats("IPv4", since_written=True)
+    for reading in readings:
+        counters = (*reading.values(), *[0] * len(reading))
+        chain = ChainCounters("shop/web", "tcp", False, tuple(reading), counters, untested=())  # noqa: FBT003
+        stats.update({"web": chain}, {})
+    return stats.rows(1)[0]
+
+
+@pytest.mark.parametrize(
+    "earlier",
+    [[], [{"a": 100}], [{"a": 200, "b": 200, "c": 200}], [{"a": 200, "b": 200}]],
+    ids=["before the first reading", "added", "removed", "written again"],
+)
+def test_an_older_element_is_no_uneven_split(earlier: list[dict[str, int]]) -> None:
+    """Only the last 50 connections of each endpoint are tested."""
+    row = row_of_elements(*earlier, {"a": 300, "b": 10}, {"a": 350, "b": 60})
+
+    assert (row.p, [endpoint.proportion for endpoint in row.endpoints]) == (1, [0.5, 0.5])
+
+
+def test_an_uneven_split_of_elements_is_found() -> None:
+    """It accumulates over readings that each have too few connections."""
+    assert row_of_elements(*({"a": 4 * n, "b": 0} for n in range(10))).fair is False
+
+
+def test_an_added_element_does_not_repeat_earlier_connections() -> None:
+    """The counter of the other endpoint continues."""
+    row = row_of_elements({"a": 300}, {"a": 305, "b": 4})
+
+    assert (row.per_second, row.total) == (9, 309)
