@@ -32,12 +32,15 @@ from agent.rules import chain_names
 from agent.rules.base_chains import COUNTER_INVALID
 from agent.rules.ruleset import RuleSet
 from agent.rules.service_chains import COUNTER_LOCALHOST
+from agent.state.model import Family
 from agent.state.node import KernelFacts, NodeInfo, node_info, node_port_ips, node_view
 from agent.state.store import Store
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from agent.cli.node_facts import NodeFacts
-    from agent.state.model import Family, NodeConfig
+    from agent.state.model import NodeConfig
 
 #: Seconds that the API server has for each list, and seconds until a note says that it is slow.
 LIST_TIMEOUT = 15.0
@@ -90,6 +93,23 @@ def read_actual_and_desired(
         tables = pool.submit(read_actual, options)
         objects = read_objects(config) if has_source(config) else None
         return tables.result(), objects
+
+
+def tables_in_use(
+    actual: Sequence[ActualTables], config: Config, objects: Objects | None
+) -> list[ActualTables]:
+    """Return the tables of the IP families that have rules of a proxy, or that need some.
+
+    A node can have Services of one family only.
+    """
+    if objects:
+        needed = {f for record in objects.store for f, ports in record.ports.items() if ports}
+    elif any(rule.service for tables in actual for rule in tables.index.dispatch_rules):
+        needed = set()
+    else:
+        needed = {Family.V4}  # every cluster has a Service
+    needed &= set(config.ip_families or Family)
+    return [tables for tables in actual if tables.index.has_proxy_rules or tables.family in needed]
 
 
 def read_objects(config: Config) -> Objects:

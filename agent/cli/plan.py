@@ -30,12 +30,13 @@ from agent.cli.desired_state import (
     node_name,
     node_warning,
     read_objects,
+    tables_in_use,
 )
 from agent.cli.node_facts import find_leftovers, this_node
 from agent.config.loader import settings_options
 from agent.inspect.diff import ChangeType, diff
 from agent.inspect.diff_summary import SHARED, Group, group_by_service
-from agent.inspect.nft_diff import diff_table, table_groups
+from agent.inspect.nft_diff import table_groups
 from agent.kernel.nft_program import list_table
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.nftables.listing import Listing
@@ -125,9 +126,10 @@ def _iptables_plans(
     options: TableSelection, config: Config, objects: Objects, node: NodeFacts
 ) -> Iterator[FamilyPlan]:
     actual = read_actual(options)
-    # Without configured families, those with rules of a proxy count, or else all.
-    in_use = [tables.family for tables in actual if tables.index.has_proxy_rules]
-    families = config.ip_families or in_use or [tables.family for tables in actual]
+    # Without configured families, those in use count. On a node without a proxy, all count.
+    has_proxy = any(tables.index.has_proxy_rules for tables in actual)
+    in_use = tables_in_use(actual, config, objects) if has_proxy else actual
+    families = config.ip_families or [tables.family for tables in in_use]
     for tables in actual:
         if tables.family not in families:
             continue
@@ -143,7 +145,7 @@ def _nftables_plans(
 ) -> Iterator[FamilyPlan]:
     for family in config.ip_families or options.families:
         rules = compile_table(config, objects, family, node)
-        groups = table_groups(diff_table(rules, Listing(list_table(family, SubprocessRunner()))))
+        groups = table_groups(rules, Listing(list_table(family, SubprocessRunner())))
         count = sum(rules.counts().values())
         yield FamilyPlan(family.value, f"{family.value}, nftables", count, groups)
 

@@ -34,6 +34,7 @@ from agent.cli.desired_state import (
     nftables_node,
     node_warning,
     read_actual_and_desired,
+    tables_in_use,
 )
 from agent.cli.node_facts import find_leftovers, this_node
 from agent.config.loader import settings_options
@@ -153,8 +154,7 @@ def _check(options: TableSelection, config: Config) -> Report:
     links = [name for _, name in socket.if_nameindex()] if node.live else []
     findings: list[Finding] = []
     warnings = [node_warning(config, objects)] if objects else []
-    # A node can have Services of one family only.
-    for tables in [t for t in actual if t.index.has_proxy_rules] or actual[:1]:
+    for tables in tables_in_use(actual, config, objects) or actual[:1]:
         findings += _check_proxy_rules(tables, config, objects, node)
         if tables.other and tables.backend and not tables.proxy_table:
             other = tables.backend.other.value

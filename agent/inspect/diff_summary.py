@@ -16,7 +16,7 @@ from agent.iptables.save_parser import Entry
 from agent.rules import chain_names
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from agent.inspect.rule_index import RuleIndex
 
@@ -43,22 +43,37 @@ class Group(msgspec.Struct, frozen=True):
 def group_by_service(
     index: RuleIndex, desired: Iterable[str], changes: Iterable[Change]
 ) -> tuple[Group, ...]:
+    """Group the changes of iptables rules; see ``group_changes``."""
+
+    def describe(change: Change) -> Iterator[Item]:
+        return _service_items(index, change) if change.service else _shared_items(change)
+
+    return group_changes(
+        changes, (rule.service for rule in index.dispatch_rules), desired, describe
+    )
+
+
+def group_changes(
+    changes: Iterable[Change],
+    existing: Iterable[str],
+    desired: Iterable[str],
+    describe: Callable[[Change], Iterable[Item]],
+) -> tuple[Group, ...]:
     """Return the changes by Service, those that concern all Services last.
 
-    ``desired`` are the Services (``namespace/name``) that should have rules.
+    ``existing`` Services or Service ports have rules, and ``desired`` Services should have some.
     """
     by_service: dict[str, list[Change]] = {}
     for change in changes:
         by_service.setdefault(change.service.partition(":")[0], []).append(change)
     expected = {SHARED, *desired}
-    actual = {SHARED, *(rule.service.partition(":")[0] for rule in index.dispatch_rules)}
+    actual = {SHARED, *(name.partition(":")[0] for name in existing)}
     groups: list[Group] = []
     for service in sorted(by_service, key=lambda service: (service == SHARED, service)):
         is_new = service not in actual
         change_type = ChangeType.CREATE if is_new else ChangeType.CHANGE
         change_type = change_type if service in expected else ChangeType.DELETE
-        describe = _shared_items if service == SHARED else _service_items
-        items = dict.fromkeys(i for change in by_service[service] for i in describe(index, change))
+        items = dict.fromkeys(i for change in by_service[service] for i in describe(change))
         ordered = sorted(items, key=lambda item: "+-~".index(item.type.value))
         groups.append(Group(change_type, service, tuple(ordered), tuple(by_service[service])))
     return tuple(groups)
@@ -69,7 +84,7 @@ def _by_type(change: Change) -> Iterator[tuple[ChangeType, RuleText]]:
     yield from ((ChangeType.CREATE, rule) for rule in change.added)
 
 
-def _shared_items(_: RuleIndex, change: Change) -> Iterator[Item]:
+def _shared_items(change: Change) -> Iterator[Item]:
     chain = f"{change.table} {change.chain}"
     if change.type is not ChangeType.CHANGE:
         yield Item(change.type, f"chain {chain}")

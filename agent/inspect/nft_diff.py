@@ -6,12 +6,13 @@ as rules.
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.inspect.diff import Change, ChangeType, RuleText
-from agent.inspect.diff_summary import SHARED, Group, Item
+from agent.inspect.diff_summary import Group, Item, group_changes
 from agent.inspect.findings import Finding, FindingKind
-from agent.nftables.chains import FIRST_LOCAL, TABLE
+from agent.nftables.chains import FIRST_LOCAL, TABLE, endpoint_map
 from agent.nftables.listing import canonical
 
 if TYPE_CHECKING:
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
     from agent.nftables.listing import Listing
     from agent.nftables.table_content import NftablesRuleSet
     from agent.state.model import Family
+
+_OWN_CHAIN = re.compile(r"(?:source-ranges|[a-z]+)-([^/]+/[^/]+)/")
+_DESTINATION = re.compile(r'(\S+ \. )?(\w+) \. (\d+) comment "([^:"]+).*')
 
 
 class _Line(NamedTuple):
@@ -46,7 +50,7 @@ def diff_table(rules: NftablesRuleSet, actual: Listing) -> Iterator[Change]:
     listed = {name: map(canonical, rules) for name, rules in actual.chains.items()}
     existing = _lines(listed, actual.elements, content.elements)
     desired = _lines(chains, content.elements)
-    owners = _owners(rules)
+    owners = _actual_owners(actual) | _owners(rules)
     for name in sorted(existing.keys() | desired.keys()):
         if existing.get(name) == desired.get(name):
             continue
@@ -89,24 +93,14 @@ def table_finding(family: Family, change: Change) -> Finding:
     )
 
 
-def table_groups(changes: Iterable[Change]) -> tuple[Group, ...]:
-    """Group changes by Service for ``plan``."""
-    by_service: dict[str, list[Change]] = {}
-    for change in changes:
-        by_service.setdefault(change.service, []).append(change)
-    groups = []
-    for service in sorted(by_service, key=lambda service: (service == SHARED, service)):
-        changes = tuple(by_service[service])
-        is_new = not any(change.removed or change.moved for change in changes)
-        groups.append(
-            Group(
-                ChangeType.CREATE if is_new else ChangeType.CHANGE,
-                service,
-                tuple(Item(change.type, _summary(change)) for change in changes),
-                changes,
-            )
-        )
-    return tuple(groups)
+def table_groups(rules: NftablesRuleSet, actual: Listing) -> tuple[Group, ...]:
+    """Return the changes by Service, for ``plan``."""
+    return group_changes(
+        diff_table(rules, actual),
+        _actual_owners(actual).values(),
+        map(str, rules.services),
+        lambda change: [Item(change.type, _summary(change))],
+    )
 
 
 def _summary(change: Change) -> str:
@@ -126,6 +120,17 @@ def _owners(rules: NftablesRuleSet) -> dict[tuple[str, str], str]:
         for name, lines in _lines(own.chains, own.elements).items()
         for line in lines
     }
+
+
+def _actual_owners(actual: Listing) -> dict[tuple[str, str], str]:
+    """Return the Services that names of chains and comments of elements contain."""
+    owners = {(name, ""): match[1] for name in actual.chains if (match := _OWN_CHAIN.match(name))}
+    for name, elements in actual.elements.items():
+        for match in filter(None, map(_DESTINATION.fullmatch, elements)):
+            address, protocol, port, service = match.groups("")
+            endpoints = endpoint_map(protocol, node_port=not address)
+            owners[name, match[0]] = owners[endpoints, address + port] = service
+    return owners
 
 
 def _without(lines: Iterable[_Line], others: Iterable[_Line]) -> list[_Line]:

@@ -78,7 +78,6 @@ def test_differences_name_the_service_and_both_contents(namespace: Namespace) ->
         ("rule-missing", "services", service, "", element),
         ("rule-unexpected", "translate", "", "drop", ""),
     ]
-    assert [group.service for group in table_groups(found)] == [service, ""]
 
 
 def test_connections_are_counted_by_endpoint(namespace: Namespace) -> None:
@@ -105,6 +104,7 @@ def test_connections_are_counted_by_endpoint(namespace: Namespace) -> None:
     assert chain.endpoints == ("10.64.1.1:8080", "10.64.1.2:8080")
     assert min(chain.counters[:2]) > 0
     assert sum(chain.counters) == 30
+    assert chain.after(None).tested == (0, 0)
 
 
 def test_an_endpoint_with_a_number_that_is_never_selected_differs(namespace: Namespace) -> None:
@@ -152,3 +152,43 @@ def test_priority_policy_and_flags_differ(
     (change,) = changes(namespace, rules)
 
     assert change.removed[0].text.endswith(removed)
+
+
+def listing_of(namespace: Namespace, world: World) -> Listing:
+    """Write a table, and return it as nft prints it."""
+    namespace.run(["nft", "-f", "-"], stdin=world.rules.everything())
+    return Listing(namespace.run(["nft", "list", "table", "ip", "onenth"]).stdout)
+
+
+@pytest.mark.parametrize("affinity", ["None", "ClientIP"])
+def test_plan_names_added_changed_and_removed_services(namespace: Namespace, affinity: str) -> None:
+    """Only the set of cluster IPs changes for all Services."""
+    old, new = World(), World()
+    for world, name, number, pod in (
+        (old, "a", 1, 1),
+        (old, "b", 2, 2),
+        (new, "b", 2, 3),
+        (new, "c", 3, 4),
+    ):
+        obj = service(name, f"10.96.0.{number}")
+        obj["spec"] |= {"sessionAffinity": affinity, "type": "NodePort"}
+        obj["spec"]["ports"][0]["nodePort"] = 30000 + number
+        world.put(obj, endpoint_slice(name, f"10.64.1.{pod}"))
+
+    *own, shared = table_groups(new.rules, listing_of(namespace, old))
+
+    assert [g.type.value + g.service for g in own] == ["-default/a", "~default/b", "+default/c"]
+    assert [change.chain for change in shared.changes] == ["cluster-ips"]
+
+
+def test_a_local_internal_policy_is_counted_separately(namespace: Namespace) -> None:
+    """Otherwise the local endpoint would seem to get too many of the node port's connections."""
+    world, obj, pods = World(), service("a"), endpoint_slice("a", "10.64.1.1", "10.64.1.2")
+    obj["spec"] |= {"internalTrafficPolicy": "Local", "type": "NodePort"}
+    obj["spec"]["ports"][0]["nodePort"] = 30001
+    pods["endpoints"][0]["nodeName"] = "node-1"
+    world.put(obj, pods)
+
+    counters, _ = read_table(listing_of(namespace, world))
+
+    assert {row.local: len(row.endpoints) for row in counters.values()} == {False: 2, True: 1}
