@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from fractions import Fraction
 
 WIDTH = 80
+_DECIMAL = 10
 
 
 def counted(number: int, one: str, many: str = "") -> str:
@@ -17,8 +18,9 @@ def counted(number: int, one: str, many: str = "") -> str:
 
 
 def probability_text(probability: Fraction) -> str:
-    """Return a probability as 1/n, or as a decimal number such as 0.9."""
-    return str(probability) if probability.numerator == 1 else f"{float(probability):.4g}"
+    """Return a probability as 1/n, as a small fraction such as 2/3, or as a number such as 0.9."""
+    is_simple = probability.numerator == 1 or probability.denominator < _DECIMAL
+    return str(probability) if is_simple else f"{float(probability):.4g}"
 
 
 def indented(text: str, first: int, rest: int, width: int = WIDTH) -> list[str]:

@@ -33,6 +33,7 @@ from agent.cli.desired_state import compile_desired, node_warning, read_actual_a
 from agent.cli.explain_hints import (
     hints_for_address,
     hints_for_endpoints,
+    hints_for_node_port,
     hints_for_sender,
     unknown_target,
 )
@@ -133,7 +134,8 @@ def run(question: Question, options: TableSelection, config: Config) -> list[Exp
             ]
     if not explanations:
         raise Failure(unknown_target(target, actual, desired), FINDINGS)
-    return explanations
+    # A node port can have rules in one family only.
+    return [explanation for explanation in explanations if explanation.has_rules] or explanations
 
 
 def _explain(
@@ -171,6 +173,8 @@ def _explain(
         if desired is not None and destination.service:
             hints += hints_for_endpoints(destination, desired)
         hints += hints_for_sender(sender.source, destination, actual)
+    if not any(outcome.endpoint for outcome in result.outcomes):
+        hints += hints_for_node_port(address, destination, actual)
     if kernel := node.kernel:
         endpoints = {split_endpoint(o.endpoint)[0] for o in result.outcomes if o.endpoint}
         findings = check_kernel_settings(

@@ -105,6 +105,21 @@ def hints_for_endpoints(destination: ServiceDestination, desired: DesiredState) 
     yield f"According to {desired.objects.source}, there is no Service port {destination.service}"
 
 
+def hints_for_node_port(
+    address: str, destination: ServiceDestination, actual: ActualTables
+) -> Iterator[str]:
+    """Return a hint if a proxy in nftables mode serves no node ports at this address."""
+    table, ips = actual.proxy_table, actual.index.node_port_ips
+    if not table or not destination.is_external or address in ips:
+        return
+    is_limited = ips or "port-ips" in str(table.chains)  # a rule uses the empty set
+    if is_limited and node_port_owner(destination.port, actual.index) == destination.service:
+        yield (
+            f"Node ports answer at {', '.join(ips) or 'no address'}: in nftables mode, only the"
+            " Node's address counts, unless --node-ip or --nodeport-addresses is set"
+        )
+
+
 def hints_for_sender(
     source: str, destination: ServiceDestination, actual: ActualTables
 ) -> Iterator[str]:
