@@ -31,7 +31,7 @@ FROM debian:trixie-slim
 ARG REVISION=unknown
 ARG VERSION=unknown
 LABEL org.opencontainers.image.title="onenth" \
-      org.opencontainers.image.description="Implements Kubernetes Services with kube-proxy's iptables rules" \
+      org.opencontainers.image.description="Implements Kubernetes Services with iptables or nftables rules" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.base.name="debian:trixie-slim" \
       org.opencontainers.image.version="${VERSION}" \

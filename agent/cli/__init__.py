@@ -28,7 +28,7 @@ COMMANDS = {
     "status": "Show the state of a running agent.",
     "top": "Watch how connections are distributed over endpoints.",
     "verify": "Check the rules in the kernel, onenth's or kube-proxy's.",
-    "version": "Print the versions of onenth, Python, iptables and libraries.",
+    "version": "Print the versions of onenth, Python, tools and libraries.",
 }
 SECOND_NAMES = {"diff": "plan"}
 REPLACED = {"observe": "verify --watch", "probe": "status --probe"}
@@ -81,7 +81,7 @@ class Commands(click.Group):
 )
 @click.version_option(__version__, prog_name="onenth")
 def cli() -> None:
-    """Implement Kubernetes Services on this node, with kube-proxy's iptables rules.
+    """Implement Kubernetes Services on this node, with iptables or nftables rules.
 
     Exit codes: 0 success, 1 failure or difference found, 2 invalid usage or unreadable rules,
     3 missing privilege or program, 4 access denied by the API server.

@@ -167,7 +167,7 @@ def cleanup(
 
     The command removes rules of both IP families, both iptables backends and all modes of
     kube-proxy. Rules of other programs stay, also the kubelet's chain KUBE-FIREWALL. Established
-    connections continue.
+    connections continue only if the node has another nat chain, as that of a pod network.
 
     The exit status is 1 if something could not be removed, and 3 if a privilege is missing.
 

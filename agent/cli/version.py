@@ -11,7 +11,8 @@ import click
 from agent import __version__
 from agent.cli.common import output_option, print_result
 from agent.kernel.backend_choice import Backend, available_tools
-from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.kernel.nft_program import nft_version
+from agent.kernel.subprocess_runner import SubprocessRunner, find
 
 _LIBRARIES = ("kubernetes", "msgspec", "prometheus-client", "pyroute2", "structlog")
 
@@ -19,7 +20,7 @@ _LIBRARIES = ("kubernetes", "msgspec", "prometheus-client", "pyroute2", "structl
 @click.command
 @output_option
 def version(output: str) -> None:
-    """Print the versions of onenth, Python, iptables and libraries.
+    """Print the versions of onenth, Python, tools and libraries.
 
     \b
     Example: onenth version -o json
@@ -32,5 +33,6 @@ def version(output: str) -> None:
     versions |= {f"iptables-{backend.value}": "absent" for backend in Backend}
     for tool in available_tools(SubprocessRunner()):
         versions[f"iptables-{tool.backend.value}"] = tool.version
+    versions["nft"] = nft_version(SubprocessRunner()) if find("nft") else "absent"
     versions |= {name: metadata.version(name) for name in _LIBRARIES}
     print_result(output, versions, (f"{name} {number}" for name, number in versions.items()))

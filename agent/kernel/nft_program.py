@@ -37,6 +37,12 @@ class NftCapabilities(NamedTuple):
     missing: dict[Family, str]  # the error of the program for each of the others
 
 
+def nft_version(runner: Runner) -> str:
+    """Return the version of nft, such as 1.0.6. Raises ToolMissingError if it is not installed."""
+    result = runner.run([str(find_program()), "--version"], timeout=_VERSION_TIMEOUT)
+    return match[1] if (match := _VERSION.search(result.out)) else "unknown"
+
+
 def probe(runner: Runner) -> NftCapabilities:
     """Check with a table without Services what this machine can do.
 
@@ -45,8 +51,7 @@ def probe(runner: Runner) -> NftCapabilities:
         HostError: neither family works.
     """
     program = find_program()
-    match = _VERSION.search(runner.run([str(program), "--version"], timeout=_VERSION_TIMEOUT).out)
-    version = match[1] if match else "unknown"
+    version = nft_version(runner)
     missing: dict[Family, str] = {}
     for family in Family:
         try:

@@ -170,6 +170,7 @@ class Reporter:
             "Node not found",
             node=self.node,
             unknown="zone, addresses, pod range, and which endpoints are local",
+            effect="in nftables mode, node ports need --node-ip or --nodeport-addresses",
             remedy="set hostnameOverride (--node-name) to the Node's name, or create the Node",
         )
 
@@ -314,7 +315,8 @@ class Reporter:
             family=family,
             differences=count,
             first=[
-                f"{drift.table} {drift.chain}: {drift.what}"
+                f"{drift.table} {drift.chain}".rstrip()
+                + f": {drift.what}"
                 + (f" ({drift.service})" if drift.service else "")
                 for drift in event.differences[:_MOST_DIFFERENCES]
             ],
@@ -348,7 +350,7 @@ class Reporter:
     @_report.register
     def _leftovers_removed(self, event: events.LeftoversRemoved) -> None:
         leftovers = sorted(event.leftovers)
-        text = "removed leftovers of kube-proxy"
+        text = "removed leftovers of another proxy mode"
         self._record(log.info, text, family=event.family.value, leftovers=leftovers)
 
     @_report.register

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: onenth
-description: A Service proxy with kube-proxy's iptables rules, and tools to inspect them
+description: A Service proxy with iptables or nftables rules, and tools to inspect them
 type: application
 home: https://github.com/example/onenth/blob/main/README.md
 # The version of the package; a test compares them.

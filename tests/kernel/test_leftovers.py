@@ -167,7 +167,9 @@ def test_from_the_nftables_mode_under_traffic(
     with traffic(bed):
         agent.start()
         left = nft_tables(bed.node)
-    removed = [line["leftovers"] for line in agent.logged("removed leftovers of kube-proxy")]
+    removed = [
+        line["leftovers"] for line in agent.logged("removed leftovers of another proxy mode")
+    ]
 
     assert left == []
     assert removed == [["nftables table ip kube-proxy"], ["nftables table ip6 kube-proxy"]]

@@ -8,6 +8,8 @@ import socket
 import sys
 from typing import TYPE_CHECKING
 
+import pytest
+
 from agent.cli.cleanup import clean
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.kernel import shapes
@@ -58,7 +60,7 @@ def test_a_change_of_the_mode_breaks_no_connection(tmp_path: Path) -> None:
         opened = held.tally()
         iptables.stop()
         nftables.start()
-        removed = nftables.wait_logged("removed leftovers of kube-proxy", family="IPv4")
+        removed = nftables.wait_logged("removed leftovers of another proxy mode", family="IPv4")
         rules_in_nftables_mode = "KUBE-SVC" in str(tables(bed.node, "nft"))
         nftables.stop()
         legacy.start()
@@ -78,7 +80,7 @@ def test_replaces_kube_proxys_table_with_its_first_sync(host: Host) -> None:
     host.namespace.run(create)
     put_web(host)
     agent = host.agent(*FAST, backend=NFTABLES).start()
-    removed = agent.logged("removed leftovers of kube-proxy")
+    removed = agent.logged("removed leftovers of another proxy mode")
     after_sync = host.namespace.run(["nft", "list", "tables"]).stdout
     host.namespace.run(create)
     agent.wait_logged("another kube-proxy is running")
@@ -240,3 +242,41 @@ def test_starts_with_a_table_that_has_other_declarations(host: Host) -> None:
     agent = host.agent(backend=NFTABLES).start()
 
     assert WEB in str(agent.tables()["onenth"]["services"])
+
+
+def run_command(host: Host, *arguments: str) -> str:
+    """Return the output of a command of onenth."""
+    command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", *arguments]
+    return host.namespace.run(command, check=False).stdout
+
+
+@pytest.mark.parametrize(("backend", "with_services"), [(NFTABLES, True), ("nft", False)])
+def test_verify_reports_a_family_that_lost_all_rules(
+    host: Host, tmp_path: Path, backend: str, *, with_services: bool
+) -> None:
+    """The rules of IPv6 still exist, but have no Service."""
+    put_web(host)
+    host.agent(backend=backend).start().stop()
+    host.namespace.run(["nft", "flush ruleset ip"])
+    manifest = tmp_path / "web.json"
+    manifest.write_text(json.dumps(service("web", WEB)))
+
+    report = run_command(host, "verify", "-o", "json", *["-f", str(manifest)] * with_services)
+
+    assert ("no-rules", "IPv4") in [
+        (f["kind"], f["family"]) for f in json.loads(report)["findings"]
+    ]
+
+
+def test_explain_ends_with_the_reason_for_a_closed_node_port(host: Host) -> None:
+    """The Node has no address. IPv6 lacks this node port, and is left out."""
+    host.api.put(
+        shapes.node(),
+        service("web", WEB, type="NodePort", ports=[port(node_port=NODE_PORT)]),
+        endpoint_slice("web", endpoint(POD)),
+    )
+    host.agent(backend=NFTABLES).start().stop()
+
+    (explanation,) = json.loads(run_command(host, "explain", str(NODE_PORT), "-o", "json"))
+
+    assert explanation["hints"][0].startswith("Node ports answer at no address")

@@ -209,7 +209,7 @@ def test_virtual_servers_without_connections_are_deleted(tmp_path: Path, backend
         proxy.start().stop()
         bed.node.run(["ipvsadm", "--add-service", "--tcp-service", "192.0.2.1:80", "-s", "rr"])
         agent = RunningAgent(bed.node, tmp_path, api, backend=backend).start()
-        agent.wait_logged("removed leftovers of kube-proxy", family="IPv6")
+        agent.wait_logged("removed leftovers of another proxy mode", family="IPv6")
         agent.stop()
         servers = bed.node.run(["ipvsadm", "--save", "--numeric"]).stdout
 
@@ -245,7 +245,7 @@ def test_hand_back_by_way_of_nftables_mode(tmp_path: Path, backend: str, mode: s
             began = time.monotonic()
             agent.stop()
             in_nftables_mode.start()
-            in_nftables_mode.wait_logged("removed leftovers of kube-proxy", family="IPv6")
+            in_nftables_mode.wait_logged("removed leftovers of another proxy mode", family="IPv6")
             in_nftables_mode.stop()
             proxy.start()
             removed = bed.node.call(clean_own_tables, dry_run=False)
