@@ -215,8 +215,16 @@ def base_chains(node: NodeConfig) -> dict[str, NftChain]:
         "unavailable-cluster-ips": NftChain((f"{ip} daddr @{CLUSTER_IPS} reject",)),
         "unavailable-on-node": NftChain((f"{to_node} {port} @{UNAVAILABLE_NODE_PORTS}",)),
         "source-ranges": NftChain((f"{service} @{RESTRICTED}",)),
-        "nat-prerouting": NftChain(("jump translate",), "type nat hook prerouting priority -100"),
-        "nat-output": NftChain(("jump translate",), "type nat hook output priority -100"),
+        # During a commit, a packet can find a new element while its new chain is still empty: the
+        # kernel selects the generation of rules once per base chain. The next base chain has the
+        # new generation, and gets only untranslated packets.
+        **{
+            f"nat-{hook}{suffix}": NftChain(
+                ("jump translate",), f"type nat hook {hook} priority {priority}"
+            )
+            for hook in ("prerouting", "output")
+            for suffix, priority in (("", -100), ("-retry", -99))
+        },
         "nat-postrouting": NftChain(
             (
                 f"meta mark & {bit} != 0 meta mark set meta mark ^ {bit} masquerade fully-random",

@@ -280,3 +280,17 @@ def test_explain_ends_with_the_reason_for_a_closed_node_port(host: Host) -> None
     (explanation,) = json.loads(run_command(host, "explain", str(NODE_PORT), "-o", "json"))
 
     assert explanation["hints"][0].startswith("Node ports answer at no address")
+
+
+def test_a_packet_that_the_first_nat_chain_misses_is_translated(host: Host) -> None:
+    """An emptied base chain stands for a commit between the lookup and the entry chain."""
+    put_web(host)
+    host.agent(backend=NFTABLES).start().stop()
+    host.namespace.run(["ip", "route", "add", "local", "10.0.0.0/8", "dev", "lo"])
+    host.namespace.run(["nft", "flush chain ip onenth nat-output"])
+
+    def connect() -> object:
+        with socket.create_server((POD, 8080)), socket.create_connection((WEB, 80), 5) as client:
+            return client.getpeername()
+
+    assert host.namespace.call(connect) == (WEB, 80)
