@@ -31,8 +31,8 @@ TableCounters = tuple[dict[str, ChainCounters], dict[SocketAddress, str]]
 _Row = tuple[str, str, bool]
 #: Connections by endpoint and by whether it was selected at random.
 _Counts = Counter[tuple[str, bool]]
-#: A chain of onenth that selects an endpoint for a Service port with session affinity.
-_AFFINITY_CHAIN = re.compile(r"(everywhere|here)-(.+)/(tcp|udp|sctp)/(.*)")
+#: A chain of onenth that selects an endpoint for one Service port, as with session affinity.
+_OWN_CHAIN = re.compile(r"(everywhere|here)-(.+)/(tcp|udp|sctp)/(.*)")
 _COUNTED_JUMP = re.compile(r"(@\S+ )?counter packets (\d+) bytes \d+ goto (\S+)")
 _JUMP = re.compile(r"goto ([^\s,]+)")
 _MAPPED_ENDPOINT = re.compile(r" : (\S+) \. (\d+)")
@@ -46,7 +46,7 @@ def read_table(listing: Listing) -> TableCounters:
     }
     rows: dict[_Row, _Counts] = defaultdict(Counter)
     for name, rules in listing.chains.items():
-        if match := _AFFINITY_CHAIN.fullmatch(name):
+        if match := _OWN_CHAIN.fullmatch(name):
             row = f"{match[2]}:{match[4]}".removesuffix(":"), match[3], match[1] == "here"
             for clients, packets, chain in _COUNTED_JUMP.findall("\n".join(rules)):
                 rows[row][_endpoint_of(listing, chain), not clients] += int(packets)

@@ -4,6 +4,9 @@ Most Services need only elements. These lead to shared chains (``agent.nftables.
 A Service port with session affinity has chains of its own. Each of its endpoints has a set of the
 clients that it serves, which expire by themselves. A load balancer with source ranges has a chain
 that drops all other sources.
+
+The maps list the endpoints again for each address. So a Service port with many addresses also has
+chains of its own, and needs the sum of addresses and endpoints instead of their product.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ Slots = tuple[str, ...]
 PortSlots = tuple[Slots, Slots]
 #: Length of a comment that nft accepts.
 _MAX_COMMENT = 127
+#: Most addresses of a Service port whose endpoints are in the shared maps.
+_MAX_MAPPED_ADDRESSES = 4
 #: A chain that elements lead to, or the name of a set and an element of it.
 Shared = EntryChain | tuple[str, str]
 
@@ -110,14 +115,15 @@ class _PortCompiler:
         usable = selection.usable
         self.internal = usable and bool(self.internal_slots)
         self.external = usable and bool(self.local or not port.external_local)
+        self.has_own_chains = port.affinity_seconds or len(port.addresses) > _MAX_MAPPED_ADDRESSES
         #: Begins the names of everything that belongs to this port; no other port has the same.
         service = port.service
         self.id = f"{service.namespace}/{service.name}/{port.protocol}/{port.port_name}"
 
     def run(self) -> None:
         port, content = self.port, self.content
-        if port.affinity_seconds and self.selection.usable:
-            self._add_affinity()
+        if self.has_own_chains and self.selection.usable:
+            self._add_own_chains()
         if port.cluster_ip:
             content.shared.add((chains.CLUSTER_IPS, port.cluster_ip))
             if self.internal:
@@ -125,7 +131,8 @@ class _PortCompiler:
             else:
                 self._refuse(port.cluster_ip)
         for address in (*port.external_ips, *port.load_balancer_ips):
-            self._add_external(address)
+            if address != port.cluster_ip:
+                self._add_external(address)
         if port.node_port:
             self._add_external("")
         if port.load_balancer_ips and port.source_ranges:
@@ -166,7 +173,7 @@ class _PortCompiler:
         """Lead a destination to its entry chain, and list its endpoints."""
         port, node_port = self.port, not address
         verdicts = chains.SERVICES if address else chains.NODE_PORTS
-        if port.affinity_seconds:
+        if self.has_own_chains:
             self._put(verdicts, self._key(address), f"goto {self._own_entry(kind)}")
             return
         endpoints = self.internal_slots if kind == "cluster" else self.cluster
@@ -199,19 +206,19 @@ class _PortCompiler:
         for address in self.port.load_balancer_ips:
             self._put(chains.RESTRICTED, self._key(address), f"goto {chain}")
 
-    # Session affinity --------------------------------------------------------------------
+    # Chains of one Service port----------------------------------------------------------
 
-    def _add_affinity(self) -> None:
+    def _add_own_chains(self) -> None:
         """Add a chain for each endpoint, and one for each policy that chooses an endpoint."""
         ip, protocol = ip_keyword(self.node.family), self.port.protocol
         content, seconds = self.content, self.port.affinity_seconds
         for endpoint in self.selection.reachable:
             name = self._endpoint_name(f"{endpoint.ip} . {endpoint.port}")
-            content.clients[name] = seconds
-            content.chains[name] = (
-                f"update @{name} {{ {ip} saddr timeout {seconds}s }}",
-                f"meta l4proto {protocol} dnat {ip} to {endpoint.address}",
-            )
+            content.chains[name] = (f"meta l4proto {protocol} dnat {ip} to {endpoint.address}",)
+            if seconds:
+                content.clients[name] = seconds
+                remember = f"update @{name} {{ {ip} saddr timeout {seconds}s }}"
+                content.chains[name] = (remember, *content.chains[name])
         for policy, slots in (("everywhere", self.cluster), ("here", self.local)):
             if slots:
                 # The order of slots depends on earlier changes, which verify cannot reproduce.
@@ -219,7 +226,7 @@ class _PortCompiler:
                 # As in iptables mode, rule i of n matches with probability 1/(n-i).
                 shares = [*(f"numgen random mod {n} 0 " for n in range(len(names), 1, -1)), ""]
                 content.chains[f"{policy}-{self.id}"] = (
-                    *(f"{ip} saddr @{name} counter goto {name}" for name in names),
+                    *(f"{ip} saddr @{name} counter goto {name}" for name in names if seconds),
                     *map("{}counter goto {}".format, shares, names),
                 )
 

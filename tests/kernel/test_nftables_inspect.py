@@ -80,10 +80,14 @@ def test_differences_name_the_service_and_both_contents(namespace: Namespace) ->
     ]
 
 
-def test_connections_are_counted_by_endpoint(namespace: Namespace) -> None:
-    """The name of the Service port is the comment of its element in the map."""
-    world = World()
-    world.put(service("a"), endpoint_slice("a", "10.64.1.1", "10.64.1.2"))
+@pytest.mark.parametrize(("external_ips", "tested"), [(0, 0), (9, 30)])
+def test_connections_are_counted_by_endpoint(
+    namespace: Namespace, external_ips: int, tested: int
+) -> None:
+    """With many addresses, the counters are in one chain, and start together."""
+    world, obj = World(), service("a")
+    obj["spec"]["externalIPs"] = [f"198.51.100.{number}" for number in range(external_ips)]
+    world.put(obj, endpoint_slice("a", "10.64.1.1", "10.64.1.2"))
     namespace.run(["nft", "-f", "-"], stdin=world.rules.everything())
     for address in ("192.0.2.10", "10.64.1.1", "10.64.1.2"):
         namespace.run(["ip", "address", "add", f"{address}/32", "dev", "lo"])
@@ -99,12 +103,12 @@ def test_connections_are_counted_by_endpoint(namespace: Namespace) -> None:
     counters, services = read_table(listing)
     (chain,) = counters.values()
 
-    assert services == {("tcp", "10.96.0.1", 80): "default/a"}
+    assert services["tcp", "10.96.0.1", 80] == "default/a"
     assert (chain.service, chain.protocol, chain.local) == ("default/a", "tcp", False)
     assert chain.endpoints == ("10.64.1.1:8080", "10.64.1.2:8080")
     assert min(chain.counters[:2]) > 0
     assert sum(chain.counters) == 30
-    assert chain.after(None).tested == (0, 0)
+    assert sum(chain.after(None).tested) == tested
 
 
 def test_an_endpoint_with_a_number_that_is_never_selected_differs(namespace: Namespace) -> None:

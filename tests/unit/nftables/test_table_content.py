@@ -176,3 +176,23 @@ def test_endpoints_keep_their_numbers() -> None:
     assert assign_slots(first, [a, c, d]) == (first[0], "10.64.1.3 . 80", first[2])
     assert assign_slots(first, [d, a, b, c]) == (*first, "10.64.1.3 . 80")
     assert assign_slots(first, []) == ()
+
+
+def test_many_addresses_share_their_endpoints() -> None:
+    """101 addresses are one element each, 50 endpoints two rules each, and entry chains four."""
+    world, obj = World(), service("a")
+    obj["spec"]["externalIPs"] = [f"198.51.100.{number}" for number in range(100)]
+
+    world.put(obj, endpoint_slice("a", *(f"10.64.1.{number}" for number in range(50))))
+
+    assert world.rules.counts() == {"onenth": 101 + 100 + 4}
+
+
+def test_an_external_ip_does_not_replace_the_own_cluster_ip() -> None:
+    """The internal traffic policy applies, as in iptables mode."""
+    world, obj = World(), service("a")
+    obj["spec"]["externalIPs"] = ["10.96.0.1"]
+
+    world.put(obj, endpoint_slice("a", "10.64.1.1"))
+
+    assert list(world.rules.content().elements["services"].values()) == ["goto tcp-cluster-1"]
