@@ -129,8 +129,9 @@ class NftablesSyncer(FamilySyncer):
                     raise
                 if commands.startswith(self._deletion(TABLE)):
                     self._quarantine_rejected(store, error, outcome)
-                # Another version, or another program, may have declared a set differently.
-                commands = self._deletion(TABLE) + self.rules.everything()
+                    commands = self.rules.everything(existing.chains, existing.sets)
+                else:  # another version, or another program, may have declared a set differently
+                    commands = self._deletion(TABLE) + self.rules.everything()
             else:
                 self._replaced_kube_proxy = True
                 if takeover:

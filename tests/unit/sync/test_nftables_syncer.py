@@ -172,3 +172,13 @@ def test_an_audit_reports_changes_since_the_last_full_sync() -> None:
     assert [one.table for one in different] == ["ip onenth"]
     assert still_different == different
     assert world.syncer.audit() == []
+
+
+def test_a_quarantine_keeps_the_table() -> None:
+    """Its sets have the clients of other Services with session affinity."""
+    world = World()
+    world.kernel.rejected = BAD
+    world.syncer.sync(world.store)
+
+    (commands,) = world.kernel.applied
+    assert "delete table" not in commands
