@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-_WORD = re.compile(r'\s*(?:"((?:[^"\\]|\\.)*)"(?=\s|$)|([^\s"]+))', re.DOTALL)
+_WORD = re.compile(r'\s*(?:"((?:[^"\\]|\\.)*)"(?=\s|$)|([^\s"]\S*))', re.DOTALL)
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _PLAIN = re.compile(r"[^\s\"'\\]+")
 _LONGEST = 120
@@ -28,9 +28,8 @@ def tokens(text: str) -> list[str]:
     if '"' not in text:
         return text.split()
     before, quoted, *rest = text.split('"')
-    if (
-        len(rest) == 1 and "\\" not in quoted and rest[0][:1] in {"", " "}
-    ):  # a comment: the usual case
+    # The usual case is one comment.
+    if len(rest) == 1 and "\\" not in quoted and before[-1:] in " " and rest[0][:1] in " ":
         return [*before.split(), quoted, *rest[0].split()]
     words: list[str] = []
     position = 0

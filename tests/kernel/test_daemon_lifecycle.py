@@ -285,3 +285,20 @@ def test_killed_in_the_middle(host: Host, tmp_path: Path, backend: str) -> None:
     agent.start()
 
     assert agent.tables() == right
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        ("-N", 'A"B'),
+        ("-A", "INPUT", "-i", 'a"b'),
+        ("-A", "INPUT", "-m", "comment", "--comment", '19" rack\nline two'),
+    ],
+)
+def test_a_quotation_mark_of_another_program_stops_no_sync(
+    host: Host, rule: tuple[str, ...]
+) -> None:
+    """iptables-save escapes it in comments, but not in names."""
+    host.namespace.run(["xtables-nft-multi", "iptables", *rule])
+
+    assert host.agent().start().get("/readyz").status == 200
