@@ -71,7 +71,7 @@ def interval(constant: Any) -> Interval:
     """Return the first and the last value that a constant stands for."""
     match constant:
         case {"prefix": {"addr": address, "len": length}}:
-            network = ipaddress.ip_network(f"{address}/{length}", strict=False)
+            network = ipaddress.ip_network((address, length), strict=False)  # or a mark of 32 bits
             return int(network[0]), int(network[-1])
         case {"range": [first, last]}:
             return interval(first)[0], interval(last)[1]

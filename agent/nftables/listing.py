@@ -19,7 +19,7 @@ _SECONDS = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
 _HEXADECIMAL = re.compile(r"\b0x[0-9a-f]+\b")
 #: nft merges adjacent networks into a range of addresses.
 _RANGE = re.compile(r"(?<= )([0-9a-f]*[.:][0-9a-f.:]+)-([0-9a-f.:]+)")
-_HOST = re.compile(r"/(?:32|128)\b")
+_HOST = re.compile(r"(\.\d+)/32\b|/128\b")
 _PRIORITIES = {"dstnat": -100, "filter": 0, "srcnat": 100}
 _PRIORITY = re.compile(r"(?<=priority )(dstnat|filter|srcnat)( [+-] \d+|)")
 _REPLACEMENTS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], str]], ...] = (
@@ -29,7 +29,8 @@ _REPLACEMENTS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], str]], ...
     (re.compile(r"\S+(?:, [^\s,]+)+"), lambda match: ",".join(sorted(match[0].split(", ")))),
     (_HEXADECIMAL, lambda match: str(int(match[0], 16))),
     (_DURATION, lambda match: f"{_in_seconds(match[0])}s"),
-    (_HOST, lambda _: ""),
+    (_HOST, lambda match: match[1] or ""),
+    (re.compile(r"mark != 0/1\b"), lambda _: f"mark & {1 << 31} != 0"),
     (re.compile(r"dnat ip6? to"), lambda _: "dnat to"),
     (_PRIORITY, lambda match: str(_PRIORITIES[match[1]] + int(match[2].replace(" ", "") or 0))),
     (re.compile(r"; policy accept;"), lambda _: ""),

@@ -127,10 +127,11 @@ def test_an_endpoint_with_a_number_that_is_never_selected_differs(namespace: Nam
         "ip saddr != { 10.0.0.9/32, 10.0.0.10/32 } drop",
         "ip saddr != { 10.0.0.0/24, 10.0.1.0/25, 192.168.0.0/16 } drop",
         "ip6 saddr != { fd00:1d::/64, fd00:1d:0:1::/65 } drop",
+        "meta mark & 0x80000000 != 0 drop",
     ],
 )
-def test_adjacent_source_ranges_are_no_difference(namespace: Namespace, rule: str) -> None:
-    """nft prints them as one range."""
+def test_ranges_and_prefixes_are_no_difference(namespace: Namespace, rule: str) -> None:
+    """nft prints adjacent networks as one range, and a mask of the highest bit as a prefix."""
     namespace.run(["nft", f"add table inet t; add chain inet t c; add rule inet t c {rule}"])
 
     (listed,) = Listing(namespace.run(["nft", "list", "ruleset"]).stdout).chains["c"]
@@ -196,3 +197,8 @@ def test_a_local_internal_policy_is_counted_separately(namespace: Namespace) -> 
     counters, _ = read_table(listing_of(namespace, world))
 
     assert {row.local: len(row.endpoints) for row in counters.values()} == {False: 2, True: 1}
+
+
+def test_an_ipv6_prefix_of_32_bits_is_a_network() -> None:
+    """Only in IPv4 is it a single address."""
+    assert canonical("ip6 saddr != 2a00:1::/32 drop") != canonical("ip6 saddr != 2a00:1:: drop")

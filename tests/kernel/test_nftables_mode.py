@@ -294,3 +294,16 @@ def test_a_packet_that_the_first_nat_chain_misses_is_translated(host: Host) -> N
             return client.getpeername()
 
     assert host.namespace.call(connect) == (WEB, 80)
+
+
+@pytest.mark.parametrize(("mark", "is_dropped"), [("0x0", True), ("0x10000", False)])
+def test_explain_evaluates_a_prefix_of_a_mark(host: Host, mark: str, *, is_dropped: bool) -> None:
+    """nft prints this mask as /16."""
+    put_web(host)
+    host.agent(backend=NFTABLES).start().stop()
+    chain = f"type filter hook postrouting priority 0; meta mark & 0xffff0000 == {mark} drop;"
+    host.namespace.run(["nft", f"add table inet fw; add chain inet fw c {{ {chain} }}"])
+
+    _, outcome = run_command(host, "explain", f"{WEB}:80").split("Each new connection:")
+
+    assert ("is dropped" in outcome) is is_dropped
