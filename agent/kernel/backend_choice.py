@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _HINT = re.compile(r"^:(?:KUBE-IPTABLES-HINT|KUBE-KUBELET-CANARY)", re.MULTILINE)
-_SERVICES = re.compile(r"^:KUBE-SERVICES ", re.MULTILINE)
+_SERVICES = re.compile(r"^:KUBE-(SERVICES |SVC-|SVL-|SEP-)", re.MULTILINE)
 _NAT = re.compile(r"^\*nat$(?P<body>.*?)^COMMIT$", re.MULTILINE | re.DOTALL)
 _VERSION_SECONDS = 60.0
 #: A hundred thousand rules take one or two seconds.
@@ -187,7 +187,7 @@ def require_other_backend_empty(choice: BackendChoice, runner: Runner) -> None:
 
 
 def holds_services(tool: Tool | None, family: Family, runner: Runner) -> bool:
-    """Return whether a backend's nat table has KUBE-SERVICES; False if it cannot be read."""
+    """Return whether a backend's nat table has chains of Services; False if it is unreadable."""
     nat = _NAT.search(_read_saved(tool, family, "nat", runner))
     return nat is not None and _SERVICES.search(nat["body"]) is not None
 

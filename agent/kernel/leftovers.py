@@ -13,12 +13,14 @@ this belongs to the network namespace of the calling thread.
 from __future__ import annotations
 
 import errno
+import re
 import socket
 from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
+from agent import logs
 from agent.iptables.save_parser import parse_save
 from agent.iptables.tokenizer import ParseError
 from agent.kernel import nftables_netlink
@@ -63,6 +65,7 @@ _IPSET_MODULE = Path("/sys/module/ip_set")
 #: The attributes that identify a virtual server (linux/ip_vs.h).
 _SERVER_KEY = ("af", "protocol", "addr", "port")
 _TIMEOUT = 30.0
+_DROPS_FORWARDED = re.compile(r"\n(:FORWARD DROP|-A FORWARD -j (DROP|REJECT))\s")
 #: A leftover and its removal. A step without a name prepares the next ones.
 _Step = tuple[str, Callable[[], None]]
 #: Tables of the legacy backend that exist in this network namespace.
@@ -178,12 +181,24 @@ class IptablesLeftovers(KernelLeftovers):
 
     def _remove_rules(self, tool: Tool) -> None:
         iptables = Iptables(tool, self._family, runner=self._runner)
-        for transaction in cleanup_transactions(parse_save(iptables.save())):
+        text = iptables.save()
+        saved = parse_save(text)
+        # No rule in onenth's table can overrule a drop in iptables' table.
+        if _DROPS_FORWARDED.search(text) and saved.get("filter", {}).pop(chain_names.FORWARD, None):
+            rules = saved["filter"]["FORWARD"]
+            rules[:] = [rule for rule in rules if not rule.endswith(chain_names.FORWARD)]
+            logs.get().warning(
+                "chain KUBE-FORWARD kept, iptables drops forwarded packets",
+                family=self._family.value,
+                remedy="accept packets from and to pods in FORWARD; a reboot removes KUBE-FORWARD",
+            )
+        for transaction in cleanup_transactions(saved):
             iptables.restore(restore_input(transaction))
 
     def _has_rules(self, tool: Tool) -> bool:
         if tool.backend is Backend.NFT:
-            return chain_names.SERVICES in nftables_netlink.chain_names(self._family, "nat")
+            chains = nftables_netlink.chain_names(self._family, "nat")
+            return chain_names.SERVICES in chains or any(map(chain_names.is_service_chain, chains))
         names = _LEGACY_TABLES[self._family]
         return (
             names.exists()

@@ -31,12 +31,14 @@ def put_web(host: Host, name: str = "web", ip: str = WEB) -> None:
     host.api.put(service(name, ip), endpoint_slice(name, endpoint(POD)))
 
 
-def test_a_change_of_the_mode_breaks_no_connection(tmp_path: Path) -> None:
+@pytest.mark.parametrize("policy", ["ACCEPT", "DROP"])
+def test_a_change_of_the_mode_breaks_no_connection(tmp_path: Path, policy: str) -> None:
     """From iptables to nftables and back, old connections continue and new ones are accepted."""
     with contextlib.ExitStack() as stack:
         bed = stack.enter_context(Testbed(pods=3))
         api = stack.enter_context(serve_api(bed.node))
         bed.serve()
+        bed.node.run(["xtables-nft-multi", "iptables", "-P", "FORWARD", policy])
         api.put(
             shapes.node(*NODE_IPS),
             service("web", WEB, type="NodePort", ports=[port(node_port=NODE_PORT)]),
@@ -307,3 +309,14 @@ def test_explain_evaluates_a_prefix_of_a_mark(host: Host, mark: str, *, is_dropp
     _, outcome = run_command(host, "explain", f"{WEB}:80").split("Each new connection:")
 
     assert ("is dropped" in outcome) is is_dropped
+
+
+@pytest.mark.parametrize("backend", ["nft", "legacy"])
+def test_an_interrupted_change_of_the_mode_is_finished(host: Host, backend: str) -> None:
+    """KUBE-SERVICES is deleted before the chains of Services."""
+    chain = "KUBE-SVC-67NZLRHBNDSAWJRO"
+    host.namespace.run([f"xtables-{backend}-multi", "iptables", "-w", "-t", "nat", "-N", chain])
+
+    host.agent(backend=NFTABLES).start()
+
+    assert chain not in str(tables(host.namespace, backend))
