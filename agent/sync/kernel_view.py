@@ -51,9 +51,7 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
             if name.startswith("KUBE-"):
                 is_desired = name in desired[table] and texts == tuple(desired[table][name])
                 view.chains[table, name] = texts if is_desired else None
-    # On nft, one hash takes less time than the names, which the kernel lists for all tables.
-    mangle = kernel.hashes("mangle", [chain_names.CANARY])
-    if chain_names.CANARY in (kernel.chains("mangle") if mangle is None else mangle):
+    if read_chain(kernel, "mangle", chain_names.CANARY) == []:
         view.chains["mangle", chain_names.CANARY] = ()
     # Rules with the meaning of a desired one get its text, so that texts can be compared.
     known = {parse_canonical(text): text for texts in desired["filter"].values() for text in texts}

@@ -25,6 +25,7 @@ from agent.rules.dispatch import ChainId
 from agent.rules.ruleset import ServiceChains, iter_chains
 from agent.sync.kernel_interface import TableUpdate, restore_input
 from agent.sync.kernel_view import KernelView, jumps_by_chain
+from agent.sync.quarantine import PROBE_CHAIN
 from agent.sync.reject_rules import RejectRules, targets_and_rules
 
 if TYPE_CHECKING:
@@ -180,7 +181,11 @@ class Planner:
 
 def is_deletable(chain: str) -> bool:
     """Return whether onenth deletes a chain that is not needed."""
-    return chain_names.is_service_chain(chain) or chain_names.is_tree_chain(chain)
+    return (
+        chain_names.is_service_chain(chain)
+        or chain_names.is_tree_chain(chain)
+        or chain == PROBE_CHAIN
+    )
 
 
 def delete_chains(updates: list[TableUpdate], chains: Iterable[ChainId]) -> None:

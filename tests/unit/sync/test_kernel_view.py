@@ -54,12 +54,12 @@ def wrong_jumps(syncer: Syncer) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("backend", ["legacy", "nft"])
 def test_a_full_sync_reads_each_table_once(backend: str) -> None:
-    """No chain is read by itself."""
+    """Of the mangle table, only the canary is read."""
     kernel = Reads(FakeKernel(backend=backend))
     syncer, store = made(kernel)
     syncer.sync(store)
 
-    assert sorted(kernel.read) == ["save filter", "save nat"]
+    assert sorted(kernel.read) == ["chain mangle KUBE-PROXY-CANARY", "save filter", "save nat"]
 
 
 @pytest.mark.parametrize("backend", ["legacy", "nft"])
@@ -179,3 +179,19 @@ def test_rules_of_a_chain_are_collected_from_the_whole_table() -> None:
     kernel = Printed(":A - [0:0]", ":B - [0:0]", "-A A -j X", "-A B -j Y", "-A A -j Z")
 
     assert read_table(kernel, "nat", {"A": ("-j X",)}) == {"A": ("-j X", "-j Z"), "B": ("-j Y",)}
+
+
+@pytest.mark.parametrize(
+    ("table", "chain"), [("nat", "KUBE-PROXY-PROBE"), ("mangle", "KUBE-PROXY-CANARY")]
+)
+def test_a_full_sync_repairs_the_probe_chain_and_the_canary(table: str, chain: str) -> None:
+    """A failed bisection leaves the probe chain, whose jumps would keep unused chains."""
+    kernel = FakeKernel()
+    syncer, store = made(kernel)
+    syncer.sync(store)
+    before = kernel.texts(table)
+    kernel.tamper(table, f":{chain} - [0:0]", f"-A {chain} -j RETURN")
+
+    syncer.sync(store, full=True)
+
+    assert kernel.texts(table) == before
