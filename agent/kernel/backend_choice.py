@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _HINT = re.compile(r"^:(?:KUBE-IPTABLES-HINT|KUBE-KUBELET-CANARY)", re.MULTILINE)
-_SERVICES = re.compile(r"^:KUBE-(SERVICES |SVC-|SVL-|SEP-)", re.MULTILINE)
+_SERVICES = re.compile(r"^:KUBE-SERVICES ", re.MULTILINE)
 _NAT = re.compile(r"^\*nat$(?P<body>.*?)^COMMIT$", re.MULTILINE | re.DOTALL)
 _VERSION_SECONDS = 60.0
 #: A hundred thousand rules take one or two seconds.
@@ -186,10 +186,12 @@ def require_other_backend_empty(choice: BackendChoice, runner: Runner) -> None:
             )
 
 
-def holds_services(tool: Tool | None, family: Family, runner: Runner) -> bool:
-    """Return whether a backend's nat table has chains of Services; False if it is unreadable."""
+def holds_services(
+    tool: Tool | None, family: Family, runner: Runner, chains: re.Pattern[str] = _SERVICES
+) -> bool:
+    """Return whether a backend's nat table has one of these chains; False if it cannot be read."""
     nat = _NAT.search(_read_saved(tool, family, "nat", runner))
-    return nat is not None and _SERVICES.search(nat["body"]) is not None
+    return nat is not None and chains.search(nat["body"]) is not None
 
 
 def _find_tool(backend: Backend, runner: Runner) -> Tool | None:

@@ -65,6 +65,8 @@ _IPSET_MODULE = Path("/sys/module/ip_set")
 #: The attributes that identify a virtual server (linux/ip_vs.h).
 _SERVER_KEY = ("af", "protocol", "addr", "port")
 _TIMEOUT = 30.0
+#: An interrupted removal leaves chains of Services without KUBE-SERVICES.
+_SERVICE_CHAINS = re.compile(r"\n:KUBE-(SERVICES |SVC-|SVL-|SEP-)")
 _DROPS_FORWARDED = re.compile(r"\n(:FORWARD DROP|-A FORWARD -j (DROP|REJECT))\s")
 #: A leftover and its removal. A step without a name prepares the next ones.
 _Step = tuple[str, Callable[[], None]]
@@ -203,7 +205,7 @@ class IptablesLeftovers(KernelLeftovers):
         return (
             names.exists()
             and "nat" in names.read_text("ascii").split()
-            and holds_services(tool, self._family, self._runner)
+            and holds_services(tool, self._family, self._runner, _SERVICE_CHAINS)
         )
 
 
