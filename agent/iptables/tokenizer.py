@@ -29,7 +29,7 @@ def tokens(text: str) -> list[str]:
         return text.split()
     before, quoted, *rest = text.split('"')
     # The usual case is one comment.
-    if len(rest) == 1 and "\\" not in quoted and before[-1:] in " " and rest[0][:1] in " ":
+    if len(rest) == 1 and "\\" not in quoted and not (before[-1:] + rest[0][:1]).strip():
         return [*before.split(), quoted, *rest[0].split()]
     words: list[str] = []
     position = 0

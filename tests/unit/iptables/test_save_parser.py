@@ -405,7 +405,7 @@ def _rules_of(found: Saved) -> dict[str, dict[str, tuple[str, list[tuple[str, in
 
 def test_rules_that_do_not_stand_together_are_one_chain() -> None:
     """In their order, whatever lies between them, with their lines; so is a line of two."""
-    text = '*nat\n:X - [0:0]\n:Y -\n-A X -j A\n-A X\n-A Y -j B\n-A X -j C\n-A X "\n" -j D\nCOMMIT\n'
+    text = '*nat\n:X - [0:0]\n:Y -\n-A X -j A\n-A X\n-A Y -j B\n-A X -j C\n-A X --c "\n"\nCOMMIT\n'
 
     assert _rules_of(read_save(text)) == {
         "nat": {
@@ -415,7 +415,7 @@ def test_rules_that_do_not_stand_together_are_one_chain() -> None:
                     ("-j A", 4, 0, 0),
                     ("", 5, 0, 0),
                     ("-j C", 7, 0, 0),
-                    ('"\n" -j D', 8, 0, 0),
+                    ('--c "\n"', 8, 0, 0),
                 ],
             ),
             "Y": ("", [("-j B", 6, 0, 0)]),
@@ -461,10 +461,10 @@ def test_everything_that_a_dump_says() -> None:
         ("*nat\n:X z [0:0]", "line 2: unexpected ':X z [0:0]'"),
         ("*nat\n:X Y - [0:0]", "line 2: unexpected ':X Y - [0:0]'"),
         (
-            '*nat\n:X - [0:0]\n-A X -j "a\nb\nCOMMIT\n-A X -j "c"',
-            "line 3: a quotation mark is not closed: -A X -j",
+            '*nat\n:X - [0:0]\n-A X --comment "a\nb\nCOMMIT\n',
+            "line 3: a quotation mark is not closed: -A X",
         ),
-        ('*nat\n:X -\n-A X "', "line 3: a quotation mark is not closed: -A X "),
+        ('*nat\n:X -\n-A X --comment "', "line 3: a quotation mark is not closed: -A X"),
         (
             "*nat\nCOMMIT\n*nat\nCOMMIT",
             "line 3: unexpected '*nat'; iptables-save prints each table",

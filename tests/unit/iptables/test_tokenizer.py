@@ -18,7 +18,7 @@ from agent.iptables.tokenizer import ParseError, integer, is_number, join, quote
         (r'--comment "say \"hi\" \\ o\k" -j A', ["--comment", 'say "hi" \\ ok', "-j", "A"]),
         ('--comment\t"a b"\t-j', ["--comment", "a b", "-j"]),
         ("it's a\\b", ["it's", "a\\b"]),
-        ('-m x"a b" -j', ["-m", "x", "a b", "-j"]),
+        ('-i x"a -o b" -j', ["-i", 'x"a', "-o", 'b"', "-j"]),
     ],
 )
 def test_words_of_a_text(text: str, words: list[str]) -> None:
