@@ -10,7 +10,7 @@ import msgspec
 from agent.cluster.objects import LABEL_ZONE, Key, Node
 from agent.state.addresses import contains, parse_cidr, parse_ip, prefix_length
 from agent.state.model import DetectLocal, Family, NodeConfig
-from agent.state.services import Problem
+from agent.state.services import Problem, make_problems
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -64,10 +64,8 @@ class NodeInfo(msgspec.Struct, frozen=True):
 
 def node_info(node: Node) -> NodeInfo:
     """Digest a Node object; invalid addresses and ranges are ignored."""
-    addresses = (node.status.addresses if node.status else None) or ()
     spec = node.spec
-    cidrs = ((spec.pod_cidrs or [spec.pod_cidr or ""]) if spec else None) or ()
-    texts = [a.address for kind in _IP_TYPES for a in addresses if a.type == kind]
+    texts, cidrs = _addresses_and_cidrs(node)
     taints = (spec.taints if spec else None) or ()
     return NodeInfo(
         ips=tuple(parsed[1] for text in texts if (parsed := parse_ip(text))),
@@ -78,6 +76,12 @@ def node_info(node: Node) -> NodeInfo:
     )
 
 
+def _addresses_and_cidrs(node: Node) -> tuple[list[str], list[str]]:
+    addresses = (node.status.addresses if node.status else None) or ()
+    cidrs = (node.spec.pod_cidrs or [node.spec.pod_cidr or ""]) if node.spec else []
+    return [a.address for kind in _IP_TYPES for a in addresses if a.type == kind], cidrs
+
+
 def node_problems(name: str, node: Node | None, info: NodeInfo | None) -> tuple[Problem, ...]:
     """Return the problems of this node's object; ``info`` is the result of ``last_known``."""
     key = Key("", name)
@@ -85,10 +89,13 @@ def node_problems(name: str, node: Node | None, info: NodeInfo | None) -> tuple[
         return ()
     if node is None:
         return (Problem(key, f"it was deleted; {_LAST_KNOWN}"),)
+    ips, cidrs = _addresses_and_cidrs(node)
+    texts = [f"invalid address {ip[:80]!r}" for ip in ips if not parse_ip(ip)]
+    texts += [f"invalid pod CIDR {cidr[:80]!r}" for cidr in cidrs if cidr and not parse_cidr(cidr)]
     present = node_info(node)
     if (present.ips, present.pod_cidrs) != (info.ips, info.pod_cidrs):
-        return (Problem(key, f"it has no addresses or pod ranges; {_LAST_KNOWN}"),)
-    return ()
+        texts.append(f"it has no addresses or pod ranges; {_LAST_KNOWN}")
+    return make_problems(key, texts)
 
 
 def last_known(before: NodeInfo | None, node: Node | None) -> NodeInfo | None:

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from agent.cluster.objects import Node, NodeAddress, NodeSpec, NodeStatus
 from agent.state.model import DetectLocal, Family, NodeConfig
 from agent.state.node import (
     KernelFacts,
@@ -251,3 +252,14 @@ def test_settings_are_passed_on() -> None:
         31,
         True,
     )
+
+
+def test_invalid_addresses_and_pod_ranges_are_reported() -> None:
+    """A host name is not an IP address, and needs no report."""
+    addresses = [NodeAddress("InternalIP", "10.0.0.300"), NodeAddress("Hostname", "node-1")]
+    obj = Node(spec=NodeSpec(pod_cidr="10.64.0.0"), status=NodeStatus(addresses))
+
+    assert [problem.text for problem in node_problems("node-1", obj, node_info(obj))] == [
+        "invalid address '10.0.0.300'",
+        "invalid pod CIDR '10.64.0.0'",
+    ]
