@@ -158,7 +158,8 @@ def check_watchable(paths: Sequence[str | Path]) -> None:
     for path in paths:
         if Path(path) == _STANDARD_INPUT:
             raise ManifestError("the standard input cannot be watched; give a file or folder")
-        find_files(Path(path))
+        if any(file.is_fifo() or file.is_char_device() for file in find_files(Path(path))):
+            raise ManifestError(f"{path} cannot be watched; give a regular file or a folder")
 
 
 def find_files(path: Path) -> list[Path]:
@@ -244,6 +245,7 @@ class ManifestSource:
         self._files: dict[Path, _File] = {}
         #: Versions of the files at the last check.
         self._versions: dict[Path, tuple[int, ...]] = {}
+        self._errors: dict[Path, str] = {}  # of folders that cannot be listed
         self._sent: dict[Kind, ListReplaced] = {}
         self._unused: frozenset[str] = frozenset()
         self._stop = threading.Event()
@@ -269,31 +271,40 @@ class ManifestSource:
 
     def _refresh(self) -> bool:
         """Read the files that changed, and return whether anything is different."""
-        before, self._versions = self._versions, {path: _version(path) for path in self._list()}
-        files = {path: self._files.get(path, _File()) for path in self._versions}
+        before, errors = self._versions, self._errors
+        self._versions = {path: _version(path) for path in self._list()}
+        # A deleted file stays for one more check: until its new name is read, if it was renamed.
+        files = {path: self._files.get(path, _File()) for path in before | self._versions}
         for path, version in self._versions.items():
-            # A file that is being written changes between two checks. The first list is urgent.
-            if version != files[path].version and (version == before.get(path) or not self._sent):
+            known, last = files[path].version, before.get(path, ())
+            # A file that is being written changes between two checks, but keeps its inode.
+            is_replaced_again = last != known and last[-1:] != version[-1:]
+            if version != known and (version == last or is_replaced_again or not self._sent):
                 files[path] = files[path].read(path, version)
-        changed = files != self._files
+        changed = (files, errors) != (self._files, self._errors)
         self._files = files
         return changed
 
     def _list(self) -> list[Path]:
         """Return all files. Those of a missing path stay, so that their error is reported."""
         files: list[Path] = []
+        self._errors = {}
         for path in self._paths:
             try:
                 files += find_files(path)
-            except ManifestError:
-                files += [file for file in self._files if path in {file, *file.parents}]
+            except ManifestError as error:
+                kept = [file for file in self._files if path in {file, *file.parents}]
+                files += kept
+                if path.exists() or not kept:
+                    self._errors[path] = str(error)
         return files
 
     def _send(self, put: Callable[[Event], None]) -> None:
         """Send the lists that differ from the last ones."""
+        errors = {path: file.error for path, file in self._files.items()} | self._errors
         manifests = merge(
             [obj for file in self._files.values() for obj in file.objects],
-            [_unreadable(_name(path), f.error) for path, f in self._files.items() if f.error],
+            [_unreadable(_name(path), error) for path, error in errors.items() if error],
         )
         self._log(manifests)
         nodes = [node for node in manifests.nodes if self._node_name in {None, node.metadata.name}]

@@ -318,3 +318,46 @@ def test_a_thread_that_dies_says_so(tmp_path: Path, logs: list[Any]) -> None:
     assert str(failed.error) == "surprise"
     assert not failed.refused
     assert logs[-1]["event"] == "manifest thread died"
+
+
+def test_a_renamed_file_keeps_its_objects(tmp_path: Path, feed: Callable[..., _Feed]) -> None:
+    """No list lacks them in between."""
+    path = _write(tmp_path / "a.yaml", service("a"))
+    source = feed(tmp_path)
+    source.first()
+    path.rename(tmp_path / "b.yaml")
+
+    assert source.quiet()
+
+
+def test_a_file_that_is_replaced_before_each_check_is_read(tmp_path: Path) -> None:
+    """A rename is atomic, so the file is complete."""
+    path = _write(tmp_path / "a.yaml", service("a"))
+    source, events = ManifestSource([tmp_path], poll_seconds=0.2), queue.Queue[Event]()
+    source.start(events.put)
+    for number in range(500):
+        if events.qsize() > len(Kind):
+            break
+        path.with_name(f".{number}").hardlink_to(path)  # so that no inode is used again
+        _write(tmp_path / ".new", service(f"s{number}")).rename(path)
+        time.sleep(0.01)
+    source.stop()
+
+    assert events.qsize() > len(Kind)
+
+
+def test_a_missing_folder_without_files_is_reported(
+    tmp_path: Path, feed: Callable[..., _Feed]
+) -> None:
+    """No file can have the error."""
+    source = feed(tmp_path)
+    source.first()
+    tmp_path.rmdir()
+
+    assert [error.reason for error in source.replaced().rejected] == [f"{tmp_path} does not exist"]
+
+
+def test_a_device_cannot_be_watched() -> None:
+    """Reading it could block forever."""
+    with pytest.raises(ManifestError, match="regular file"):
+        ManifestSource(["/dev/null"]).start(lambda _: None)
