@@ -48,6 +48,8 @@ if TYPE_CHECKING:
 log = logs.get(component=__name__)
 
 _CHUNK_BYTES = 256 * 1024
+#: Most bytes of a watch event, and of a list. By default, etcd stores no object above 1.5 MiB.
+_MAX_LINE, _MAX_LIST = 16 << 20, 256 << 20
 #: Growth of delays. With client-go's factor of 2, the end of an outage of 10 s is noticed after 8 s
 #: instead of 4 s (median), for one request less.
 _BACKOFF_FACTOR = 1.5
@@ -164,7 +166,7 @@ class _Reflector:
         version = ""
         while True:
             with self._get(query) as response:
-                page = read_page(self.kind, response.read())
+                page = read_page(self.kind, _read_list(response))
             self._observer.contact(self.kind)
             objects.update((key_of(obj), obj) for obj in page.objects)
             rejected += page.rejected
@@ -196,6 +198,7 @@ class _Reflector:
             self._opened_at = time.monotonic()
             self._observer.contact(self.kind)
             self._measure("watches_total", 1)
+            self._log.debug("watch started", resource_version=self._version)
             for raw in _lines(response):
                 if self._source.stopping.is_set():
                     return
@@ -203,7 +206,8 @@ class _Reflector:
                 self._observer.contact(self.kind)
                 if line.event is not None:
                     self._source.put(line.event)
-                    self._measure("events_total", 1, type(line.event).__name__.lower())
+                    change = type(line.event).__name__.removeprefix("Object").lower()
+                    self._measure("events_total", 1, change)
                 elif line.unknown:
                     self._log.warning("unknown type of watch event skipped", type=line.unknown[:64])
                 # Only now: if the consumer fails, the version is not past the event.
@@ -272,15 +276,27 @@ class _Reflector:
         return self._source.client.request("GET", self._path, query, timeouts=timeouts)
 
 
+def _read_list(response: Any) -> bytes:
+    """Return the body of a list. Raises MalformedResponseError if it is too large."""
+    chunks: list[bytes] = []
+    while chunk := response.read(_CHUNK_BYTES):
+        chunks.append(chunk)
+        if len(chunks) * _CHUNK_BYTES > _MAX_LIST:
+            raise MalformedResponseError(f"a list has more than {_MAX_LIST >> 20} MiB")
+    return b"".join(chunks)
+
+
 def _lines(response: Any) -> Iterator[bytes]:
     """Split a watch into lines.
 
     Raises:
-        MalformedResponseError: it ends inside a line.
+        MalformedResponseError: it ends inside a line, or a line is too long.
     """
     rest = b""
     while chunk := response.read1(_CHUNK_BYTES):
         *lines, rest = (rest + chunk).split(b"\n") if b"\n" in chunk else [rest + chunk]
         yield from (line for line in lines if line.strip())
+        if len(rest) > _MAX_LINE:
+            raise MalformedResponseError(f"a watch event has more than {_MAX_LINE >> 20} MiB")
     if rest.strip():
         raise MalformedResponseError(f"the stream ended inside a line: {rest[:120]!r}")

@@ -423,3 +423,26 @@ def test_a_server_restored_from_a_backup_is_followed(server: FakeAPIServer, sour
     sink.wait(lambda: sink.lists() == 2)
     server.put(service("b"))
     sink.wait(lambda: sink.names() == {"a", "b"})
+
+
+def test_an_endless_line_ends_the_watch(server: FakeAPIServer, source: Start, notes: Notes) -> None:
+    """The limit is 16 MiB. Blanks alone would be no error."""
+    server.fail(Fault(body=b" " * (17 << 20)), verb="watch", plural="services")
+    _, sink = source()
+    sink.wait(notes.ends)
+
+    assert notes.ends() == [WatchEnd.GARBLED]
+
+
+def test_a_list_above_the_limit_is_read_again(
+    server: FakeAPIServer, source: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The large list is valid, and empty."""
+    monkeypatch.setattr("agent.cluster.api_source._MAX_LIST", 1 << 20)
+    empty = b'{"kind":"ServiceList","metadata":{"resourceVersion":"999999"},"items":[]}'
+    server.put(service("s"))
+    server.fail(Fault(body=empty + b" " * (2 << 20)), verb="list", plural="services")
+    _, sink = source()
+    sink.wait(lambda: sink.names() == {"s"})
+
+    assert sink.lists() == 1
