@@ -60,6 +60,7 @@ from agent.kernel.nft_program import list_table
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.nftables.chains import TABLE
 from agent.nftables.listing import Listing
+from agent.state.model import Family
 from agent.text import counted, indented
 
 if TYPE_CHECKING:
@@ -71,7 +72,6 @@ if TYPE_CHECKING:
     from agent.config.loader import LoadedConfig
     from agent.config.settings import Config
     from agent.inspect.kernel_settings import KernelQueries
-    from agent.state.model import Family
 
 #: The agent collects changes for at most a second, and then writes them.
 SETTLE_SECONDS = 2.0
@@ -85,6 +85,9 @@ class FamilySummary(msgspec.Struct, frozen=True):
     ``unused_chains`` belong to former endpoints, and the proxy will delete them.
     """
 
+    family: Family
+    backend: str  # of iptables; empty for a file and in nftables mode
+    path: str  # of the file, if any
     where: str
     rules: int
     services: int
@@ -174,7 +177,7 @@ def _check(options: TableSelection, config: Config) -> Report:
         leftovers = [(family, name) for family, name in leftovers if not name.endswith(in_use)]
     findings += (_leftover(family, name) for family, name in leftovers)
     return Report(
-        tuple(map(_summary_of, actual)),
+        tuple(_summary_of(tables, options.file) for tables in actual),
         objects.source if objects else "",
         tuple(findings),
         objects.problems if objects else (),
@@ -220,13 +223,16 @@ def _leftover(family: Family, name: str) -> Finding:
     return Finding(FindingKind.LEFTOVER, family, "", "", text, expected=fix)
 
 
-def _summary_of(actual: ActualTables) -> FamilySummary:
+def _summary_of(actual: ActualTables, path: str) -> FamilySummary:
     index = actual.index
     rules = sum(len(c.entries) for chains in index.tables.tables.values() for c in chains.values())
     if table := actual.proxy_table:
         elements = (content.get("elem", ()) for content in table.sets.values())
         rules = sum(map(len, (*table.chains.values(), *elements)))
     return FamilySummary(
+        actual.family,
+        actual.backend.value if actual.backend and not table else "",
+        path,
         actual.where,
         rules,
         len({rule.service for rule in index.dispatch_rules if rule.service}),

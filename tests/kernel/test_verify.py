@@ -121,6 +121,7 @@ def test_a_sound_kernel_is_sound_and_stays_as_it_is(node: Node) -> None:
     assert alone["sound"]
     assert {one["where"].rpartition("-")[2] for one in alone["families"]} == {node.backend}
     assert all(one["has_proxy_rules"] for one in alone["families"])
+    assert (alone["families"][0]["family"], alone["families"][0]["path"]) == ("IPv4", "")
     assert compared.splitlines()[-1] == "sound"
     assert plan.splitlines()[-1] == "Plan: no changes."
     assert node.state() == before
