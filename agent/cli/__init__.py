@@ -69,7 +69,7 @@ class Commands(click.Group):
             click.echo("Error: interrupted", err=True)
             sys.exit(130)
         except OSError as error:
-            if error.errno != errno.ENOSPC:
+            if error.errno not in {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}:
                 raise  # click exits quietly if the reader of a pipe is gone
             os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Python writes the rest when it exits
             raise click.UsageError(f"cannot write the output: {error.strerror}") from error

@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from agent import __version__, logs
+from agent.cli.common import RUNTIME, Failure
 from agent.serve.http_message import Request, Response, metrics_route, text
-from agent.serve.http_server import HttpServer
+from agent.serve.http_server import BindError, HttpServer
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -107,6 +108,8 @@ class PeriodicVerifier:
             while not self._stop.is_set():
                 self.check()
                 self._stop.wait(self._interval)
+        except BindError as error:
+            raise Failure(str(error), RUNTIME) from error
         finally:
             for server in self.servers:
                 server.stop()
@@ -121,12 +124,13 @@ class PeriodicVerifier:
             self._checks.labels("failed").inc()
             log.warning("cannot verify the rules", error=str(error))
             return
+        finally:
+            self._duration.set(time.monotonic() - started)
         self._succeeded_at = time.monotonic()
         self._is_ready = True
         findings = report["findings"]
         result = "findings" if findings else "sound"
         self._checks.labels(result).inc()
-        self._duration.set(self._succeeded_at - started)
         self._timestamp.set_to_current_time()
         self._sound.set(not findings)
         self._findings.clear()

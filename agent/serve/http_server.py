@@ -158,6 +158,8 @@ class HttpThread:
                 if listener not in failed:
                     self._on_failure(listener, self.failed[listener])
                 continue
+            if listener in failed:
+                self.log.info("address bound", address=f"{listener.address}:{listener.port}")
             self.sockets[listener] = sock
             self._tasks[listener] = self._loop.create_task(self._accept(sock, handlers[listener]))
         if self._retry is not None:
