@@ -198,7 +198,7 @@ class _Comparison:
         if actual is None:
             added = tuple(map(RuleText, texts))
             yield Change(ChangeType.CREATE, *chain, service, added=added)
-        else:
+        elif not equal(texts, [entry.text for entry in actual.entries]):
             change = Change(ChangeType.CHANGE, *chain, service)
             yield from self._rules(change, texts, actual.entries)
 
@@ -206,10 +206,10 @@ class _Comparison:
         self, change: Change, texts: Sequence[str], entries: Sequence[Entry]
     ) -> Iterator[Change]:
         """Compare two lists of rules; yield the change with what differs."""
-        if equal(texts, [entry.text for entry in entries]):
-            return
         desired = [canonical(parse_rule(text)) for text in texts]
         actual = [canonical(entry.rule) for entry in entries]
+        if desired == actual:
+            return
         added = _surplus(desired, actual, [RuleText(text) for text in texts])
         lines = [RuleText(entry.text, entry.number) for entry in entries]
         removed = _surplus(actual, desired, lines)
