@@ -171,11 +171,11 @@ class Audit:
             # The whole table has to be read, so all of it is compared. Then all hashes are known.
             expected = self._all()[table]
             hashes = kernel.hashes(table, [*expected, *built_in])
-        suspect = [
-            chain
+        suspect = {
+            chain: expected[chain][0] if chain in expected else ()
             for chain in (*built_in, *expected)
             if hashes is None or chain not in known or known[chain] != hashes.get(chain)
-        ]
+        }
         actual = self._read(table, suspect)
         for chain in suspect:
             wanted, service = expected.get(chain, ((), None))
@@ -190,12 +190,12 @@ class Audit:
             elif hashes is not None and chain in hashes:
                 known[chain] = hashes[chain]
 
-    def _read(self, table: str, chains: Collection[str]) -> Mapping[str, Sequence[str]]:
-        """Return the rules of those chains that exist."""
+    def _read(self, table: str, chains: Mapping[str, Sequence[str]]) -> Mapping[str, Sequence[str]]:
+        """Return the actual rules of those chains that exist. ``chains`` has the expected ones."""
         kernel = self._syncer.kernel
         # A backend that does not count changes copies its whole table for each chain.
         if len(chains) > (1 if self._syncer.foreign_changes is None else _ONE_BY_ONE):
-            return read_table(kernel, table, self._syncer.rules.tables().get(table, {}))
+            return read_table(kernel, table, chains, skip_others=True)
         listed = {chain: read_chain(kernel, table, chain) for chain in chains}
         return {chain: rules for chain, rules in listed.items() if rules is not None}
 

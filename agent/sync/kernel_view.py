@@ -67,19 +67,21 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
 
 
 def read_table(
-    kernel: Kernel, table: str, desired: Mapping[str, Sequence[str]]
+    kernel: Kernel, table: str, desired: Mapping[str, Sequence[str]], *, skip_others: bool = False
 ) -> dict[str, tuple[str, ...]]:
     """Return the rules of each chain of a table without ``-A CHAIN``.
 
     A chain with the meaning of the desired one shares its texts, and so needs no more memory.
+    With ``skip_others``, chains that are not in ``desired`` are returned without their rules.
     """
     saved, rules = Saved(), dict[str, tuple[str, ...]]()
     try:
         for chain in stream_save(kernel.save(table), saved):
-            printed = (*rules.get(chain.name, ()), *[entry.text for entry in chain.entries])
+            if chain.name in desired or not skip_others:
+                printed = (*rules.get(chain.name, ()), *[entry.text for entry in chain.entries])
+                texts = desired.get(chain.name, ())
+                rules[chain.name] = tuple(texts) if equal(texts, printed) else printed
             chain.entries.clear()
-            texts = desired.get(chain.name, ())
-            rules[chain.name] = tuple(texts) if equal(texts, printed) else printed
     except ParseError as error:
         raise ReadError(f"cannot parse table {table}: {error}") from error
     if table not in saved.tables:  # it is printed even if it does not exist
