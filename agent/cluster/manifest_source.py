@@ -1,8 +1,8 @@
 """Manifest files as a source of objects, instead of an API server.
 
 Half of a file that is being written would delete Services. So a changed file is read when it is the
-same in two checks. A file that is unreadable, invalid or empty keeps the objects that it had. To
-delete its objects, delete the file, or leave a comment in it.
+same in two checks, or after two seconds. A file that is unreadable, invalid or empty keeps the
+objects that it had. To delete its objects, delete the file, or leave a comment in it.
 
 Functions that take paths raise ``ManifestError`` if one does not exist or cannot be read.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -46,6 +47,8 @@ _STANDARD_INPUT = Path("-")
 _SUFFIXES = {".yaml", ".yml", ".json"}
 #: Objects without rules that are logged at a time.
 _MAX_LOGGED = 20
+#: Seconds after which a file is read that changes between all checks.
+_MAX_DELAY = 2.0
 _KINDS = {kind.value: kind for kind in Kind}
 
 
@@ -245,6 +248,7 @@ class ManifestSource:
         self._files: dict[Path, _File] = {}
         #: Versions of the files at the last check.
         self._versions: dict[Path, tuple[int, ...]] = {}
+        self._due_at = 0.0  # when files are read even if they still change
         self._errors: dict[Path, str] = {}  # of folders that cannot be listed
         self._sent: dict[Kind, ListReplaced] = {}
         self._unused: frozenset[str] = frozenset()
@@ -273,15 +277,17 @@ class ManifestSource:
         """Read the files that changed, and return whether anything is different."""
         before, errors = self._versions, self._errors
         self._versions = {path: _version(path) for path in self._list()}
-        # A deleted file stays for one more check: until its new name is read, if it was renamed.
-        files = {path: self._files.get(path, _File()) for path in before | self._versions}
+        is_due = self._versions == before or time.monotonic() >= self._due_at
+        # A deleted file stays until all others are read, because it may have been renamed.
+        paths = self._versions if is_due else [*self._files, *self._versions]
+        files = {path: self._files.get(path, _File()) for path in paths}
         for path, version in self._versions.items():
-            known, last = files[path].version, before.get(path, ())
-            # A file that is being written changes between two checks, but keeps its inode.
-            is_replaced_again = last != known and last[-1:] != version[-1:]
-            if version != known and (version == last or is_replaced_again or not self._sent):
+            # A file that is being written changes between two checks.
+            if version != files[path].version and (is_due or version == before.get(path)):
                 files[path] = files[path].read(path, version)
-        changed = (files, errors) != (self._files, self._errors)
+        if is_due:
+            self._due_at = time.monotonic() + _MAX_DELAY
+        changed = ([*files.items()], errors) != ([*self._files.items()], self._errors)
         self._files = files
         return changed
 

@@ -331,14 +331,13 @@ def test_a_renamed_file_keeps_its_objects(tmp_path: Path, feed: Callable[..., _F
 
 
 def test_a_file_that_is_replaced_before_each_check_is_read(tmp_path: Path) -> None:
-    """A rename is atomic, so the file is complete."""
+    """The delay is at most two seconds."""
     path = _write(tmp_path / "a.yaml", service("a"))
     source, events = ManifestSource([tmp_path], poll_seconds=0.2), queue.Queue[Event]()
     source.start(events.put)
     for number in range(500):
         if events.qsize() > len(Kind):
             break
-        path.with_name(f".{number}").hardlink_to(path)  # so that no inode is used again
         _write(tmp_path / ".new", service(f"s{number}")).rename(path)
         time.sleep(0.01)
     source.stop()
