@@ -55,21 +55,15 @@ def read_table(listing: Listing) -> TableCounters:
 
 def _read_elements(listing: Listing, services: dict[SocketAddress, str]) -> dict[_Row, _Counts]:
     """Read the counters in the maps of endpoints."""
-    lists: dict[tuple[SocketAddress, bool], _Counts] = defaultdict(Counter)
+    rows: dict[_Row, _Counts] = defaultdict(Counter)
     for protocol, node_port in itertools.product(chains.PROTOCOLS, (False, True)):
         name = chains.endpoint_map(protocol, node_port=node_port)
         for key, endpoint in listing.elements.get(name, {}).items():
             *address, port, number = key.split(" . ")
-            destination = protocol, "".join(address), int(port)
-            counts = lists[destination, int(number) >= chains.FIRST_LOCAL]
+            service = services.get((protocol, "".join(address), int(port)), "")
+            counts = rows[service, protocol, int(number) >= chains.FIRST_LOCAL]
             ip, _, target_port = endpoint.partition(" . ")
             counts[f"{bracketed(ip)}:{target_port}", True] += listing.packets[name][key]
-    rows: dict[_Row, _Counts] = defaultdict(Counter)
-    for (destination, is_local), counts in sorted(lists.items(), key=lambda item: -len(item[1])):
-        service = services.get(destination, ""), destination[0]
-        # A cluster IP with other endpoints than the node port has internalTrafficPolicy Local.
-        is_different = rows.get((*service, False), counts).keys() != counts.keys()
-        rows[*service, is_local or is_different].update(counts)
     return rows
 
 

@@ -11,8 +11,8 @@ an endpoint, and nft adds a match for this protocol to each rule that translates
 
 Each element of these maps counts the connections to its endpoint, for ``top``.
 
-Endpoints on this node have numbers of their own, from ``FIRST_LOCAL`` on, where a destination needs
-both: a Local policy restricts external clients, but not this node and its pods.
+Under a Local policy, endpoints on this node have numbers from ``FIRST_LOCAL`` on. A destination can
+need both lists: the policy restricts external clients, but not this node and its pods.
 """
 
 from __future__ import annotations
@@ -107,8 +107,8 @@ class EntryChain(NamedTuple):
             of them under a Local policy.
         protocol: of the destinations.
         node_port: the destinations are node ports.
-        endpoints: how many there are; under a Local policy, for this node and its pods.
-        local_endpoints: under a Local policy, how many there are for external clients.
+        endpoints: how many there are; 0 for a cluster IP under a Local policy.
+        local_endpoints: under a Local policy, how many there are on this node.
     """
 
     kind: str
@@ -121,7 +121,7 @@ class EntryChain(NamedTuple):
     def name(self) -> str:
         """The chain's name."""
         of = "node-port-" if self.node_port else ""
-        local = f"-{self.local_endpoints}" if self.kind == "local" else ""
+        local = f"-{self.local_endpoints}" if self.kind == "local" or self.local_endpoints else ""
         return f"{self.protocol}-{of}{self.kind}-{self.endpoints}{local}"
 
     def rules(self, node: NodeConfig) -> tuple[str, ...]:
@@ -130,13 +130,13 @@ class EntryChain(NamedTuple):
         The last rule is for a packet that arrives while an endpoint is removed, and whose random
         number was that endpoint's.
         """
-        everywhere, here = self._translate(node, self.endpoints), ""
+        everywhere = self._translate(node, self.endpoints)
+        here = self._translate(node, self.local_endpoints, FIRST_LOCAL)
         spare = self._translate(node, 1) if self.endpoints > 1 else ""
-        if self.kind == "cluster":
-            return tuple(filter(None, (*masquerade_internal(node), everywhere, spare)))
-        if self.kind == "local":
-            here = self._translate(node, self.local_endpoints, FIRST_LOCAL)
+        if self.kind == "local" or here:
             spare = self._translate(node, 1, FIRST_LOCAL) if self.local_endpoints > 1 else ""
+        if self.kind == "cluster":
+            return tuple(filter(None, (*masquerade_internal(node), here or everywhere, spare)))
         rules = external_rules(node, everywhere, here, local=self.kind == "local")
         return tuple(filter(None, (*rules, spare)))
 

@@ -111,9 +111,8 @@ class _PortCompiler:
     ) -> None:
         self.port, self.selection, self.node, self.content = port, selection, node, content
         self.cluster, self.local = slots
-        self.internal_slots = self.local if port.internal_local else self.cluster
         usable = selection.usable
-        self.internal = usable and bool(self.internal_slots)
+        self.internal = usable and bool(self.local if port.internal_local else self.cluster)
         self.external = usable and bool(self.local or not port.external_local)
         self.has_own_chains = port.affinity_seconds or len(port.addresses) > _MAX_MAPPED_ADDRESSES
         #: Begins the names of everything that belongs to this port; no other port has the same.
@@ -176,8 +175,9 @@ class _PortCompiler:
         if self.has_own_chains:
             self._put(verdicts, self._key(address), f"goto {self._own_entry(kind)}")
             return
-        endpoints = self.internal_slots if kind == "cluster" else self.cluster
-        here = self.local if kind == "local" else ()
+        is_local_only = kind == "cluster" and port.internal_local
+        endpoints = () if is_local_only else self.cluster
+        here = self.local if is_local_only or kind == "local" else ()
         chain = EntryChain(kind, port.protocol, node_port, len(endpoints), len(here))
         self.content.shared.add(chain)
         self._put(verdicts, self._key(address), f"goto {chain.name}")
