@@ -37,7 +37,7 @@ from agent.nftables.chains import ip_keyword
 from agent.rules import chain_names
 from agent.state.model import Family
 from agent.sync.kernel_interface import ReadError, RestoreError, restore_input
-from agent.sync.removal import cleanup_transactions, ipvs_removal
+from agent.sync.removal import cleanup_transactions, ipvs_removal, spare_forward_chain
 from agent.sync.takeover import LeftoverError
 
 KUBE_PROXY_TABLE = "kube-proxy"
@@ -67,7 +67,6 @@ _SERVER_KEY = ("af", "protocol", "addr", "port")
 _TIMEOUT = 30.0
 #: An interrupted removal leaves chains of Services without KUBE-SERVICES.
 _SERVICE_CHAINS = re.compile(r"\n:KUBE-(SERVICES |SVC-|SVL-|SEP-)")
-_DROPS_FORWARDED = re.compile(r"\n(:FORWARD DROP|-A FORWARD -j (DROP|REJECT))\s")
 #: A leftover and its removal. A step without a name prepares the next ones.
 _Step = tuple[str, Callable[[], None]]
 #: Tables of the legacy backend that exist in this network namespace.
@@ -185,10 +184,7 @@ class IptablesLeftovers(KernelLeftovers):
         iptables = Iptables(tool, self._family, runner=self._runner)
         text = iptables.save()
         saved = parse_save(text)
-        # No rule in onenth's table can overrule a drop in iptables' table.
-        if _DROPS_FORWARDED.search(text) and saved.get("filter", {}).pop(chain_names.FORWARD, None):
-            rules = saved["filter"]["FORWARD"]
-            rules[:] = [rule for rule in rules if not rule.endswith(chain_names.FORWARD)]
+        if spare_forward_chain(saved.get("filter", {}), drops_by_policy="\n:FORWARD DROP " in text):
             logs.get().warning(
                 "chain KUBE-FORWARD kept, iptables drops forwarded packets",
                 family=self._family.value,

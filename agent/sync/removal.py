@@ -129,6 +129,27 @@ def cleanup_transactions(saved: Saved) -> list[list[TableUpdate]]:
     ]
 
 
+def spare_forward_chain(chains: dict[str, list[str]], *, drops_by_policy: bool) -> bool:
+    """Take KUBE-FORWARD out of a saved filter table if nftables mode needs it; return if it does.
+
+    No rule in another table can overrule a firewall that drops forwarded packets by default.
+    """
+    is_needed = drops_by_policy or _drops_by_default(chains, "FORWARD")
+    if not is_needed or not chains.pop(chain_names.FORWARD, None):
+        return False
+    chains["FORWARD"] = [text for text in chains["FORWARD"] if _target(text) != chain_names.FORWARD]
+    return True
+
+
+def _drops_by_default(chains: Mapping[str, list[str]], target: str) -> bool:
+    """Return whether unconditional rules lead from a target to DROP or REJECT."""
+    return target in {"DROP", "REJECT"} or any(
+        _drops_by_default(chains, _target(text))
+        for text in chains.get(target, ())
+        if (parsed := parse_canonical(text)) and all(type(m) is Comment for m in parsed.matches)
+    )
+
+
 def ipvs_removal(saved: Saved) -> list[TableUpdate]:
     """Return the transaction that removes only what kube-proxy's ipvs mode adds.
 

@@ -14,7 +14,12 @@ from agent.state.store import Store
 from agent.sync import removal
 from agent.sync.iptables_syncer import Syncer
 from agent.sync.kernel_interface import restore_input
-from agent.sync.removal import cleanup_transactions, foreign_jumps, is_proxy_chain
+from agent.sync.removal import (
+    cleanup_transactions,
+    foreign_jumps,
+    is_proxy_chain,
+    spare_forward_chain,
+)
 from tests.fakes.cluster import NODE, endpoint_slice, service
 from tests.fakes.kernel import FakeKernel
 from tests.fakes.walk import UNTRANSLATED, Packet, fate
@@ -164,3 +169,19 @@ def test_rules_that_cannot_be_read_are_not_ours() -> None:
 def test_what_is_ours(table: str, chain: str, *, ours: bool) -> None:
     """By table and name; the kubelet's chains are not."""
     assert is_proxy_chain(table, chain) is ours
+
+
+@pytest.mark.parametrize(
+    ("last", "is_needed"),
+    [("-m comment --comment deny -j DROP", True), ("-j deny", True), ("-i eth1 -j deny", False)],
+)
+def test_a_firewall_that_drops_by_default_needs_kube_forward(last: str, *, is_needed: bool) -> None:
+    """The removal does not see the chain and its jump then."""
+    chains = {
+        "FORWARD": ["-j KUBE-FORWARD", last],
+        "KUBE-FORWARD": ["-m conntrack --ctstate INVALID -j DROP"],
+        "deny": ["-j REJECT --reject-with icmp-host-prohibited"],
+    }
+
+    assert spare_forward_chain(chains, drops_by_policy=False) is is_needed
+    assert ("KUBE-FORWARD" not in str(chains)) is is_needed
