@@ -187,11 +187,11 @@ SAYS: dict[Kind, dict[str, Says]] = {
         "metadata.creationTimestamp": _ANY,
         "metadata.deletionTimestamp": _ANY,
         "spec.podCIDR": Says(QUIET, (), (*BLANK, *NO_RANGE, "010.64.0.7/24", "0.0.0.0/0")),
-        "spec.podCIDRs[]": Says(QUIET, (), (*BLANK, *NO_RANGE, "010.64.0.7/24", "::/0")),
+        "spec.podCIDRs[]": Says("invalid pod CIDR", NO_RANGE, ("", "010.64.0.7/24", "::/0")),
         "spec.taints[].key": _ANY,
         "status.addresses[].type": _ANY,
         "status.addresses[].address": Says(
-            QUIET, (), (*BLANK, *NO_ADDRESS, "0.0.0.0", "::1", "010.0.0.1")
+            "invalid address", (*BLANK, *NO_ADDRESS), ("0.0.0.0", "::1", "010.0.0.1")
         ),
     },
 }  # fmt: skip
