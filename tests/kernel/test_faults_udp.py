@@ -179,15 +179,15 @@ def test_a_tcp_client_that_called_before_the_service_existed(
 
 def test_thousands_of_stale_flows_end_while_other_services_change(cluster: SmallCluster) -> None:
     """All 20,000 flows to a replaced pod are deleted, and none to another endpoint."""
-    address = ip("cluster", 2, 0)
+    address = ip("cluster", 10, 0)  # other tests leave flows to their addresses
     pods = [pod.ips[0] for pod in cluster.bed.pods]
     labels = {"ip_family": "IPv4"}
     with cluster.putting(
-        udp_service("busy", 2, 0), udp_slice(cluster, "busy", 0, 1, 2),
-        udp_service("other", 3, 0), udp_slice(cluster, "other", 0, 1),
+        udp_service("busy", 10, 0), udp_slice(cluster, "busy", 0, 1, 2),
+        udp_service("other", 11, 0), udp_slice(cluster, "other", 0, 1),
     ):  # fmt: skip
         add_flows(cluster.bed.node, (address, 53), (pods[0], TARGET), 20_000)
-        right = ip("balancer", 2, 0)
+        right = ip("balancer", 10, 0)
         add_flows(cluster.bed.node, (right, 53), (pods[1], TARGET), 1_000)
         before = cluster.agent.metric(SWEPT, **labels) or 0
         cluster.api.put(udp_slice(cluster, "busy", 0, 2))
