@@ -117,4 +117,4 @@ def test_a_flood_gets_its_share_and_no_more(path: str) -> None:
         server.stop()
     # What was accepted before is answered whatever it costs: 128 exchanges.
     assert used < CPU_SHARE * seconds + CPU_BURST + 0.1
-    assert threads == before
+    assert threads <= before  # a thread of an earlier test can exit meanwhile
