@@ -167,8 +167,9 @@ def test_affinity_keeps_a_client_on_one_pod(cluster: Cluster, web: Workload) -> 
     cluster.wait_programmed(service, 3)
     for ip in service.ips.values():
         for client in (*web.pods(), cluster.node(cluster.nodes[0])):
+            # Simultaneous first connections can each select a pod before the client is remembered.
+            (pod,) = connect(client, ip, 80).answers
             tally = connect(client, ip, 80, 100)
-            assert tally.failures == {}
-            assert len(tally.answers) == 1
+            assert (tally.answers, tally.failures) == ({pod: 100}, {})
     cluster.delete(service)
     cluster.delete(sticky)
