@@ -143,7 +143,9 @@ def _iptables_plans(
 def _nftables_plans(
     options: TableSelection, config: Config, objects: Objects, node: NodeFacts
 ) -> Iterator[FamilyPlan]:
-    for family in (f for f in options.families if f in (config.ip_families or options.families)):
+    for family in options.families:
+        if config.ip_families and family not in config.ip_families:
+            continue
         rules = compile_table(config, objects, family, node)
         groups = table_groups(rules, Listing(list_table(family, SubprocessRunner())))
         count = sum(rules.counts().values())

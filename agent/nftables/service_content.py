@@ -206,7 +206,7 @@ class _PortCompiler:
         for address in self.port.load_balancer_ips:
             self._put(chains.RESTRICTED, self._key(address), f"goto {chain}")
 
-    # Chains of one Service port----------------------------------------------------------
+    # Chains of one Service port ---------------------------------------------------------
 
     def _add_own_chains(self) -> None:
         """Add a chain for each endpoint, and one for each policy that chooses an endpoint."""
