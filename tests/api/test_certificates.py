@@ -33,6 +33,15 @@ _PROBLEMS = {
     "another name": ("certificate is not valid for '127.0.0.1'", "--tls-server-name"),
     "for clients": ("unsuitable certificate purpose", "serverAuth"),
 }
+#: Certificates that only Go's verifier accepts, and the cause that the error names.
+_UNUSUAL_CAUSES = {
+    "netscape type client": "without nsCertType",
+    "netscape type alone": "without nsCertType",
+    "for any use": "the usage 'any' is not enough",
+    "subject of its authority": "it has the subject of its authority",
+    "authority renewed": "the authority was renewed",
+    "two authorities of one name": "two authorities have the same name",
+}
 
 
 def _pythons() -> Iterator[str]:
@@ -53,6 +62,7 @@ def _chains(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with certificates of API servers that Go's verifier accepts, and others."""
     folder = tmp_path_factory.mktemp("chains")
     certificates.write_accepted(folder / "accepted")
+    certificates.write_unusual(folder / "unusual")
     certificates.write_rejected(folder / "rejected")
     return folder
 
@@ -67,30 +77,41 @@ def _connect(python: str, folder: Path) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("python", list(_pythons()), ids=lambda python: Path(python).name)
-def test_each_python_decides_as_go(chains: Path, python: str) -> None:
+def test_each_python_decides_as_go_on_usual_certificates(chains: Path, python: str) -> None:
     """Every installed Python accepts and rejects the certificates that Go's verifier does."""
     accepted = _connect(python, chains / "accepted")
     rejected = _connect(python, chains / "rejected")
 
     assert {name: problem for name, problem in accepted.items() if problem} == {}
     assert [name for name, problem in rejected.items() if not problem] == []
-    assert (len(accepted), len(rejected)) == (14, 14)
+    assert (len(accepted), len(rejected)) == (8, 14)
     for name, parts in _PROBLEMS.items():
         assert all(part in rejected[name] for part in parts), rejected[name]
+
+
+@pytest.mark.parametrize("python", list(_pythons()), ids=lambda python: Path(python).name)
+def test_error_names_the_cause_of_an_unusual_certificate(chains: Path, python: str) -> None:
+    """A certificate that kubectl accepts is rejected with its cause, and with the remedy."""
+    problems = _connect(python, chains / "unusual")
+
+    assert problems.keys() == _UNUSUAL_CAUSES.keys()
+    for name, cause in _UNUSUAL_CAUSES.items():
+        assert cause in problems[name]
+        assert "issue a new certificate for the API server" in problems[name]
 
 
 @pytest.mark.parametrize(
     ("pattern", "matching"),
     [
-        ("*.local", ["api.local"]),
-        ("*.api.local", ["xy.api.local", "x_y.api.local"]),
+        ("*.local", []),
+        ("*.api.local", ["xy.api.local"]),
         ("x*.api.local", []),
         ("*.*.local", []),
         ("*.0.0.1", []),
         ("*", []),
     ],
 )
-def test_wildcards_match_as_in_go(tmp_path: Path, pattern: str, matching: list[str]) -> None:
+def test_wildcard_matches_one_label(tmp_path: Path, pattern: str, matching: list[str]) -> None:
     """A wildcard stands for the whole first label of a name, and never for a part of an address."""
     root, folder = certificates.make_authority(), tmp_path / "chain"
     names = x509.SubjectAlternativeName([x509.DNSName(pattern)])
@@ -100,21 +121,33 @@ def test_wildcards_match_as_in_go(tmp_path: Path, pattern: str, matching: list[s
     assert [host for host in hosts if not handshakes.connect(folder, host)] == matching
 
 
+@pytest.mark.parametrize(
+    ("pattern", "host"), [("*.local", "api.local"), ("*.api.local", "x_y.api.local")]
+)
+def test_error_explains_an_unusual_wildcard(tmp_path: Path, pattern: str, host: str) -> None:
+    """Go matches these wildcards and OpenSSL does not, so the error states OpenSSL's rule."""
+    root, folder = certificates.make_authority(), tmp_path / "chain"
+    names = x509.SubjectAlternativeName([x509.DNSName(pattern)])
+    certificates.write(folder, root, certificates.Certificate("server", root, names))
+
+    assert "A wildcard matches no name with an underscore" in handshakes.connect(folder, host)
+
+
 @pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
 def test_kubectl_decides_so(chains: Path, tmp_path: Path) -> None:
-    """The lists are right: kubectl connects to exactly the servers of the accepted ones."""
+    """The lists are right: kubectl connects to all servers but those of the rejected ones."""
     for folder in chains.glob("*/*"):
         with FakeAPIServer(tls=(folder / "leaf.pem", folder / "leaf.key")) as server:
             kubeconfig = kubeconfig_for(server, folder / "ca.pem", tmp_path / "kubeconfig")
             command = ["kubectl", "--kubeconfig", str(kubeconfig), "get", "--raw", "/version"]
             done = subprocess.run(command, capture_output=True, check=False, timeout=60)
 
-        assert (done.returncode == 0) == (folder.parent.name == "accepted"), folder.name
+        assert (done.returncode == 0) == (folder.parent.name != "rejected"), folder.name
 
 
-def test_every_client_accepts_what_go_does(chains: Path, tmp_path: Path) -> None:
+def test_events_and_commands_trust_an_intermediate_authority(chains: Path, tmp_path: Path) -> None:
     """Events, and the commands that compare rules with Services, connect to such a server."""
-    folder = chains / "accepted/netscape type client"
+    folder = chains / "accepted/only an intermediate is trusted"
     dump = tmp_path / "saved"
     dump.write_text(saved(rules_for(sample_store())))
     with FakeAPIServer(tls=(folder / "leaf.pem", folder / "leaf.key")) as server:

@@ -120,7 +120,7 @@ def write(folder: Path, authority: Certificate, *chain: Certificate) -> None:
 
 
 def write_accepted(folder: Path) -> None:
-    """Write chains that Go's verifier accepts, each into a folder of its own."""
+    """Write chains that Go's verifier and onenth accept, each into a folder of its own."""
     root = make_authority()
     write(folder / "usual", root, make_server(root))
     old = Certificate(
@@ -132,6 +132,20 @@ def write_accepted(folder: Path) -> None:
     middle = make_authority("intermediate", root)
     write(folder / "only an intermediate is trusted", middle, make_server(middle))
     write(folder / "intermediate from the server", root, make_server(middle), middle)
+    same_name = Certificate("authority", root, _LOCALHOST, key_ids=False)
+    write(folder / "subject of its authority, trusted itself", same_name, same_name)
+    alone = make_server(None)
+    write(folder / "self-signed and trusted", alone, alone)
+    write(folder / "invalid certificates beside the authority", root, make_server(root))
+    lines = make_authority().pem.splitlines(keepends=True)
+    without_a_line, without_an_end = b"".join(lines[:3] + lines[4:]), b"".join(lines[:4])
+    bundle = folder / "invalid certificates beside the authority/ca.pem"
+    bundle.write_bytes(without_a_line + without_an_end + root.pem + without_a_line)
+
+
+def write_unusual(folder: Path) -> None:
+    """Write chains that Go's verifier accepts and OpenSSL rejects, each into a folder."""
+    root = make_authority()
     write(folder / "netscape type client", root, make_server(root, _SERVER, _NETSCAPE_CLIENT))
     write(folder / "netscape type alone", root, make_server(root, _NETSCAPE_CLIENT))
     both = x509.ExtendedKeyUsage(
@@ -140,9 +154,6 @@ def write_accepted(folder: Path) -> None:
     write(folder / "for any use", root, make_server(root, both))
     same_name = Certificate("authority", root, _LOCALHOST, key_ids=False)
     write(folder / "subject of its authority", root, same_name)
-    write(folder / "subject of its authority, trusted itself", same_name, same_name)
-    alone = make_server(None)
-    write(folder / "self-signed and trusted", alone, alone)
     renewed = Certificate("authority", None, _AUTHORITY, key_ids=False, key=root.key)
     issuer = x509.AuthorityKeyIdentifier(
         b"another", [x509.DirectoryName(root.name)], root.certificate.serial_number
@@ -151,11 +162,6 @@ def write_accepted(folder: Path) -> None:
     write(folder / "two authorities of one name", root, make_server(root, key_ids=False))
     bundle = folder / "two authorities of one name/ca.pem"
     bundle.write_bytes(make_authority().pem + root.pem + make_authority().pem)
-    write(folder / "invalid certificates beside the authority", root, make_server(root))
-    lines = make_authority().pem.splitlines(keepends=True)
-    without_a_line, without_an_end = b"".join(lines[:3] + lines[4:]), b"".join(lines[:4])
-    bundle = folder / "invalid certificates beside the authority/ca.pem"
-    bundle.write_bytes(without_a_line + without_an_end + root.pem + without_a_line)
 
 
 def write_rejected(folder: Path) -> None:
