@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Literal, TextIO, cast
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from types import ModuleType
 
     from structlog.typing import EventDict, FilteringBoundLogger, Processor
 
@@ -34,9 +33,10 @@ class _LazyLogger:
         self._context = context
 
     def __getattr__(self, name: str) -> Any:
-        structlog = _import_structlog()
+        import structlog  # noqa: PLC0415
+
         if not structlog.is_configured():  # commands print their result to standard output
-            _configure(structlog, sys.stderr, logging.WARNING, console=True)
+            _configure(sys.stderr, logging.WARNING, console=True)
         return getattr(structlog.get_logger(**self._context), name)
 
 
@@ -45,7 +45,7 @@ def setup(log_format: LogFormat, verbosity: int = 0, stream: TextIO | None = Non
     output = sys.stdout if stream is None else stream
     console = output.isatty() if log_format == "auto" else log_format != "json"
     level = logging.DEBUG if verbosity >= _DEBUG_VERBOSITY else logging.INFO
-    _configure(_import_structlog(), output, level, console=console)
+    _configure(output, level, console=console)
 
 
 @contextlib.contextmanager
@@ -58,7 +58,9 @@ def silenced() -> Iterator[None]:
         logging.disable(logging.NOTSET)
 
 
-def _configure(structlog: ModuleType, output: TextIO, level: int, *, console: bool) -> None:
+def _configure(output: TextIO, level: int, *, console: bool) -> None:
+    import structlog  # noqa: PLC0415  see _LazyLogger
+
     common: list[Processor] = [
         structlog.stdlib.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
@@ -93,19 +95,6 @@ def _configure(structlog: ModuleType, output: TextIO, level: int, *, console: bo
         wrapper_class=structlog.stdlib.BoundLogger,
         logger_factory=lambda *_: logger,
     )
-
-
-def _import_structlog() -> ModuleType:
-    """Import structlog without rich, which it would use for tracebacks and which takes 4 MB."""
-    if "structlog" not in sys.modules and "rich" not in sys.modules:
-        sys.modules["rich"] = None  # type: ignore[assignment]  # an import then fails
-        try:
-            import structlog  # noqa: PLC0415
-        finally:
-            del sys.modules["rich"]
-    import structlog  # noqa: PLC0415
-
-    return structlog
 
 
 def _sort_keys(_logger: object, _method: str, event: EventDict) -> EventDict:

@@ -170,17 +170,6 @@ def test_a_closed_stream_costs_only_lines() -> None:
     logs.get().info("unheard")
 
 
-def test_rich_is_not_loaded_for_logging() -> None:
-    """The daemon does not pay for rich, and a command that wants it can still have it."""
-    code = (
-        "import sys; from agent import logs; logs.setup('json'); logs.get().info('x');"
-        "assert not [m for m in sys.modules if m.split('.')[0] == 'rich'];"
-        "import rich; assert rich.__name__ == 'rich'"
-    )
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)
-    assert result.returncode == 0, result.stderr
-
-
 def test_commands_log_to_standard_error() -> None:
     """Until logs are set up only warnings are heard, and never among what a command prints."""
     code = (
