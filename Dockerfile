@@ -21,10 +21,10 @@ COPY agent agent
 RUN /opt/build/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir dist . \
  && /opt/build/bin/pip --python /opt/onenth/bin/python install --no-cache-dir --no-compile \
       --no-deps --no-index dist/*.whl
-COPY hack/slim-venv.sh ./
-# At runtime the root file system is read-only, so everything is compiled now.
-RUN ./slim-venv.sh /opt/onenth \
- && /opt/onenth/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash /opt/onenth/lib
+# At runtime the root file system is read-only, so modules are compiled now. The agent never imports
+# the asyncio variant of the Kubernetes client, which would add 35 MB.
+RUN /opt/onenth/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash \
+      -x /kubernetes/aio/ /opt/onenth/lib
 
 
 FROM debian:trixie-slim
@@ -50,9 +50,9 @@ ENV PATH=/opt/onenth/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin
 # The tunables return the memory of large texts to the kernel. By default, glibc raises its limits
 # after the first one, and up to 20 MB stay allocated.
 #
-# Fails if slim-venv.sh removed too much.
+# Fails if a module needs a library that only the build stage has.
 RUN onenth version \
- && python -c "import agent.daemon, iptc; from kubernetes import config; from kubernetes.client import ApiClient"
+ && python -c "import agent.daemon, agent.cluster.client, iptc"
 # Only root receives CAP_NET_ADMIN in Kubernetes. Commands that write no rules also work as user 65532.
 USER root
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["onenth", "status", "--probe", "livez"]

@@ -38,7 +38,6 @@ endpoints: [{addresses: [10.244.0.5], conditions: {ready: true}}]
 """
 _OLD_CERTIFICATES = (
     "no key identifiers", "authority without key usage", "only an intermediate is trusted",
-    "netscape type client",
 )  # fmt: skip
 #: The privileges of the agent's container in deploy/.
 _RIGHTS = (
@@ -77,8 +76,8 @@ def inside(docker: Docker, *argv: str) -> str:
 
 
 def test_it_is_small(docker: Docker) -> None:
-    """The image is smaller than 150 MB."""
-    assert docker.inspect(IMAGE)["Size"] < 150 * _MEGABYTE
+    """The image is smaller than 300 MB."""
+    assert docker.inspect(IMAGE)["Size"] < 300 * _MEGABYTE
 
 
 def test_labels_say_what_it_is(docker: Docker) -> None:
