@@ -12,8 +12,9 @@ and until then they stay as they were:
   timeout is closed.
 - Versions are never compared, so an API server that was restored from a backup is followed.
 
-Lists are read without ``resourceVersion``: the most recent data, in pages. A list at version 0
-would be cheaper for an old API server, but may be older than what is already programmed.
+A list has neither ``resourceVersion`` nor ``limit``. Without a version it is consistent, so it is
+never older than the rules in the kernel, as a list at version 0 can be. Without a limit, Kubernetes
+1.31 and newer answer it from the watch cache instead of etcd (KEP-2340).
 """
 
 from __future__ import annotations
@@ -22,43 +23,43 @@ import math
 import random
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent import logs
-from agent.cluster.client import Client, StatusError
-from agent.cluster.objects import SERVICE_SELECTOR, SLICE_SELECTOR, Key, Kind, Object, key_of
+from agent.cluster.api_errors import StatusError
+from agent.cluster.objects import SERVICE_SELECTOR, SLICE_SELECTOR, Kind
 from agent.cluster.source import (
     ApiError,
     Event,
     ListReplaced,
-    ObjectRejected,
     SourceError,
     SourceFailed,
     WatchEnd,
     WatchObserver,
 )
-from agent.cluster.watch_decoder import MalformedResponseError, read_line, read_page
+from agent.cluster.watch_decoder import read_line, read_list, split_lines
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
+
+    from urllib3 import BaseHTTPResponse
+
+    from agent.cluster.client import Client
 
 log = logs.get(component=__name__)
 
 _CHUNK_BYTES = 256 * 1024
-#: Most bytes of a watch event, and of a list. By default, etcd stores no object above 1.5 MiB.
-_MAX_LINE, _MAX_LIST = 16 << 20, 256 << 20
+_PLURALS = {Kind.SERVICE: "services", Kind.SLICE: "endpointslices", Kind.NODE: "nodes"}
 #: Growth of delays. With client-go's factor of 2, the end of an outage of 10 s is noticed after 8 s
 #: instead of 4 s (median), for one request less.
 _BACKOFF_FACTOR = 1.5
 
 
 class WatchSettings(msgspec.Struct, frozen=True):
-    """Sizes and times; all times in seconds."""
+    """Timeouts and delays, in seconds."""
 
-    page_limit: int = 500  # objects per page of a list
     connect_timeout: float = 10.0  # for a new connection
     read_timeout: float = 90.0  # without a byte; longer than the minute between two bookmarks
     watch_min: float = 300.0  # shortest duration of a watch
@@ -90,12 +91,10 @@ class ApiSource:
         self.rng = rng or random.Random()  # noqa: S311  jitter
         self.stopping = threading.Event()
         self._downstream: Callable[[Event], None]
-        slices = "/apis/discovery.k8s.io/v1/endpointslices"
-        this_node = {"fieldSelector": f"metadata.name={node_name}"}
         self._reflectors = (
-            _Reflector(self, Kind.SERVICE, "/api/v1/services", {"labelSelector": SERVICE_SELECTOR}),
-            _Reflector(self, Kind.SLICE, slices, {"labelSelector": SLICE_SELECTOR}),
-            _Reflector(self, Kind.NODE, "/api/v1/nodes", this_node),
+            _Reflector(self, Kind.SERVICE, label_selector=SERVICE_SELECTOR),
+            _Reflector(self, Kind.SLICE, label_selector=SLICE_SELECTOR),
+            _Reflector(self, Kind.NODE, field_selector=f"metadata.name={node_name}"),
         )
 
     def start(self, put: Callable[[Event], None]) -> None:
@@ -118,19 +117,17 @@ class ApiSource:
 class _Reflector:
     """Lists and watches one kind until the source stops."""
 
-    def __init__(self, source: ApiSource, kind: Kind, path: str, selector: dict[str, str]) -> None:
+    def __init__(self, source: ApiSource, kind: Kind, **selector: str) -> None:
         self.kind = kind
         self._source = source
         self._settings = source.settings
         self._observer = source.observer
-        self._path = path
+        self._timeouts = (source.settings.connect_timeout, source.settings.read_timeout)
         self._selector = selector
         self._log = log.bind(kind=kind.value)
         #: Version to watch from; empty if everything has to be listed.
         self._version = ""
         self._has_listed = False
-        #: Whether to list in pages. They can expire while they are read.
-        self._in_pages = True
         #: When the present watch was accepted.
         self._opened_at = math.inf
         #: Failures, and expired versions among them, since the last healthy watch.
@@ -156,50 +153,41 @@ class _Reflector:
             self._source.put(SourceFailed(error))
 
     def _list(self) -> None:
-        """Read all pages, and hand them on as one event."""
+        """Read the whole list, and hand it on as one event."""
         started = time.monotonic()
-        query = self._selector | (
-            {"limit": str(self._settings.page_limit)} if self._in_pages else {}
-        )
-        objects: dict[Key, Object] = {}
-        rejected: list[ObjectRejected] = []
-        version = ""
-        while True:
-            with self._get(query) as response:
-                page = read_page(self.kind, _read_list(response))
-            self._observer.contact(self.kind)
-            objects.update((key_of(obj), obj) for obj in page.objects)
-            rejected += page.rejected
-            version = version or page.version
-            if not page.token:
-                break
-            query["continue"] = page.token
+        with self._source.client.list(self.kind, self._timeouts, **self._selector) as response:
+            listed = read_list(self.kind, _chunks(response))
+        self._observer.contact(self.kind)
         seconds = time.monotonic() - started
-        self._source.put(ListReplaced(self.kind, tuple(objects.values()), tuple(rejected)))
-        self._version, self._has_listed, self._in_pages = version, True, True
+        self._source.put(ListReplaced(self.kind, tuple(listed.objects), tuple(listed.rejected)))
+        self._version = listed.version
+        self._has_listed = True
         self._measure("lists_total", 1, "complete")
         self._measure("list_duration_seconds", seconds)
-        self._measure("listed_objects", len(objects))
+        self._measure("listed_objects", len(listed.objects))
         self._log.info(
-            "list complete", items=len(objects), rejected=len(rejected), seconds=round(seconds, 3)
+            "list complete",
+            items=len(listed.objects),
+            rejected=len(listed.rejected),
+            seconds=round(seconds, 3),
         )
 
     def _watch(self) -> None:
         """Read one watch to its end."""
         seconds = self._source.rng.uniform(self._settings.watch_min, self._settings.watch_max)
-        query = self._selector | {
-            "watch": "true",
-            "allowWatchBookmarks": "true",
-            "resourceVersion": self._version,
-            "timeoutSeconds": str(round(seconds)),
-        }
         self._opened_at = math.inf
-        with self._get(query) as response:
+        with self._source.client.watch(
+            self.kind,
+            self._timeouts,
+            resource_version=self._version,
+            timeout_seconds=round(seconds),
+            **self._selector,
+        ) as response:
             self._opened_at = time.monotonic()
             self._observer.contact(self.kind)
             self._measure("watches_total", 1)
             self._log.debug("watch started", resource_version=self._version)
-            for raw in _lines(response):
+            for raw in split_lines(_chunks(response)):
                 if self._source.stopping.is_set():
                     return
                 line = read_line(self.kind, raw)
@@ -219,7 +207,6 @@ class _Reflector:
         if failure is not None and not self._version:
             if status in {401, 403} and not self._has_listed:
                 raise self._refusal(failure)
-            self._in_pages = status != 410
             self._measure("lists_total", 1, "failed")
             self._pause("list failed", failure)
             return
@@ -243,7 +230,7 @@ class _Reflector:
         self._pause(f"watch {end.value}", failure)
 
     def _refusal(self, failure: ApiError) -> SourceError:
-        plural = self._path.rpartition("/")[2]
+        plural = _PLURALS[self.kind]
         return SourceError(
             f"the API server at {self._source.client.url} does not let the agent list {plural}:"
             f" {failure}. Give its user or service account the verbs list and watch on"
@@ -271,32 +258,8 @@ class _Reflector:
     def _measure(self, metric: str, value: float, *labels: str) -> None:
         self._observer.measure(f"onenth_source_{metric}", value, self.kind.value, *labels)
 
-    def _get(self, query: dict[str, str]) -> AbstractContextManager[Any]:
-        timeouts = (self._settings.connect_timeout, self._settings.read_timeout)
-        return self._source.client.request("GET", self._path, query, timeouts=timeouts)
 
-
-def _read_list(response: Any) -> bytes:
-    """Return the body of a list. Raises MalformedResponseError if it is too large."""
-    chunks: list[bytes] = []
-    while chunk := response.read(_CHUNK_BYTES):
-        chunks.append(chunk)
-        if len(chunks) * _CHUNK_BYTES > _MAX_LIST:
-            raise MalformedResponseError(f"a list has more than {_MAX_LIST >> 20} MiB")
-    return b"".join(chunks)
-
-
-def _lines(response: Any) -> Iterator[bytes]:
-    """Split a watch into lines.
-
-    Raises:
-        MalformedResponseError: it ends inside a line, or a line is too long.
-    """
-    rest = b""
-    while chunk := response.read1(_CHUNK_BYTES):
-        *lines, rest = (rest + chunk).split(b"\n") if b"\n" in chunk else [rest + chunk]
-        yield from (line for line in lines if line.strip())
-        if len(rest) > _MAX_LINE:
-            raise MalformedResponseError(f"a watch event has more than {_MAX_LINE >> 20} MiB")
-    if rest.strip():
-        raise MalformedResponseError(f"the stream ended inside a line: {rest[:120]!r}")
+def _chunks(response: BaseHTTPResponse) -> Iterator[bytes]:
+    """Yield the decompressed body of a response as it arrives."""
+    while chunk := response.read1(_CHUNK_BYTES, decode_content=True):
+        yield chunk

@@ -1,11 +1,14 @@
-"""Requests to the API server, with the current credentials.
+"""Requests to the API server, through the official client and with the current credentials.
 
 Credentials change: certificates and tokens expire, plugins return new ones, a kubeconfig is
 replaced. So after a 401, and after a TLS failure, everything is read again, and new connections
 use it.
 
-A response is bytes that arrive: the models of the official client would take 20 MB and reject
-objects that the API allows.
+Responses stay raw (``_preload_content=False``), and msgspec decodes them. The client's models take
+17 times as long, and one field of a wrong type fails a whole list.
+
+Importing the official client takes about 40 MB and a second of CPU time. So only code that is about
+to connect imports this module.
 """
 
 from __future__ import annotations
@@ -13,31 +16,51 @@ from __future__ import annotations
 import contextlib
 import functools
 import http.client
-import os
 import threading
 import time
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote, urlencode, urlsplit
+from urllib.parse import urlsplit
 
 import msgspec
-from urllib3 import Timeout, exceptions
-from urllib3.util import make_headers, parse_url
+from kubernetes.client import (
+    ApiClient,
+    ApiException,
+    Configuration,
+    CoreV1Api,
+    DiscoveryV1Api,
+    EventsV1Api,
+    EventsV1Event,
+)
+from urllib3 import BaseHTTPResponse, exceptions
 
 from agent import __version__, logs
+from agent.cluster.api_errors import (
+    ReadTimeoutError,
+    StatusError,
+    UnreachableError,
+    UntrustedServerError,
+)
 from agent.cluster.credentials import (
     SERVICE_ACCOUNT,
     Credentials,
     read_kubeconfig,
     read_service_account,
 )
-from agent.cluster.http_proxy import choose_proxy
-from agent.cluster.source import ApiError, SourceError, WatchEnd, WatchObserver
+from agent.cluster.http_proxy import configure_proxy
+from agent.cluster.objects import Kind
+from agent.cluster.source import SourceError, WatchObserver
 from agent.cluster.tls import describe_failure
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
+
+    #: Seconds for a new connection, and seconds without a byte of the response.
+    Timeouts = tuple[float, float]
+    #: Calls a method of an API class, and returns its raw response.
+    ApiCall = Callable[[ApiClient], BaseHTTPResponse]
 
 log = logs.get(component=__name__)
 
@@ -46,40 +69,6 @@ _SUCCESS = (HTTPStatus.OK, HTTPStatus.CREATED, HTTPStatus.ACCEPTED)
 _ERROR_BYTES = 64 * 1024
 #: The longest time in seconds that a server may ask to wait.
 _MAX_RETRY_AFTER = 300.0
-
-
-class UnreachableError(ApiError):
-    """The server cannot be reached, or the connection broke."""
-
-    watch_end = WatchEnd.BROKEN
-
-
-class UntrustedServerError(UnreachableError):
-    """The server's certificate was rejected."""
-
-    is_denied = True
-
-
-class ReadTimeoutError(ApiError):
-    """The server did not send anything in time."""
-
-    watch_end = WatchEnd.SILENT
-
-
-class StatusError(ApiError):
-    """The server answered with an error."""
-
-    def __init__(
-        self, status: int, message: str, *, retry_after: float = 0.0, in_stream: bool = False
-    ) -> None:
-        super().__init__(f"{status} {http.client.responses.get(status, '')}: {message}")
-        self.status = status  # HTTP status, or the code of an ERROR event in a watch (in_stream)
-        self.retry_after = retry_after
-        self.in_stream = in_stream
-        self.is_denied = status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
-        #: The server does not have the requested version any more, or not yet.
-        self.is_expired = status == HTTPStatus.GONE or "Too large resource version" in message
-        self.watch_end = WatchEnd.EXPIRED if status == HTTPStatus.GONE else WatchEnd.ERROR
 
 
 def make_client(
@@ -109,7 +98,11 @@ def make_client(
 
 
 class Client:
-    """Sends requests from any thread; ``load`` reads the credentials."""
+    """Lists and watches objects and creates Events, from any thread.
+
+    ``load`` reads the credentials. A request raises ``ApiError`` if there is no response, if the
+    connection breaks while the body is read, or if the status is not 200 to 202 (``StatusError``).
+    """
 
     def __init__(
         self, load: Callable[[], Credentials], api_server: str, tls_server_name: str
@@ -120,41 +113,60 @@ class Client:
         self._api_server = api_server
         self._tls_server_name = tls_server_name
         self._lock = threading.Lock()
-        self._connections = self._connect()
+        self._api = self._make_api_client()
 
     @property
     def url(self) -> str:
         """URL of the API server."""
-        return self._connections[0]
+        return str(self._api.configuration.host)
+
+    def list(
+        self, kind: Kind, timeouts: Timeouts, **parameters: object
+    ) -> AbstractContextManager[BaseHTTPResponse]:
+        """Request the objects of all namespaces, and return the response while it arrives.
+
+        ``parameters`` are those of the official client, such as ``label_selector``. The server may
+        compress the body, and reading it decompresses it.
+        """
+
+        def call(api: ApiClient) -> BaseHTTPResponse:
+            headers = {"Accept-Encoding": "gzip"}
+            return _list_method(api, kind)(_headers=headers, **_raw(timeouts), **parameters)
+
+        return self._request(call)
+
+    def watch(
+        self, kind: Kind, timeouts: Timeouts, **parameters: object
+    ) -> AbstractContextManager[BaseHTTPResponse]:
+        """Start a watch with bookmarks, and return the response: one JSON event per line.
+
+        ``parameters`` are those of the official client, such as ``resource_version``.
+        """
+
+        def call(api: ApiClient) -> BaseHTTPResponse:
+            method = _list_method(api, kind)
+            return method(watch=True, allow_watch_bookmarks=True, **_raw(timeouts), **parameters)
+
+        return self._request(call)
+
+    def create_event(self, event: dict[str, Any], timeouts: Timeouts) -> None:
+        """Create an Event of ``events.k8s.io/v1``, given as in JSON, in its namespace."""
+        namespace = event["metadata"]["namespace"]
+        body = EventsV1Event.model_validate(event)
+
+        def call(api: ApiClient) -> Any:
+            return EventsV1Api(api).create_namespaced_event(namespace, body, **_raw(timeouts))
+
+        with self._request(call):
+            pass
 
     @contextlib.contextmanager
-    def request(
-        self,
-        method: str,
-        path: str,
-        query: Mapping[str, str] | None = None,
-        *,
-        body: dict[str, Any] | None = None,
-        timeouts: tuple[float, float],
-    ) -> Iterator[Any]:
-        """Send a request and hand out urllib3's response, whose body is still arriving.
-
-        ``timeouts`` are the seconds for a new connection, and without a byte of the response.
-
-        Raises:
-            ApiError: there is no response, the connection broke while the body was read, or the
-                status is not 200 to 202 (``StatusError``).
-        """
-        target = f"{path}?{urlencode(query)}" if query else path
-        content = None if body is None else msgspec.json.encode(body)
+    def _request(self, call: ApiCall) -> Iterator[BaseHTTPResponse]:
+        """Hand out the response, and translate the errors of the libraries to ``ApiError``."""
         try:
-            response = self._send(method, target, content, timeouts)
-            try:
-                if response.status not in _SUCCESS:
-                    raise _status_error(response)
+            # After the whole body, closing leaves the connection open for the next request.
+            with contextlib.closing(self._send(call)) as response:
                 yield response
-            finally:
-                response.close()  # after the whole body, the connection is free for the next one
         except (exceptions.ReadTimeoutError, TimeoutError) as error:
             raise ReadTimeoutError(str(error)) from error
         except (exceptions.HTTPError, http.client.HTTPException, OSError) as error:
@@ -162,87 +174,95 @@ class Client:
                 raise UntrustedServerError(problem) from error
             raise UnreachableError(str(error) or repr(error)) from error
 
-    def _send(self, *request: Any) -> Any:
+    def _send(self, call: ApiCall) -> BaseHTTPResponse:
         """Send a request; if the credentials are not accepted, once more with the present ones."""
-        connections = self._connections
-        response = None
-        with contextlib.suppress(exceptions.SSLError):  # perhaps the authority was replaced
-            response = self._send_once(*request)
-        if response is None or response.status == HTTPStatus.UNAUTHORIZED:
-            if response is not None:
-                response.close()
-            self._renew(connections)
-            response = self._send_once(*request)
-        return response
-
-    def _send_once(
-        self, method: str, target: str, body: bytes | None, timeouts: tuple[float, float]
-    ) -> Any:
-        url, configuration, pool = self._connections
-        headers = {"Accept": "application/json", "User-Agent": f"onenth/{__version__}"}
-        if body is not None:
-            headers["Content-Type"] = "application/json"
-        if token := configuration.get_api_key_with_prefix("BearerToken"):
-            headers["Authorization"] = token
-        started, code = time.monotonic(), "<error>"
+        api = self._api
         try:
-            response = pool.urlopen(
-                method,
-                url + target,
-                body=body,
-                headers=headers,
-                timeout=Timeout(connect=timeouts[0], read=timeouts[1]),
-                preload_content=False,
-                redirect=False,
-            )
-            code = str(response.status)
-        finally:
-            seconds, host = time.monotonic() - started, urlsplit(url).netloc
-            self.observer.measure("rest_client_requests_total", 1, code, method, host)
-            self.observer.measure("rest_client_request_duration_seconds", seconds, method, host)
-        return response
+            return call(api)
+        except exceptions.SSLError:
+            pass  # perhaps the authority was replaced
+        except StatusError as error:
+            if error.status != HTTPStatus.UNAUTHORIZED:
+                raise
+        self._renew(api)
+        return call(self._api)
 
-    def _renew(self, used: tuple[str, Any, Any]) -> None:
+    def _renew(self, used: ApiClient) -> None:
         """Read the credentials again, unless another thread has done so meanwhile."""
         with self._lock:
-            if self._connections is used:
+            if self._api is used:
                 try:
-                    self._connections = self._connect()
+                    self._api = self._make_api_client()
                 except SourceError as error:
                     log.warning("cannot read credentials, using the old ones", error=str(error))
 
-    def _connect(self) -> tuple[str, Any, Any]:
-        """Read the credentials, and return the URL, the configuration and open connections."""
+    def _make_api_client(self) -> ApiClient:
         credentials = self._load()
-        from kubernetes.client.rest import RESTClientObject  # noqa: PLC0415  needs _load's stub
-
         configuration = credentials.configuration
         configuration.host = self._api_server or _checked_url(configuration.host)
         configuration.tls_server_name = self._tls_server_name or configuration.tls_server_name
-        configuration.proxy = configuration.proxy or choose_proxy(configuration.host, os.environ)
+        configuration.retries = False  # also no redirects. Watches retry, and can be stopped
+        configuration.keep_alive = True
+        configuration.proxy_ssl_context = credentials.tls
+        configure_proxy(configuration)
+        api = _MeasuredApiClient(configuration, self._measure)
+        api.user_agent = f"onenth/{__version__}"
+        api.rest_client.pool_manager.connection_pool_kw["ssl_context"] = credentials.tls
+        return api
+
+    def _measure(self, method: str, code: str, seconds: float) -> None:
+        host = urlsplit(self.url).netloc
+        self.observer.measure("rest_client_requests_total", 1, code, method, host)
+        self.observer.measure("rest_client_request_duration_seconds", seconds, method, host)
+
+
+class _MeasuredApiClient(ApiClient):
+    """An ``ApiClient`` that reports method, status code and seconds of each request."""
+
+    def __init__(
+        self, configuration: Configuration, report: Callable[[str, str, float], None]
+    ) -> None:
+        super().__init__(configuration)
+        self._report = report
+
+    def call_api(self, method: str, *arguments: Any, **options: Any) -> Any:
+        """Send a request.
+
+        Raises:
+            StatusError: the server answered with an error. The base class would read its body
+                without a limit.
+            urllib3.exceptions.HTTPError: there is no response.
+        """
+        started, code = time.monotonic(), "<error>"
         try:
-            proxy = parse_url(configuration.proxy)
-            if configuration.proxy and proxy.scheme not in {"http", "https"}:
-                raise ValueError(f"{proxy.scheme} is not supported")  # noqa: TRY301  same advice
-            if proxy.auth:
-                login = unquote(proxy.auth, "latin-1")  # urllib3 encodes it to the same bytes
-                configuration.proxy_headers = make_headers(proxy_basic_auth=login)
-            configuration.proxy_ssl_context = credentials.tls
-            configuration.ssl_ca_cert = configuration.cert_file = configuration.key_file = None
-            configuration.retries = False  # only watches retry, because they can be stopped
-            configuration.keep_alive = True
-            pool = RESTClientObject(configuration).pool_manager
-        except ValueError as error:  # urllib3's errors are of this type, too
-            raise SourceError(
-                f"invalid proxy URL: {error}. Set HTTPS_PROXY, or proxy-url in the kubeconfig, to"
-                " an HTTP proxy such as http://192.0.2.1:3128, or add the API server to NO_PROXY"
-            ) from error
-        pool.connection_pool_kw["ssl_context"] = credentials.tls
-        # The URL is kept, because the official client resets the configuration's with each token.
-        return str(configuration.host), configuration, pool
+            result = super().call_api(method, *arguments, **options)
+            code = str(result.status)
+        except ApiException as error:  # the base class wraps TLS failures, and no others
+            raise exceptions.SSLError(error.reason) from error
+        finally:
+            self._report(method, code, time.monotonic() - started)
+        if result.status not in _SUCCESS:
+            with contextlib.closing(result.response) as response:
+                raise _status_error(response)
+        return result
 
 
-def _status_error(response: Any) -> StatusError:
+def _list_method(api: ApiClient, kind: Kind) -> Callable[..., BaseHTTPResponse]:
+    """Return the method of the official client that lists and watches a kind."""
+    methods: dict[Kind, Callable[..., Any]] = {
+        Kind.SERVICE: CoreV1Api(api).list_service_for_all_namespaces,
+        Kind.SLICE: DiscoveryV1Api(api).list_endpoint_slice_for_all_namespaces,
+        Kind.NODE: CoreV1Api(api).list_node,
+    }
+    return methods[kind]
+
+
+def _raw(timeouts: Timeouts) -> dict[str, Any]:
+    """Return the options with which a method of an API class returns urllib3's response."""
+    return {"_preload_content": False, "_request_timeout": timeouts}
+
+
+def _status_error(response: BaseHTTPResponse) -> StatusError:
     """Return the error that the body of a response describes."""
     body = response.read(_ERROR_BYTES)
     try:

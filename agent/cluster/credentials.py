@@ -11,22 +11,19 @@ from __future__ import annotations
 import contextlib
 import os
 import ssl
-import sys
 import tempfile
-from importlib.util import find_spec, module_from_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import yaml
+from kubernetes.client import Configuration
+from kubernetes.config.kube_config import KubeConfigLoader
 
 from agent import logs
 from agent.cluster.exec_plugin import run_plugin
 from agent.cluster.source import SourceError
 from agent.cluster.tls import client_context
-
-if TYPE_CHECKING:
-    from kubernetes.client import Configuration
 
 log = logs.get(component=__name__)
 
@@ -43,7 +40,7 @@ class Credentials(msgspec.Struct, frozen=True):
         tls: trusted authorities and the client's certificate.
     """
 
-    configuration: Any
+    configuration: Configuration
     tls: ssl.SSLContext
 
 
@@ -72,8 +69,6 @@ def _load(content: Any, folder: Path) -> Credentials:
             fields = (entry.get(kind) or {}).items()
             entry[kind] = {name: value for name, value in fields if value not in ("", None)}
     configuration = _new_configuration()
-    from kubernetes.config.kube_config import KubeConfigLoader  # noqa: PLC0415  15 MB
-
     # A read-only system may have no folder for temporary files, and most kubeconfigs need none.
     embedded = any(word in str(content) for word in ("-data'", "'exec'"))
     with tempfile.TemporaryDirectory() if embedded else contextlib.nullcontext() as temporary:
@@ -92,6 +87,9 @@ def _load(content: Any, folder: Path) -> Credentials:
             key_name=str(folder / key) if key else "client-key-data",
             verify=configuration.verify_ssl,
         )
+    # The SSL context has replaced the files. The loader's hook would restore them and the host.
+    configuration.ssl_ca_cert = configuration.cert_file = configuration.key_file = None
+    configuration.refresh_api_key_hook = None
     if not configuration.host:
         raise ValueError("the cluster has no server")
     if "tokenFile" in user:
@@ -143,24 +141,9 @@ def read_service_account(folder: Path, api_server: str) -> Credentials:
 
 def _new_configuration() -> Configuration:
     """Return an empty configuration that takes nothing from the environment."""
-    _stub_kubernetes_package()
-    from kubernetes.client.configuration import Configuration  # noqa: PLC0415  see there
-
     configuration = Configuration(proxy="", no_proxy="")
     configuration.host = ""
     return configuration
-
-
-def _stub_kubernetes_package() -> None:
-    """Let parts of the official client be imported without all others.
-
-    Its package imports websockets, leader election and a dynamic client: 6 MB. So the package is
-    put in place without being executed, unless it has been imported already.
-    """
-    if "kubernetes" not in sys.modules:
-        spec = find_spec("kubernetes")
-        if spec is not None:
-            sys.modules["kubernetes"] = module_from_spec(spec)
 
 
 def _follow_token_file(configuration: Configuration, path: Path) -> None:
@@ -173,7 +156,7 @@ def _follow_token_file(configuration: Configuration, path: Path) -> None:
             log.warning("cannot read token, using the previous one", error=str(error))
 
     configuration.api_key[_BEARER] = f"Bearer {_read_token(path)}"
-    configuration.refresh_api_key_hook = refresh
+    configuration.refresh_api_key_hook = refresh  # type: ignore[assignment]  # declared as None
 
 
 def _read_token(path: Path) -> str:

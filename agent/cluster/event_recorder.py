@@ -63,17 +63,17 @@ class EventRecorder:
             threading.Thread(target=self._send, args=arguments, name="event", daemon=True).start()
 
     def _send(self, client: Client, event: NodeEvent) -> None:
-        path = f"/apis/events.k8s.io/v1/namespaces/{_NAMESPACE}/events"
         body = make_event(event, self._node_name, dt.datetime.now(dt.UTC))
         try:
-            with client.request("POST", path, body=body, timeouts=(_TIMEOUT, _TIMEOUT)):
-                pass
+            client.create_event(body, timeouts=(_TIMEOUT, _TIMEOUT))
         except ApiError as error:  # the log and metrics report the problem, too
             log.warning("Event not sent", reason=event.reason, error=str(error))
 
 
 def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, Any]:
     """Return an Event as the API server accepts it."""
+    # The API requires six decimals, and the official client omits them if they are all zero.
+    now = now.replace(microsecond=now.microsecond or 1)
     body: dict[str, Any] = {
         "apiVersion": "events.k8s.io/v1",
         "kind": "Event",

@@ -1,74 +1,69 @@
-"""Chooses a proxy from the environment as Go programs do (golang.org/x/net/http/httpproxy).
+"""The HTTP proxy for requests to the API server, from the kubeconfig or from the environment.
 
-kubectl and kube-proxy follow these rules, so that the variables of a node mean the same to onenth.
+The official client matches the entries of ``NO_PROXY``. This module reads the variables as Go
+programs do (golang.org/x/net/http/httpproxy), so that they mean the same as for kubectl.
 """
 
 from __future__ import annotations
 
-import ipaddress
-import re
+import os
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
+
+from kubernetes.client.rest import should_bypass_proxies
+from urllib3.util import make_headers, parse_url
+
+from agent.cluster.source import SourceError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from kubernetes.client import Configuration
 
-    Address = ipaddress.IPv4Address | ipaddress.IPv6Address
-
-_PORTS = {"http": 80, "https": 443}
-#: ``host:port`` or ``[address]:port``.
-_HOST_AND_PORT = re.compile(r"(\[.*\]|[^:]*):([^:\]]*)")
+#: Entries of ``NO_PROXY`` that Go always assumes.
+_LOOPBACK = "localhost,127.0.0.0/8,::1"
 
 
-def choose_proxy(url: str, environment: Mapping[str, str]) -> str:
-    """Return the URL of the proxy for requests to a URL; empty for a direct connection.
+def configure_proxy(configuration: Configuration) -> None:
+    """Set the proxy for the configuration's host, and the login that its URL contains.
 
-    The variables are ``HTTPS_PROXY``, ``HTTP_PROXY`` and ``NO_PROXY``, also in lower case.
+    ``proxy-url`` of a kubeconfig wins over ``HTTPS_PROXY``, ``HTTP_PROXY`` and ``NO_PROXY``.
+
+    Raises:
+        SourceError: the proxy would be used, and its URL is invalid or not that of an HTTP proxy.
     """
-    parts = urlsplit(url)
-    proxy = _variable(environment, f"{parts.scheme}_proxy")
-    port = parts.port or _PORTS[parts.scheme]
-    if not proxy or _is_direct(parts.hostname or "", port, _variable(environment, "no_proxy")):
+    url = configuration.proxy or _proxy_from_environment(configuration.host)
+    if not url:
+        return
+    try:
+        proxy = parse_url(url)
+    except ValueError as error:
+        raise _invalid_proxy("its host or port is invalid") from error
+    if proxy.scheme not in {"http", "https"}:
+        raise _invalid_proxy(f"{proxy.scheme} is not supported")
+    configuration.proxy = url
+    if proxy.auth:
+        login = unquote(proxy.auth, "latin-1")  # urllib3 encodes it to the same bytes
+        configuration.proxy_headers = make_headers(proxy_basic_auth=login)
+
+
+def _proxy_from_environment(server: str) -> str:
+    """Return the URL of the proxy for the URL of a server; empty for a direct connection."""
+    parts = urlsplit(server)
+    if parts.port is None:  # an entry such as host:443 also matches the default port
+        port = 443 if parts.scheme == "https" else 80
+        server = f"{parts.scheme}://{parts.netloc}:{port}"
+    proxy = _variable(f"{parts.scheme}_proxy")
+    no_proxy = _variable("no_proxy").replace("*.", ".")
+    if not proxy or should_bypass_proxies(server, f"{no_proxy},{_LOOPBACK}"):
         return ""
     return proxy if "://" in proxy else f"http://{proxy}"
 
 
-def _variable(environment: Mapping[str, str], name: str) -> str:
-    return environment.get(name.upper()) or environment.get(name, "")
+def _variable(name: str) -> str:
+    return os.environ.get(name.upper()) or os.environ.get(name, "")
 
 
-def _is_direct(host: str, port: int, no_proxy: str) -> bool:
-    address = _parse_address(host)
-    if host == "localhost" or (address is not None and address.is_loopback):
-        return True
-    entries = (entry.strip().lower() for entry in no_proxy.split(","))
-    return any(_matches(entry, host, address, port) for entry in entries if entry)
-
-
-def _matches(entry: str, host: str, address: Address | None, port: int) -> bool:
-    """Return whether an entry of ``NO_PROXY`` is about a host, which may be an address."""
-    if entry == "*":
-        return True
-    if "/" in entry:
-        try:
-            return address is not None and address in ipaddress.ip_network(entry, strict=False)
-        except ValueError:
-            return False
-    split = _HOST_AND_PORT.fullmatch(entry)
-    name, wanted_port = (split[1].strip("[]"), split[2]) if split else (entry, "")
-    if not name or wanted_port not in {"", str(port)}:
-        return False
-    wanted = _parse_address(name)
-    if wanted is not None or address is not None:
-        return wanted == address
-    # "example.com" is about this name and all below it, ".example.com" only about those below.
-    name = name.removeprefix("*") if name.startswith("*.") else name
-    return host == name or host.endswith(name if name.startswith(".") else f".{name}")
-
-
-def _parse_address(text: str) -> Address | None:
-    try:
-        address = ipaddress.ip_address(text)
-    except ValueError:
-        return None
-    return getattr(address, "ipv4_mapped", None) or address
+def _invalid_proxy(reason: str) -> SourceError:
+    return SourceError(
+        f"invalid proxy URL: {reason}. Set HTTPS_PROXY, or proxy-url in the kubeconfig, to"
+        " an HTTP proxy such as http://192.0.2.1:3128, or add the API server to NO_PROXY"
+    )

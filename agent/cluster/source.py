@@ -103,7 +103,7 @@ class WatchObserver:
         """Update a metric of ``agent.serve.metrics``."""
 
     def contact(self, kind: Kind) -> None:
-        """The server accepted a watch, or sent a page of a list, an event or a bookmark."""
+        """The server accepted a watch, or sent a list, an event or a bookmark."""
 
     def retrying(self, kind: Kind, error: ApiError) -> None:
         """A list or a watch failed. Until the next contact, changes do not arrive."""

@@ -1,35 +1,37 @@
-"""Decodes pages of lists and lines of watches, and leaves their objects undecoded.
+"""Decodes lists and watches while they arrive.
 
-Each object is decoded by itself, so that an invalid one affects no other. Data that is not a page
-with a version, or not a line of a watch, raises ``MalformedResponseError``.
+Each object is decoded by itself, so that an invalid one affects no other. Data that is not a whole
+list with a version, or not a line of a watch, raises ``MalformedResponseError``.
 """
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from agent.cluster.client import StatusError
+from agent.cluster.api_errors import MalformedResponseError, StatusError
 from agent.cluster.objects import Kind, Object, UnusableObjectError, decode, key_of
-from agent.cluster.source import ApiError, Deleted, Event, ObjectRejected, Upserted, WatchEnd
+from agent.cluster.source import Deleted, Event, ObjectRejected, Upserted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
 
 T = TypeVar("T")
 
+#: Most bytes of a watch event, and of the part of a list that is not decoded yet. By default, etcd
+#: stores no object above 1.5 MiB.
+_MAX_LINE, _MAX_PART = 16 << 20, 256 << 20
+#: The API server writes this between two items of a list.
+_BETWEEN_ITEMS = b',{"metadata":'
 
-class MalformedResponseError(ApiError):
-    """The server sent something else than an API server sends."""
 
-    watch_end = WatchEnd.GARBLED
-
-
-class Page(msgspec.Struct, frozen=True):
-    """A page of a list; ``token`` asks for the next one and is empty on the last."""
+class ObjectList(msgspec.Struct, frozen=True):
+    """All objects of a kind, and the ``resourceVersion`` from which to watch them."""
 
     objects: list[Object]
     rejected: list[ObjectRejected]
     version: str
-    token: str
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
@@ -64,19 +66,76 @@ class _Common(msgspec.Struct):
 _LINE, _COMMON = msgspec.json.Decoder(_Line), msgspec.json.Decoder(_Common)
 
 
-def read_page(kind: Kind, body: bytes) -> Page:
-    """Decode a page of a list."""
-    page = _decode(_COMMON, body)
-    if page.kind not in {"", "List", f"{kind.value}List"} or not page.metadata.resource_version:
-        raise MalformedResponseError(f"not a {kind.value}List with a version: {body[:120]!r}")
+def read_list(kind: Kind, chunks: Iterable[bytes]) -> ObjectList:
+    """Decode the body of a list, without keeping all of its text in memory."""
     objects: list[Object] = []
     rejected: list[ObjectRejected] = []
-    for item in page.items or ():
-        try:
-            objects.append(decode(kind, item))
-        except UnusableObjectError as error:
-            rejected.append(ObjectRejected(kind, error.key, error.reason))
-    return Page(objects, rejected, page.metadata.resource_version, page.metadata.token)
+    version = ""
+    for part in _list_parts(chunks):
+        if part.kind not in {"", "List", f"{kind.value}List"}:
+            raise MalformedResponseError(f"expected a {kind.value}List, got {part.kind[:64]!r}")
+        if part.metadata.token:  # the missing objects would count as deleted
+            raise MalformedResponseError(f"the {kind.value}List is incomplete")
+        version = version or part.metadata.resource_version
+        for item in part.items or ():
+            try:
+                objects.append(decode(kind, item))
+            except UnusableObjectError as error:
+                rejected.append(ObjectRejected(kind, error.key, error.reason))
+    if not version:
+        raise MalformedResponseError(f"the {kind.value}List has no resourceVersion")
+    return ObjectList(objects, rejected, version)
+
+
+def _list_parts(chunks: Iterable[bytes]) -> Iterator[_Common]:
+    """Split the text of one list into shorter lists.
+
+    msgspec decodes only whole documents. So the text is cut after the last item that has arrived,
+    and both halves get their missing brackets. A cut at any other place gives invalid JSON. The
+    text then stays uncut until it is twice as long, which keeps the time linear.
+    """
+    text = bytearray()
+    next_attempt = 0
+    for chunk in chunks:
+        text += chunk
+        if len(text) > _MAX_PART:
+            raise MalformedResponseError(f"no end of a list item within {_MAX_PART >> 20} MiB")
+        if len(text) < next_attempt:
+            continue
+        cut = text.rfind(_BETWEEN_ITEMS)
+        part = _closed_list(text[:cut]) if cut > 0 else None
+        if part is None:
+            next_attempt = 2 * len(text)
+            continue
+        yield part
+        text = bytearray(b'{"items":[') + text[cut + 1 :]
+        next_attempt = 0
+    yield _decode(_COMMON, text)
+
+
+def _closed_list(beginning: bytearray) -> _Common | None:
+    """Decode the beginning of a list; None unless it ends after one of the list's items."""
+    try:
+        part = _decode(_COMMON, beginning + b"]}")
+    except MalformedResponseError:
+        return None
+    return part if part.items else None
+
+
+def split_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Split a watch into lines.
+
+    Raises:
+        MalformedResponseError: it ends inside a line, or a line is too long.
+    """
+    rest = b""
+    for chunk in chunks:
+        *lines, rest = (rest + chunk).split(b"\n") if b"\n" in chunk else [rest + chunk]
+        yield from (line for line in lines if line.strip())
+        if len(rest) > _MAX_LINE:
+            raise MalformedResponseError(f"a watch event has more than {_MAX_LINE >> 20} MiB")
+    if rest.strip():
+        raise MalformedResponseError(f"the stream ended inside a line: {rest[:120]!r}")
 
 
 def read_line(kind: Kind, raw: bytes) -> WatchEvent:
@@ -112,7 +171,7 @@ def _event(kind: Kind, line: _Line) -> Event:
     return Deleted(kind, key_of(obj)) if deleted else Upserted(kind, obj)
 
 
-def _decode(decoder: msgspec.json.Decoder[T], raw: bytes | msgspec.Raw) -> T:
+def _decode(decoder: msgspec.json.Decoder[T], raw: bytes | bytearray | msgspec.Raw) -> T:
     try:
         return decoder.decode(raw)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

@@ -23,7 +23,6 @@ import msgspec
 
 from agent import __version__, logs
 from agent.cluster.api_source import ApiSource, WatchSettings
-from agent.cluster.client import Client, make_client
 from agent.cluster.event_recorder import EventRecorder
 from agent.cluster.manifest_source import ManifestSource, check_watchable
 from agent.cluster.source import (
@@ -64,6 +63,7 @@ from agent.sync.takeover import Takeover
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from agent.cluster.client import Client
     from agent.state.model import Family
 
 log = logs.get()
@@ -131,6 +131,8 @@ def find_objects(config: Config) -> Client | None:
         if config.manifests:
             check_watchable(config.manifests)
             return None
+        from agent.cluster.client import make_client  # noqa: PLC0415  40 MB that manifests do not need
+
         return make_client(
             config.client_connection.kubeconfig,
             api_server=config.api_server,

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
 #: As in production, but a hundred times faster.
 FAST = WatchSettings(
-    page_limit=3,
     connect_timeout=2.0,
     read_timeout=5.0,
     backoff_first=0.01,

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import datetime as dt
 import re
 import select
 import socket
@@ -14,12 +15,14 @@ import pytest
 import yaml
 
 from agent import __version__
+from agent.cluster.api_errors import StatusError, UnreachableError
 from agent.cluster.api_source import ApiSource
-from agent.cluster.client import Client, StatusError, UnreachableError, make_client
+from agent.cluster.client import Client, make_client
+from agent.cluster.event_recorder import NodeEvent, make_event
 from agent.cluster.objects import Kind
 from agent.cluster.source import SourceError
 from tests.api.helpers import FAST, Sink
-from tests.fakes.apiserver import FakeAPIServer, write_kubeconfig
+from tests.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.fakes.objects import service
 
 if TYPE_CHECKING:
@@ -29,8 +32,8 @@ _TLS = Path(__file__).parent / "tls"
 _NAME = "kubernetes.default.svc"
 
 
-def _get(client: Client, path: str = "/api/v1/services") -> bytes:
-    with client.request("GET", path, timeouts=(2.0, 2.0)) as response:
+def _get(client: Client) -> bytes:
+    with client.list(Kind.SERVICE, (2.0, 2.0)) as response:
         body: bytes = response.read()
     return body
 
@@ -401,6 +404,40 @@ def test_an_unsupported_proxy_is_an_error_at_the_start(
         make_client(service_account=pod)
     assert f"{scheme.lower()} is not supported" in str(caught.value)
     assert "secret" not in str(caught.value)
+
+
+def test_redirect_is_not_followed(server: FakeAPIServer, pod: Path) -> None:
+    """A redirect is an error, so that the token goes to no other address."""
+    server.fail(Fault(status=307, location=f"{server.url}/api/v1/nodes"))
+
+    with pytest.raises(StatusError, match="307"):
+        _get(make_client(api_server=server.url, service_account=pod))
+    assert len(server.seen()) == 1
+
+
+def test_only_the_beginning_of_an_error_is_read(server: FakeAPIServer, pod: Path) -> None:
+    """A Status of 1 MB is cut after 64 KiB, so its message is not decoded."""
+    body = b'{"message":"' + b"x" * 1_000_000 + b'"}'
+    server.fail(Fault(status=500, body=body))
+
+    with pytest.raises(StatusError) as caught:
+        _get(make_client(api_server=server.url, service_account=pod))
+    assert str(caught.value) == f"500 Internal Server Error: {body[:200]!r}"
+
+
+@pytest.mark.parametrize(
+    ("microsecond", "sent"),
+    [(678, "2026-01-02T03:04:05.000678+00:00"), (0, "2026-01-02T03:04:05.000001+00:00")],
+)
+def test_event_time_has_six_decimals(
+    server: FakeAPIServer, pod: Path, microsecond: int, sent: str
+) -> None:
+    """The API server accepts no other format for a MicroTime."""
+    now = dt.datetime(2026, 1, 2, 3, 4, 5, microsecond, tzinfo=dt.UTC)
+    event = make_event(NodeEvent("Reason", "Action", "A problem."), "here", now)
+    make_client(api_server=server.url, service_account=pod).create_event(event, (2, 2))
+
+    assert server.events == [event | {"eventTime": sent}]
 
 
 def test_a_source_over_tls_follows(secure: FakeAPIServer, pod: Path) -> None:

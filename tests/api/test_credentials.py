@@ -16,6 +16,7 @@ import yaml
 from agent.cluster import exec_plugin
 from agent.cluster.api_source import ApiSource
 from agent.cluster.client import make_client
+from agent.cluster.objects import Kind
 from agent.cluster.source import SourceError
 from tests.api.helpers import FAST, Notes, Sink
 from tests.fakes import certificates
@@ -196,7 +197,7 @@ def test_a_plugin_gets_its_environment_and_the_cluster(
     server.user, server.token = None, f"token-for-{server.url}{tmp_path}"
     client = make_client(str(_write_kubeconfig(tmp_path, server, {"exec": plugin})))
 
-    with client.request("GET", "/api/v1/services", timeouts=(2, 2)) as response:
+    with client.list(Kind.SERVICE, (2, 2)) as response:
         assert response.status == 200
 
 
@@ -224,12 +225,12 @@ def test_a_user_changes_from_a_certificate_to_a_token(
     """A kubeconfig that was replaced may have credentials of another kind."""
     user = _embedded(tmp_path, certificates.make_client("one", authority))
     client = make_client(str(_write_kubeconfig(tmp_path, server, user)))
-    with client.request("GET", "/api/v1/services", timeouts=(2, 2)):
+    with client.list(Kind.SERVICE, (2, 2)):
         pass
     _write_kubeconfig(tmp_path, server, {"token": "new"})
     server.user, server.token = None, "new"
 
-    with client.request("GET", "/api/v1/services", timeouts=(2, 2)) as response:
+    with client.list(Kind.SERVICE, (2, 2)) as response:
         assert response.status == 200
 
 
@@ -243,7 +244,7 @@ def test_an_empty_field_counts_as_absent(
         path.read_text().replace("server:", "certificate-authority-data: ''\n    server:")
     )
 
-    with make_client(str(path)).request("GET", "/api/v1/services", timeouts=(2, 2)) as response:
+    with make_client(str(path)).list(Kind.SERVICE, (2, 2)) as response:
         assert response.status == 200
 
 
@@ -258,7 +259,7 @@ def test_a_plugin_returns_a_certificate_and_a_token(
     server.token = "secret"  # noqa: S105
     client = make_client(str(_write_kubeconfig(tmp_path, server, user)))
 
-    with client.request("GET", "/api/v1/services", timeouts=(2, 2)) as response:
+    with client.list(Kind.SERVICE, (2, 2)) as response:
         assert response.status == 200
 
 
@@ -273,7 +274,7 @@ def test_a_new_authority_is_trusted(
     server.change_certificate(tmp_path / "new/leaf.pem", tmp_path / "new/leaf.key")
     (tmp_path / "server/ca.pem").write_bytes(new.pem)
 
-    with client.request("GET", "/api/v1/services", timeouts=(2, 2)) as response:
+    with client.list(Kind.SERVICE, (2, 2)) as response:
         assert response.status == 200
 
 

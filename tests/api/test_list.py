@@ -11,7 +11,7 @@ from agent.cluster.client import make_client
 from agent.cluster.objects import LABEL_HEADLESS, LABEL_PROXY_NAME, EndpointSlice, Key, Kind
 from agent.cluster.source import ListReplaced, ObjectRejected, SourceError
 from tests.api.helpers import FAST, Sink
-from tests.fakes.apiserver import FakeAPIServer, Fault, Request, write_kubeconfig
+from tests.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.fakes.objects import cluster, endpoint_slice, node, service
 
 if TYPE_CHECKING:
@@ -23,21 +23,25 @@ if TYPE_CHECKING:
     Start = Callable[..., tuple[ApiSource, Sink]]
 
 
-def _continues(request: Request) -> bool:
-    return "continue" in request.query
-
-
-def test_a_list_comes_whole_over_pages(server: FakeAPIServer, source: Start) -> None:
-    """Seven Services in pages of three are three requests and one Replaced of seven."""
+def test_list_is_consistent_and_comes_from_the_watch_cache(
+    server: FakeAPIServer, source: Start
+) -> None:
+    """There is one request, without a limit and without a version that could be an old one."""
     server.put(*(service(f"s{i}", f"10.96.0.{i + 1}") for i in range(7)))
     _, sink = source()
 
     assert [len(e.objects) for e in sink.of(Kind.SERVICE) if isinstance(e, ListReplaced)] == [7]
-    assert sink.names() == {f"s{i}" for i in range(7)}
-    requests = server.seen("list", "services")
-    assert [r.query["limit"] for r in requests] == ["3", "3", "3"]
-    assert [_continues(r) for r in requests] == [False, True, True]
-    assert all("resourceVersion" not in r.query for r in requests)
+    (request,) = server.seen("list", "services")
+    assert request.query == {"labelSelector": f"!{LABEL_PROXY_NAME}"}
+
+
+def test_only_lists_ask_for_compression(server: FakeAPIServer, source: Start) -> None:
+    """The events of a watch are small, and must not wait in a compressor."""
+    _, sink = source()
+    sink.wait(lambda: server.seen("watch", "services"))
+
+    encodings = [request.headers["accept-encoding"] for request in server.seen("", "services")]
+    assert encodings == ["gzip", "identity"]
 
 
 def test_labelled_objects_and_other_nodes_are_absent(server: FakeAPIServer, source: Start) -> None:
@@ -84,35 +88,6 @@ def test_an_unusable_object_costs_only_itself(server: FakeAPIServer, source: Sta
     assert [r.key for r in event.rejected] == [Key("default", "bad")]
     assert "spec.ports" in event.rejected[0].reason
     assert isinstance(event.rejected[0], ObjectRejected)
-
-
-@pytest.mark.parametrize("times", [1, None], ids=["once", "always"])
-def test_pages_that_expire_end_in_a_list_without_pages(
-    server: FakeAPIServer, source: Start, notes: Notes, times: int | None
-) -> None:
-    """After a 410 between pages, the list is requested as a whole; half a list is no event."""
-    server.put(*(service(f"s{i}") for i in range(7)))
-    server.fail(Fault(status=410), verb="list", plural="services", times=times, when=_continues)
-    _, sink = source()
-
-    assert sink.lists() == 1
-    assert len(sink.names()) == 7
-    assert notes.failed_lists == [Kind.SERVICE]
-    assert ["limit" in r.query for r in server.seen("list", "services")] == [True, True, False]
-
-
-def test_what_changes_between_pages_is_not_lost(server: FakeAPIServer, source: Start) -> None:
-    """The list is of its first page's version, and the watch brings what came after that."""
-    server.put(*(service(f"s{i}") for i in range(7)))
-    slow = Fault(delay=0.3)
-    server.fail(slow, verb="list", plural="services", when=_continues)
-    _, sink = source(listed=False)
-    sink.wait(lambda: [r for r in server.seen("list", "services") if _continues(r)])
-    server.delete("Service", "s6")
-    server.put(service("new"))
-
-    sink.wait(lambda: sink.names() == {"s0", "s1", "s2", "s3", "s4", "s5", "new"})
-    assert sink.lists() == 1
 
 
 def test_the_watch_begins_at_the_list_s_version(server: FakeAPIServer, source: Start) -> None:
@@ -221,12 +196,12 @@ def test_retry_after_is_honoured(server: FakeAPIServer, source: Start) -> None:
 
 
 def test_a_large_cluster_comes_whole(server: FakeAPIServer, source: Start) -> None:
-    """5,000 Services and 5,000 slices of ten endpoints are listed in seconds, by pages."""
+    """5,000 Services and 5,000 slices of ten endpoints arrive in one compressed list each."""
     server.put(*cluster(5000, 10))
-    _, sink = source(page_limit=500, listed=False)
+    _, sink = source(listed=False)
     sink.wait(lambda: len(sink.picture) == len(Kind), 30)
 
     assert len(sink.names(Kind.SERVICE)) == 5000
     slices = sink.picture[Kind.SLICE].values()
     assert sum(len(s.endpoints or ()) for s in slices if isinstance(s, EndpointSlice)) == 50_000
-    assert len(server.seen("list", "services")) == 10
+    assert len(server.seen("list", "services")) == 1

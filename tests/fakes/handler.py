@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import gzip
 import sys
 import time
 from collections.abc import Callable
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 _ENCODE = msgspec.json.Encoder().encode
 #: Duration in seconds of a watch without ``timeoutSeconds``.
 _WATCH_SECONDS = 3600.0
+#: Bytes above which an API server compresses a response.
+_GZIP_ABOVE = 128 * 1024
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -42,7 +45,8 @@ class Fault(msgspec.Struct, frozen=True):
     Attributes:
         status: answer with this HTTP status and a Status object.
         retry_after: the Retry-After header, if any.
-        body: answer 200 with these bytes instead.
+        location: the Location header, if any.
+        body: answer with these bytes instead, and with 200 unless ``status`` is set.
         hang: answer nothing and keep the connection.
         cut: close the connection without an answer.
         delay: seconds to wait before an answer that is otherwise right.
@@ -50,6 +54,7 @@ class Fault(msgspec.Struct, frozen=True):
 
     status: int = 0
     retry_after: str = ""
+    location: str = ""
     body: bytes | None = None
     hang: bool = False
     cut: bool = False
@@ -206,10 +211,12 @@ class Handler(BaseHTTPRequestHandler):
         if fault.hang:
             self._wait(lambda: False)
         if fault.body is not None:
-            self._answer(HTTPStatus.OK, fault.body)
+            self._answer(HTTPStatus(fault.status or HTTPStatus.OK), fault.body)
             return True
         if fault.status:
-            self._status(HTTPStatus(fault.status), "a fault on purpose", fault.retry_after)
+            code = HTTPStatus(fault.status)
+            headers = {"Retry-After": fault.retry_after, "Location": fault.location}
+            self._answer(code, _status_body(code, "a fault on purpose"), headers)
             return True
         self._wait(lambda: False, fault.delay)
         return False
@@ -251,7 +258,11 @@ class Handler(BaseHTTPRequestHandler):
             "metadata": metadata,
         }  # fmt: skip
         items = b",".join(stored.body() for stored in page.items)
-        self._answer(HTTPStatus.OK, _ENCODE(head)[:-1] + b',"items":[' + items + b"]}")
+        body = _ENCODE(head)[:-1] + b',"items":[' + items + b"]}"
+        if len(body) > _GZIP_ABOVE and "gzip" in self.headers.get("Accept-Encoding", ""):
+            self._answer(HTTPStatus.OK, gzip.compress(body, 1), {"Content-Encoding": "gzip"})
+        else:
+            self._answer(HTTPStatus.OK, body)
 
     def _watch(self, resource: Resource, selects: Callable[[Stored], bool], version: int) -> None:
         fake = self.fake
@@ -349,21 +360,20 @@ class Handler(BaseHTTPRequestHandler):
         else:
             self._answer(HTTPStatus.OK, stored.whole(resource))
 
-    def _status(
-        self, code: HTTPStatus, message: str, retry_after: str = "", details: Any = None
-    ) -> None:
-        self._answer(code, _status_body(code, message, details), retry_after)
+    def _status(self, code: HTTPStatus, message: str, details: Any = None) -> None:
+        self._answer(code, _status_body(code, message, details))
 
     def _json(self, code: HTTPStatus, value: Any) -> None:
         self._answer(code, _ENCODE(value))
 
-    def _answer(self, code: HTTPStatus, body: bytes, retry_after: str = "") -> None:
+    def _answer(self, code: HTTPStatus, body: bytes, headers: dict[str, str] | None = None) -> None:
         self._wait_to_speak()
         self.send_response(code)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
-        if retry_after:
-            self.send_header("Retry-After", retry_after)
+        for name, value in (headers or {}).items():
+            if value:
+                self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body)
 

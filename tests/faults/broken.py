@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def _replace(owner: type, name: str, function: Callable[..., Any]) -> None:
+def _replace(owner: object, name: str, function: Callable[..., Any]) -> None:
     setattr(owner, name, function)
 
 
@@ -66,12 +66,7 @@ def _merges_lists() -> None:
 
 def _trusts_silence() -> None:
     """Wait an hour for an unresponsive API server."""
-    send = client.Client._send_once
-
-    def patient(self: client.Client, method: str, target: str, body: Any, timeouts: Any) -> Any:
-        return send(self, method, target, body, (timeouts[0], 3600.0))
-
-    _replace(client.Client, "_send_once", patient)
+    _replace(client, "_raw", lambda _: {"_preload_content": False, "_request_timeout": 3600.0})
 
 
 def _keeps_quiet() -> None:

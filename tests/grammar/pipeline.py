@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from agent.cluster.client import StatusError
+from agent.cluster.api_errors import MalformedResponseError, StatusError
 from agent.cluster.manifest_parser import ManifestError, parse_manifest
 from agent.cluster.manifest_source import merge
 from agent.cluster.objects import Kind, Object
 from agent.cluster.source import Event, ListReplaced, ObjectRejected
-from agent.cluster.watch_decoder import MalformedResponseError, read_line, read_page
+from agent.cluster.watch_decoder import read_line, read_list
 from agent.state.model import Family
 from agent.sync.events import SyncFailed
 from tests.fakes import objects
@@ -76,7 +76,7 @@ class Pipeline:
     def objects(self, kind: Kind, body: bytes) -> bool:
         """Hand over a whole list; tells whether it was one."""
         try:
-            found = read_page(kind, body)
+            found = read_list(kind, [body])
         except MalformedResponseError:
             return False
         self._take([ListReplaced(kind, tuple(found.objects), tuple(found.rejected))])

@@ -1,19 +1,15 @@
 from __future__ import annotations
 
-import contextlib
 import datetime as dt
 import queue
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import kubernetes_validate
 import pytest
 
 from agent.cluster.event_recorder import EventRecorder, NodeEvent, make_event
 from agent.cluster.objects import Key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MOMENT = dt.datetime(2026, 1, 2, 3, 4, 5, 678, tzinfo=dt.UTC)
 SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
@@ -61,11 +57,9 @@ def test_the_same_event_is_sent_once_in_a_while() -> None:
     sent: queue.Queue[str] = queue.Queue()
 
     class Server:
-        @contextlib.contextmanager
-        def request(self, *_: str, body: dict[str, Any], timeouts: object) -> Iterator[None]:
+        def create_event(self, event: dict[str, Any], timeouts: object) -> None:
             assert timeouts
-            sent.put(body["note"])
-            yield
+            sent.put(event["note"])
 
     times = iter((0.0, 1.0, 599.0, 601.0, *[602.0] * 1000))
     events = EventRecorder(Server(), "node-1", clock=lambda: next(times))  # type: ignore[arg-type]

@@ -1,13 +1,15 @@
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.cluster.client import StatusError
+from agent.cluster.api_errors import MalformedResponseError, StatusError
 from agent.cluster.objects import Key, Kind
 from agent.cluster.source import Deleted, ObjectRejected, Upserted
-from agent.cluster.watch_decoder import MalformedResponseError, read_line, read_page
+from agent.cluster.watch_decoder import read_line, read_list
 
 _OBJECT = b'{"metadata":{"name":"s","namespace":"n","resourceVersion":"41"}}'
 
@@ -16,24 +18,75 @@ def _line(kind: bytes, obj: bytes = _OBJECT) -> bytes:
     return b'{"type":"' + kind + b'","object":' + obj + b"}"
 
 
-def test_a_page_has_the_list_s_version() -> None:
-    """The version is the list's, 100, and not that of its newest item, 40."""
-    page = read_page(
-        Kind.SERVICE,
-        b'{"kind":"ServiceList","apiVersion":"v1","metadata":{"resourceVersion":"100",'
-        b'"continue":"next"},"items":[{"metadata":{"name":"a","resourceVersion":"40"}},{"spec":7}]}',
-    )
+def _list(*items: bytes) -> bytes:
+    head = b'{"kind":"ServiceList","metadata":{"resourceVersion":"100"},"items":['
+    return head + b",".join(items) + b"]}"
 
-    assert (page.version, page.token) == ("100", "next")
-    assert [obj.metadata.name for obj in page.objects] == ["a"]
-    assert [rejected.key for rejected in page.rejected] == [None]
+
+def _chunks(body: bytes, size: int) -> list[bytes]:
+    return [body[start : start + size] for start in range(0, len(body), size)]
+
+
+def test_list_has_its_own_version() -> None:
+    """The version is the list's, 100, and not that of its newest item, 41."""
+    assert read_list(Kind.SERVICE, [_list(_OBJECT)]).version == "100"
 
 
 def test_a_list_without_items_is_empty() -> None:
     """Null items are how Go writes an empty list."""
-    page = read_page(Kind.NODE, b'{"metadata":{"resourceVersion":"1"},"items":null}')
+    listed = read_list(Kind.NODE, [b'{"metadata":{"resourceVersion":"1"},"items":null}'])
 
-    assert page.objects == []
+    assert listed.objects == []
+
+
+_CONFUSING_ITEMS = (
+    b'{"metadata":{"name":"a"}}',
+    b'{"metadata":{"name":"b"},"nested":[{},{"metadata":{"name":"x"}}]}',
+    b'{"metadata":{"name":"c","annotations":{"k":"},{\\"metadata\\":{}}]}"}}}',
+    b'{"metadata":{"name":"invalid"},"spec":7}',
+    b'{"kind":"Service","metadata":{"name":"d"}}',
+    b'{"metadata":{"name":"e"}}',
+)
+
+
+def test_chunk_size_does_not_change_a_list() -> None:
+    """Text that looks like the beginning of an item starts no item inside another one."""
+    body = _list(*_CONFUSING_ITEMS)
+    for size in range(1, len(body) + 1):
+        listed = read_list(Kind.SERVICE, _chunks(body, size))
+
+        assert [obj.metadata.name for obj in listed.objects] == ["a", "b", "c", "d", "e"]
+        assert [rejected.key for rejected in listed.rejected] == [Key("", "invalid")]
+
+
+def test_version_may_follow_the_items() -> None:
+    """JSON does not fix the order of keys."""
+    body = b'{"items":[' + _OBJECT + b"," + _OBJECT + b'],"metadata":{"resourceVersion":"7"}}'
+
+    assert read_list(Kind.SERVICE, _chunks(body, 10)).version == "7"
+
+
+def test_every_truncated_list_is_malformed() -> None:
+    """Items that were already decoded never pass for the whole list."""
+    body = _list(*_CONFUSING_ITEMS)
+    for length in range(len(body)):
+        with pytest.raises(MalformedResponseError):
+            read_list(Kind.SERVICE, _chunks(body[:length], 16))
+
+
+def test_text_of_a_list_does_not_stay_in_memory() -> None:
+    """Reading 50 MB, of which the agent needs nearly nothing, takes less than 3 MB."""
+    item = b'{"metadata":{"name":"s"},"unknown":"' + b"x" * 50_000 + b'"}'
+    chunks = _chunks(_list(*[item] * 1000), 256 * 1024)
+    tracemalloc.start()
+    try:
+        listed = read_list(Kind.SERVICE, chunks)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert len(listed.objects) == 1000
+    assert peak < 3_000_000
 
 
 @pytest.mark.parametrize(
@@ -47,6 +100,7 @@ def test_a_list_without_items_is_empty() -> None:
         b'{"kind":"NodeList","metadata":{"resourceVersion":"1"},"items":[]}',
         b'{"kind":"Status","metadata":{"resourceVersion":"1"}}',
         b'{"metadata":{"resourceVersion":"1"},"items":{}}',
+        b'{"metadata":{"resourceVersion":"1","continue":"next"},"items":[]}',
         b'{"metadata":{"resourceVersion":"1"},"items":[{}',
         b"[" * 100_000,
     ],
@@ -54,7 +108,7 @@ def test_a_list_without_items_is_empty() -> None:
 def test_what_is_not_this_list_is_garbled(body: bytes) -> None:
     """An answer that is not a list of the kind, with a version, is never taken for empty."""
     with pytest.raises(MalformedResponseError):
-        read_page(Kind.SERVICE, body)
+        read_list(Kind.SERVICE, [body])
 
 
 def test_events_and_bookmarks() -> None:

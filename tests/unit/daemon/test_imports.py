@@ -4,44 +4,22 @@ import subprocess
 import sys
 from pathlib import Path
 
+from agent.cli import COMMANDS
+
 ROOT = Path(__file__).parents[3]
-#: What would be paid for on every node, and is of no use there.
-HEAVY = (
-    "oauthlib",
-    "pydantic",
-    "pyroute2",
-    "requests",
-    "rich",
-    "sqlite3",
-    "unittest",
-    "websocket",
-)
-SCRIPT = """
-import sys
-from pathlib import Path
-import agent.cli, agent.daemon
-import agent.cluster.event_recorder, agent.cluster.api_source, agent.cluster.manifest_source
-from agent.cluster.client import make_client
-folder = Path(sys.argv[1])
-(folder / "token").write_text("secret")
-(folder / "ca.crt").write_bytes(Path("tests/api/tls/ca.pem").read_bytes())
-import os
-os.environ |= {"KUBERNETES_SERVICE_HOST": "192.0.2.1", "KUBERNETES_SERVICE_PORT": "443"}
-make_client(None, service_account=folder)
-print(*sorted({name.partition(".")[0] for name in sys.modules}))
-"""
 
 
-def test_a_pod_imports_nothing_heavy(tmp_path: Path) -> None:
-    """What the daemon needs in a pod leaves out what costs megabytes, and has the client."""
+def imported_packages(code: str) -> set[str]:
+    """Return the top-level packages that a new Python process has imported after some code."""
+    script = f"{code}\nimport sys\nprint(*sys.modules)"
     done = subprocess.run(
-        [sys.executable, "-c", SCRIPT, str(tmp_path)],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=True,
+        [sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True
     )
-    imported = done.stdout.split()
+    return {module.partition(".")[0] for module in done.stdout.split()}
 
-    assert {"agent", "kubernetes", "urllib3"} <= set(imported)
-    assert [name for name in HEAVY if name in imported] == []
+
+def test_no_command_imports_the_kubernetes_client_before_it_connects() -> None:
+    """The client costs a second and 40 MB, also for a probe or for an agent with manifests."""
+    modules = ", ".join(f"agent.cli.{command}" for command in COMMANDS)
+
+    assert "kubernetes" not in imported_packages(f"import {modules}, agent.daemon")

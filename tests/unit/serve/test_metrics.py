@@ -6,7 +6,7 @@ import pytest
 import structlog.testing
 from prometheus_client.exposition import generate_latest
 
-from agent.cluster.client import StatusError, UnreachableError
+from agent.cluster.api_errors import StatusError, UnreachableError
 from agent.cluster.objects import Kind
 from agent.serve.metrics import METRICS, Metrics, WatchMetrics
 from agent.state.model import Family
