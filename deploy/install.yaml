@@ -186,7 +186,7 @@ spec:
         resources:
           requests:
             cpu: 20m
-            memory: 64Mi
+            memory: 128Mi
         terminationMessagePolicy: FallbackToLogsOnError
         securityContext:
           runAsUser: 0

@@ -91,7 +91,7 @@ spec:
             requests:
               # Measured: docs/install.md, Resources.
               cpu: 20m
-              memory: 64Mi
+              memory: 128Mi
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             # Root without other capabilities: NET_ADMIN for the rules, NET_RAW for the raw socket

@@ -30,7 +30,7 @@ resources:
   requests:
     # Measured: docs/install.md, Resources.
     cpu: 20m
-    memory: 64Mi
+    memory: 128Mi
 updateStrategy:
   type: RollingUpdate
   rollingUpdate:

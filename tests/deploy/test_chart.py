@@ -144,7 +144,7 @@ def test_everything_that_has_a_value_takes_another_one() -> None:
         "registry.example/onenth:v9", "Always",
     )  # fmt: skip
     assert container["resources"] == {
-        "requests": {"cpu": "20m", "memory": "64Mi"}, "limits": {"memory": "256Mi"},
+        "requests": {"cpu": "20m", "memory": "128Mi"}, "limits": {"memory": "256Mi"},
     }  # fmt: skip
     (term,) = spec["affinity"]["nodeAffinity"][AFFINITY.split(".")[2]]["nodeSelectorTerms"]
     assert term == {"matchExpressions": [{"key": "pool", "operator": "Exists"}]}
