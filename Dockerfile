@@ -1,26 +1,24 @@
 # The agent's image: Debian, both iptables backends, Python, and the agent with its libraries.
-# hack/lock.sh locks the versions of libraries and build tools. BuildKit is not required.
+# requirements.lock has the versions of libraries and build tools. BuildKit is not required.
 
 FROM debian:trixie-slim AS build
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends gcc libc6-dev python3-venv
 WORKDIR /src
-RUN python3 -m venv /opt/build \
- && python3 -m venv --without-pip /opt/onenth
-COPY requirements.lock requirements-build.lock ./
+COPY hack/uv.sh hack/
+COPY pyproject.toml requirements.lock ./
+# The lock also lists the tools for tests. As a constraint, it only selects versions and hashes.
+ENV UV_CONSTRAINT=requirements.lock \
+    UV_BUILD_CONSTRAINT=requirements.lock \
+    UV_NO_CACHE=1
 # Only python-iptables has to be compiled.
-RUN /opt/build/bin/pip install --no-cache-dir --require-hashes \
-      --requirement requirements-build.lock \
- && /opt/build/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir libraries \
-      --only-binary :all: --no-binary python-iptables --require-hashes \
-      --requirement requirements.lock \
- && /opt/build/bin/pip --python /opt/onenth/bin/python install --no-cache-dir --no-compile \
-      --no-deps --no-index libraries/*.whl
-COPY pyproject.toml README.md LICENSE ./
+RUN python3 -m venv --without-pip /opt/onenth \
+ && hack/uv.sh pip install --python /opt/onenth --require-hashes \
+      --only-binary :all: --no-binary python-iptables --requirements pyproject.toml
+COPY README.md LICENSE ./
 COPY agent agent
-RUN /opt/build/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir dist . \
- && /opt/build/bin/pip --python /opt/onenth/bin/python install --no-cache-dir --no-compile \
-      --no-deps --no-index dist/*.whl
+RUN hack/uv.sh pip install --python /opt/onenth --no-deps . \
+ && rm /opt/onenth/.lock
 # At runtime the root file system is read-only, so modules are compiled now. The agent never imports
 # the asyncio variant of the Kubernetes client, which would add 35 MB.
 RUN /opt/onenth/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash \

@@ -1,4 +1,4 @@
-# Each target installs what it needs: missing system packages with apt, and .venv.
+# Each target installs what it needs: missing system packages with apt, .venv and .tools.
 BACKEND ?= nft
 PYTEST_ARGS ?=
 BENCH_ARGS ?=
@@ -12,6 +12,7 @@ RUNS ?= 20
 REPOSITORY ?= example/onenth
 CHILDREN ?= $(shell nproc)
 BIN := .venv/bin
+export PATH := $(CURDIR)/.tools/bin:$(PATH)
 # Without this, agents that tests and benchmarks start would be compiled at each start.
 export PYTHONDONTWRITEBYTECODE =
 VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' agent/__init__.py)
@@ -38,13 +39,11 @@ kill: ## kill the agent in the middle of 200 full syncs, with traffic (KILLS; ro
 	@ONENTH_KILLS=$(KILLS) $(BIN)/python -m pytest -n 2 tests/kernel/test_kill.py $(PYTEST_ARGS)
 
 fuzz: ## decode arbitrary bytes with atheris for TIME seconds (default 60)
-	@hack/setup.sh test
-	@$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/python -m pip install --quiet --group fuzz
+	@hack/setup.sh fuzz
 	@$(BIN)/python -m tests.grammar.fuzz -max_total_time=$(TIME) $(FUZZ_ARGS)
 
 mutants: ## list changes of state/, iptables/ and rules/ that no test detects (MUTANTS="agent.state.*")
-	@hack/setup.sh test
-	@$(BIN)/python -c 'import mutmut' 2>/dev/null || $(BIN)/python -m pip install --quiet --group mutants
+	@hack/setup.sh mutants
 	@$(BIN)/mutmut run --max-children $(CHILDREN) \
 	  $(if $(AGAIN),$$($(BIN)/python -m tests.mutants --names $(MUTANTS)),$(MUTANTS))
 	@$(BIN)/python -m tests.mutants $(MUTANTS)
@@ -97,8 +96,8 @@ pictures: ## draw docs/pictures: terminal output, diagrams, and a chart of the l
 	@for source in docs/pictures/*.dot; do dot -Tsvg $$source -o $${source%.dot}.svg; done
 	@$(BIN)/python hack/pictures.py
 
-lock: ## update the image's lock files to the newest versions
-	@hack/lock.sh
+lock: ## update requirements.lock to the newest versions
+	@hack/lock.sh --upgrade
 
 lint: ## check code and texts: ruff, mypy, import-linter, codespell, words, zizmor, bandit, shellcheck
 	@hack/setup.sh test
@@ -114,10 +113,8 @@ lint: ## check code and texts: ruff, mypy, import-linter, codespell, words, zizm
 	@if command -v shellcheck >/dev/null; then shellcheck hack/*.sh .ci/run; fi
 
 audit: ## check the locked libraries for known vulnerabilities
-	@hack/setup.sh test
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group audit
-	@for lock in requirements.lock requirements-build.lock; do \
-	  $(BIN)/pip-audit --strict --disable-pip --require-hashes --requirement $$lock || exit 1; done
+	@hack/setup.sh audit
+	@$(BIN)/pip-audit --strict --disable-pip --require-hashes --requirement requirements.lock
 
 format: ## format the code with ruff
 	@hack/setup.sh test
@@ -125,4 +122,4 @@ format: ## format the code with ruff
 	@$(BIN)/ruff format .
 
 clean: ## remove everything that the targets created
-	@rm -rf .venv .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist mutants
+	@rm -rf .venv .tools .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist mutants

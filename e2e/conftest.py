@@ -15,6 +15,7 @@ import pytest
 from e2e.artifacts import collect
 from e2e.cluster import UnsupportedError
 from e2e.docker import IMAGE, Docker, NoDockerError, docker_running
+from tests import programs
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
@@ -63,6 +64,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session", name="docker")
 def _docker(request: pytest.FixtureRequest) -> Iterator[Docker]:
     """Docker with the project's image."""
+    programs.require("docker")
     try:
         with docker_running() as docker:
             docker.build()

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
-import shutil
 import socket
 import subprocess
 import urllib.error
@@ -13,12 +11,11 @@ import urllib.parse
 import urllib.request
 from typing import TYPE_CHECKING, Any
 
-import pytest
 import yaml
 
-from e2e.docker import ROOT
 from e2e.manifests import alert_rules
 from e2e.shell import wait_for
+from tests import programs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -66,10 +63,7 @@ class Prometheus:
 @contextlib.contextmanager
 def prometheus(cluster: Cluster, folder: Path) -> Iterator[Prometheus]:
     """Run Prometheus during the ``with`` block. Skip the test if it is not installed."""
-    path = os.pathsep.join((str(ROOT / ".venv/bin"), os.environ.get("PATH", "")))
-    program = shutil.which("prometheus", path=path)
-    if program is None:
-        pytest.skip("needs prometheus (Debian's package; hack/setup.sh e2e unpacks it)")
+    program = programs.require("prometheus")
     targets = {node: cluster.agents.metrics_target(node) for node in cluster.nodes}
     config = {
         "global": {"scrape_interval": f"{INTERVAL}s", "evaluation_interval": f"{INTERVAL}s"},

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from e2e.docker import IMAGE, ROOT
 from e2e.shell import run, wait_for
+from tests import programs
 from tests.doc_commands import find_command
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ class Reader:
             "KUBECONFIG": str(folder / "kubeconfig"),
             "KUBECACHEDIR": str(folder / "cache"),
             "KUBE_EDITOR": "sed -i 's/FORMAT: json/FORMAT: text/'",
-            "PATH": f"{os.environ['PATH']}:{ROOT}/.venv/bin",
+            "PATH": f"{programs.search_path()}:{ROOT}/.venv/bin",
             "BUILDX_NO_DEFAULT_ATTESTATIONS": "1",  # kind cannot load attestations
         }
         version = "$(kubeadm version -o short)"

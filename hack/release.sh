@@ -14,7 +14,7 @@ grep -rlE 'onenth:|repository: onenth|github.com/example' "$out/deploy" | xargs 
   -e "s#https://github.com/example/onenth/blob/main#https://github.com/$repository/blob/v$version#" \
   -e "s#image: onenth:#image: $image:#" \
   -e "s#repository: onenth\$#repository: $image#"
-.venv/bin/helm package "$out/deploy/chart" --destination "$out"
+PATH="$PWD/.tools/bin:$PATH" helm package "$out/deploy/chart" --destination "$out"
 mv "$out/deploy/install.yaml" "$out/"
 echo "$version" >"$out/version"
 echo "$image:$version" >"$out/image"

@@ -1,99 +1,171 @@
 #!/usr/bin/env bash
-# Installs what the project needs and is not there: system packages by apt, and a virtual
-# environment in .venv. Usage: hack/setup.sh run|test|e2e
+# Installs what a purpose needs, if it is missing: system packages with apt, the locked Python
+# packages in .venv, and programs for tests in .tools.
+# Usage: hack/setup.sh run|test|e2e|fuzz|mutants|audit
 set -euo pipefail
 trap 'exit 130' INT TERM # an interrupted question is not answered with "missing"
 cd "$(dirname "$0")/.."
-what="${1:-run}"
+purpose="${1:-run}"
 python="${PYTHON:-python3}"
+tools="$PWD/.tools"
+PATH="$PATH:/usr/sbin:/sbin"
+scratch="$(mktemp -d)"
+trap 'rm -rf "$scratch"' EXIT
 
-missing=()
-need() { # need COMMAND PACKAGE: the package, unless the command is there
-  command -v "$1" >/dev/null 2>&1 || [ -x "/usr/sbin/$1" ] || [ -x "/sbin/$1" ] || missing+=("$2")
+# tests/programs.py lists the programs that tests use from these packages.
+conda_packages=(
+  actionlint
+  etcd
+  kubernetes-client=1.34
+  kubernetes-helm
+  kubernetes-node=1.34
+  kubernetes-server=1.34
+  shellcheck
+)
+
+has() {
+  command -v "$1" >/dev/null 2>&1
 }
-need xtables-nft-multi iptables
-need conntrack conntrack
-need ip iproute2
-need "$python" python3
-"$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
-need gcc gcc # builds python-iptables
-[ -e /usr/include/stdio.h ] || missing+=(libc6-dev)
-if [ "$what" != run ]; then
-  need nfacct nfacct
-  need nft nftables
-fi
-if [ "$what" = e2e ]; then
-  if ! docker info >/dev/null 2>&1; then
-    need docker docker.io
-    need dockerd docker.io
+
+quietly() { # quietly COMMAND...: show the output only if the command fails
+  "$@" >"$scratch/log" 2>&1 || {
+    cat "$scratch/log" >&2
+    return 1
+  }
+}
+
+apt_install() { # apt_install PACKAGE...
+  if [ "$(id -u)" -ne 0 ] || ! has apt-get; then
+    echo "missing: $*; install them (as root, with apt-get: apt-get install $*)" >&2
+    return 1
   fi
+  echo "installing $*"
+  quietly apt-get update \
+    && DEBIAN_FRONTEND=noninteractive quietly apt-get install --yes --no-install-recommends "$@"
+}
+
+install_required_packages() {
+  local missing=()
+  has xtables-nft-multi || missing+=(iptables)
+  has conntrack || missing+=(conntrack)
+  has ip || missing+=(iproute2)
+  has "$python" || missing+=(python3)
+  "$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
+  has gcc || missing+=(gcc) # builds python-iptables
+  [ -e /usr/include/stdio.h ] || missing+=(libc6-dev)
+  if [ "$purpose" != run ]; then
+    has nfacct || missing+=(nfacct)
+    has nft || missing+=(nftables)
+  fi
+  [ "${#missing[@]}" -eq 0 ] || apt_install "${missing[@]}" || exit 3
+}
+
+install_docker() {
+  local missing=()
+  docker info >/dev/null 2>&1 || has dockerd || missing+=(docker.io)
   # Without a registry the base image is made from packages.
   if ! docker image inspect debian:trixie-slim >/dev/null 2>&1 \
     && ! timeout 60 docker pull --quiet debian:trixie-slim >/dev/null 2>&1; then
-    need debootstrap debootstrap
+    has debootstrap || missing+=(debootstrap)
     [ -e /usr/share/keyrings/debian-archive-keyring.gpg ] || missing+=(debian-archive-keyring)
   fi
-fi
-if [ "${#missing[@]}" -gt 0 ]; then
-  if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null 2>&1; then
-    echo "missing: ${missing[*]}; install them (as root, with apt-get: apt-get install ${missing[*]})" >&2
-    exit 3
-  fi
-  echo "installing ${missing[*]}"
-  log="$(mktemp)"
-  trap 'rm -f "$log"' EXIT
-  if ! { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends "${missing[@]}"; } >"$log" 2>&1; then
-    cat "$log" >&2
-    exit 3
-  fi
-fi
-
-# The status page is tried in a real browser; only that test is skipped without one.
-if [ "$what" = test ] && ! command -v chromium >/dev/null 2>&1 && [ "$(id -u)" -eq 0 ] \
-  && command -v apt-get >/dev/null 2>&1; then
-  echo "installing chromium"
-  { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends chromium; } \
-    >/dev/null 2>&1 || echo "chromium cannot be installed here; its test will be skipped" >&2
-fi
-
-"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || {
-  echo "$python is $("$python" --version 2>&1), and 3.11 or newer is needed: set PYTHON to one" >&2
-  exit 3
+  [ "${#missing[@]}" -eq 0 ] || apt_install "${missing[@]}" || exit 3
+  # Debian 13 and later ship the docker command in a package of its own.
+  has docker || apt_install docker-cli || exit 3
 }
 
-# Debian 13 and later ship the docker command in a package of its own.
-if [ "$what" = e2e ] && ! command -v docker >/dev/null 2>&1; then
-  apt-get install -y --no-install-recommends docker-cli >/dev/null
-fi
+install_optional_packages() {
+  local missing=() program
+  for program in chromium faketime fish ipset ipvsadm zsh; do
+    has "$program" || missing+=("$program")
+  done
+  [ "${#missing[@]}" -eq 0 ] || apt_install "${missing[@]}" \
+    || echo "tests that need ${missing[*]} will be skipped" >&2
+}
 
-[ "$what" = e2e ] && what="test"
-stamp=".venv/.$what-$(cksum <pyproject.toml | tr ' ' -)"
-unpack_prometheus() { # prometheus and promtool, without the service that the package starts
-  if [ -x .venv/bin/promtool ] || command -v promtool >/dev/null 2>&1; then return; fi
-  local folder
-  folder="$(mktemp -d)"
-  if (cd "$folder" && { apt-get download prometheus || { apt-get update && apt-get download prometheus; }; } \
-    && dpkg-deb -x prometheus_*.deb .) >"$folder/log" 2>&1; then
-    cp "$folder"/usr/bin/prom* .venv/bin/
+install_conda_packages() {
+  local missing=() package
+  for package in "${conda_packages[@]}"; do
+    compgen -G "$tools/conda-meta/${package/=/-}*.json" >/dev/null || missing+=("$package")
+  done
+  if [ "${#missing[@]}" -eq 0 ] || ! has micromamba; then
+    return
+  fi
+  echo "installing ${missing[*]} in .tools"
+  # With this file, micromamba accepts a folder that already contains Prometheus.
+  mkdir -p "$tools/conda-meta"
+  touch "$tools/conda-meta/history"
+  quietly micromamba install --yes --prefix "$tools" --override-channels --channel conda-forge \
+    "${conda_packages[@]}" || echo "tests that need ${missing[*]} will be skipped" >&2
+}
+
+download_prometheus() (
+  cd "$scratch"
+  apt-get download prometheus || { apt-get update && apt-get download prometheus; }
+)
+
+unpack_prometheus() { # installing Debian's package would start a service
+  if [ -x "$tools/bin/promtool" ] || has promtool || ! has apt-get; then
+    return
+  fi
+  echo "installing prometheus in .tools"
+  if quietly download_prometheus; then
+    dpkg-deb --extract "$scratch"/prometheus_*.deb "$scratch"
+    install -D --target-directory "$tools/bin" "$scratch"/usr/bin/{prometheus,promtool}
   else
-    cat "$folder/log" >&2
-    echo "no prometheus: the tests of alerts and monitoring are skipped" >&2
+    echo "tests that need prometheus will be skipped" >&2
   fi
-  rm -rf "$folder"
 }
 
-[ -e "$stamp" ] && exit 0
-[ "$what" = run ] && [ -e "${stamp/.run-/.test-}" ] && exit 0 # that has everything
-echo "setting up .venv with $("$python" --version)"
-[ -x .venv/bin/python ] || "$python" -m venv .venv
-pip=(.venv/bin/python -m pip --quiet --disable-pip-version-check install)
-"${pip[@]}" --upgrade 'pip>=25.1'
-case "$what" in
-  run) "${pip[@]}" --editable . ;;
-  test)
-    "${pip[@]}" --editable . --group test --group lint
-    unpack_prometheus
+uv_install() { # uv_install ARGUMENT...: uv pip install in .venv, with the locked versions
+  local command=(pip install --quiet --python .venv --compile-bytecode
+    --constraints requirements.lock --build-constraints requirements.lock "$@")
+  if ! .venv/bin/uv "${command[@]}" --check --offline >/dev/null 2>&1; then
+    hack/uv.sh "${command[@]}"
+  fi
+}
+
+install_python_packages() { # install_python_packages [--group GROUP]...
+  if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
+    echo "$python is $("$python" --version 2>&1), and 3.11 or newer is needed: set PYTHON to one" >&2
+    exit 3
+  fi
+  [ -d .venv ] || echo "setting up .venv with $("$python" --version)"
+  uv_install --require-hashes --requirements pyproject.toml --group install "$@"
+  # uv builds a folder on its command line each time, but one in a file only after a change.
+  echo "--editable ." >"$scratch/project.txt"
+  uv_install --no-deps --requirements "$scratch/project.txt"
+}
+
+install_for_tests() { # install_for_tests [--group GROUP]...
+  install_required_packages
+  install_optional_packages
+  install_conda_packages
+  unpack_prometheus
+  install_python_packages --group test --group lint "$@"
+}
+
+case "$purpose" in
+  run)
+    install_required_packages
+    install_python_packages
     ;;
-  *) echo "usage: hack/setup.sh run|test|e2e" >&2; exit 2 ;;
+  test)
+    install_for_tests
+    ;;
+  e2e)
+    install_for_tests
+    install_docker
+    ;;
+  fuzz | mutants)
+    install_for_tests --group "$purpose"
+    ;;
+  audit)
+    install_required_packages
+    install_python_packages --group audit
+    ;;
+  *)
+    echo "usage: hack/setup.sh run|test|e2e|fuzz|mutants|audit" >&2
+    exit 2
+    ;;
 esac
-touch "$stamp"

@@ -24,6 +24,10 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+          generate-run-shell: false
       - name: Load the kernel modules of iptables
         run: sudo modprobe -a ip_tables ip6_tables iptable_nat ip6table_nat iptable_filter ip6table_filter
       - name: make
@@ -31,4 +35,4 @@ jobs:
           TARGET: ${{ matrix.target }}
         run: |
           read -ra arguments <<<"$TARGET"
-          sudo make "${arguments[@]}"
+          sudo env PATH="$PATH" REQUIRE_PROGRAMS=1 make "${arguments[@]}"

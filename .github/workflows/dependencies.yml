@@ -11,7 +11,7 @@ concurrency:
 
 jobs:
   lock:
-    name: Update lock files
+    name: Update the lock
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -27,11 +27,11 @@ jobs:
       - run: sudo make lock audit
       - name: Open a pull request if a version changed
         run: |
-          git diff --quiet -- '*.lock' && exit 0
+          git diff --quiet -- requirements.lock && exit 0
           git config user.name "github-actions[bot]"
           git config user.email "41898282+github-actions[bot]@users.noreply.github.com"
           git switch --create "$BRANCH"
-          git commit --message "Update the locked libraries" -- '*.lock'
+          git commit --message "Update the locked libraries" -- requirements.lock
           gh auth setup-git
           git push --force origin "$BRANCH"
           gh pr view "$BRANCH" --json state --jq .state | grep -q OPEN || gh pr create --fill --head "$BRANCH"

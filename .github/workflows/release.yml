@@ -23,14 +23,18 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+          generate-run-shell: false
       - name: Write manifests and chart with this repository's names
-        run: sudo make release REPOSITORY="$GITHUB_REPOSITORY"
+        run: sudo env PATH="$PATH" make release REPOSITORY="$GITHUB_REPOSITORY"
       - name: Check the tag
         run: test "$TAG" = "v$(cat dist/version)"
       - name: Log in to the registry
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          .venv/bin/helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          .tools/bin/helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
       - name: Build and push the image with SBOM and provenance
         run: |
           sudo apt-get update
@@ -41,6 +45,6 @@ jobs:
             --annotation "index:org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
             --tag "$(cat dist/image)" .
       - name: Push the chart
-        run: .venv/bin/helm push dist/onenth-*.tgz "oci://ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/charts"
+        run: .tools/bin/helm push dist/onenth-*.tgz "oci://ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/charts"
       - name: Create the release
         run: gh release create "$TAG" --verify-tag --generate-notes dist/install.yaml dist/onenth-*.tgz

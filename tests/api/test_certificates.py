@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,6 +14,7 @@ from cryptography import x509
 from agent.cli import cli
 from agent.cluster.client import make_client
 from agent.cluster.event_recorder import EventRecorder, NodeEvent
+from tests import programs
 from tests.api import handshakes
 from tests.fakes import certificates
 from tests.fakes.apiserver import FakeAPIServer, write_kubeconfig
@@ -133,13 +133,13 @@ def test_error_explains_an_unusual_wildcard(tmp_path: Path, pattern: str, host: 
     assert "A wildcard matches no name with an underscore" in handshakes.connect(folder, host)
 
 
-@pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
 def test_kubectl_decides_so(chains: Path, tmp_path: Path) -> None:
     """The lists are right: kubectl connects to all servers but those of the rejected ones."""
+    kubectl = programs.require("kubectl")
     for folder in chains.glob("*/*"):
         with FakeAPIServer(tls=(folder / "leaf.pem", folder / "leaf.key")) as server:
             kubeconfig = kubeconfig_for(server, folder / "ca.pem", tmp_path / "kubeconfig")
-            command = ["kubectl", "--kubeconfig", str(kubeconfig), "get", "--raw", "/version"]
+            command = [kubectl, "--kubeconfig", str(kubeconfig), "get", "--raw", "/version"]
             done = subprocess.run(command, capture_output=True, check=False, timeout=60)
 
         assert (done.returncode == 0) == (folder.parent.name != "rejected"), folder.name

@@ -1,14 +1,13 @@
 from __future__ import annotations
 
-import os
-import shutil
 import subprocess
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 import yaml
 
-from hack.render import DEPLOY, ROOT
+from hack.render import DEPLOY
+from tests import programs
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -148,12 +147,7 @@ def play(series: dict[str, str], checks: list[tuple[str, int, str]]) -> dict[str
 
 @pytest.fixture(name="promtool")
 def _promtool() -> str:
-    """promtool of Debian's package prometheus, which hack/setup.sh unpacks into .venv."""
-    path = os.pathsep.join((str(ROOT / ".venv/bin"), os.environ.get("PATH", "")))
-    found = shutil.which("promtool", path=path)
-    if found is None:
-        pytest.skip("needs promtool (Debian's package prometheus; hack/setup.sh unpacks it)")
-    return found
+    return programs.require("promtool")
 
 
 @pytest.fixture(name="folder")

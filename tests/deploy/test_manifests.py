@@ -8,7 +8,7 @@ import yaml
 
 from agent import __version__
 from agent.config.loader import load
-from hack.render import DEPLOY, ROOT, render
+from hack.render import DEPLOY, render
 
 if TYPE_CHECKING:
     from agent.config.settings import Config
@@ -177,20 +177,6 @@ def test_side_by_side_only_looks() -> None:
     objects = render(DEPLOY / "overlays/side-by-side")
     verbs = {verb for obj in objects for rule in obj.get("rules", ()) for verb in rule["verbs"]}
     assert verbs == {"list", "watch"}
-
-
-def test_the_locks_are_complete() -> None:
-    """Every locked library has a hash, and every direct dependency is locked."""
-    lock = (ROOT / "requirements.lock").read_text("utf-8")
-    entries = [part for part in lock.split("\n") if part and part[0].isalpha()]
-    assert entries
-    assert all(entry.endswith("\\") and "==" in entry for entry in entries)
-    assert lock.count("\n    --hash=sha256:") >= len(entries)
-    locked = {entry.partition("==")[0] for entry in entries}
-    assert {
-        "click", "kubernetes", "msgspec", "prometheus-client", "pyroute2", "pyyaml", "rich",
-        "structlog",
-    } <= locked  # fmt: skip
 
 
 def test_the_cleanup_runs_with_the_agents_rights_on_the_same_nodes() -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from agent import __version__
 from hack.render import ROOT
+from tests import programs
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -15,11 +16,12 @@ if TYPE_CHECKING:
 
 def test_a_release_has_the_names_of_its_repository(tmp_path: Path) -> None:
     """All images and runbook URLs, in manifests and chart, follow from one setting."""
+    helm = programs.require("helm")
     out = tmp_path / "dist"
     subprocess.run([ROOT / "hack/release.sh", "Acme/Proxy", out], check=True, capture_output=True)
     values = ["--set", "monitoring.enabled=true", "--set", "apiServer=https://192.0.2.10:6443"]
     chart = subprocess.run(
-        [ROOT / ".venv/bin/helm", "template", out / f"onenth-{__version__}.tgz", *values],
+        [helm, "template", out / f"onenth-{__version__}.tgz", *values],
         check=True, capture_output=True, text=True,
     ).stdout  # fmt: skip
     manifests = [

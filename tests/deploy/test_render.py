@@ -10,6 +10,7 @@ import yaml
 
 from hack import dashboard
 from hack.render import DEPLOY, INSTALL, RenderError, install_yaml, merge, render
+from tests import programs
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,10 +24,7 @@ RENDERED = [folder for folder in FOLDERS if not folder.startswith("components/")
 
 
 def kustomize(folder: Path) -> list[dict[str, Any]]:
-    """What kubectl makes of a folder; skips where there is no kubectl that works."""
-    kubectl = shutil.which("kubectl")
-    if kubectl is None:
-        pytest.skip("needs kubectl, to compare with what kustomize makes")
+    kubectl = programs.require("kubectl")
     done = subprocess.run(
         [kubectl, "kustomize", str(folder)], capture_output=True, text=True, check=False, timeout=60
     )

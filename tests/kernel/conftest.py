@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,6 +15,7 @@ from agent.kernel.errors import NetlinkError
 from agent.testbed import namespaces
 from agent.testbed.namespaces import Namespace, NamespaceError
 from agent.testbed.testbed import Testbed
+from tests import programs
 from tests.kernel.kubeproxy import NFTABLES_PROXIES
 from tests.kernel.running import BACKENDS, NFTABLES, Host
 from tests.kernel.smallcluster import SmallCluster
@@ -50,9 +50,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @functools.cache
 def why_not_backend(backend: str) -> str:
     """Why a backend cannot be tried here; empty if it can."""
-    program = f"xtables-{backend}-multi"
-    if shutil.which(program, path="/usr/sbin:/sbin") is None:
-        return f"{program} is not installed"
+    program = programs.require(f"xtables-{backend}-multi")
     namespace = Namespace.create(namespaces.owned_name("probe"))
     try:
         namespace.run([program, "iptables", "-w", "-t", "nat", "-S"])

@@ -22,12 +22,16 @@ from typing import TYPE_CHECKING, Any, Self
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from agent.kernel import backend_choice
+from agent.kernel.subprocess_runner import SubprocessRunner
+from tests import programs
 from tests.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.kernel.shapes import NODE, node
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from agent.kernel.backend_choice import Backend, Tool
     from agent.testbed.namespaces import Namespace
 
 ROOT = Path(__file__).parents[2]
@@ -52,6 +56,14 @@ class Reply:
     status: int
     body: str = ""
     headers: dict[str, str] = dataclasses.field(default_factory=dict)
+
+
+def installed_tool(backend: Backend) -> Tool:
+    """Return the iptables program of a backend, as the agent finds it."""
+    programs.require(backend.program)
+    tool = backend_choice.installed(SubprocessRunner())[backend]
+    assert tool is not None, f"{backend.program} is older than 1.8.0, or does not run"
+    return tool
 
 
 def until(

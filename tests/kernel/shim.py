@@ -11,7 +11,7 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import pytest
+from tests import programs
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,19 +53,12 @@ class Shim:
         self._folder = folder
         mounts = []
         for program in PROGRAMS:
-            real = next(
-                (path for root in ("/usr/sbin", "/sbin") if (path := Path(root, program)).exists()),
-                None,
-            )
-            if real is None:
-                continue
+            real = programs.require(program)
             shutil.copy(real, folder / f"real-{program}")
             wrapper = folder / program
             wrapper.write_text(_WRAPPER.format(folder=folder, program=program), encoding="utf-8")
             wrapper.chmod(0o755)
             mounts.append((wrapper, real))
-        if not mounts:
-            pytest.skip("iptables is not installed")
         self._mounts = mounts
 
     @property

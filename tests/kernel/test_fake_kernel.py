@@ -6,15 +6,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.iptables.save_parser import parse_save
-from agent.kernel import backend_choice
 from agent.kernel.backend_choice import Backend, Tool
 from agent.kernel.iptables import Iptables
-from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.model import Family
 from agent.sync.kernel_interface import RestoreError
 from tests.fakes.kernel import FakeKernel
 from tests.fakes.kernelpart import BUILT_IN
 from tests.kernel.inside import NamespaceRunner
+from tests.kernel.running import installed_tool
 
 if TYPE_CHECKING:
     from agent.sync.kernel_interface import Kernel
@@ -71,10 +70,7 @@ VALUES = {
 
 @pytest.fixture(params=list(Backend), ids=lambda backend: backend.value)
 def tool(request: pytest.FixtureRequest) -> Tool:
-    found = backend_choice.installed(SubprocessRunner())[request.param]
-    if found is None:
-        pytest.skip(f"{request.param.program} is not installed")
-    return found
+    return installed_tool(request.param)
 
 
 class Inputs:

@@ -8,16 +8,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.kernel import backend_choice
 from agent.kernel.backend_choice import Backend, Tool
 from agent.kernel.errors import HostError
 from agent.kernel.iptables import Iptables, probe
 from agent.kernel.save_by_chain import UNREADABLE
-from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.model import Family
 from agent.sync.kernel_interface import ReadError, RestoreError, RestoreErrorKind
 from agent.sync.quarantine import PROBE_CHAIN
 from tests.kernel.inside import NamespaceRunner
+from tests.kernel.running import installed_tool
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,10 +28,7 @@ LOCALHOST = {Family.V4: "127.0.0.1/32", Family.V6: "::1/128"}
 
 @pytest.fixture(params=list(Backend), ids=lambda backend: backend.value)
 def tool(request: pytest.FixtureRequest) -> Tool:
-    found = backend_choice.installed(SubprocessRunner())[request.param]
-    if found is None:
-        pytest.skip(f"{request.param.program} is not installed")
-    return found
+    return installed_tool(request.param)
 
 
 @pytest.fixture(params=list(Family), ids=lambda family: family.value)
@@ -69,9 +65,7 @@ def test_what_was_restored_is_read_back(iptables: Iptables) -> None:
 )
 def test_a_rule_of_nft_hides_no_other_chain(namespace: Namespace, rule: str) -> None:
     """The table is complete but for the rules beside it, of which only jumps are known."""
-    nft = backend_choice.installed(SubprocessRunner())[Backend.NFT]
-    if nft is None:
-        pytest.skip("iptables-nft is not installed")
+    nft = installed_tool(Backend.NFT)
     iptables = Iptables(nft, Family.V4, runner=NamespaceRunner(namespace))
     rules = "-A ONE -m conntrack --ctstate NEW -j TWO\n-A ONE -j RETURN\n-A TWO -j ACCEPT\n"
     iptables.restore(f"*filter\n:ONE - [0:0]\n:TWO - [0:0]\n{rules}COMMIT\n")

@@ -10,17 +10,16 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.iptables.rule_parser import canonical, parse_rule
-from agent.kernel import backend_choice, nfacct
+from agent.kernel import nfacct
 from agent.kernel.backend_choice import Backend
 from agent.kernel.errors import NetlinkError
 from agent.kernel.facts import COUNTERS
 from agent.kernel.iptables import Iptables
-from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.model import Family
 from agent.sync.planner import render
 from tests.given import given
 from tests.kernel.inside import NamespaceRunner
-from tests.kernel.running import tables
+from tests.kernel.running import installed_tool, tables
 from tests.parity.case import UNORDERED, build, load_cases
 from tests.parity.test_parity import WRITTEN, golden_file
 
@@ -41,9 +40,7 @@ PARTS = 3
 
 def not_as_meant(namespace: Namespace, backend: Backend, cases: list[Case]) -> list[str]:
     """Write one state after the other; returns the names of those that read back differently."""
-    tool = backend_choice.installed(SubprocessRunner())[backend]
-    if tool is None:
-        pytest.skip(f"{backend.program} is not installed")
+    tool = installed_tool(backend)
     for counter in COUNTERS:
         try:
             namespace.call(nfacct.ensure, counter)

@@ -6,9 +6,8 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
-import pytest
-
-from hack.browser import CHROMIUM, Browser
+from hack.browser import Browser
+from tests import programs
 from tests.kernel.running import environment, fetch
 from tests.kernel.shapes import endpoint, endpoint_slice, service
 
@@ -22,11 +21,11 @@ VIP = "10.96.3.1"
 ROW = "#list a[href='#default%2Fpage']"
 
 
-@pytest.mark.skipif(not CHROMIUM, reason="no chromium here, and hack/setup.sh could not install it")
 def test_the_page_shows_shares_and_traces(
     clusters: Callable[[str, str], SmallCluster],
 ) -> None:
     """It shows where 1,000 connections went. A click shows the output of ``onenth explain``."""
+    programs.require("chromium")
     cluster = clusters("nft", "flat")
     bed = cluster.bed
     endpoints = [endpoint(pod.ips[0]) for pod in bed.pods]

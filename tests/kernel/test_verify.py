@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.testbed.testbed import Testbed
+from tests import programs
 from tests.kernel import shapes
 
 if TYPE_CHECKING:
@@ -253,12 +254,13 @@ def test_a_rule_that_iptables_cannot_print_is_a_warning(node: Node) -> None:
     """The other rules of its table are checked."""
     if node.backend == "legacy":
         pytest.skip("only nft's tables can be written past iptables")
+    nft = programs.require("nft")
     added = node.namespace.run(
-        ["nft", "-e", "-a", "add rule ip nat PREROUTING meta mark set numgen inc mod 2"],
+        [nft, "-e", "-a", "add rule ip nat PREROUTING meta mark set numgen inc mod 2"],
         check=False,
     )
     if added.returncode != 0:
-        pytest.skip(f"nft is not here, or cannot do it: {added.stderr}")
+        pytest.skip(f"this kernel has no numgen expression: {added.stderr}")
     handle = added.stdout.rpartition("# handle ")[2].strip()
     try:
         result = node.onenth("verify", "--backend", "nft")

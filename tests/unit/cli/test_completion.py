@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import stat
 import subprocess
 import sys
@@ -13,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import cli
+from tests import programs
 from tests.fakes.dumps import rules_for, sample_store, saved
 
 ROOT = Path(__file__).parents[3]
@@ -76,9 +76,7 @@ def test_every_shell_gets_a_script(shell: str) -> None:
 @pytest.mark.parametrize("shell", SHELLS)
 def test_a_shell_that_is_here_accepts_its_script(shell: str, tmp_path: Path) -> None:
     """It parses."""
-    found = shutil.which(shell)
-    if found is None:
-        pytest.skip(f"{shell} is not installed here")
+    found = programs.require(shell)
     script = tmp_path / "script"
     script.write_text(CliRunner().invoke(cli, ["completion", shell]).output, "utf-8")
 
@@ -106,8 +104,7 @@ def test_targets_are_services_of_the_rules(program: Path, tmp_path: Path) -> Non
 
 def test_bash_completes(program: Path) -> None:
     """A real bash, with the script that the program printed."""
-    if shutil.which("bash") is None:
-        pytest.skip("bash is not installed here")
+    programs.require("bash")
 
     assert in_bash(["onenth", "ex"], program) == ["explain"]
     assert in_bash(["onenth", "plan", "--di"], program) == ["--diff"]
@@ -130,8 +127,7 @@ def in_zsh(words: list[str], program: Path) -> list[str]:
 
 def run_shell(command: list[str], program: Path) -> list[str]:
     """The lines that a shell prints which finds the program."""
-    if shutil.which(command[0]) is None:
-        pytest.skip(f"{command[0]} is not installed here")
+    programs.require(command[0])
     path = f"{program.parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         command, env=os.environ | {"PATH": path}, capture_output=True, text=True, check=True
@@ -144,7 +140,7 @@ def test_zsh_completes(program: Path) -> None:
     first, *rest = in_zsh(["onenth", "ver"], program)
 
     assert first.startswith("verify:Check the rules")
-    assert rest[0].startswith("version:Print versions")
+    assert rest[0].startswith("version:Print the versions")
     assert in_zsh(["onenth", "top", "--sort", "e"], program) == ["established"]
 
 
@@ -159,5 +155,5 @@ def test_fish_completes(program: Path, tmp_path: Path) -> None:
         return [offered.partition("\t")[0] for offered in found]
 
     assert in_fish("onenth ver") == ["verify", "version"]
-    assert in_fish("onenth plan --di") == ["--diff", "--dispatch"]
+    assert in_fish("onenth plan --di") == ["--diff"]
     assert in_fish(f"onenth explain --from-file {dump} shop/st") == ["shop/sticky:http"]

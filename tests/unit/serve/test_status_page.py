@@ -14,7 +14,8 @@ from agent.cluster.source import ObjectRejected
 from agent.serve.http_message import JSON, Request, Response
 from agent.serve.http_server import HttpServer
 from agent.serve.status_page import status_routes
-from hack.browser import CHROMIUM, Browser
+from hack.browser import Browser
+from tests import programs
 from tests.fakes import cluster
 from tests.fakes.reported import ReportedWorld
 
@@ -84,8 +85,7 @@ def row(number: int, name: str = "", shares: tuple[int, ...] = (50, 50)) -> dict
 @pytest.fixture(name="browser")
 def _browser() -> Iterator[Browser]:
     """A browser that shows 5,000 Services, one of them with HTML in its name."""
-    if not CHROMIUM:
-        pytest.skip("no chromium here, and hack/setup.sh could not install it (apt-get, as root)")
+    programs.require("chromium")
     rows = [*map(row, range(4999)), row(5000, f"shop/{HTML}", (60, 30, 10)) | {"fair": False}]
     with ReportedWorld() as world, Browser(subprocess.Popen) as browser:
         world.reporter(ObjectRejected(Kind.SERVICE, cluster.key("bad"), HTML))

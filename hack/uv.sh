@@ -1,0 +1,31 @@
+#!/usr/bin/env bash
+# Runs the uv of .venv, with the package index that pip is configured for. If .venv or uv is missing,
+# it installs them first. Usage: hack/uv.sh ARGUMENTS
+set -euo pipefail
+cd "$(dirname "$0")/.."
+pip=(.venv/bin/python -m pip --disable-pip-version-check)
+
+if [ ! -x .venv/bin/uv ]; then
+  "${PYTHON:-python3}" -m venv .venv
+  # An entry of the lock ends with the first line without a backslash.
+  sed -n '/^uv==/,/[^\\]$/p' requirements.lock \
+    | "${pip[@]}" install --quiet --require-hashes --only-binary :all: --requirement /dev/stdin
+fi
+
+# uv does not read pip's configuration.
+pip_settings="$("${pip[@]}" config list)"
+inherit() { # inherit VARIABLE SETTING: export pip's setting, unless the variable is set
+  local section value
+  for section in :env: install global; do
+    value="$(sed -n "s/^$section\.$2='\(.*\)'$/\1/p" <<<"$pip_settings")"
+    if [ -z "${!1:-}" ] && [ -n "$value" ]; then
+      export "$1=$value"
+    fi
+  done
+}
+inherit UV_DEFAULT_INDEX index-url
+inherit UV_INSECURE_HOST trusted-host
+inherit SSL_CERT_FILE cert
+inherit HTTPS_PROXY proxy
+
+exec .venv/bin/uv --system-certs "$@"

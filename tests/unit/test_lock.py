@@ -1,0 +1,29 @@
+"""requirements.lock, which ``hack/lock.sh`` writes from pyproject.toml."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+
+from packaging.requirements import Requirement
+
+ROOT = Path(__file__).parents[2]
+LOCK = (ROOT / "requirements.lock").read_text("utf-8")
+
+
+def test_every_requirement_is_locked_with_a_hash() -> None:
+    """The locked version satisfies pyproject.toml. Run hack/lock.sh after a change of that file."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+    lines = project["project"]["dependencies"] + project["build-system"]["requires"]
+    for group in project["dependency-groups"].values():
+        lines += group
+    versions = dict(re.findall(r"^(\S+)==(\S+) .*\n +--hash=sha256:", LOCK, re.MULTILINE))
+
+    for requirement in map(Requirement, lines):
+        assert versions[requirement.name] in requirement.specifier, requirement
+
+
+def test_the_lock_contains_no_address() -> None:
+    """The lock works with every package index."""
+    assert "://" not in LOCK
