@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.artifacts import collect
-from e2e.cluster import UnsupportedError
-from e2e.docker import IMAGE, Docker, NoDockerError, docker_running
+from e2e.framework.artifacts import collect
+from e2e.framework.docker import IMAGE, Docker, NoDockerError, docker_running
+from e2e.framework.interface import UnsupportedError
 from tests import programs
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
 
-    from e2e.cluster import Cluster
+    from e2e.framework.interface import Cluster
 
 HERE = Path(__file__).parent
 #: The run order of the test modules. Modules that disrupt the cluster come last.
@@ -95,7 +95,7 @@ def _make(config: pytest.Config, docker: Docker) -> Cluster:
         from e2e.local.provider import LocalCluster  # noqa: PLC0415  provider-specific
 
         return LocalCluster(docker, folder)
-    from e2e.kubernetes.providers import make_cluster  # noqa: PLC0415  provider-specific
+    from e2e.providers.kubernetes import make_cluster  # noqa: PLC0415  provider-specific
 
     return make_cluster(provider, config, docker, folder)
 

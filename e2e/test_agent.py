@@ -5,15 +5,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.manifests import SYNC_PERIOD
-from e2e.rules import TOOLS, endpoints_of, save
-from e2e.shell import run, wait_for
-from e2e.traffic import connect, load
+from e2e.framework.manifests import SYNC_PERIOD
+from e2e.framework.rules import TOOLS, endpoints_of, save
+from e2e.framework.shell import run, wait_for
+from e2e.framework.traffic import connect, load
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from e2e.cluster import Cluster, Service, Workload
+    from e2e.framework.interface import Cluster, Service, Workload
 
 
 @pytest.fixture(scope="module", name="web")

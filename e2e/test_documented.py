@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.reader import MinikubeReader, Reader
+from e2e.framework.reader import MinikubeReader, Reader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

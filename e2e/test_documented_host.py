@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from e2e.docker import ROOT
-from e2e.shell import run
+from e2e.framework.docker import ROOT
+from e2e.framework.shell import run
 from tests.doc_commands import find_command
 
 #: A pattern that selects a command, and a regular expression for its output.

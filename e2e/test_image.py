@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent import __version__
-from e2e.docker import IMAGE, ROOT, Docker, wait_healthy
-from e2e.shell import run, wait_for
+from e2e.framework.docker import IMAGE, ROOT, Docker, wait_healthy
+from e2e.framework.shell import run, wait_for
 from tests.fakes.certificates import write_accepted, write_rejected
 
 if TYPE_CHECKING:

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.prometheus import INTERVAL, Prometheus, prometheus
-from e2e.shell import wait_for
-from e2e.traffic import connect
+from e2e.framework.prometheus import INTERVAL, Prometheus, prometheus
+from e2e.framework.shell import wait_for
+from e2e.framework.traffic import connect
 from hack.dashboard import TARGET
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from e2e.cluster import Cluster
+    from e2e.framework.interface import Cluster
 
 PROBES = ("healthz", "livez", "readyz")
 #: Panels whose series exist only after a matching event, or only if the kernel supports nfacct.

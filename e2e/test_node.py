@@ -2,11 +2,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from e2e.shell import wait_for
-from e2e.traffic import connect, load
+from e2e.framework.shell import wait_for
+from e2e.framework.traffic import connect, load
 
 if TYPE_CHECKING:
-    from e2e.cluster import Cluster
+    from e2e.framework.interface import Cluster
 
 
 def test_a_node_restarts(cluster: Cluster) -> None:

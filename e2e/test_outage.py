@@ -3,13 +3,13 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from e2e.shell import wait_for
-from e2e.traffic import connect, load
+from e2e.framework.shell import wait_for
+from e2e.framework.traffic import connect, load
 
 if TYPE_CHECKING:
     import pytest
 
-    from e2e.cluster import Cluster
+    from e2e.framework.interface import Cluster
 
 
 def contact(cluster: Cluster, node: str) -> float:

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.shell import wait_for
-from e2e.traffic import connect
+from e2e.framework.shell import wait_for
+from e2e.framework.traffic import connect
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from e2e.cluster import Cluster, Family, Workload
+    from e2e.framework.interface import Cluster, Family, Workload
 
 FAMILIES = pytest.mark.parametrize("family", ["IPv4", "IPv6"])
 

@@ -4,12 +4,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.traffic import load, resolve
+from e2e.framework.traffic import load, resolve
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from e2e.cluster import Cluster, Workload
+    from e2e.framework.interface import Cluster, Workload
 
 
 @pytest.fixture(scope="module", name="clients")

@@ -4,14 +4,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.cluster import ServicePort
-from e2e.shell import run, wait_for
-from e2e.traffic import connect
+from e2e.framework.interface import ServicePort
+from e2e.framework.shell import run, wait_for
+from e2e.framework.traffic import connect
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from e2e.cluster import Cluster, Service, Workload
+    from e2e.framework.interface import Cluster, Service, Workload
 
 #: Number of connections, and the tolerance around a third of them (five standard deviations).
 COUNT, SLACK = 900, 71

@@ -3,10 +3,10 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from e2e.traffic import connect, load
+from e2e.framework.traffic import connect, load
 
 if TYPE_CHECKING:
-    from e2e.cluster import Cluster
+    from e2e.framework.interface import Cluster
 
 
 def test_hand_over_to_kube_proxy_and_back(cluster: Cluster) -> None:

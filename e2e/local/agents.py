@@ -8,17 +8,17 @@ import urllib.error
 import urllib.request
 from typing import TYPE_CHECKING
 
-from e2e.docker import IMAGE, NEXT, container_pid
+from e2e.framework.docker import IMAGE, NEXT, container_pid
+from e2e.framework.shell import run, wait_for
 from e2e.local.daemonset import container_options, daemonset
 from e2e.local.machines import LABEL
-from e2e.shell import run, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
     from typing import Any
 
-    from e2e.docker import Docker
+    from e2e.framework.docker import Docker
     from e2e.local.machines import Machines, Node
 
 _METRICS, _HEALTH = 10249, 10256
@@ -26,7 +26,7 @@ _GRACE = 10
 
 
 class LocalAgents:
-    """See ``e2e.cluster.Agents``.
+    """See ``e2e.framework.interface.Agents``.
 
     Args:
         docker: the daemon.

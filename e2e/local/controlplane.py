@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 import trustme
 import urllib3
 
-from e2e.shell import wait_for
+from e2e.framework.shell import wait_for
 from tests.fakes.apiserver import FakeAPIServer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from e2e.cluster import Family
+    from e2e.framework.interface import Family
 
 PORT = 6443
 SERVICE_RANGES: dict[Family, str] = {"IPv4": "10.96.0.0/16", "IPv6": "fd00:10:96::/112"}

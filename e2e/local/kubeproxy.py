@@ -17,15 +17,15 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from agent.rules import chain_names
-from e2e.cluster import PORT
+from e2e.framework.interface import PORT
+from e2e.framework.shell import run, wait_for
 from e2e.local.machines import POD_RANGES
-from e2e.shell import run, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from e2e.cluster import Family, Place, Service
-    from e2e.docker import Docker
+    from e2e.framework.docker import Docker
+    from e2e.framework.interface import Family, Place, Service
     from e2e.local.agents import LocalAgents
     from e2e.local.controlplane import ControlPlane
     from e2e.local.machines import Machines, Node
@@ -43,7 +43,7 @@ def other_proxy(
     service: Service,
     pods: Sequence[Place],
 ) -> Iterator[str]:
-    """See ``e2e.cluster.Cluster.other_proxy``."""
+    """See ``e2e.framework.interface.Cluster.other_proxy``."""
     docker, machines, control, agents = parts
     program = os.environ.get("ONENTH_KUBE_PROXY", "")
     agents.remove()

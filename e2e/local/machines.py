@@ -21,14 +21,14 @@ import random
 import secrets
 from typing import TYPE_CHECKING
 
-from e2e.docker import IMAGE, Docker, container_pid
-from e2e.shell import CommandError, run
+from e2e.framework.docker import IMAGE, Docker, container_pid
+from e2e.framework.shell import CommandError, run
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from e2e.cluster import Family
+    from e2e.framework.interface import Family
 
 LABEL = "onenth-e2e"
 POD_RANGES: dict[Family, str] = {"IPv4": "10.244.0.0/16", "IPv6": "fd00:10:244::/56"}

@@ -12,21 +12,21 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from agent.testbed.testbed import has_ipv6
-from e2e.cluster import Place, Service, ServicePort
+from e2e.framework.interface import Place, Service, ServicePort
+from e2e.framework.manifests import agent_objects
+from e2e.framework.rules import wait_programmed
 from e2e.local import controlplane
 from e2e.local.agents import LocalAgents
 from e2e.local.kubeproxy import other_proxy
 from e2e.local.machines import Machines
 from e2e.local.workloads import LocalWorkload
-from e2e.manifests import agent_objects
-from e2e.rules import wait_programmed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from e2e.cluster import Family, Workload
-    from e2e.docker import Docker
+    from e2e.framework.docker import Docker
+    from e2e.framework.interface import Family, Workload
     from e2e.local.machines import Node
 
 _DNS_IP = {"IPv4": "10.96.0.10", "IPv6": "fd00:10:96::a"}
@@ -36,7 +36,7 @@ NODES = (("nft", "iptables"), ("legacy", "iptables"), ("nft", "nftables"))
 
 
 class LocalCluster:
-    """See ``e2e.cluster.Cluster``.
+    """See ``e2e.framework.interface.Cluster``.
 
     Args:
         docker: a daemon that has the images.

@@ -12,14 +12,14 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from e2e.cluster import PORT, Place, Service
-from e2e.shell import wait_for
+from e2e.framework.interface import PORT, Place, Service
+from e2e.framework.shell import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from e2e.cluster import Family
-    from e2e.docker import Docker
+    from e2e.framework.docker import Docker
+    from e2e.framework.interface import Family
     from e2e.local.controlplane import Api
     from e2e.local.machines import Machines, Node, Pod
 

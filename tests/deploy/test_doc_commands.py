@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from agent import __version__
-from e2e.reader import DOCUMENTED, steps
+from e2e.framework.reader import DOCUMENTED, steps
 from e2e.test_documented import KIND_SCENARIOS, MINIKUBE_SCENARIOS
 from e2e.test_documented_host import HOST_COMMANDS
 from hack.render import ROOT

@@ -8,14 +8,14 @@ import kubernetes_validate
 import pytest
 
 from agent import __version__
-from e2e.kubernetes import kubeproxy
-from e2e.kubernetes.cluster import TOOLBOX, KubeCluster
-from e2e.kubernetes.cluster import _namespace as namespace
-from e2e.kubernetes.cluster import _toolbox as toolbox
-from e2e.kubernetes.workloads import deployment, service_object
+from e2e.framework import kube_proxy
+from e2e.framework.cluster import TOOLBOX, KubeCluster
+from e2e.framework.cluster import _namespace as namespace
+from e2e.framework.cluster import _toolbox as toolbox
+from e2e.framework.manifests import agent_objects, alert_rules
+from e2e.framework.workloads import deployment, service_object
 from e2e.local.daemonset import container_options, daemonset
 from e2e.local.machines import Node
-from e2e.manifests import agent_objects, alert_rules
 
 IMAGE = f"onenth:{__version__}"
 OBJECTS = [
@@ -28,7 +28,7 @@ OBJECTS = [
         "LoadBalancer",
         {"externalTrafficPolicy": "Local", "sessionAffinity": "ClientIP"},
     ),
-    *kubeproxy._objects(
+    *kube_proxy._objects(
         "registry.example/kube-proxy:v1.36.0", "https://192.0.2.1:6443", "10.0.0.0/8"
     ),
     *agent_objects("kind", {"ONENTH_API_SERVER": "https://192.0.2.1:6443"}, IMAGE),

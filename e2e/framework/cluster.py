@@ -12,21 +12,21 @@ import shutil
 import sys
 from typing import TYPE_CHECKING, Any
 
-from e2e.cluster import Place, Service, ServicePort, UnsupportedError
-from e2e.docker import IMAGE, NEXT
-from e2e.kubernetes import kubeproxy
-from e2e.kubernetes.agents import KubeAgents
-from e2e.kubernetes.kubectl import NAMESPACE, SYSTEM, Kubectl, Object, is_ready, started
-from e2e.kubernetes.workloads import KubeWorkload, deployment, pod_ips, service_object
-from e2e.manifests import agent_objects
-from e2e.rules import wait_programmed
-from e2e.shell import CommandError, run, wait_for
+from e2e.framework import kube_proxy
+from e2e.framework.agents import KubeAgents
+from e2e.framework.docker import IMAGE, NEXT
+from e2e.framework.interface import Place, Service, ServicePort, UnsupportedError
+from e2e.framework.kubectl import NAMESPACE, SYSTEM, Kubectl, Object, is_ready, started
+from e2e.framework.manifests import agent_objects
+from e2e.framework.rules import wait_programmed
+from e2e.framework.shell import CommandError, run, wait_for
+from e2e.framework.workloads import KubeWorkload, deployment, pod_ips, service_object
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from e2e.cluster import Family, Workload
+    from e2e.framework.interface import Family, Workload
 
 TOOLBOX = "toolbox"
 _APISERVER = "kube-apiserver.yaml"
@@ -34,7 +34,7 @@ _CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 
 
 class KubeCluster:
-    """See ``e2e.cluster.Cluster``.
+    """See ``e2e.framework.interface.Cluster``.
 
     Args:
         kubeconfig: the file with the administrator's credentials.
@@ -275,16 +275,16 @@ class KubeCluster:
     def other_proxy(self, service: Service, workload: Workload) -> Iterator[str]:
         """See ``Cluster``."""
         del service, workload  # kube-proxy serves all Services
-        image = kubeproxy.image_on_nodes(self.kubectl)
+        image = kube_proxy.image_on_nodes(self.kubectl)
         config = self.kubectl.get("-n", SYSTEM, "configmap", "onenth")["data"]
         cidrs = self._cidrs_of_families(config.get("ONENTH_CLUSTER_CIDR", ""))
         self.agents.remove()
         try:
-            kubeproxy.start(self.kubectl, image, config["ONENTH_API_SERVER"], cidrs)
-            kubeproxy.wait_synced([next(iter(self.node(n).ips.values())) for n in self.nodes])
+            kube_proxy.start(self.kubectl, image, config["ONENTH_API_SERVER"], cidrs)
+            kube_proxy.wait_synced([next(iter(self.node(n).ips.values())) for n in self.nodes])
             yield f"kube-proxy ({image})"
         finally:
-            kubeproxy.stop(self.kubectl)
+            kube_proxy.stop(self.kubectl)
             self.agents.deploy()
             self.agents.wait_ready()
 

@@ -7,9 +7,9 @@ import json
 import urllib.request
 from typing import TYPE_CHECKING
 
-from e2e.cluster import UnsupportedError
-from e2e.kubernetes.kubectl import SYSTEM, Kubectl, Object
-from e2e.shell import wait_for
+from e2e.framework.interface import UnsupportedError
+from e2e.framework.kubectl import SYSTEM, Kubectl, Object
+from e2e.framework.shell import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

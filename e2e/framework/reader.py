@@ -10,8 +10,8 @@ import shutil
 import subprocess
 from typing import TYPE_CHECKING
 
-from e2e.docker import IMAGE, ROOT
-from e2e.shell import run, wait_for
+from e2e.framework.docker import IMAGE, ROOT
+from e2e.framework.shell import run, wait_for
 from tests import programs
 from tests.doc_commands import find_command
 

@@ -7,20 +7,20 @@ import dataclasses
 import json
 import select
 import subprocess
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from e2e.docker import ROOT
-from e2e.shell import CommandError, run
+from e2e.framework.docker import ROOT
+from e2e.framework.shell import CommandError, run
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from pathlib import Path
     from types import TracebackType
 
-    from e2e.cluster import Place
+    from e2e.framework.interface import Place
 
-_LOAD = Path(__file__).with_name("pods") / "load.py"
-_RESOLVE = Path(__file__).with_name("pods") / "resolve.py"
+_LOAD = ROOT / "e2e/pods/load.py"
+_RESOLVE = ROOT / "e2e/pods/resolve.py"
 
 
 @dataclasses.dataclass(frozen=True)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
-from e2e.shell import CommandError, run
+from e2e.framework.shell import CommandError, run
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from e2e.cluster import Cluster
+    from e2e.framework.interface import Cluster
 
 #: Commands to run in each node's network namespace, by output file.
 _COMMANDS = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from e2e.shell import run, wait_for
+from e2e.framework.shell import run, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING
 import pytest
 import yaml
 
-from e2e.cluster import Place, UnsupportedError
-from e2e.docker import IMAGE, NEXT
-from e2e.kubernetes.cluster import KubeCluster, need_program
-from e2e.shell import run
+from e2e.framework.cluster import KubeCluster, need_program
+from e2e.framework.docker import IMAGE, NEXT
+from e2e.framework.interface import Place, UnsupportedError
+from e2e.framework.shell import run
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from e2e.cluster import Cluster
-    from e2e.docker import Docker
-    from e2e.kubernetes.kubectl import Kubectl
+    from e2e.framework.docker import Docker
+    from e2e.framework.interface import Cluster
+    from e2e.framework.kubectl import Kubectl
 
 #: Timeout in seconds for kind and minikube commands, including downloads.
 _PATIENCE = 900

@@ -6,13 +6,13 @@ import urllib.error
 import urllib.request
 from typing import TYPE_CHECKING
 
-from e2e.kubernetes.kubectl import SYSTEM, Kubectl, Object, is_ready
-from e2e.shell import CommandError, run, wait_for
+from e2e.framework.kubectl import SYSTEM, Kubectl, Object, is_ready
+from e2e.framework.shell import CommandError, run, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from e2e.cluster import Place
+    from e2e.framework.interface import Place
 
 SELECTOR = "app.kubernetes.io/name=onenth"
 _METRICS, _HEALTH = 10249, 10256
@@ -36,7 +36,7 @@ for pid in found:
 
 
 class KubeAgents:
-    """See ``e2e.cluster.Agents``.
+    """See ``e2e.framework.interface.Agents``.
 
     Args:
         kubectl: the client for the cluster.

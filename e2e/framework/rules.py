@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 from agent.inspect.nft_counters import read_table
 from agent.nftables.listing import Listing
 from agent.rules import chain_names
-from e2e.shell import run, wait_for
+from e2e.framework.shell import run, wait_for
 
 if TYPE_CHECKING:
-    from e2e.cluster import Cluster, Family, Service
+    from e2e.framework.interface import Cluster, Family, Service
 
 TOOLS: dict[Family, str] = {"IPv4": "iptables", "IPv6": "ip6tables"}
 

@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from agent import __version__
-from e2e.shell import CommandError, run, wait_for
+from e2e.framework.shell import CommandError, run, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 STATE = Path("/var/cache/onenth-e2e")
 RUN = Path("/run/onenth-e2e")
 BASE = "debian:trixie-slim"

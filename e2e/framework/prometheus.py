@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from e2e.manifests import alert_rules
-from e2e.shell import wait_for
+from e2e.framework.manifests import alert_rules
+from e2e.framework.shell import wait_for
 from tests import programs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from e2e.cluster import Cluster
+    from e2e.framework.interface import Cluster
 
 #: Seconds between scrapes.
 INTERVAL = 2

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from e2e.cluster import PORT, Place
-from e2e.kubernetes.kubectl import NAMESPACE, Kubectl, Object, is_ready
-from e2e.shell import wait_for
+from e2e.framework.interface import PORT, Place
+from e2e.framework.kubectl import NAMESPACE, Kubectl, Object, is_ready
+from e2e.framework.shell import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from e2e.cluster import Family
+    from e2e.framework.interface import Family
 
 #: Termination grace period in seconds. Python ignores SIGTERM as PID 1, so a pod serves for the
 #: whole period.
