@@ -86,9 +86,9 @@ release: ## write manifests and Helm chart with the names of a GitHub repository
 	@hack/release.sh $(REPOSITORY)
 
 install-yaml: ## write deploy/install.yaml, the dashboard and the chart's copies after a change of deploy/
-	@hack/setup.sh run
+	@hack/setup.sh test
 	@$(BIN)/python hack/dashboard.py
-	@$(BIN)/python hack/render.py --write
+	@hack/install-yaml.sh
 
 pictures: ## draw docs/pictures: terminal output, diagrams, and a chart of the latest benchmark (root)
 	@hack/setup.sh run

@@ -1,22 +1,37 @@
-# Rendered from deploy/base by hack/render.py --write: do not edit.
+# Rendered from deploy/base by make install-yaml: do not edit.
 # Before use, set ONENTH_API_SERVER in the ConfigMap and the image (docs/install.md).
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: onenth
-  namespace: kube-system
   labels:
     app.kubernetes.io/name: onenth
+  name: onenth
+  namespace: kube-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  labels:
+    app.kubernetes.io/name: onenth
+  name: onenth-events
+  namespace: default
+rules:
+- apiGroups:
+  - events.k8s.io
+  resources:
+  - events
+  verbs:
+  - create
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: onenth
   labels:
     app.kubernetes.io/name: onenth
+  name: onenth
 rules:
 - apiGroups:
-  - ''
+  - ""
   resources:
   - services
   - nodes
@@ -32,42 +47,12 @@ rules:
   - watch
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: onenth
-  labels:
-    app.kubernetes.io/name: onenth
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: onenth
-subjects:
-- kind: ServiceAccount
-  name: onenth
-  namespace: kube-system
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: onenth-events
-  namespace: default
-  labels:
-    app.kubernetes.io/name: onenth
-rules:
-- apiGroups:
-  - events.k8s.io
-  resources:
-  - events
-  verbs:
-  - create
----
-apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: onenth-events
-  namespace: default
   labels:
     app.kubernetes.io/name: onenth
+  name: onenth-events
+  namespace: default
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -77,76 +62,53 @@ subjects:
   name: onenth
   namespace: kube-system
 ---
-apiVersion: v1
-kind: ConfigMap
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
 metadata:
-  name: onenth
-  namespace: kube-system
   labels:
     app.kubernetes.io/name: onenth
+  name: onenth
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: onenth
+subjects:
+- kind: ServiceAccount
+  name: onenth
+  namespace: kube-system
+---
+apiVersion: v1
 data:
   ONENTH_LOGGING_FORMAT: json
+kind: ConfigMap
+metadata:
+  labels:
+    app.kubernetes.io/name: onenth
+  name: onenth
+  namespace: kube-system
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
+  labels:
+    app.kubernetes.io/component: service-proxy
+    app.kubernetes.io/name: onenth
   name: onenth
   namespace: kube-system
-  labels:
-    app.kubernetes.io/name: onenth
-    app.kubernetes.io/component: service-proxy
 spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: onenth
-  updateStrategy:
-    type: RollingUpdate
-    rollingUpdate:
-      maxUnavailable: 10%
   template:
     metadata:
-      labels:
-        app.kubernetes.io/name: onenth
-        app.kubernetes.io/component: service-proxy
       annotations:
         kubectl.kubernetes.io/default-container: onenth
+      labels:
+        app.kubernetes.io/component: service-proxy
+        app.kubernetes.io/name: onenth
     spec:
-      serviceAccountName: onenth
-      hostNetwork: true
-      dnsPolicy: Default
-      enableServiceLinks: false
-      priorityClassName: system-node-critical
-      terminationGracePeriodSeconds: 10
-      nodeSelector:
-        kubernetes.io/os: linux
-      tolerations:
-      - operator: Exists
-      securityContext:
-        seccompProfile:
-          type: RuntimeDefault
-      initContainers:
-      - name: init
-        image: onenth:0.1.0
-        imagePullPolicy: IfNotPresent
-        args:
-        - init
-        envFrom:
-        - configMapRef:
-            name: onenth
-        securityContext:
-          privileged: true
-          readOnlyRootFilesystem: true
-        volumeMounts:
-        - name: xtables-lock
-          mountPath: /run/xtables.lock
-        - name: lib-modules
-          mountPath: /lib/modules
-          readOnly: true
       containers:
-      - name: onenth
-        image: onenth:0.1.0
-        imagePullPolicy: IfNotPresent
-        args:
+      - args:
         - run
         env:
         - name: NODE_NAME
@@ -156,61 +118,99 @@ spec:
         envFrom:
         - configMapRef:
             name: onenth
-        ports:
-        - name: healthz
-          containerPort: 10256
-          hostPort: 10256
-          protocol: TCP
-        startupProbe:
-          httpGet:
-            host: 127.0.0.1
-            port: healthz
-            path: /livez
-          periodSeconds: 2
-          failureThreshold: 30
+        image: onenth:0.1.0
+        imagePullPolicy: IfNotPresent
         livenessProbe:
+          failureThreshold: 3
           httpGet:
             host: 127.0.0.1
-            port: healthz
             path: /livez
+            port: healthz
           periodSeconds: 10
           timeoutSeconds: 5
-          failureThreshold: 3
+        name: onenth
+        ports:
+        - containerPort: 10256
+          hostPort: 10256
+          name: healthz
+          protocol: TCP
         readinessProbe:
           httpGet:
             host: 127.0.0.1
-            port: healthz
             path: /readyz
+            port: healthz
           periodSeconds: 5
           timeoutSeconds: 5
         resources:
           requests:
             cpu: 20m
             memory: 128Mi
-        terminationMessagePolicy: FallbackToLogsOnError
         securityContext:
-          runAsUser: 0
-          privileged: false
           allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
           capabilities:
-            drop:
-            - ALL
             add:
             - NET_ADMIN
             - NET_RAW
+            drop:
+            - ALL
+          privileged: false
+          readOnlyRootFilesystem: true
+          runAsUser: 0
+        startupProbe:
+          failureThreshold: 30
+          httpGet:
+            host: 127.0.0.1
+            path: /livez
+            port: healthz
+          periodSeconds: 2
+        terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
-        - name: xtables-lock
-          mountPath: /run/xtables.lock
-        - name: lib-modules
-          mountPath: /lib/modules
+        - mountPath: /run/xtables.lock
+          name: xtables-lock
+        - mountPath: /lib/modules
+          name: lib-modules
           readOnly: true
+      dnsPolicy: Default
+      enableServiceLinks: false
+      hostNetwork: true
+      initContainers:
+      - args:
+        - init
+        envFrom:
+        - configMapRef:
+            name: onenth
+        image: onenth:0.1.0
+        imagePullPolicy: IfNotPresent
+        name: init
+        securityContext:
+          privileged: true
+          readOnlyRootFilesystem: true
+        volumeMounts:
+        - mountPath: /run/xtables.lock
+          name: xtables-lock
+        - mountPath: /lib/modules
+          name: lib-modules
+          readOnly: true
+      nodeSelector:
+        kubernetes.io/os: linux
+      priorityClassName: system-node-critical
+      securityContext:
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: onenth
+      terminationGracePeriodSeconds: 10
+      tolerations:
+      - operator: Exists
       volumes:
-      - name: xtables-lock
-        hostPath:
+      - hostPath:
           path: /run/xtables.lock
           type: FileOrCreate
-      - name: lib-modules
-        hostPath:
+        name: xtables-lock
+      - hostPath:
           path: /lib/modules
-          type: ''
+          type: ""
+        name: lib-modules
+  updateStrategy:
+    rollingUpdate:
+      maxUnavailable: 10%
+    type: RollingUpdate

@@ -10,7 +10,7 @@ from __future__ import annotations
 import fnmatch
 import re
 
-from hack.render import ROOT
+from tests.paths import ROOT
 
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 #: Programs that are run for real.

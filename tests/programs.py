@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import os
 import shutil
-from pathlib import Path
 
 import pytest
 
-TOOLS = Path(__file__).parents[1] / ".tools/bin"
+from tests.paths import ROOT
+
+TOOLS = ROOT / ".tools/bin"
 #: If this environment variable is set, a missing program fails the test instead of skipping it.
 REQUIRE_PROGRAMS = "REQUIRE_PROGRAMS"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from hack.render import DEPLOY, add, render
+from tests.kustomize import render
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -23,7 +23,7 @@ def agent_objects(overlay: str, settings: Mapping[str, str], image: str) -> list
         settings: additional entries for the ConfigMap.
         image: the agent's image.
     """
-    objects = add(DEPLOY / "components/monitoring", render(DEPLOY / "overlays" / overlay))
+    objects = render(f"overlays/{overlay}", "monitoring")
     for obj in objects:
         if obj["kind"] == "ConfigMap" and obj["metadata"]["name"] == "onenth":
             obj["data"] |= {"ONENTH_IPTABLES_SYNC_PERIOD": f"{SYNC_PERIOD}s", **settings}
@@ -36,7 +36,7 @@ def agent_objects(overlay: str, settings: Mapping[str, str], image: str) -> list
 
 def alert_rules() -> dict[str, Any]:
     """Return the alerts in the format of a Prometheus rule file."""
-    objects = add(DEPLOY / "components/monitoring", render(DEPLOY / "base"))
+    objects = render("base", "monitoring")
     (rule,) = (obj for obj in objects if obj["kind"] == "PrometheusRule")
     spec: dict[str, Any] = rule["spec"]
     return spec

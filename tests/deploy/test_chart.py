@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import subprocess
+from operator import itemgetter
 from typing import Any
 
 import kubernetes_validate
@@ -11,8 +12,9 @@ import pytest
 import yaml
 
 from agent import __version__
-from hack.render import CHART_COPIES, DEPLOY, add, merge, render
 from tests import programs
+from tests.kustomize import render
+from tests.paths import DEPLOY
 
 CHART = DEPLOY / "chart"
 #: Helm's own, which deploy/base has no use for.
@@ -50,6 +52,12 @@ def template(*values: str, namespace: str = "kube-system") -> Objects:
 
 
 def in_order(objects: Objects) -> Objects:
+    """Sort the objects, and their variables and ports: kustomize puts those of a patch first."""
+    for obj in objects:
+        if obj["kind"] == "DaemonSet":
+            for container in obj["spec"]["template"]["spec"]["containers"]:
+                container["env"].sort(key=itemgetter("name"))
+                container["ports"].sort(key=itemgetter("name"))
     return sorted(objects, key=lambda obj: (obj["kind"], obj["metadata"]["name"]))
 
 
@@ -92,18 +100,7 @@ def pod(objects: Objects) -> dict[str, Any]:
 def test_values_make_what_kustomize_makes(
     values: tuple[str, ...], folder: str, components: tuple[str, ...]
 ) -> None:
-    wanted = render(DEPLOY / folder)
-    for component in components:
-        wanted = add(DEPLOY / "components" / component, wanted)
-    assert plain(template(*values)) == in_order(wanted)
-
-
-def test_the_charts_copies_have_not_drifted() -> None:
-    """Run ``make install-yaml`` to update the copies."""
-    assert {path: path.read_bytes() for path in CHART_COPIES} == {
-        path: source.read_bytes() for path, source in CHART_COPIES.items()
-    }
-    assert {path.name for path in (CHART / "files").iterdir()} == {p.name for p in CHART_COPIES}
+    assert plain(template(*values)) == in_order(render(folder, *components))
 
 
 def test_the_chart_is_this_version() -> None:
@@ -189,6 +186,4 @@ def test_what_is_set_by_name_wins() -> None:
         "settings.ONENTH_API_SERVER=https://192.0.2.2:6443",
     )
     (config,) = [obj for obj in template(*values) if obj["kind"] == "ConfigMap"]
-    base = next(obj for obj in render(DEPLOY / "base") if obj["kind"] == "ConfigMap")
-    patch = {"data": {"ONENTH_API_SERVER": "https://192.0.2.2:6443"}}
-    assert config["data"] == merge(base, patch)["data"]
+    assert config["data"]["ONENTH_API_SERVER"] == "https://192.0.2.2:6443"

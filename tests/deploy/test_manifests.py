@@ -8,7 +8,8 @@ import yaml
 
 from agent import __version__
 from agent.config.loader import load
-from hack.render import DEPLOY, render
+from tests.kustomize import render
+from tests.paths import DEPLOY
 
 if TYPE_CHECKING:
     from agent.config.settings import Config
@@ -26,7 +27,7 @@ def one(objects: list[dict[str, Any]], kind: str) -> dict[str, Any]:
 
 
 def pod(folder: str) -> dict[str, Any]:
-    spec: dict[str, Any] = one(render(DEPLOY / folder), "DaemonSet")["spec"]["template"]["spec"]
+    spec: dict[str, Any] = one(render(folder), "DaemonSet")["spec"]["template"]["spec"]
     return spec
 
 
@@ -38,7 +39,7 @@ def container(folder: str) -> dict[str, Any]:
 
 def environment(folder: str) -> dict[str, str]:
     """What the agent of an overlay finds in its environment on a node."""
-    objects = render(DEPLOY / folder)
+    objects = render(folder)
     env = dict(one(objects, "ConfigMap")["data"])
     for variable in container(folder)["env"]:
         env[variable["name"]] = variable.get("value", "192.0.2.7")
@@ -56,7 +57,7 @@ def configuration(variables: dict[str, str]) -> Config:
 @pytest.mark.parametrize("folder", OVERLAYS)
 def test_every_object_passes_the_strict_schema(folder: str) -> None:
     """No object has a field that Kubernetes 1.36 does not know, or one of a wrong type."""
-    for obj in render(DEPLOY / folder):
+    for obj in render(folder):
         if obj["kind"] not in CUSTOM:
             kubernetes_validate.validate(obj, "1.36", strict=True)
 
@@ -174,7 +175,7 @@ def test_side_by_side_shares_no_port_with_kube_proxy() -> None:
 def test_side_by_side_only_looks() -> None:
     """An agent beside kube-proxy runs the command that changes nothing, and may send nothing."""
     assert container("overlays/side-by-side")["args"] == ["verify", "--watch"]
-    objects = render(DEPLOY / "overlays/side-by-side")
+    objects = render("overlays/side-by-side")
     verbs = {verb for obj in objects for rule in obj.get("rules", ()) for verb in rule["verbs"]}
     assert verbs == {"list", "watch"}
 

@@ -14,10 +14,10 @@ import yaml
 
 from agent.testbed import namespaces
 from agent.testbed.namespaces import Namespace
-from hack.render import DEPLOY, ROOT
 from tests.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.fakes.objects import endpoint_slice, node, service
 from tests.kernel.conftest import why_not
+from tests.paths import DEPLOY, ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -1,0 +1,29 @@
+"""The files that ``make install-yaml`` writes are current. Run it if one of these tests fails."""
+
+from __future__ import annotations
+
+import pytest
+import yaml
+
+from hack import dashboard
+from tests.kustomize import render
+from tests.paths import DEPLOY
+
+CHART_COPIES = sorted(path.name for path in (DEPLOY / "chart/files").iterdir())
+
+
+def test_install_yaml_has_the_objects_of_the_base() -> None:
+    objects = yaml.safe_load_all((DEPLOY / "install.yaml").read_text("utf-8"))
+
+    assert list(objects) == render("base")
+
+
+def test_the_dashboard_is_what_its_table_builds() -> None:
+    assert dashboard.TARGET.read_text("utf-8") == dashboard.text()
+
+
+@pytest.mark.parametrize("name", CHART_COPIES)
+def test_a_file_of_the_chart_equals_that_of_the_monitoring_component(name: str) -> None:
+    original = DEPLOY / "components/monitoring" / name
+
+    assert (DEPLOY / "chart/files" / name).read_bytes() == original.read_bytes()
