@@ -1,9 +1,10 @@
-"""Read memory, threads and open files of a process from /proc."""
+"""Read memory, threads and open files of a process."""
 
 from __future__ import annotations
 
 import dataclasses
-from pathlib import Path
+
+import psutil
 
 
 @dataclasses.dataclass(frozen=True)
@@ -34,21 +35,15 @@ def read(pid: int) -> Vitals:
     """Read a process's vitals.
 
     Raises:
-        OSError: it has ended.
+        psutil.NoSuchProcess: the process has exited.
     """
-    folder = Path("/proc", str(pid))
-    fields = dict(
-        line.split(":", 1) for line in (folder / "status").read_text("utf-8").splitlines()
-    )
-    stat = (folder / "stat").read_text("utf-8").rpartition(")")[2].split()
+    process = psutil.Process(pid)
+    memory = process.memory_info()
+    times = process.cpu_times()
     return Vitals(
-        threads=int(fields["Threads"]),
-        descriptors=sum(1 for _ in (folder / "fd").iterdir()),
-        resident=_kilobytes(fields["VmRSS"]),
-        anonymous=_kilobytes(fields["RssAnon"]),
-        cpu=(int(stat[11]) + int(stat[12])) / 100,
+        threads=process.num_threads(),
+        descriptors=process.num_fds(),
+        resident=memory.rss,
+        anonymous=memory.rss - memory.shared,
+        cpu=times.user + times.system,
     )
-
-
-def _kilobytes(text: str) -> int:
-    return int(text.split(maxsplit=1)[0]) * 1024
