@@ -76,7 +76,7 @@ install_docker() {
 
 install_optional_packages() {
   local missing=() program
-  for program in chromium faketime fish ipset ipvsadm zsh; do
+  for program in chromium fish ipset ipvsadm zsh; do
     has "$program" || missing+=("$program")
   done
   [ "${#missing[@]}" -eq 0 ] || apt_install "${missing[@]}" \

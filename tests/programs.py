@@ -20,7 +20,6 @@ DEBIAN_PACKAGES = {
     "bash": "bash",
     "chromium": "chromium",
     "docker": "docker.io",
-    "faketime": "faketime",
     "fish": "fish",
     "ipset": "ipset",
     "ipvsadm": "ipvsadm",

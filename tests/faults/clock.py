@@ -2,6 +2,9 @@
 
 The offset applies to the whole process, including OpenSSL. The monotonic clock, which timeouts use,
 is unchanged because Linux does not allow setting it.
+
+libfaketime cannot do this in version 0.9.10 (Debian 12). If it leaves the monotonic clock alone,
+``time.sleep`` of Python 3.11 fails with EINVAL: https://github.com/wolfcw/libfaketime/issues/426
 """
 
 from __future__ import annotations
