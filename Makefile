@@ -91,7 +91,7 @@ install-yaml: ## write deploy/install.yaml, the dashboard and the chart's copies
 	@hack/install-yaml.sh
 
 pictures: ## draw docs/pictures: terminal output, diagrams, and a chart of the latest benchmark (root)
-	@hack/setup.sh run
+	@hack/setup.sh test
 	@command -v dot >/dev/null || apt-get install --yes --no-install-recommends graphviz
 	@for source in docs/pictures/*.dot; do dot -Tsvg $$source -o $${source%.dot}.svg; done
 	@$(BIN)/python hack/pictures.py

@@ -21,7 +21,7 @@ from rich.terminal_theme import MONOKAI
 from rich.text import Text
 
 from agent.testbed import testbed
-from hack.browser import CHROMIUM, Browser
+from tests import chromium, programs
 
 ROOT = Path(__file__).resolve().parent.parent
 PICTURES = ROOT / "docs/pictures"
@@ -96,15 +96,18 @@ def status_page() -> bytes:
         command += ["--conntrack-max-per-core", "0"]  # the limit is shared by all namespaces
         bed.start(bed.node, command, stdout=subprocess.DEVNULL)
         bed.serve()
-        with Browser(bed.node.popen) as browser:
-            while "Healthy" not in bed.node.run([*command[:3], "status"], check=False).stdout:
-                time.sleep(0.5)
-            for number, (_, count) in enumerate(SERVICES.values(), 1):
-                bed.connect(bed.client, f"10.96.0.{number}", 80, count=count)
-                bed.start_client(bed.client, f"10.96.0.{number}", 80, count=count // 40, hold=True)
-            browser.open("http://127.0.0.1:10249/statusz", height=690)
-            browser.wait("document.querySelector('#list a')")
-            return browser.screenshot()
+        while "Healthy" not in bed.node.run([*command[:3], "status"], check=False).stdout:
+            time.sleep(0.5)
+        for number, (_, count) in enumerate(SERVICES.values(), 1):
+            bed.connect(bed.client, f"10.96.0.{number}", 80, count=count)
+            bed.start_client(bed.client, f"10.96.0.{number}", 80, count=count // 40, hold=True)
+        return bed.node.call(_screenshot)
+
+
+def _screenshot() -> bytes:
+    with chromium.open_page("http://127.0.0.1:10249/statusz", height=690) as page:
+        page.locator("#list a").first.wait_for()
+        return page.screenshot()
 
 
 def chart(result: dict[str, Any]) -> str:
@@ -164,10 +167,10 @@ def main() -> int:
         return 3
     for name, (shown, command) in TERMINALS.items():
         (PICTURES / f"{name}.svg").write_text(terminal(shown, command), "utf-8")
-    if CHROMIUM:
+    if programs.find("chromium"):
         (PICTURES / "statusz.png").write_bytes(status_page())
     else:
-        sys.stderr.write("no chromium: the status page stays as it is\n")
+        sys.stderr.write(f"the status page stays as it is: {programs.how_to_install('chromium')}\n")
     results = [path for path in ROOT.glob("bench-results/*.json") if "quick" not in path.name]
     if results:
         result = json.loads(max(results).read_text("utf-8"))

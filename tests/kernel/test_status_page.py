@@ -6,8 +6,9 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
-from hack.browser import Browser
-from tests import programs
+from playwright.sync_api import expect
+
+from tests import chromium
 from tests.kernel.running import environment, fetch
 from tests.kernel.shapes import endpoint, endpoint_slice, service
 
@@ -25,29 +26,30 @@ def test_the_page_shows_shares_and_traces(
     clusters: Callable[[str, str], SmallCluster],
 ) -> None:
     """It shows where 1,000 connections went. A click shows the output of ``onenth explain``."""
-    programs.require("chromium")
     cluster = clusters("nft", "flat")
     bed = cluster.bed
     endpoints = [endpoint(pod.ips[0]) for pod in bed.pods]
-    with (
-        cluster.putting(service("page", VIP), endpoint_slice("page", *endpoints)),
-        Browser(bed.node.popen) as browser,
-    ):
-        browser.open(PAGE)
-        browser.wait(f'document.querySelector("{ROW}")')
+    variables = [f"{name}={value}" for name, value in environment().items()]
+    explain = ["env", *variables, sys.executable, "-m", "agent", "explain", "default/page"]
 
-        answers = bed.connect(bed.client, VIP, 80, count=1000).answers
-        browser.wait(f'document.querySelector("{ROW}").innerText.includes("1,000")')
-        row = browser.run(f'document.querySelector("{ROW}").innerText').split("\n")
-        assert sorted(row[-3:]) == sorted(f"{count / 10:.1f}%" for count in answers.values())
+    def browse() -> None:
+        with chromium.open_page(PAGE) as page:
+            row = page.locator(ROW)
+            row.wait_for()
 
-        browser.click(ROW)
-        browser.wait("document.querySelector('pre').innerText.includes('Each new connection')")
-        command = [sys.executable, "-m", "agent", "explain", "default/page"]
-        variables = [f"{name}={value}" for name, value in environment().items()]
-        trace = bed.node.run(["env", *variables, *command]).stdout
-        assert browser.run("document.querySelector('pre').textContent") == trace
-        assert browser.errors == []
+            answers = bed.connect(bed.client, VIP, 80, count=1000).answers
+            expect(row).to_contain_text("1,000")
+            shares = row.inner_text().split("\n")[-3:]
+            assert sorted(shares) == sorted(f"{count / 10:.1f}%" for count in answers.values())
+
+            row.click()
+            trace = page.locator("pre")
+            expect(trace).to_contain_text("Each new connection")
+            assert trace.text_content() == bed.node.run(explain).stdout
+            assert chromium.errors(page) == []
+
+    with cluster.putting(service("page", VIP), endpoint_slice("page", *endpoints)):
+        bed.node.call(browse)
 
 
 def test_requests_share_a_reading(clusters: Callable[[str, str], SmallCluster]) -> None:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
-import subprocess
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from playwright.sync_api import Page, expect
 
 from agent.cluster.objects import Kind
 from agent.cluster.source import ObjectRejected
 from agent.serve.http_message import JSON, Request, Response
 from agent.serve.http_server import HttpServer
 from agent.serve.status_page import status_routes
-from hack.browser import Browser
-from tests import programs
+from tests import chromium
 from tests.fakes import cluster
 from tests.fakes.reported import ReportedWorld
 
@@ -82,12 +82,11 @@ def row(number: int, name: str = "", shares: tuple[int, ...] = (50, 50)) -> dict
     }  # fmt: skip
 
 
-@pytest.fixture(name="browser")
-def _browser() -> Iterator[Browser]:
-    """A browser that shows 5,000 Services, one of them with HTML in its name."""
-    programs.require("chromium")
+@pytest.fixture(name="page")
+def _page() -> Iterator[Page]:
+    """The page with 5,000 Services, one of them with HTML in its name."""
     rows = [*map(row, range(4999)), row(5000, f"shop/{HTML}", (60, 30, 10)) | {"fair": False}]
-    with ReportedWorld() as world, Browser(subprocess.Popen) as browser:
+    with ReportedWorld() as world, contextlib.ExitStack() as stack:
         world.reporter(ObjectRejected(Kind.SERVICE, cluster.key("bad"), HTML))
         connections = Response(200, json.dumps({"rows": rows}).encode(), JSON)
         routes = status_routes(world.reporter.status) | {
@@ -95,31 +94,32 @@ def _browser() -> Iterator[Browser]:
         }
         server = HttpServer("status", "127.0.0.1:0", routes)
         server.start()
-        browser.open(f"http://127.0.0.1:{server.port}/statusz")
-        browser.wait("document.querySelector('#list a')")
-        yield browser
-        server.stop()
+        stack.callback(server.stop)
+        page = stack.enter_context(chromium.open_page(f"http://127.0.0.1:{server.port}/statusz"))
+        page.locator("#list a").first.wait_for()
+        yield page
 
 
-def test_names_are_shown_as_text(browser: Browser) -> None:
+def test_names_are_shown_as_text(page: Page) -> None:
     """A Service whose name contains HTML comes first, because its distribution is not random."""
-    first = browser.run("document.querySelector('#list a').innerText").split("\n")
+    first = page.locator("#list a").first.inner_text().split("\n")
 
     assert first[:2] == [f"shop/{HTML}", "not random · 3 endpoints, tcp, IPv4"]
     assert first[-3:] == ["60.0%", "30.0%", "10.0%"]
-    assert HTML in browser.run("document.querySelector('#problems').innerText")
-    assert browser.run("document.title") == "onenth on node-a"
-    assert browser.run("document.images.length") == 0
-    assert browser.errors == []
+    expect(page.locator("#problems")).to_contain_text(HTML)
+    expect(page).to_have_title("onenth on node-a")
+    expect(page.locator("img")).to_have_count(0)
+    assert chromium.errors(page) == []
 
 
-def test_thousands_of_services_stay_usable(browser: Browser) -> None:
+def test_thousands_of_services_stay_usable(page: Page) -> None:
     """Only visible Services have elements. Scrolling and searching show the others."""
-    assert browser.run("document.querySelectorAll('#list a').length") < 30
+    services = page.locator("#list a")
+    assert services.count() < 30
 
-    browser.run("scrollTo(0, document.body.scrollHeight)")
-    browser.wait("document.querySelector('#list').innerText.includes('shop/service-4998:http')")
-    browser.click("input")
-    browser.call("Input.insertText", text="service-4321")
-    browser.wait("document.querySelectorAll('#list a').length === 1")
-    assert "shop/service-4321:http" in browser.run("document.querySelector('#list').innerText")
+    page.evaluate("scrollTo(0, document.body.scrollHeight)")
+    expect(page.locator("#list")).to_contain_text("shop/service-4998:http")
+
+    page.get_by_role("searchbox").fill("service-4321")
+    expect(services).to_have_count(1)
+    expect(services).to_contain_text("shop/service-4321:http")
