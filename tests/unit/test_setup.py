@@ -1,4 +1,4 @@
-"""``hack/setup.sh``, with an apt-get that only says what it was asked for."""
+"""``hack/setup.sh``, with an apt-get that only says what it was asked for, and ``hack/uv.sh``."""
 
 from __future__ import annotations
 
@@ -35,3 +35,24 @@ def test_it_leaves_no_file_behind(tmp_path: Path, status: int, shown: str) -> No
     assert "installing" in done.stdout
     assert done.stderr.startswith(shown)
     assert list(left.iterdir()) == []
+
+
+def test_uv_asks_the_index_that_pip_is_configured_for() -> None:
+    """uv itself ignores pip's settings. No server answers here, so its error names the index."""
+    index = "http://127.0.0.1:9/simple"
+    environment = os.environ | {
+        "PIP_INDEX_URL": index,
+        "UV_DEFAULT_INDEX": "",
+        "UV_HTTP_RETRIES": "0",
+    }
+    done = subprocess.run(
+        [SETUP.with_name("uv.sh"), "pip", "compile", "--no-config", "--no-cache", "-"],
+        input="click",
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+
+    assert f"{index}/click/" in done.stderr
