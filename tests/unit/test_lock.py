@@ -13,15 +13,16 @@ LOCK = (ROOT / "requirements.lock").read_text("utf-8")
 
 
 def test_every_requirement_is_locked_with_a_hash() -> None:
-    """The locked version satisfies pyproject.toml. Run hack/lock.sh after a change of that file."""
+    """A locked version satisfies pyproject.toml. Run hack/lock.sh after a change of that file."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
     lines = project["project"]["dependencies"] + project["build-system"]["requires"]
     for group in project["dependency-groups"].values():
         lines += group
-    versions = dict(re.findall(r"^(\S+)==(\S+) .*\n +--hash=sha256:", LOCK, re.MULTILINE))
+    locked = re.findall(r"^(\S+)==(\S+) .*\n +--hash=sha256:", LOCK, re.MULTILINE)
 
     for requirement in map(Requirement, lines):
-        assert versions[requirement.name] in requirement.specifier, requirement
+        versions = [version for name, version in locked if name == requirement.name]
+        assert any(version in requirement.specifier for version in versions), requirement
 
 
 def test_the_lock_contains_no_address() -> None:
