@@ -53,7 +53,7 @@ soak: ## check that nothing grows in an hour of changes (MINUTES, SERVICES, RECO
 	@$(BIN)/python -m tests.soak --backend $(BACKEND) --services $(SERVICES) \
 	  --minutes $(MINUTES) --reconnects $(RECONNECTS)
 
-flood: ## measure the delay of changes while all ports are flooded (root)
+flood: ## measure the delay of changes and probes while all ports are flooded (root)
 	@hack/setup.sh test
 	@$(BIN)/python -m tests.soak.flood --backend $(BACKEND)
 

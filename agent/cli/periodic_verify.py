@@ -18,11 +18,14 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from agent import __version__, logs
 from agent.cli.common import RUNTIME, Failure
-from agent.serve.http_message import Request, Response, metrics_route, text
 from agent.serve.http_server import BindError, HttpServer
+from agent.serve.metrics_route import metrics_route
+from agent.serve.responses import text
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from aiohttp import web
 
     from agent.config.settings import Config
 
@@ -144,13 +147,13 @@ class PeriodicVerifier:
             log.warning("finding", **{key: value for key, value in finding.items() if value})
         log.info("rules verified", result=result, findings=len(findings))
 
-    def _livez(self, _: Request) -> Response:
+    async def _livez(self, _: web.Request) -> web.Response:
         age = time.monotonic() - self._succeeded_at
         if age > _LATE_INTERVALS * self._interval + CHECK_SECONDS:
             return text(503, f"no successful check for {age:.0f} s")
         return text(200, "ok")
 
-    def _readyz(self, _: Request) -> Response:
+    async def _readyz(self, _: web.Request) -> web.Response:
         return text(200, "ok") if self._is_ready else text(503, "no successful check yet")
 
 

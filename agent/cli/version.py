@@ -14,7 +14,7 @@ from agent.kernel.backend_choice import Backend, available_tools
 from agent.kernel.nft_program import nft_version
 from agent.kernel.subprocess_runner import SubprocessRunner, find
 
-_LIBRARIES = ("kubernetes", "msgspec", "prometheus-client", "pyroute2", "structlog")
+_LIBRARIES = ("aiohttp", "kubernetes", "msgspec", "prometheus-client", "pyroute2", "structlog")
 
 
 @click.command

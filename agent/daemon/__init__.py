@@ -48,10 +48,11 @@ from agent.rules.base_chains import COUNTER_INVALID
 from agent.rules.service_chains import COUNTER_LOCALHOST
 from agent.serve.connection_metrics import ConnectionMetrics
 from agent.serve.health import HealthCheckServer, HealthState, probe_routes
-from agent.serve.http_message import Response, metrics_route
 from agent.serve.http_server import BindError, HttpServer, HttpThread, Limits
 from agent.serve.metrics import Metrics, WatchMetrics, measure_restore
+from agent.serve.metrics_route import metrics_route
 from agent.serve.reporter import Reporter
+from agent.serve.responses import constant
 from agent.serve.status_page import status_routes
 from agent.state.endpoint_slices import PendingTriggerTimes
 from agent.state.node import NodeInfo, node_view
@@ -68,8 +69,6 @@ if TYPE_CHECKING:
 
 log = logs.get()
 
-#: Part of a core that scrapes may take: one of many series costs tens of milliseconds.
-SCRAPE_SHARE = 0.25
 #: The status page reads the rules of all Services.
 RESPONSE_SECONDS = 60.0
 #: A syncPeriod's worth of waiting is normal; twice that is not (as in kube-proxy).
@@ -317,10 +316,10 @@ class _Agent:
             yield HttpServer("health", address, probes, hard_fail=hard)
         if address := self._config.metrics_bind_address:
             routes = status_routes(self._reporter.status)
-            routes["/healthz"] = lambda _: Response(200, b"ok")
+            routes["/healthz"] = constant("ok")
             routes["/metrics"] = metrics_route(self._metrics.registry)
-            routes["/proxyMode"] = lambda _: Response(200, self._config.mode.encode())
-            limits = Limits(seconds=RESPONSE_SECONDS, cpu_share=SCRAPE_SHARE)
+            routes["/proxyMode"] = constant(self._config.mode)
+            limits = Limits(seconds=RESPONSE_SECONDS)
             yield HttpServer("metrics", address, routes, hard_fail=hard, limits=limits)
 
     def _take_events(self) -> None:

@@ -17,14 +17,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
+from aiohttp import web
 
 from agent.serve.agent_status import rfc3339
-from agent.serve.http_message import JSON, Handler, Request, Response
 from agent.serve.http_server import HttpThread, Listener
+from agent.serve.responses import JSON
 
 if TYPE_CHECKING:
     import concurrent.futures
     from collections.abc import Callable, Iterable, Mapping
+
+    from aiohttp.typedefs import Handler
 
     from agent.cluster.objects import Key
     from agent.state.model import Family
@@ -150,10 +153,10 @@ def probe_routes(
     """Return the handlers of ``/healthz``, ``/livez`` and ``/readyz``, which count responses."""
 
     def route(metric: str, probe: Callable[[], Answer]) -> Handler:
-        def handle(_: Request) -> Response:
+        async def handle(_: web.Request) -> web.Response:
             code, body = probe()
             count(metric, 1, str(code))
-            return Response(code, msgspec.json.encode(body), JSON)
+            return web.Response(status=code, body=msgspec.json.encode(body), content_type=JSON)
 
         return handle
 
@@ -208,19 +211,22 @@ class HealthCheckServer(HttpThread):
         )
 
     def _handler(self, service: Key) -> Handler:
-        return lambda _: answer(service, self._ready.get(service, 0), healthy=self._healthy())
+        async def handle(_: web.Request) -> web.Response:
+            return answer(service, self._ready.get(service, 0), healthy=self._healthy())
+
+        return handle
 
 
-def answer(service: Key, local_endpoints: int, *, healthy: bool) -> Response:
+def answer(service: Key, local_endpoints: int, *, healthy: bool) -> web.Response:
     """Return kube-proxy's response for a Service, with the same layout of its JSON."""
     body = {
         "service": {"namespace": service.namespace, "name": service.name},
         "localEndpoints": local_endpoints,
         "serviceProxyHealthy": healthy,
     }
-    return Response(
+    return web.Response(
         status=200 if local_endpoints and healthy else 503,
         body=json.dumps(body, indent="\t").encode(),
         content_type=JSON,
-        headers=(("X-Load-Balancing-Endpoint-Weight", str(local_endpoints)),),
+        headers={"X-Load-Balancing-Endpoint-Weight": str(local_endpoints)},
     )

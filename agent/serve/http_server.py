@@ -1,20 +1,21 @@
 """HTTP servers that stay available and cheap, however many connections there are.
 
 Anyone who reaches the node can connect, and the responses decide whether the node receives traffic
-or is restarted. So each server has one thread, a deadline for every connection and a limit on their
-number. At the limit, a new connection closes the oldest one: a real client has sent its request
-within a round trip, so a flood of silent connections only evicts itself.
+or is restarted. So each server has one thread, and a ``ConnectionPool`` that limits its connections
+and decides which client is next.
 
-The thread that writes rules needs the same interpreter lock. So a server accepts connections only
-as fast as its share of a CPU core allows; the others wait in the kernel. Each port accepts one
-connection after every pause, so that a flood of one port does not make another one unavailable.
+The thread that writes rules needs the same interpreter lock. So a server works in rounds: it polls
+its connections, responds to some requests, and pauses in proportion to the CPU time of the round.
+The pause has a short upper limit, because a probe must not wait for the work of other clients.
 """
 
 from __future__ import annotations
 
 import asyncio
-import email.utils
+import concurrent.futures
+import contextlib
 import functools
+import itertools
 import socket
 import threading
 import time
@@ -24,22 +25,23 @@ import msgspec
 
 from agent import logs
 from agent.config.value_types import split_host_port
-from agent.serve.http_message import Request, Response, encode, parse_head, text
+from agent.serve.connection_pool import BACKLOG, ConnectionPool
+from agent.serve.responder import Responder
+from agent.serve.responses import text
 
 if TYPE_CHECKING:
-    import concurrent.futures
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Callable, Mapping
+
+    from aiohttp import web
+    from aiohttp.typedefs import Handler
 
     from agent.cluster.objects import Key
-    from agent.serve.http_message import AsyncHandler
+    from agent.serve.connection_pool import Connection
 
-#: A probe's request has some hundred bytes.
-MAX_REQUEST_BYTES = 16 * 1024
-#: Long enough that a probe behind a flood is accepted before it gives up.
-BACKLOG = 1024
-#: Part of a CPU core that a server may use in the long run, and seconds that it may use at once.
-CPU_SHARE = 0.1
-CPU_BURST = 0.2
+#: Requests in one round. With a full pool, a request waits for at most eight rounds.
+ROUND_REQUESTS = 32
+#: Pause after a round as a multiple of its CPU time, and the longest pause in seconds.
+_PAUSE, LONGEST_PAUSE = 9, 0.05
 _STOP_SECONDS = 5.0
 
 
@@ -47,33 +49,11 @@ class BindError(Exception):
     """A server cannot bind its address, and the configuration says to exit in this case."""
 
 
-class CpuBudget:
-    """CPU time that a thread may use: a share of the elapsed time, and a burst."""
-
-    def __init__(
-        self,
-        share: float,
-        clock: Callable[[], float] = time.monotonic,
-        cpu_time: Callable[[], float] = time.thread_time,
-    ) -> None:
-        self._share, self._clock, self._cpu_time = share, clock, cpu_time
-        self._used = self._paid_until = 0.0
-
-    def delay(self) -> float:
-        """Return the seconds to wait until the CPU time used so far is within the budget."""
-        before, self._used = self._used, self._cpu_time()
-        now = self._clock()
-        start = max(self._paid_until, now - CPU_BURST / self._share)
-        self._paid_until = start + (self._used - before) / self._share
-        return max(self._paid_until - now, 0.0)
-
-
 class Limits(msgspec.Struct, frozen=True):
     """Limits of one server."""
 
-    connections: int = 128  # open at the same time
+    connections: int = 256  # open at the same time
     seconds: float = 5.0  # for each connection
-    cpu_share: float = CPU_SHARE
     retry_seconds: float = 5.0  # between two attempts to bind an address
 
 
@@ -104,26 +84,29 @@ class HttpThread:
         self.failed: dict[Listener, str] = {}  # reasons of ports that cannot be bound at present
         self.bind_failures = 0  # number of attempts
         self._limits = limits or Limits()
-        self._budget = CpuBudget(self._limits.cpu_share)
-        self._connections: dict[asyncio.Task[None], None] = {}  # the oldest first
-        self._tasks: dict[Listener, asyncio.Task[None]] = {}
+        self._responder = Responder(name)
+        self._handlers: dict[socket.socket, Handler] = {}
         self._retry: asyncio.TimerHandle | None = None
         self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
-        self._stopping = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:
         """Start the thread."""
+        self._pool = ConnectionPool(self._limits.connections, self._limits.seconds)
         self._loop = self._runner.get_loop()
+        self._loop.set_default_executor(
+            concurrent.futures.ThreadPoolExecutor(1, f"{self._thread.name}-worker")
+        )
+        self._serving = self._loop.create_task(self._serve())
         self._thread.start()
 
     def stop(self) -> None:
         """Close all sockets and connections, and end the thread."""
         if self._thread.is_alive():
-            self._loop.call_soon_threadsafe(self._stopping.set)
+            self._loop.call_soon_threadsafe(self._serving.cancel)
             self._thread.join(_STOP_SECONDS)
 
-    def listen(self, handlers: Mapping[Listener, AsyncHandler]) -> concurrent.futures.Future[None]:
+    def listen(self, handlers: Mapping[Listener, Handler]) -> concurrent.futures.Future[None]:
         """Open these ports and close all others. A port that is open keeps its handler."""
 
         def check(future: concurrent.futures.Future[None]) -> None:
@@ -142,12 +125,9 @@ class HttpThread:
             remedy="stop the program that uses it, such as kube-proxy or another agent",
         )
 
-    async def _listen(self, handlers: Mapping[Listener, AsyncHandler]) -> None:
+    async def _listen(self, handlers: Mapping[Listener, Handler]) -> None:
         for listener in self.sockets.keys() - handlers.keys():
-            sock = self.sockets.pop(listener)
-            self._loop.remove_reader(sock)
-            self._tasks.pop(listener).cancel()
-            sock.close()  # now, because another Service may need the port
+            self._close(listener)  # first, because another Service may need the port
         failed, self.failed = self.failed, {}
         for listener in sorted(handlers.keys() - self.sockets.keys()):
             try:
@@ -161,77 +141,61 @@ class HttpThread:
             if listener in failed:
                 self.log.info("address bound", address=f"{listener.address}:{listener.port}")
             self.sockets[listener] = sock
-            self._tasks[listener] = self._loop.create_task(self._accept(sock, handlers[listener]))
+            self._handlers[sock] = handlers[listener]
+            self._pool.add_port(sock)
         if self._retry is not None:
             self._retry.cancel()
         seconds = self._limits.retry_seconds
         self._retry = self._loop.call_later(seconds, self.listen, handlers) if self.failed else None
 
+    def _close(self, listener: Listener) -> None:
+        sock = self.sockets.pop(listener)
+        del self._handlers[sock]
+        self._pool.close_port(sock)
+
     def _run(self) -> None:
-        with self._runner:
-            self._runner.run(self._stopping.wait())
-        for sock in self.sockets.values():
-            sock.close()
+        with contextlib.closing(self._pool), self._runner:
+            with contextlib.suppress(asyncio.CancelledError):
+                self._loop.run_until_complete(self._serving)
+            for listener in [*self.sockets]:
+                self._close(listener)
 
-    async def _accept(self, sock: socket.socket, handler: AsyncHandler) -> None:
+    async def _serve(self) -> None:
+        await self._responder.start()
+        cpu_time = time.thread_time()
         while True:
-            try:
-                client, _ = await self._loop.sock_accept(sock)
-            except OSError as error:  # such as too many open files
-                self.log.error("cannot accept connection", error=error.strerror)  # noqa: TRY400
-                await asyncio.sleep(1.0)
-                continue
-            if len(self._connections) >= self._limits.connections:
-                oldest = next(iter(self._connections))
-                del self._connections[oldest]
-                oldest.cancel()
-            task = self._loop.create_task(self._exchange(client, handler))
-            self._connections[task] = None
-            task.add_done_callback(functools.partial(self._forget, client))
-            await asyncio.sleep(self._budget.delay())
+            await self._wait_for_work()
+            await self._run_round()
+            before, cpu_time = cpu_time, time.thread_time()
+            await asyncio.sleep(min(_PAUSE * (cpu_time - before), LONGEST_PAUSE))
 
-    def _forget(self, client: socket.socket, task: asyncio.Task[None]) -> None:
-        self._connections.pop(task, None)
-        client.close()  # still open if the task was cancelled before it began
-
-    async def _exchange(self, client: socket.socket, handler: AsyncHandler) -> None:
-        """Respond to one request, and wait until the client closes the connection."""
-        writer = None
+    async def _wait_for_work(self) -> None:
+        has_input = asyncio.Event()
+        self._loop.add_reader(self._pool, has_input.set)
         try:
-            async with asyncio.timeout(self._limits.seconds):
-                reader, writer = await asyncio.open_connection(sock=client, limit=MAX_REQUEST_BYTES)
-                try:
-                    head = await reader.readuntil(b"\r\n\r\n")
-                    response = await self._respond(head, client.getpeername()[0], handler)
-                except asyncio.LimitOverrunError:
-                    response = encode(text(431, "the request is too long"), date="")
-                writer.write(response)
-                writer.write_eof()
-                # The kernel would reset a connection with unread bytes, and the response be lost.
-                while await reader.read(MAX_REQUEST_BYTES):
-                    pass
-                writer.close()
-                await writer.wait_closed()
-        except (TimeoutError, OSError, asyncio.IncompleteReadError):
-            pass  # the client's concern
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._pool.idle_seconds()):
+                    await has_input.wait()
         finally:
-            if writer is not None:
-                writer.transport.abort()
+            self._loop.remove_reader(self._pool)
 
-    async def _respond(self, head: bytes, client: str, handler: AsyncHandler) -> bytes:
-        date = email.utils.formatdate(usegmt=True)
-        request = parse_head(head.removesuffix(b"\r\n\r\n"))
-        if isinstance(request, Response):
-            return encode(request, date=date)
-        request = msgspec.structs.replace(request, client=client.removeprefix("::ffff:"))
+    async def _run_round(self) -> None:
         try:
-            response = handler(request)
-            if not isinstance(response, Response):
-                response = await response
-        except Exception:  # the other paths and ports keep working
-            self.log.exception("request failed", path=request.path)
-            response = text(500, "internal error; see the agent's log")
-        return encode(response, date=date, body=request.method != "HEAD")
+            self._pool.poll()
+        except OSError as error:  # such as too many open files
+            self.log.error("cannot accept connection", error=error.strerror)  # noqa: TRY400
+            await asyncio.sleep(1.0)
+        for connection in itertools.islice(iter(self._pool.take, None), ROUND_REQUESTS):
+            handler = self._handlers[connection.client.port]
+            task = self._loop.create_task(self._responder.respond(connection, handler))
+            task.add_done_callback(functools.partial(self._finish, connection))
+            connection.abort = task.cancel
+
+    def _finish(self, connection: Connection, task: asyncio.Task[None]) -> None:
+        self._pool.remove(connection)
+        connection.sock.close()  # still open if the task was cancelled before it began
+        if not task.cancelled() and (error := task.exception()):
+            self.log.error("request failed", exc_info=error)
 
 
 class HttpServer(HttpThread):
@@ -244,7 +208,7 @@ class HttpServer(HttpThread):
         self,
         name: str,
         address: str,
-        routes: Mapping[str, AsyncHandler],
+        routes: Mapping[str, Handler],
         *,
         hard_fail: bool = False,
         limits: Limits | None = None,
@@ -276,11 +240,11 @@ class HttpServer(HttpThread):
                 " it, configure another address, or set bindAddressHardFail to false"
             )
 
-    def _route(self, request: Request) -> Response | Awaitable[Response]:
+    async def _route(self, request: web.Request) -> web.StreamResponse:
         handler = self._routes.get(request.path)
         if handler is None:
             return text(404, f"not found; available: {', '.join(sorted(self._routes))}")
-        return handler(request)
+        return await handler(request)
 
 
 def _open_socket(host: str, port: int) -> socket.socket:

@@ -21,11 +21,14 @@ from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 import msgspec
+from aiohttp import hdrs, web
 
-from agent.serve.http_message import JSON, TEXT, AsyncHandler, Request, Response, compressed, text
+from agent.serve.responses import JSON, TEXT, Document, header, text
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
+
+    from aiohttp.typedefs import Handler
 
     from agent.serve.agent_status import Status
 
@@ -38,7 +41,7 @@ _PERIOD, _PAUSE = 1.0, 2
 _HOST = re.compile(r"(localhost|[0-9.]+|\[[0-9a-f:.]+\])?(:[0-9]+)?", re.IGNORECASE)
 
 
-def status_routes(status: Callable[[], Status]) -> dict[str, AsyncHandler]:
+def status_routes(status: Callable[[], Status]) -> dict[str, Handler]:
     """Return the handlers of the page and of its data."""
     commands = _Commands()
     return {
@@ -48,7 +51,7 @@ def status_routes(status: Callable[[], Status]) -> dict[str, AsyncHandler]:
     }
 
 
-def _page(status: Callable[[], Status]) -> Callable[[Request], Response]:
+def _page(status: Callable[[], Status]) -> Handler:
     """Return the handler of ``/statusz``: a page for browsers, and JSON for all other clients."""
     page = Path(__file__).with_name("statusz.html").read_text("utf-8")
     sources = "; ".join(
@@ -56,24 +59,23 @@ def _page(status: Callable[[], Status]) -> Callable[[Request], Response]:
         for kind, source in re.findall(r"<(script|style)>(.*?)</", page, re.DOTALL)
     )
     policy = f"default-src 'none'; connect-src 'self'; {sources}; frame-ancestors 'none'"
-    headers = (("Content-Security-Policy", policy), ("Cache-Control", "no-store"))
+    headers = {"Content-Security-Policy": policy, "Cache-Control": "no-store"}
 
-    def handle(request: Request) -> Response:
-        if "text/html" in request.headers.get("accept", ""):
-            return Response(200, page.encode(), "text/html; charset=utf-8", headers)
-        return Response(200, msgspec.json.encode(status()), JSON)
+    async def handle(request: web.Request) -> web.Response:
+        if "text/html" in header(request, hdrs.ACCEPT):
+            return web.Response(text=page, content_type="text/html", headers=headers)
+        return web.Response(body=msgspec.json.encode(status()), content_type=JSON)
 
     return handle
 
 
-def _local(
-    handler: Callable[[Request], Awaitable[Response]], request: Request
-) -> Response | Awaitable[Response]:
-    if not ipaddress.ip_address(request.client).is_loopback:
+async def _local(handler: Handler, request: web.Request) -> web.StreamResponse:
+    client = (request.remote or "").removeprefix("::ffff:")
+    if not client or not ipaddress.ip_address(client).is_loopback:
         return text(403, "available on 127.0.0.1 only; use kubectl port-forward")
-    if not _HOST.fullmatch(request.headers.get("host", "")):
+    if not _HOST.fullmatch(header(request, hdrs.HOST)):
         return text(403, "available as http://127.0.0.1 or http://localhost only")
-    return handler(request)
+    return await handler(request)
 
 
 class _Commands:
@@ -81,10 +83,10 @@ class _Commands:
 
     def __init__(self) -> None:
         self._free = asyncio.Lock()
-        self._connections = text(503, "no reading")
+        self._connections = Document(b"no reading\n", TEXT, 503)
         self._expires = 0.0
 
-    async def connections(self, request: Request) -> Response:
+    async def connections(self, request: web.Request) -> web.Response:
         """Return the connections of all Services as JSON; requests share a recent reading."""
         async with self._free:
             started = time.monotonic()
@@ -92,15 +94,16 @@ class _Commands:
                 self._connections = await _run(*_TOP)
                 now = time.monotonic()
                 self._expires = now + max(_PERIOD, _PAUSE * (now - started))
-        return compressed(request, self._connections)
+        return self._connections.response(request)
 
-    async def explain(self, request: Request) -> Response:
+    async def explain(self, request: web.Request) -> web.Response:
         """Return the trace of a packet to the target in the query, as text."""
         async with self._free:
-            return await _run("explain", "--", unquote(request.query))
+            trace = await _run("explain", "--", unquote(request.rel_url.raw_query_string))
+        return trace.response(request)
 
 
-async def _run(*command: str) -> Response:
+async def _run(*command: str) -> Document:
     """Return the output of an ``onenth`` command, or its error message."""
     # The agent's settings could make the command list all objects of the API server.
     environment = {name: value for name, value in os.environ.items() if "ONENTH_" not in name}
@@ -113,4 +116,4 @@ async def _run(*command: str) -> Response:
         if process.returncode is None:
             process.kill()
     kind = JSON if output.startswith(b"{") else TEXT
-    return Response(503 if process.returncode else 200, output or errors, kind)
+    return Document(output or errors, kind, 503 if process.returncode else 200)

@@ -1,4 +1,4 @@
-"""``python -m tests.soak.flood``: measure sync latency while the agent's ports are flooded.
+"""``python -m tests.soak.flood``: measure the delay of changes and probes during floods.
 
 Quiet and flooded phases alternate, so that other load on the machine affects both equally.
 """
@@ -9,6 +9,7 @@ import argparse
 import contextlib
 import functools
 import itertools
+import math
 import random
 import signal
 import statistics
@@ -21,8 +22,8 @@ from typing import TYPE_CHECKING
 
 from agent.testbed.namespaces import Namespace, owned_name, sweep
 from tests.kernel import shapes
-from tests.kernel.running import ROOT, Host, environment, until
-from tests.soak import vitals
+from tests.kernel.running import ROOT, Host, environment, fetch, until
+from tests.soak import flooder, vitals
 from tests.soak.churn import Churn
 
 if TYPE_CHECKING:
@@ -32,28 +33,40 @@ if TYPE_CHECKING:
 
 #: The agent's ports, and the path to request on each.
 PORTS = ((10249, "/metrics"), (10256, "/healthz"), (30500, "/"))
-MOST = 2.0
+#: Kind, connections and source addresses of the flood of each port.
+FLOODS = (
+    ("requests", 64, 1),
+    ("requests", 600, 1),
+    ("requests", 600, 600),
+    ("idle", 600, 1),
+    ("idle", 600, 600),
+    ("headers", 64, 1),
+    ("slow", 300, 1),
+    ("body", 64, 1),
+    ("pipelined", 64, 1),
+)
+#: Limits for the delay of a change, relative to a quiet agent, and for a probe in seconds.
+MOST, PROBE_SECONDS = 2.0, 1.0
 _SYNCS = 12
-_ROUNDS = 4
-#: Three servers, each with up to 128 open, 128 closing and 128 new connections.
-_DESCRIPTORS = 3 * 3 * 128
+_ROUNDS = 2
+#: Three servers, each with up to 256 open connections, and some that it is closing.
+_DESCRIPTORS = 3 * 320
 _MEGABYTES = 32.0
 _NUMBERS = itertools.cycle(range(2, 250))
 
 
 @contextlib.contextmanager
-def flooded(namespace: Namespace, *, idle: bool) -> Iterator[None]:
+def flooded(namespace: Namespace, kind: str, connections: int, addresses: int) -> Iterator[None]:
     """Flood the ports during the block, then print the request rates."""
     started = [
         namespace.popen(
-            [
-                sys.executable, "-m", "tests.soak.flooder",
-                "127.0.0.1", str(port), "" if idle else path, "300" if idle else "64",
-            ],
-            env=environment(), stdout=subprocess.PIPE, cwd=ROOT,
+            flooder.command(kind, port, path, connections, addresses),
+            env=environment(),
+            stdout=subprocess.PIPE,
+            cwd=ROOT,
         )
         for port, path in PORTS
-    ]  # fmt: skip
+    ]
     try:
         time.sleep(1.5)
         yield
@@ -76,6 +89,16 @@ def measure(host: Host, agent: RunningAgent) -> list[float]:
         until(functools.partial(_synced, agent, before), 30.0, agent.story)
         latencies.append(time.monotonic() - started)
     return latencies
+
+
+def slowest_probe(host: Host) -> float:
+    """Return the seconds of the slowest of three probes of each port; infinity if one fails."""
+    seconds = []
+    for port, _ in PORTS * 3:
+        started = time.monotonic()
+        status = fetch(host.namespace, f"http://127.0.0.1:{port}/healthz").status
+        seconds.append(time.monotonic() - started if status == 200 else math.inf)
+    return max(seconds)
 
 
 def _synced(agent: RunningAgent, before: int) -> bool:
@@ -111,27 +134,33 @@ def running(services: int, backend: str) -> Iterator[tuple[Host, RunningAgent]]:
 
 def compare(host: Host, agent: RunningAgent) -> bool:
     """Compare quiet and flooded phases. Return True if all values are within their limits."""
-    latencies: dict[str, list[float]] = {"quiet": [], "requests": [], "idle": []}
+    quiet: list[float] = []
+    latencies: dict[tuple[str, int, int], list[float]] = {flood: [] for flood in FLOODS}
+    probes = dict.fromkeys(FLOODS, 0.0)
     assert agent.process is not None
+    agent.metrics()  # the first scrape starts a thread
     before = vitals.read(agent.process.pid)
     worst = before
-    for _ in range(_ROUNDS):
-        latencies["quiet"] += measure(host, agent)
-        for kind in ("requests", "idle"):
-            with flooded(host.namespace, idle=kind == "idle"):
-                latencies[kind] += measure(host, agent)
-                worst = worst.worse(vitals.read(agent.process.pid))
-    usual = {kind: statistics.median(values) for kind, values in latencies.items()}
-    for kind, seconds in usual.items():
-        ratio = seconds / usual["quiet"]
-        say(f"{kind:<9} {seconds * 1000:6.1f} ms from a change to the kernel, {ratio:.2f} times")
+    for flood in FLOODS * _ROUNDS:
+        quiet += measure(host, agent)
+        with flooded(host.namespace, *flood):
+            latencies[flood] += measure(host, agent)
+            probes[flood] = max(probes[flood], slowest_probe(host))
+            worst = worst.worse(vitals.read(agent.process.pid))
+    usual = statistics.median(quiet)
+    say(f"quiet: {usual * 1000:.1f} ms from a change to the kernel")
+    ratios = {flood: statistics.median(values) / usual for flood, values in latencies.items()}
+    for flood in FLOODS:
+        name = "{}, {} connections, {} addresses".format(*flood)
+        say(f"{name}: changes {ratios[flood]:.2f} times, slowest probe {probes[flood]:.2f} s")
     grown = (worst.resident - before.resident) / 2**20
     say(
         f"threads {before.threads} -> {worst.threads}, descriptors {before.descriptors} ->"
         f" {worst.descriptors}, resident memory +{grown:.1f} MB"
     )
     return (
-        max(usual.values()) <= MOST * usual["quiet"]
+        max(ratios.values()) <= MOST
+        and max(probes.values()) <= PROBE_SECONDS
         and worst.threads <= before.threads
         and worst.descriptors <= before.descriptors + _DESCRIPTORS
         and grown <= _MEGABYTES
@@ -139,7 +168,7 @@ def compare(host: Host, agent: RunningAgent) -> bool:
 
 
 def main() -> int:
-    """Run the test. Return 1 if latency more than doubles or a resource exceeds its limit."""
+    """Run the test. Return 1 if latency more than doubles or another limit is exceeded."""
     parser = argparse.ArgumentParser(prog="python -m tests.soak.flood", description=__doc__)
     parser.add_argument("--services", type=int, default=500)
     parser.add_argument("--backend", choices=("nft", "legacy"), default="nft")

@@ -1,41 +1,69 @@
-"""``python -m tests.soak.flooder ADDRESS PORT PATH CONNECTIONS``: flood a port with requests.
+"""``python -m tests.soak.flooder KIND PORT PATH CONNECTIONS ADDRESSES``: flood a port of 127.0.0.1.
 
-With an empty path, the connections stay idle. The script prints the number of completed connections
-every second until it is killed.
+The connections come from a number of addresses in 127.1.0.0/16. The script prints the number of
+completed connections every second until it is killed.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ipaddress
+import itertools
 import os
 import selectors
 import socket
 import sys
 import time
+from typing import NamedTuple
 
 _PAUSE = 0.002
+_FIRST_ADDRESS = ipaddress.ip_address("127.1.0.1")
+#: ip(7). Without it, ``bind`` searches for a free port, which takes longer than the connection.
+_IP_BIND_ADDRESS_NO_PORT = 24
+_REQUEST = "GET {path} HTTP/1.1\r\nHost: flood\r\n"
+
+
+class Kind(NamedTuple):
+    """What a connection sends first, and what it then repeats for as long as it is open."""
+
+    first: str = ""
+    repeated: str = ""
+
+
+KINDS = {
+    "idle": Kind(),
+    "requests": Kind(f"{_REQUEST}\r\n"),
+    "headers": Kind(_REQUEST + "a:b\r\n" * 3200 + "\r\n"),
+    "slow": Kind(f"{_REQUEST}Endless: ", "x"),
+    "body": Kind(f"{_REQUEST}Transfer-Encoding: chunked\r\n\r\n", "1\r\nx\r\n" * 10_000),
+    "pipelined": Kind(f"{_REQUEST}\r\n", f"{_REQUEST}\r\n" * 1000),
+}
 
 
 class Flooder:
     """Keeps a fixed number of connections to one port open, and replaces closed connections."""
 
-    def __init__(self, address: str, port: int, path: str, connections: int) -> None:
-        self._where = (address, port)
-        self._request = f"GET {path} HTTP/1.1\r\nHost: flood\r\n\r\n".encode() if path else b""
+    def __init__(self, kind: Kind, port: int, path: str, connections: int, addresses: int) -> None:
+        self._first = kind.first.format(path=path).encode()
+        self._repeated = kind.repeated.format(path=path).encode()
+        self._port = port
+        self._sources = itertools.cycle(str(_FIRST_ADDRESS + n) for n in range(addresses))
         self._selector = selectors.DefaultSelector()
         self._wanted = connections
         self.ended = 0
 
     def run(self) -> None:
-        """Send requests until the process is killed."""
+        """Flood until the process is killed."""
         last_report = time.monotonic()
         while True:
             while len(self._selector.get_map()) < self._wanted:
                 self._open()
-            for key, _ in self._selector.select(_PAUSE):
-                sock = key.fileobj
-                assert isinstance(sock, socket.socket)
-                self._serve(sock, sending=bool(key.data))
+            for key, events in self._selector.select(_PAUSE):
+                assert isinstance(key.fileobj, socket.socket)
+                if not self._exchange(key.fileobj, events, key.data):
+                    self._selector.unregister(key.fileobj)
+                    key.fileobj.close()
+                    self.ended += 1
             if time.monotonic() - last_report >= 1:
                 last_report += 1
                 sys.stdout.write(f"{self.ended}\n")
@@ -45,24 +73,33 @@ class Flooder:
     def _open(self) -> None:
         sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         sock.settimeout(0)
-        sock.connect_ex(self._where)
-        events = selectors.EVENT_WRITE if self._request else selectors.EVENT_READ
-        self._selector.register(sock, events, bool(self._request))
+        sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
+        sock.bind((next(self._sources), 0))
+        sock.connect_ex(("127.0.0.1", self._port))
+        self._selector.register(sock, _events(self._first), self._first)
 
-    def _serve(self, sock: socket.socket, *, sending: bool) -> None:
+    def _exchange(self, sock: socket.socket, events: int, output: bytes) -> bool:
+        """Receive or send once. Return whether the connection is still open."""
         with contextlib.suppress(OSError):
-            if sending:
-                sock.send(self._request)
-                self._selector.modify(sock, selectors.EVENT_READ, data=False)
-                return
-            if sock.recv(1 << 16):
-                return
-        self._selector.unregister(sock)
-        sock.close()
-        self.ended += 1
+            if events & selectors.EVENT_READ:
+                return bool(sock.recv(1 << 16))
+            sock.send(output)
+            self._selector.modify(sock, _events(self._repeated), self._repeated)
+            return True
+        return False
+
+
+def _events(output: bytes) -> int:
+    return selectors.EVENT_READ | (selectors.EVENT_WRITE if output else 0)
+
+
+def command(kind: str, port: int, path: str, connections: int, addresses: int = 1) -> list[str]:
+    """Return the command line of a flood, for the project's top folder."""
+    arguments = map(str, (kind, port, path, connections, addresses))
+    return [sys.executable, "-m", "tests.soak.flooder", *arguments]
 
 
 if __name__ == "__main__":
     os.nice(19)  # a real flood comes from other machines and does not compete for the CPU
-    address, port, path, connections = sys.argv[1:]
-    Flooder(address, int(port), path, int(connections)).run()
+    kind, port, path, connections, addresses = sys.argv[1:]
+    Flooder(KINDS[kind], int(port), path, int(connections), int(addresses)).run()

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import socket
@@ -10,17 +11,17 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 from prometheus_client import generate_latest
 from structlog.testing import capture_logs
 
 from agent.cli.periodic_verify import CHECK_SECONDS, PeriodicVerifier, check
 from agent.config.loader import load
-from agent.serve.http_message import Request
 from tests.fakes.dumps import Broken, rules_for, sample_store, saved
 
 ROOT = Path(__file__).parents[3]
 FINDING = '{"family": "IPv4", "kind": "probability", "service": "shop/web", "rule": ""}'
-PROBE = Request("GET", "/livez", {})
+PROBE = make_mocked_request("GET", "/livez")
 
 
 def printing(text: str, status: int = 0) -> list[str]:
@@ -93,18 +94,18 @@ def test_a_warning_is_logged_once() -> None:
 def test_health_needs_a_recent_successful_check() -> None:
     """A failed check keeps the metrics of the last successful one."""
     periodic = verifier(report())
-    assert periodic._readyz(PROBE).status == 503
+    assert asyncio.run(periodic._readyz(PROBE)).status == 503
     periodic.check()
-    assert periodic._readyz(PROBE).status == 200
+    assert asyncio.run(periodic._readyz(PROBE)).status == 200
     periodic._argv = printing("no json")
     periodic.check()
     assert metrics(periodic)["onenth_observe_sound"] == 1
 
     maximum = 3 * 10 + CHECK_SECONDS
     periodic._succeeded_at = time.monotonic() - maximum + 60
-    assert periodic._livez(PROBE).status == 200
+    assert asyncio.run(periodic._livez(PROBE)).status == 200
     periodic._succeeded_at = time.monotonic() - maximum
-    assert periodic._livez(PROBE).status == 503
+    assert asyncio.run(periodic._livez(PROBE)).status == 503
 
 
 def test_the_command_repeats_itself_until_a_signal(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ from agent.cli import cli
 from agent.cli.status import NoStatusError, as_text, decode, fetch, local_url
 from agent.cluster.objects import Kind
 from agent.cluster.source import ObjectRejected
-from agent.serve.http_message import text
 from agent.serve.http_server import HttpServer
+from agent.serve.responses import constant, text
 from agent.serve.status_page import status_routes
 from tests.fakes import cluster
 from tests.fakes.reported import ReportedWorld
@@ -23,6 +23,8 @@ from tests.fakes.world import V4, dual
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from aiohttp import web
 
 
 @pytest.fixture(name="world")
@@ -120,7 +122,11 @@ def test_the_url_comes_from_the_configuration() -> None:
 @pytest.fixture(name="probes")
 def _probes() -> Iterator[str]:
     """An agent's server for health, on which /livez is positive."""
-    routes = {"/livez": lambda _: text(200, "ok"), "/readyz": lambda _: text(503, "not yet")}
+
+    async def not_ready(_: object) -> web.Response:
+        return text(503, "not yet")
+
+    routes = {"/livez": constant("ok\n"), "/readyz": not_ready}
     server = HttpServer("health", "127.0.0.1:0", routes)
     server.start()
     yield f"127.0.0.1:{server.port}"

@@ -23,3 +23,10 @@ def test_no_command_imports_the_kubernetes_client_before_it_connects() -> None:
     modules = ", ".join(f"agent.cli.{command}" for command in COMMANDS)
 
     assert "kubernetes" not in imported_packages(f"import {modules}, agent.daemon")
+
+
+def test_only_run_imports_aiohttp() -> None:
+    """It costs 0.25 s and 10 MB, and the other commands serve no HTTP."""
+    modules = ", ".join(f"agent.cli.{command}" for command in COMMANDS if command != "run")
+
+    assert "aiohttp" not in imported_packages(f"import {modules}")

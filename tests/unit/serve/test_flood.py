@@ -1,120 +1,155 @@
-"""A flood of the agent's ports has a bound: in processor time, connections and threads."""
+"""During a flood of a port, probes are answered, and the CPU time is limited."""
 
 from __future__ import annotations
 
 import contextlib
-import http.client
+import socket
 import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+from aiohttp import web
+from prometheus_client import CollectorRegistry
+from prometheus_client.registry import Collector
 
-from agent.serve.http_message import Request, Response, text
-from agent.serve.http_server import CPU_BURST, CPU_SHARE, CpuBudget, HttpServer
+from agent.serve.http_server import ROUND_REQUESTS, HttpServer, Limits
+from agent.serve.metrics_route import metrics_route
+from agent.serve.responses import constant
+from tests.fakes.serving import ANY_PORT, ask, serving
+from tests.soak import flooder
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from prometheus_client import Metric
+
 ROOT = Path(__file__).parents[3]
 
 
-class Clocks:
-    """Time that passes and CPU time that is used, by hand; the share is a tenth."""
-
-    def __init__(self) -> None:
-        self.now, self.used = 100.0, 0.0
-        self.budget = CpuBudget(0.1, lambda: self.now, lambda: self.used)
-
-    def after(self, seconds: float, work: float = 0.0) -> float:
-        self.now += seconds
-        self.used += work
-        return self.budget.delay()
-
-
-def test_short_work_is_never_delayed() -> None:
-    """A probe of a millisecond every second, for an hour, uses a hundredth of the share."""
-    clocks = Clocks()
-    assert {clocks.after(1.0, 0.001) for _ in range(3600)} == {0.0}
-
-
-def test_a_burst_is_paid_back() -> None:
-    """Of 0.25 s of work, 0.2 s are free; the other 0.05 s take half a second at a tenth."""
-    clocks = Clocks()
-    assert clocks.after(0.0, 0.15) == 0
-    assert clocks.after(0.0, 0.1) == pytest.approx(0.5)
-    assert clocks.after(0.3) == pytest.approx(0.2)
-    assert clocks.after(0.2) == pytest.approx(0)
-
-
-def test_a_quiet_day_saves_one_burst() -> None:
-    """A flood after it gets 0.2 s of CPU time at once, and not a tenth of a day."""
-    clocks = Clocks()
-    clocks.after(86_400.0)
-    assert clocks.after(0.0, 0.19) == 0
-    assert clocks.after(0.0, 0.02) == pytest.approx(0.1)
-
-
-def test_a_server_above_its_share_still_accepts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thread that is always over its budget accepts a connection after each pause."""
-    monkeypatch.setattr(CpuBudget, "delay", lambda _: 0.01)
-    server = HttpServer("test", "127.0.0.1:0", {"/hello": hello})
-    server.start()
-    try:
-        for _ in range(3):
-            connection = http.client.HTTPConnection("127.0.0.1", server.port, timeout=10)
-            connection.request("GET", "/hello")
-            assert connection.getresponse().read() == b"hello\n"
-            connection.close()
-    finally:
-        server.stop()
-
-
-def hello(_: Request) -> Response:
-    return text(200, "hello")
-
-
 @contextlib.contextmanager
-def flooded(port: int, path: str, connections: int) -> Iterator[subprocess.Popen[str]]:
-    argv = [sys.executable, "-m", "tests.soak.flooder", "127.0.0.1", str(port), path]
-    with subprocess.Popen(
-        [*argv, str(connections)], stdout=subprocess.PIPE, text=True, cwd=ROOT
-    ) as process:
+def flooded(kind: str, port: int, connections: int) -> Iterator[None]:
+    argv = flooder.command(kind, port, "/flood", connections)
+    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, cwd=ROOT) as process:
         try:
             assert process.stdout is not None
-            process.stdout.readline()  # it is under way
-            yield process
+            assert process.stdout.readline()  # it is under way
+            yield
         finally:
             process.kill()
 
 
-@pytest.mark.parametrize("path", ["/hello", ""], ids=["requests", "idle"])
-def test_a_flood_gets_its_share_and_no_more(path: str) -> None:
-    """For three seconds of flood: a tenth of a core, one thread, and real requests are answered."""
-    server = HttpServer("test", "127.0.0.1:0", {"/hello": hello})
-    server.start()
-    port = server.port
-    assert port is not None
-    (thread,) = [one for one in threading.enumerate() if one.name == "serve-test"]
-    assert thread.ident is not None
-    clock = time.pthread_getcpuclockid(thread.ident)
-    before = threading.active_count()
-    try:
-        with flooded(port, path, 200):
-            started, used = time.monotonic(), time.clock_gettime(clock)
-            time.sleep(3)
-            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
-            connection.request("GET", "/hello")
-            assert connection.getresponse().read() == b"hello\n"
-            connection.close()
-            used = time.clock_gettime(clock) - used
-            seconds = time.monotonic() - started
-            threads = threading.active_count()
-    finally:
-        server.stop()
-    # What was accepted before is answered whatever it costs: 128 exchanges.
-    assert used < CPU_SHARE * seconds + CPU_BURST + 0.1
-    assert threads <= before  # a thread of an earlier test can exit meanwhile
+def send(port: int, path: str, source: str) -> socket.socket:
+    """Send a request, and return its connection."""
+    client = socket.create_connection(("127.0.0.1", port), 10, (source, 0))
+    client.sendall(f"GET {path} HTTP/1.1\r\nHost: node\r\n\r\n".encode())
+    return client
+
+
+@pytest.mark.parametrize("kind", flooder.KINDS)
+def test_probes_are_answered_during_a_flood(kind: str) -> None:
+    """The flood has more connections than the server keeps. ``make flood`` measures the delay."""
+    routes = {"/flood": constant("flood"), "/probe": constant("ok")}
+    with serving(HttpServer("test", ANY_PORT, routes)) as port, flooded(kind, port, 400):
+        assert [ask(port, "/probe")[1] for _ in range(5)] == [b"ok"] * 5
+
+
+def test_a_probe_overtakes_the_requests_of_a_flood() -> None:
+    """Behind 200 requests of another address, it is in the first round."""
+    paths: list[str] = []
+    is_blocked, proceed = threading.Event(), threading.Event()
+
+    async def block(_: web.Request) -> web.Response:
+        is_blocked.set()
+        proceed.wait(10)
+        return web.Response()
+
+    async def note(request: web.Request) -> web.Response:
+        paths.append(request.path)
+        return web.Response()
+
+    server = HttpServer("test", ANY_PORT, {"/block": block, "/flood": note, "/probe": note})
+    with serving(server) as port, contextlib.ExitStack() as stack:
+        stack.enter_context(send(port, "/block", "127.0.0.2"))
+        assert is_blocked.wait(10)
+        for _ in range(200):
+            stack.enter_context(send(port, "/flood", "127.0.0.2"))
+        probe = stack.enter_context(send(port, "/probe", "127.0.0.1"))
+        proceed.set()
+        assert probe.recv(100).startswith(b"HTTP/1.1 200 ")
+
+    assert paths.index("/probe") < ROUND_REQUESTS
+
+
+@pytest.mark.parametrize("kind", ["requests", "body"])
+def test_a_flood_gets_less_than_half_a_core(kind: str) -> None:
+    """The share is about a fifth. Without pauses, it is all that the flood can use."""
+    server = HttpServer("test", ANY_PORT, {"/flood": constant("flood")})
+    with serving(server) as port, flooded(kind, port, 200):
+        assert server._thread.ident is not None
+        clock = time.pthread_getcpuclockid(server._thread.ident)
+        started, before = time.monotonic(), time.clock_gettime(clock)
+        time.sleep(1)
+        share = (time.clock_gettime(clock) - before) / (time.monotonic() - started)
+
+    assert share < 0.5
+
+
+def test_clients_that_do_not_read_leave_room_for_a_probe() -> None:
+    """Ten responses of 20 MB are stuck, and the server keeps four connections."""
+    routes = {"/large": constant("x" * 20_000_000), "/probe": constant("ok")}
+    server = HttpServer("test", ANY_PORT, routes, limits=Limits(connections=4, seconds=60))
+    with serving(server) as port, contextlib.ExitStack() as stack:
+        for _ in range(10):
+            assert stack.enter_context(send(port, "/large", "127.0.0.2")).recv(1)
+
+        assert ask(port, "/probe")[1] == b"ok"
+
+
+class SlowCollector(Collector):
+    """Each collection lasts until the test ends it."""
+
+    def __init__(self) -> None:
+        self.started, self.may_end = threading.Semaphore(0), threading.Semaphore(0)
+
+    def collect(self) -> list[Metric]:
+        self.started.release()
+        assert self.may_end.acquire(timeout=10)
+        return []
+
+
+@contextlib.contextmanager
+def slow_metrics(collector: SlowCollector) -> Iterator[int]:
+    registry = CollectorRegistry()
+    registry.register(collector)
+    routes = {"/metrics": metrics_route(registry), "/healthz": constant("ok")}
+    with serving(HttpServer("test", ANY_PORT, routes, limits=Limits(seconds=60))) as port:
+        try:
+            yield port
+        finally:
+            collector.may_end.release(100)
+
+
+def test_a_probe_does_not_wait_for_a_scrape() -> None:
+    """/healthz on the metrics port is answered in the middle of a collection."""
+    collector = SlowCollector()
+    with slow_metrics(collector) as port, send(port, "/metrics", "127.0.0.2"):
+        assert collector.started.acquire(timeout=10)
+
+        assert ask(port, "/healthz")[1] == b"ok"
+
+
+def test_scrapers_take_turns() -> None:
+    """A scrape behind ten scrapes of another address is the second one."""
+    collector = SlowCollector()
+    with slow_metrics(collector) as port, contextlib.ExitStack() as stack:
+        for _ in range(10):
+            stack.enter_context(send(port, "/metrics", "127.0.0.2"))
+        assert collector.started.acquire(timeout=10)
+        scrape = stack.enter_context(send(port, "/metrics", "127.0.0.1"))
+        ask(port, "/healthz")  # it follows the scrape, whose handler has thus begun
+        collector.may_end.release(2)
+
+        assert scrape.recv(100).startswith(b"HTTP/1.1 200 ")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import http.client
 import json
 import socket
 import threading
@@ -15,6 +14,7 @@ import pytest
 from agent.cluster.objects import Key
 from agent.serve.health import HealthCheckServer, answer
 from agent.state.model import Family
+from tests.fakes.serving import ask
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -62,16 +62,6 @@ def free_ports(count: int, host: str = LOCAL) -> list[int]:
         return [holder.getsockname()[1] for holder in holders]
 
 
-def ask(port: int, path: str = "/", host: str = LOCAL) -> tuple[int, bytes, dict[str, str]]:
-    connection = http.client.HTTPConnection(host, port, timeout=5)
-    try:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        return response.status, response.read(), dict(response.getheaders())
-    finally:
-        connection.close()
-
-
 @pytest.mark.parametrize(
     ("count", "healthy", "status"),
     [(0, True, 503), (1, True, 200), (3, True, 200), (3, False, 503), (0, False, 503)],
@@ -81,8 +71,8 @@ def test_answers_as_kube_proxy_does(count: int, status: int, *, healthy: bool) -
     response = answer(A, count, healthy=healthy)
     assert response.status == status
     assert response.content_type == "application/json"
-    assert response.headers == (("X-Load-Balancing-Endpoint-Weight", str(count)),)
-    assert response.body.decode() == (
+    assert response.headers["X-Load-Balancing-Endpoint-Weight"] == str(count)
+    assert response.text == (
         '{\n\t"service": {\n\t\t"namespace": "shop",\n\t\t"name": "a"\n\t},\n'
         f'\t"localEndpoints": {count},\n\t"serviceProxyHealthy": {str(healthy).lower()}\n}}'
     )

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import re
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
 from playwright.sync_api import Page, expect
 
 from agent.cluster.objects import Kind
 from agent.cluster.source import ObjectRejected
-from agent.serve.http_message import JSON, Request, Response
 from agent.serve.http_server import HttpServer
+from agent.serve.responses import constant
 from agent.serve.status_page import status_routes
 from tests import chromium
 from tests.fakes import cluster
@@ -25,26 +28,31 @@ if TYPE_CHECKING:
 HTML = "<img/src=x/onerror=document.title='broken'>&amp;"
 
 
-def answer(path: str, client: str, **headers: str) -> Response:
+def answer(path: str, client: str, **headers: str) -> web.Response:
     """Return the response to a client with this address."""
-    with ReportedWorld() as world:
-        handle = status_routes(world.reporter.status)[path]
-        response = handle(Request("GET", path, headers, client=client))
-    assert isinstance(response, Response)
+
+    async def respond() -> web.StreamResponse:
+        request = make_mocked_request("GET", path, headers).clone(remote=client)
+        with ReportedWorld() as world:
+            return await status_routes(world.reporter.status)[path](request)
+
+    response = asyncio.run(respond())
+    assert isinstance(response, web.Response)
     return response
 
 
 def test_the_page_loads_nothing_from_elsewhere() -> None:
     """The policy allows its own script and style by their hashes, and requests to the agent."""
     response = answer("/statusz", "192.0.2.1", accept="text/html,application/xhtml+xml")
-    page = response.body.decode()
+    page = response.text
 
     digest = r"'sha256-[\w+/]{43}='"
     assert re.fullmatch(
         rf"default-src 'none'; connect-src 'self'; style-src {digest}; script-src {digest};"
         r" frame-ancestors 'none'",
-        dict(response.headers)["Content-Security-Policy"],
+        response.headers["Content-Security-Policy"],
     )
+    assert page
     assert not re.search(r"(src|href)=|url\(|@import|innerHTML", page)
 
 
@@ -88,10 +96,8 @@ def _page() -> Iterator[Page]:
     rows = [*map(row, range(4999)), row(5000, f"shop/{HTML}", (60, 30, 10)) | {"fair": False}]
     with ReportedWorld() as world, contextlib.ExitStack() as stack:
         world.reporter(ObjectRejected(Kind.SERVICE, cluster.key("bad"), HTML))
-        connections = Response(200, json.dumps({"rows": rows}).encode(), JSON)
-        routes = status_routes(world.reporter.status) | {
-            "/statusz/connections": lambda _: connections
-        }
+        connections = constant(json.dumps({"rows": rows}))
+        routes = status_routes(world.reporter.status) | {"/statusz/connections": connections}
         server = HttpServer("status", "127.0.0.1:0", routes)
         server.start()
         stack.callback(server.stop)

@@ -1,0 +1,266 @@
+"""The connections of one server, limited so that a flood displaces only its own connections.
+
+A connection passes three stages: its request is incomplete, the request is pending, and the
+response is under way. These rules keep a probe from waiting for other clients:
+
+- Every poll empties the kernel's queues. They are first in, first out, so a probe would wait there
+  behind the flood. Accepting and closing a connection costs a tenth of a response.
+- Only the request line and the headers are read. A body and further requests stay in the kernel.
+- Clients with pending requests take turns.
+- At the limit, the fullest stage loses a connection, so silent connections cannot displace
+  requests. The network with most connections in that stage loses it, and in that network the
+  address that has connected most often in the last seconds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import selectors
+import socket
+import struct
+import time
+from collections import Counter, deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+#: Limit for the request line and all headers. A probe's request has some hundred bytes.
+MAX_HEAD_BYTES = 16 * 1024
+#: Connections that the kernel queues for a port: the default of net.core.somaxconn.
+BACKLOG = 4096
+_END_OF_HEAD = b"\r\n\r\n"
+_HEAD_TOO_LONG = (
+    b"HTTP/1.1 431 Request Header Fields Too Large\r\n"
+    b"Content-Length: 0\r\nConnection: close\r\n\r\n"
+)
+#: Age and number of the connections that decide which address is the busiest.
+_RECENT_SECONDS, _MOST_RECENT = 5.0, 16_384
+#: ``struct tcp_info`` up to ``tcpi_unacked``, which is the queue length of a listening socket.
+_QUEUE_LENGTH = struct.Struct("=24xI")
+
+
+class Client(NamedTuple):
+    """A source address with its network, and the listening socket that it has connected to."""
+
+    address: str
+    network: str
+    port: socket.socket
+
+
+@dataclass(eq=False)
+class Connection:
+    """An accepted connection."""
+
+    sock: socket.socket
+    client: Client
+    deadline: float
+    abort: Callable[[], object]  # called by the pool at a limit; closes the socket
+    head: bytes = b""  # request line and headers, as far as they have arrived
+
+
+class _Stage:
+    """Connections by client, the oldest first."""
+
+    def __init__(self) -> None:
+        self.queues: dict[Client, list[Connection]] = {}
+        self.networks: Counter[str] = Counter()  # number of connections
+        self._length = 0
+
+    def __len__(self) -> int:
+        return self._length
+
+    def add(self, connection: Connection) -> None:
+        self.queues.setdefault(connection.client, []).append(connection)
+        self.networks[connection.client.network] += 1
+        self._length += 1
+
+    def remove(self, connection: Connection) -> None:
+        queue = self.queues[connection.client]
+        queue.remove(connection)
+        _decrement(self.networks, connection.client.network)
+        self._length -= 1
+        if not queue:
+            del self.queues[connection.client]
+
+    def next_in_turn(self) -> Connection:
+        """Return the oldest connection of the first client, which becomes the last one."""
+        client = next(iter(self.queues))
+        self.queues[client] = self.queues.pop(client)
+        return self.queues[client][0]
+
+
+class _RecentAddresses:
+    """Counts the latest connections by source address."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        self._arrivals: deque[tuple[float, str]] = deque()
+
+    def add(self, address: str, now: float) -> None:
+        self._arrivals.append((now, address))
+        self.counts[address] += 1
+        while len(self._arrivals) > _MOST_RECENT or self._arrivals[0][0] < now - _RECENT_SECONDS:
+            _, oldest = self._arrivals.popleft()
+            _decrement(self.counts, oldest)
+
+
+class ConnectionPool:
+    """Keeps at most ``size`` connections open, each for ``seconds``. No method blocks."""
+
+    def __init__(self, size: int, seconds: float) -> None:
+        self._size = size
+        self._seconds = seconds
+        self._selector = selectors.EpollSelector()
+        self._incomplete, self._pending, self._responding = _Stage(), _Stage(), _Stage()
+        self._stages: dict[Connection, _Stage] = {}  # the oldest connection first
+        self._recent = _RecentAddresses()
+
+    def fileno(self) -> int:
+        """Return a file descriptor that is readable while ``poll`` has input."""
+        return self._selector.fileno()
+
+    def add_port(self, port: socket.socket) -> None:
+        """Accept the connections of a listening, non-blocking socket."""
+        self._selector.register(port, selectors.EVENT_READ)
+
+    def close_port(self, port: socket.socket) -> None:
+        """Close a listening socket and its connections."""
+        self._selector.unregister(port)
+        port.close()
+        for connection in [*self._stages]:
+            if connection.client.port is port:
+                self._abort(connection)
+
+    def close(self) -> None:
+        """Release the pool's own file descriptor, after all ports are closed."""
+        self._selector.close()
+
+    def idle_seconds(self) -> float | None:
+        """Return how long nothing is to do without new input; None for an unlimited time."""
+        if self._pending:
+            return 0.0
+        oldest = next(iter(self._stages), None)
+        return None if oldest is None else oldest.deadline - time.monotonic()
+
+    def poll(self) -> None:
+        """Close expired connections, read from the others, and accept new ones.
+
+        Raises:
+            OSError: a connection cannot be accepted, for example with too many open files.
+        """
+        now = time.monotonic()
+        for connection in [*self._stages]:
+            if connection.deadline <= now:
+                self._abort(connection)
+        ports = []
+        for key, _ in self._selector.select(0):
+            if key.data is not None:
+                self._read(key.data)
+            elif isinstance(key.fileobj, socket.socket):
+                ports.append(key.fileobj)
+        for port in ports:
+            # Only those that are queued now: a client can connect again as fast as it is closed.
+            for _ in range(min(_queue_length(port), 1 + BACKLOG // len(ports))):
+                with contextlib.suppress(BlockingIOError, ConnectionError):
+                    self._accept(port)
+
+    def take(self) -> Connection | None:
+        """Return the next connection with a complete request, if there is one.
+
+        The caller responds, sets ``abort`` to what stops the response, and then calls ``remove``.
+        """
+        if not self._pending:
+            return None
+        connection = self._pending.next_in_turn()
+        self._move(connection, self._responding)
+        return connection
+
+    def remove(self, connection: Connection) -> None:
+        """Forget a connection, if it is still in the pool."""
+        if connection in self._stages:
+            self._leave_stage(connection)
+            del self._stages[connection]
+
+    def _accept(self, port: socket.socket) -> None:
+        sock, (address, *_) = port.accept()
+        now = time.monotonic()
+        self._recent.add(address, now)
+        client = Client(address, network_of(address), port)
+        self._read(Connection(sock, client, now + self._seconds, sock.close))
+        if len(self._stages) > self._size:
+            self._abort(self._most_expendable())
+
+    def _most_expendable(self) -> Connection:
+        stage = max(self._incomplete, self._pending, self._responding, key=len)
+        queues, networks, recent = stage.queues, stage.networks, self._recent.counts
+
+        def load(client: Client) -> tuple[int, int, int]:
+            return networks[client.network], recent[client.address], len(queues[client])
+
+        return queues[max(queues, key=load)][0]
+
+    def _read(self, connection: Connection) -> None:
+        """Read the next part of a request. The connection is new, or its request is incomplete."""
+        is_open = _receive(connection)
+        head, end, _ = connection.head.partition(_END_OF_HEAD)
+        if end:
+            connection.head = head + end
+            self._move(connection, self._pending)
+        elif len(head) >= MAX_HEAD_BYTES:
+            with contextlib.suppress(OSError):
+                connection.sock.send(_HEAD_TOO_LONG, socket.MSG_DONTWAIT)
+            self._abort(connection)
+        elif not is_open:
+            self._abort(connection)
+        elif connection not in self._stages:
+            self._selector.register(connection.sock, selectors.EVENT_READ, connection)
+            self._move(connection, self._incomplete)
+
+    def _move(self, connection: Connection, stage: _Stage) -> None:
+        if connection in self._stages:
+            self._leave_stage(connection)
+        self._stages[connection] = stage
+        stage.add(connection)
+
+    def _leave_stage(self, connection: Connection) -> None:
+        stage = self._stages[connection]
+        stage.remove(connection)
+        if stage is self._incomplete:
+            self._selector.unregister(connection.sock)
+
+    def _abort(self, connection: Connection) -> None:
+        self.remove(connection)
+        connection.abort()
+
+
+def network_of(address: str) -> str:
+    """Return a key for the /24 of an IPv4 or IPv4-mapped address, or the /64 of an IPv6 address."""
+    if "." in address:
+        return address.rpartition(".")[0]
+    return socket.inet_pton(socket.AF_INET6, address)[:8].hex()
+
+
+def _decrement(counts: Counter[str], key: str) -> None:
+    counts[key] -= 1
+    if not counts[key]:
+        counts.pop(key)
+
+
+def _receive(connection: Connection) -> bool:
+    """Append the bytes that have arrived to the head. Return whether more can arrive."""
+    try:
+        data = connection.sock.recv(MAX_HEAD_BYTES - len(connection.head), socket.MSG_DONTWAIT)
+    except BlockingIOError:
+        return True
+    except OSError:
+        return False
+    connection.head += data
+    return bool(data)
+
+
+def _queue_length(port: socket.socket) -> int:
+    """Return the number of connections that wait in the kernel for ``accept``."""
+    info = port.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _QUEUE_LENGTH.size)
+    return int(_QUEUE_LENGTH.unpack(info)[0])

@@ -1,0 +1,54 @@
+"""Responses that several handlers have in common."""
+
+from __future__ import annotations
+
+import gzip
+from typing import TYPE_CHECKING
+
+from aiohttp import hdrs, web
+from prometheus_client.exposition import gzip_accepted
+
+if TYPE_CHECKING:
+    from aiohttp.typedefs import Handler
+
+JSON = "application/json"
+TEXT = "text/plain; charset=utf-8"
+
+
+def text(status: int, message: str) -> web.Response:
+    """Return a response with one line of text."""
+    return web.Response(status=status, text=f"{message}\n")
+
+
+def constant(body: str) -> Handler:
+    """Return a handler that always responds with this text, without a line end."""
+
+    async def handle(_: web.Request) -> web.Response:
+        return web.Response(text=body)
+
+    return handle
+
+
+class Document:
+    """A large body. It is compressed once, when the first client accepts gzip."""
+
+    def __init__(self, body: bytes, content_type: str, status: int = 200) -> None:
+        self._body = body
+        self._content_type = content_type
+        self._status = status
+        self._compressed = b""
+
+    def response(self, request: web.Request) -> web.Response:
+        """Return the response to a request."""
+        headers = {hdrs.CONTENT_TYPE: self._content_type}
+        if not gzip_accepted(header(request, hdrs.ACCEPT_ENCODING)):
+            return web.Response(status=self._status, body=self._body, headers=headers)
+        if not self._compressed:
+            self._compressed = gzip.compress(self._body, compresslevel=1)  # a tenth at any level
+        headers[hdrs.CONTENT_ENCODING] = "gzip"
+        return web.Response(status=self._status, body=self._compressed, headers=headers)
+
+
+def header(request: web.Request, name: str) -> str:
+    """Return all values of a header as one list; empty if the request has none."""
+    return ", ".join(request.headers.getall(name, ()))
