@@ -143,7 +143,7 @@ class _Demo:
         self._check_answers(self._bed.connect(self._bed.client, CLUSTER_IP, PORT, count=100), 100)
 
     def _wait(self, problem: str, is_done: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + 60
         while not is_done():
             if self._agent.poll() is not None or time.monotonic() > deadline:
                 tail = self._log.read_text(encoding="utf-8").splitlines()[-5:]

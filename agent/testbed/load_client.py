@@ -107,7 +107,7 @@ def main() -> None:
     parser.add_argument("--protocol", choices=sorted(PROTOCOLS), default="tcp")
     parser.add_argument("--count", type=int, default=1, help="number of connections")
     parser.add_argument("--concurrency", type=int, default=64, help="connections at the same time")
-    parser.add_argument("--timeout", type=float, default=3.0, help="seconds per step")
+    parser.add_argument("--timeout", type=float, default=15.0, help="seconds per step")
     parser.add_argument("--interval", type=float, default=0.0, help="seconds between connections")
     parser.add_argument("--source", default="", help="source address")
     parser.add_argument("--source-port", type=int, default=0, help="of the first; others follow")

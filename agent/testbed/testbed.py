@@ -130,7 +130,7 @@ class Testbed(contextlib.ExitStack):
             for pod in ((*self.pods, *self.remote_pods) if pods is None else pods)
         ]
         for server in servers:
-            server.read_line(10)
+            server.read_line(60)
         return servers
 
     def start_client(

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Self
 from agent.testbed import namespaces
 from agent.testbed.testbed import NODE_IPS
 from tests.kernel import shapes
+from tests.kernel.running import DEADLINE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -43,7 +44,6 @@ _KINDS = (
     ((), (0, 2)),
     ((1, 2), ()),
 )
-_PATIENCE = 5.0
 _AT_ONCE = 6
 
 #: Address and port.
@@ -138,7 +138,7 @@ def lead_nowhere(node: Namespace, nowhere: Namespace) -> namespaces.Child:
         nowhere.run(["ip", "route", "add", "default", "via", back])
         nowhere.run(["ip", "route", "add", "local", ours, "dev", "lo"])
     server = namespaces.start_server(nowhere, NOWHERE, ports=[80])
-    server.read_line(10)
+    server.read_line(DEADLINE)
     return server
 
 
@@ -147,7 +147,7 @@ class _Line:
 
     def __init__(self, target: Target) -> None:
         self.target = target
-        self._socket = socket.create_connection(target, _PATIENCE)
+        self._socket = socket.create_connection(target, DEADLINE)
         # Closed with a reset: no entry waits for its end, in the kernel or in conntrack.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 

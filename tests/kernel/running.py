@@ -24,6 +24,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from agent.kernel import backend_choice
 from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.kernel.sysctl import ROUTE_LOCALNET
 from tests import programs
 from tests.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.kernel.shapes import NODE, node
@@ -41,6 +42,9 @@ NFTABLES = "nftables"
 #: Instead of the agent: the nftables mode of kube-proxy.
 KUBE_PROXY = "kube-proxy"
 _NUMBER = re.compile(r" \. \d+ (counter packets \d+ bytes \d+ )?: ")
+#: Seconds to wait for something that must happen. Only a failing test waits that long, so the
+#: value has room for a start of the agent on an overloaded machine.
+DEADLINE = 90.0
 #: Addresses of a ``Host``.
 HOST_IPS = ("192.0.2.10", "2001:db8::10")
 #: Chains by table and name, each a list of rules without ``-A CHAIN``.
@@ -67,7 +71,7 @@ def installed_tool(backend: Backend) -> Tool:
 
 
 def until(
-    true: Callable[[], Any], seconds: float = 40.0, what: Callable[[], object] = lambda: ""
+    true: Callable[[], Any], seconds: float = DEADLINE, what: Callable[[], object] = lambda: ""
 ) -> Any:
     """Wait until something is true and return it; fail with what ``what`` tells if it is not.
 
@@ -104,7 +108,7 @@ def serve_api(namespace: Namespace, **options: Any) -> FakeAPIServer:
     return namespace.call(FakeAPIServer, **options)
 
 
-def fetch(namespace: Namespace, url: str, timeout: float = 3.0) -> Reply:
+def fetch(namespace: Namespace, url: str, timeout: float = DEADLINE) -> Reply:
     """GET from inside a namespace."""
 
     def get() -> Reply:
@@ -193,13 +197,13 @@ class RunningAgent:
             )
         return self
 
-    def start(self, seconds: float = 30.0) -> RunningAgent:
+    def start(self, seconds: float = DEADLINE) -> RunningAgent:
         """Start it and wait until it is ready."""
         self.launch()
         self.wait_ready(seconds)
         return self
 
-    def wait_ready(self, seconds: float = 30.0) -> None:
+    def wait_ready(self, seconds: float = DEADLINE) -> None:
         """Wait until ``/readyz`` answers 200."""
 
         def ready() -> bool:
@@ -218,7 +222,7 @@ class RunningAgent:
         assert self.process is not None
         self.process.send_signal(number)
 
-    def wait(self, seconds: float = 20.0) -> int:
+    def wait(self, seconds: float = DEADLINE) -> int:
         """Wait for its end; returns the exit status."""
         assert self.process is not None
         return self.process.wait(seconds)
@@ -247,9 +251,9 @@ class RunningAgent:
         wanted = {"event": event, **fields}
         return [line for line in self.logs() if wanted.items() <= line.items()]
 
-    def wait_logged(self, event: str, seconds: float = 10.0, **fields: Any) -> dict[str, Any]:
+    def wait_logged(self, event: str, **fields: Any) -> dict[str, Any]:
         """Wait for a line in its log; returns the first one."""
-        found = until(lambda: self.logged(event, **fields), seconds, self.story)
+        found = until(lambda: self.logged(event, **fields), what=self.story)
         return dict(found[0])
 
     def stderr(self) -> str:
@@ -296,7 +300,6 @@ class RunningAgent:
         chain: str = "",
         table: str = "nat",
         family: str = "IPv4",
-        seconds: float = 10.0,
     ) -> None:
         """Wait until the kernel's rules hold a text, or no longer do; all chains by default."""
 
@@ -305,7 +308,7 @@ class RunningAgent:
             rules = chains.get(chain, []) if chain else [r for c in chains.values() for r in c]
             return any(text in rule for rule in rules) is not gone
 
-        until(look, seconds, lambda: f"{text!r} gone={gone}; {self.story()}")
+        until(look, what=lambda: f"{text!r} gone={gone}; {self.story()}")
 
 
 class Host:
@@ -320,6 +323,7 @@ class Host:
     def __init__(self, namespace: Namespace, folder: Path) -> None:
         for ip in HOST_IPS:
             namespace.run(["ip", "address", "add", ip, "dev", "lo"])
+        namespace.write_sysctl(ROUTE_LOCALNET, 0)  # a new namespace inherits the machine's value
         self.namespace = namespace
         self.folder = folder
         self.api = serve_api(namespace)

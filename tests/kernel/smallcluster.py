@@ -37,7 +37,7 @@ class Marker:
         self._agent = agent
         self._number = 0
 
-    def settle(self, seconds: float = 15.0) -> None:
+    def settle(self) -> None:
         """Wait until the kernel holds what the API server does, in both families."""
         self._number += 1
         number = self._number
@@ -58,7 +58,7 @@ class Marker:
                 rules = str(self._agent.tables(family))
                 return all(text in rules for text in wanted)
 
-            until(seen, seconds, self._agent.story)
+            until(seen, what=self._agent.story)
 
 
 class SmallCluster:

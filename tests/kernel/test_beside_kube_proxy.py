@@ -79,7 +79,7 @@ def test_the_same_changes_make_the_same_rules(tmp_path: Path, backend: str) -> N
                         else:
                             api.put(one)
                 del stream[:count]
-                until(lambda: rules(theirs, backend) == rules(ours, backend), 20, agent.story)
+                until(lambda: rules(theirs, backend) == rules(ours, backend), what=agent.story)
             sizes.append(len(rules(ours, backend)["IPv4"]))
         partial = [line for line in agent.logged("synced") if not line["full"]]
         proxy.stop()

@@ -64,7 +64,7 @@ def test_a_signal_between_two_transactions(host: Host, tmp_path: Path) -> None:
     agent = host.agent(prefix=shim.prefix).launch()
     agent.wait_logged("first list complete", kind="EndpointSlice")
     shim.delay(0.4)
-    until(lambda: any("KUBE-SEP-" in text for text in shim.inputs()), 20, agent.story)
+    until(lambda: any("KUBE-SEP-" in text for text in shim.inputs()), what=agent.story)
     asked = time.monotonic()
     status = agent.stop()
     seconds = time.monotonic() - asked

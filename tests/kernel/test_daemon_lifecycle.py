@@ -29,7 +29,7 @@ def put_one(host: Host) -> None:
 def fails(agent: RunningAgent) -> tuple[int, str]:
     """Run an agent that must end by itself; its exit status and all that it printed."""
     agent.launch()
-    status = agent.wait(20)
+    status = agent.wait()
     return status, agent.story()
 
 
@@ -141,7 +141,6 @@ def test_an_unusable_configuration_changes_nothing(
 ) -> None:
     """The agent exits with status 2 before it writes a kernel setting, a counter or a table."""
     agent = host.agent(*flags, source=None, node=node, backend="")
-    host.namespace.write_sysctl(ROUTE_LOCALNET, 0)  # a new namespace inherits the machine's value
     status, said = fails(agent)
     localnet = host.namespace.call(Path("/proc/sys", ROUTE_LOCALNET).read_text)
 

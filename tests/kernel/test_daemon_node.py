@@ -40,7 +40,7 @@ def test_a_node_without_its_primary_family_is_not_healthy(host: Host, tmp_path: 
         'case "$1" in iptables*) [ "$2" = --version ] ||'
         ' { echo "$1: Address family not supported by protocol" >&2; exit 3; };; esac\n'
     ):
-        agent.launch().wait_logged("synced", family="IPv6", seconds=30)
+        agent.launch().wait_logged("synced", family="IPv6")
         ready, healthy = agent.get("/readyz"), agent.get("/healthz")
         status = json.loads(agent.get("/statusz", 10249).body)
 
@@ -74,9 +74,9 @@ def test_node_ports_follow_the_addresses_of_the_interfaces(host: Host, backend: 
     at_start = destinations()
     other_family = node_port_rules(agent, "IPv6")
     host.namespace.run(["ip", "address", "add", "192.0.2.77/24", "dev", "lo"])
-    until(lambda: sorted(destinations()) == ["192.0.2.10/32", "192.0.2.77/32"], 5, agent.story)
+    until(lambda: sorted(destinations()) == ["192.0.2.10/32", "192.0.2.77/32"], what=agent.story)
     host.namespace.run(["ip", "address", "del", "192.0.2.10/32", "dev", "lo"])
-    until(lambda: destinations() == ["192.0.2.77/32"], 5, agent.story)
+    until(lambda: destinations() == ["192.0.2.77/32"], what=agent.story)
 
     assert at_start == ["192.0.2.10/32"]
     assert len(other_family) == 1  # no range of its own: every local address but ::1
@@ -91,7 +91,7 @@ def test_primary_means_the_addresses_of_the_node_object(host: Host) -> None:
     agent = host.agent("--nodeport-addresses", "primary").start()
     at_start = node_port_rules(agent), node_port_rules(agent, "IPv6")
     host.api.put(shapes.node("192.0.2.77", HOST_IPS[1]))
-    until(lambda: "192.0.2.77/32" in str(node_port_rules(agent)), 5, agent.story)
+    until(lambda: "192.0.2.77/32" in str(node_port_rules(agent)), what=agent.story)
 
     assert [[rule.split()[1] for rule in rules] for rules in at_start] == [
         ["192.0.2.10/32"],
@@ -108,12 +108,12 @@ def test_a_deleted_node_object(host: Host) -> None:
     agent = host.agent(*flags).start()
     before = agent.tables()
     host.api.delete("Node", shapes.NODE, "")
-    until(lambda: agent.get("/healthz").status == 503, 5, agent.story)
+    until(lambda: agent.get("/healthz").status == 503, what=agent.story)
     unusable = json.loads(agent.get("/statusz?format=json", 10249).body)["invalidObjects"]
     during = agent.tables()
     host.api.put(shapes.node("192.0.2.77", HOST_IPS[1], podCIDR="10.0.9.0/24"))
-    until(lambda: agent.get("/healthz").status == 200, 5, agent.story)
-    until(lambda: "! -s 10.0.9.0/24" in str(agent.tables()["nat"]), 5, agent.story)
+    until(lambda: agent.get("/healthz").status == 200, what=agent.story)
+    until(lambda: "! -s 10.0.9.0/24" in str(agent.tables()["nat"]), what=agent.story)
 
     assert "! -s 10.0.0.0/24" in str(before["nat"])
     assert before == during

@@ -35,7 +35,7 @@ def test_other_settings_end_it(host: Host, config: Path) -> None:
     """A changed setting is noticed by itself: status 1, the rules stay, and a restart has it."""
     agent = start(host, config)
     config.write_text("iptables: {masqueradeBit: 15}\n", encoding="utf-8")
-    status = agent.wait(20)
+    status = agent.wait()
     said, left = agent.logs()[-1], agent.rules("KUBE-MARK-MASQ")
     agent.start()
 

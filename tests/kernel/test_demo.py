@@ -16,7 +16,7 @@ from rich.console import Console
 
 from agent.cli.demo import run
 from agent.testbed.namespaces import RUN_DIR
-from tests.kernel.running import BACKENDS, ROOT, until
+from tests.kernel.running import BACKENDS, DEADLINE, ROOT, until
 from tests.kernel.shim import without_iptables
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def test_all_checks_pass(backend: str) -> None:
     """Connections are evenly distributed, also after a removal, and continue without the agent."""
     started = time.monotonic()
     process = start("--backend", backend, "--connections", "600")
-    said, _ = process.communicate(timeout=60)
+    said, _ = process.communicate(timeout=DEADLINE)
     seconds = time.monotonic() - started
 
     assert process.returncode == 0, said
@@ -60,7 +60,7 @@ def test_all_checks_pass(backend: str) -> None:
 def test_interrupted_it_takes_everything_down(number: signal.Signals) -> None:
     """After Ctrl-C or SIGTERM no namespace and no process is left, and the status is not 0."""
     process = start("--connections", "100000")
-    until(lambda: len(namespaces_of(process)) >= 5, 20)
+    until(lambda: len(namespaces_of(process)) >= 5)
     time.sleep(1.5)
     agents = [
         path
@@ -68,7 +68,7 @@ def test_interrupted_it_takes_everything_down(number: signal.Signals) -> None:
         if f"onenth-{process.pid}-" in name_of_namespace(path, namespaces_of(process))
     ]
     process.send_signal(number)
-    said, _ = process.communicate(timeout=20)
+    said, _ = process.communicate(timeout=DEADLINE)
 
     assert process.returncode not in {0, None}
     assert "Traceback" not in said
@@ -89,7 +89,7 @@ def name_of_namespace(process: Path, known: list[Path]) -> str:
 def test_what_does_not_hold_is_told(tmp_path: Path) -> None:
     """Where the agent cannot start it ends with 1 and the agent's reason, and leaves nothing."""
     process = start(prefix=without_iptables(tmp_path))
-    said, _ = process.communicate(timeout=60)
+    said, _ = process.communicate(timeout=DEADLINE)
 
     assert process.returncode == 1, said
     assert "the agent is not ready" in said

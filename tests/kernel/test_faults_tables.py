@@ -106,12 +106,12 @@ def test_somebody_who_keeps_writing_is_told_of(host: Host) -> None:
 
     def sabotaged() -> bool:
         restore(host.namespace, "nft", "nat", "-F KUBE-SERVICES")
-        until(lambda: "-d 10.96.0.1/32" in agent.rules(), 5, agent.story)
+        until(lambda: "-d 10.96.0.1/32" in agent.rules(), what=agent.story)
         return agent.metric(metric, ip_family="IPv4") == 1
 
-    until(sabotaged, 20, agent.story)
+    until(sabotaged, what=agent.story)
     event = until(lambda: [e for e in host.api.events if e["reason"] == "ProxyConflict"])[0]
-    until(lambda: agent.metric(metric, ip_family="IPv4") == 0, 10, agent.story)
+    until(lambda: agent.metric(metric, ip_family="IPv4") == 0, what=agent.story)
 
     said = "another program keeps changing the rules, restoring them each time"
     assert before == 0
@@ -157,12 +157,12 @@ def test_a_failed_sync_loses_no_change(
     host.api.put(endpoint_slice("a", endpoint("10.0.0.9")))  # an endpoint changes
     host.api.put(endpoint_slice("b"))  # 1 -> 0
     host.api.put(endpoint_slice("b", endpoint("10.0.0.2")))  # -> 1
-    until(lambda: agent.get("/healthz").status == 503, 10, agent.story)
+    until(lambda: agent.get("/healthz").status == 503, what=agent.story)
     alive = agent.get("/readyz").status
-    failed = until(lambda: len(found := agent.logged("sync failed")) >= 3 and found, 10)
+    failed = until(lambda: len(found := agent.logged("sync failed")) >= 3 and found)
     shim.fail(None)
     agent.wait_rules("10.0.0.9:8080")
-    until(lambda: agent.get("/healthz").status == 200, 5, agent.story)
+    until(lambda: agent.get("/healthz").status == 200, what=agent.story)
 
     assert (healthy, alive) == (200, 200)
     assert "10.0.0.2:8080" in str(agent.tables()["nat"])
@@ -222,8 +222,8 @@ def test_a_held_lock_is_waited_for_and_told(host: Host, tmp_path: Path) -> None:
     descriptor = os.open(lock, os.O_RDWR | os.O_CREAT)
     fcntl.flock(descriptor, fcntl.LOCK_EX)
     host.api.put(endpoint_slice("a", endpoint("10.0.0.2")))
-    line = agent.wait_logged("sync failed", 20)
-    until(lambda: agent.get("/healthz").status == 503, 10, agent.story)
+    line = agent.wait_logged("sync failed")
+    until(lambda: agent.get("/healthz").status == 503, what=agent.story)
     during = agent.tables()
     os.close(descriptor)
     agent.wait_rules("10.0.0.2:8080")
@@ -232,7 +232,7 @@ def test_a_held_lock_is_waited_for_and_told(host: Host, tmp_path: Path) -> None:
     assert line["seconds"] == pytest.approx(5, abs=1.5)  # -w 5
     assert during == before
     assert (agent.metric(FAILURES, ip_family="IPv4") or 0) >= 1
-    until(lambda: agent.get("/healthz").status == 200, 10, agent.story)
+    until(lambda: agent.get("/healthz").status == 200, what=agent.story)
 
 
 def test_idle_is_healthy(host: Host) -> None:
@@ -290,7 +290,7 @@ def test_the_invalid_rule_follows_the_sysctl(host: Host, value: str) -> None:
     before = invalid_rules(agent), len(agent.logged("node settings", drop_invalid=False))
     metric = agent.metric("onenth_conntrack_tcp_be_liberal")
     host.namespace.write_sysctl(LIBERAL, "1" if value == "0" else "0")
-    until(lambda: invalid_rules(agent) == [value != "0"] * 2, 5)
+    until(lambda: invalid_rules(agent) == [value != "0"] * 2)
 
     assert before == ([value == "0"] * 2, 2 * int(value != "0"))
     assert metric == int(value)

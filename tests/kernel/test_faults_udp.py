@@ -124,7 +124,7 @@ def test_flows_follow_the_endpoints_on_every_way_in(cluster: SmallCluster, famil
         for pods, answer in (((2,), "pod-2"), ((), ""), ((3,), "pod-3")):
             cluster.put(udp_slice(cluster, name, family, *pods))
             wanted = dict.fromkeys(everywhere, answer)
-            until(functools.partial(agree, found, wanted), 10, cluster.agent.story)
+            until(functools.partial(agree, found, wanted), what=cluster.agent.story)
 
 
 @FAMILIES
@@ -141,7 +141,7 @@ def test_flows_that_are_right_survive(cluster: SmallCluster, family: int) -> Non
         client.tally()
         before = sockets(client)
         cluster.put(udp_slice(cluster, name, family, 1, 2))
-        until(lambda: "pod-3" not in sockets(client), 10)
+        until(lambda: "pod-3" not in sockets(client))
         after = sockets(client)
         cluster.put(udp_slice(cluster, name, family, 1, 2, 3))
         settled = sockets(client)
@@ -174,7 +174,7 @@ def test_a_tcp_client_that_called_before_the_service_existed(
     pod = endpoint(cluster.bed.pods[0].ips[family])
     slices = shapes.endpoint_slice(name, pod, family=shapes.FAMILIES[family])
     with cluster.putting(late, slices):
-        until(lambda: answers() == {"pod-1": 1}, 10)
+        until(lambda: answers() == {"pod-1": 1})
 
 
 def test_thousands_of_stale_flows_end_while_other_services_change(cluster: SmallCluster) -> None:
@@ -198,7 +198,7 @@ def test_thousands_of_stale_flows_end_while_other_services_change(cluster: Small
             time.sleep(0.2)
             return cluster.agent.metric(SWEPT, **labels) == before + 20_000
 
-        until(all_deleted, 20, cluster.agent.story)
+        until(all_deleted, what=cluster.agent.story)
         assert len(flows(cluster.bed.node, "-p", "udp", "--orig-dst", right)) == 1_000
 
 
@@ -221,7 +221,7 @@ def test_a_node_port_is_not_confused_with_a_port(cluster: SmallCluster, family: 
         first = all_ask(found)
         entries = entry(cluster, ip("cluster", 4, family), number)
         cluster.put(udp_slice(cluster, a, family, 2))
-        until(lambda: asks(found["a"]) == "pod-2", 10)
+        until(lambda: asks(found["a"]) == "pod-2")
         survived = entry(cluster, ip("cluster", 4, family), number)
         cluster.put(udp_service(a, 3, family, ports=[port(54, protocol="UDP", node_port=31104)]))
         asks(found["a"])
@@ -267,7 +267,7 @@ def test_a_changed_target_port_moves_flows(cluster: SmallCluster, family: int) -
     ):
         responder = asks(found["it"])
         cluster.put(udp_slice(cluster, name, family, 1))
-        until(lambda: asks(found["it"]) == "pod-1", 10)
+        until(lambda: asks(found["it"]) == "pod-1")
 
     assert responder == ""
 
@@ -283,7 +283,7 @@ def test_a_changed_port_of_the_service_ends_flows(cluster: SmallCluster, family:
     ):
         before = asks(found["old"])
         cluster.put(udp_service(name, 9, family, ports=[port(54, protocol="UDP")]))
-        until(lambda: asks(found["old"]) == "", 10, cluster.agent.story)
+        until(lambda: asks(found["old"]) == "", what=cluster.agent.story)
         fresh = dial(cluster.bed.client, {"new": Call(address, 54, "udp")})["new"].split()[0]
 
     assert (before, fresh) == ("pod-1", "pod-1")
@@ -332,7 +332,7 @@ def test_a_restart_with_nothing_changed_deletes_no_flow(cluster: SmallCluster) -
         cluster.agent.stop()
         cluster.api.put(udp_slice(cluster, name, 0, 2))
         cluster.agent.start()
-        until(lambda: all_ask(found) == dict.fromkeys(found, "pod-2"), 10)
+        until(lambda: all_ask(found) == dict.fromkeys(found, "pod-2"))
 
     assert deleted == 0
     assert all(ids.values())

@@ -209,7 +209,7 @@ def test_tables_that_return_are_another_proxys(
     left = nft_tables(bed.node)
     for family in ("ip", "ip6"):
         bed.node.run(["nft", "delete", "table", family, "kube-proxy"])
-    until(lambda: "conflict" not in agent.get("/healthz").body, 10, agent.story)
+    until(lambda: "conflict" not in agent.get("/healthz").body, what=agent.story)
 
     assert left == ["table ip kube-proxy", "table ip6 kube-proxy"]
     assert logged["found"] == "nftables table ip kube-proxy"

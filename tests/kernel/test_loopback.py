@@ -33,7 +33,6 @@ def guarded(host: Host, backend: str) -> bool:
 @pytest.mark.parametrize("kubelet", [False, True], ids=["alone", "with the kubelet's chain"])
 def test_the_rule_is_there_before_any_sync(host: Host, backend: str, *, kubelet: bool) -> None:
     """With an API server that says nothing, the setting is on and the rule is in front of it."""
-    host.namespace.write_sysctl(SETTING, 0)
     if kubelet:
         iptables(host.namespace, backend, "-t", "filter", "-N", "KUBE-FIREWALL")
         iptables(host.namespace, backend, "-A", "KUBE-FIREWALL", "-m", "mark", "--mark", "9",
@@ -51,16 +50,15 @@ def test_the_rule_is_there_before_any_sync(host: Host, backend: str, *, kubelet:
     assert "KUBE-SERVICES" not in held  # nothing has been synced
 
     host.api.speak()
-    agent.wait_ready(60)
+    agent.wait_ready()
     until(lambda: guarded(host, backend))
 
 
 def test_without_the_rule_it_stays_off(host: Host, tmp_path: Path) -> None:
     """If the rule is refused, the setting is left alone and a warning says so; the rest works."""
-    host.namespace.write_sysctl(SETTING, 0)
     shim = Shim(tmp_path)
     shim.refuse("block incoming localnet")
-    agent = host.agent(prefix=shim.prefix).start(60)
+    agent = host.agent(prefix=shim.prefix).start()
 
     assert setting(host) == "0"
     (line,) = agent.logged("cannot change kernel setting", name=SETTING)
@@ -79,8 +77,6 @@ def init(namespace: Namespace, backend: str, *prefix: str) -> str:
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_privileged_init_writes_the_rule_too(host: Host, backend: str) -> None:
     """The agent's first sync may be long after it; doing it again adds nothing."""
-    host.namespace.write_sysctl(SETTING, 0)
-
     assert init(host.namespace, backend) == f"{SETTING}: wanted 1, was 0, written"
     assert (setting(host), guarded(host, backend)) == ("1", True)
 
@@ -91,7 +87,6 @@ def test_a_privileged_init_writes_the_rule_too(host: Host, backend: str) -> None
 
 def test_an_init_without_the_rule_leaves_it_off(host: Host, tmp_path: Path) -> None:
     """As in the agent: a refused rule is said, and neighbours stay out."""
-    host.namespace.write_sysctl(SETTING, 0)
     shim = Shim(tmp_path)
     shim.refuse("block incoming localnet")
 

@@ -47,7 +47,7 @@ def test_services_work_beside_an_nft_rule(tmp_path: Path) -> None:
         agent = RunningAgent(bed.node, tmp_path, api)
         agent.start().stop()
         agent.start()
-        clients = bed.connect(bed.client, CLUSTER_IP, 80, count=5, timeout=2)
+        clients = bed.connect(bed.client, CLUSTER_IP, 80, count=5)
         postrouting = bed.node.run(["nft", "list", "chain", "ip", "nat", "POSTROUTING"]).stdout
         agent.stop()
 

@@ -68,7 +68,7 @@ def test_no_connection_fails_while_rules_change(
                         api.delete(obj["kind"], name)
                 return a.process.poll() is not None and b.process.poll() is not None
 
-            until(churn, 60)
+            until(churn)
             still, rolling, last = a.tally(), b.tally(), held.ask()
         rounds = len(cluster.agent.logged("synced", family="IPv4")) - syncs
 
@@ -118,7 +118,7 @@ def test_no_connection_fails_while_local_pods_are_replaced(
             time.sleep(0.05)
             return a.process.poll() is not None and b.process.poll() is not None
 
-        until(replace, 60)
+        until(replace)
         tallies = a.tally(), b.tally()
         syncs = len(cluster.agent.logged("synced", family="IPv4")) - syncs
 

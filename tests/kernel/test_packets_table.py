@@ -22,7 +22,7 @@ from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.kernel import shapes
 from tests.kernel.dialer import Call, dial_all
 from tests.kernel.kubeproxy import NFTABLES_PROXIES
-from tests.kernel.running import BACKENDS, iptables
+from tests.kernel.running import BACKENDS, DEADLINE, iptables
 from tests.kernel.shapes import OTHER_NODE, endpoint, port, terminating
 
 if TYPE_CHECKING:
@@ -244,7 +244,7 @@ def test_every_cell_of_the_table(
     ports = [30000 + number for number in range(1, len(CASES) + 1)]
     decoy = namespaces.start_server(cluster.bed.node, "decoy", ports=ports, protocols=PROTOCOLS)
     with decoy, cluster.putting(*objects(cluster.bed)), network_behind(cluster.bed):
-        decoy.read_line(10)
+        decoy.read_line(DEADLINE)
         branches = "TREE" in str(cluster.agent.tables())
         found = measure(cluster)
 

@@ -90,7 +90,7 @@ def test_the_fifty_do_not_notice(host: Host, backend: str) -> None:
     many = [{"name": f"p{n}", "port": n + 1, "protocol": "TCP"} for n in range(1500)]
     host.api.put(service("evil-large", "10.96.9.1", ports=many))
     host.api.put(service("last", "10.96.1.99"), endpoint_slice("last", endpoint("10.0.1.99")))
-    agent.wait_rules("10.0.1.99:8080", seconds=90)
+    agent.wait_rules("10.0.1.99:8080")
 
     def named(event: str) -> set[str]:
         # All bad Services have the same addresses, and only one can serve them.
@@ -107,7 +107,7 @@ def test_the_fifty_do_not_notice(host: Host, backend: str) -> None:
     assert found - whatever == partly
     host.api.delete("Service", "last")
     host.api.delete("EndpointSlice", "last-1")
-    agent.wait_rules("10.0.1.99:8080", gone=True, seconds=60)
+    agent.wait_rules("10.0.1.99:8080", gone=True)
 
     assert len(bad) > 100
     assert beside(tables(agent), alone) == alone

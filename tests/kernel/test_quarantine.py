@@ -40,14 +40,14 @@ def test_two_that_the_kernel_refuses_cost_nobody_else(host: Host, backend: str) 
             endpoint_slice(f"bad{n}", endpoint(f"10.0.2.{n}")),
         )
     host.api.put(service("last", "10.96.1.99"), endpoint_slice("last", endpoint("10.0.1.99")))
-    agent.wait_rules("10.0.1.99:8080", seconds=60)
+    agent.wait_rules("10.0.1.99:8080")
 
     event = "Service quarantined, the kernel rejects its rules"
 
     def named() -> set[str]:
         return {line["service"] for line in agent.logged(event, family="IPv4")}
 
-    until(lambda: named() == {"default/bad1", "default/bad2"}, 20, agent.story)
+    until(lambda: named() == {"default/bad1", "default/bad2"}, what=agent.story)
     for line in agent.logged(event, family="IPv4"):
         assert line["table"] == "nat"
         assert line["rule"].startswith("-A KUBE-NODEPORTS ")
@@ -57,7 +57,7 @@ def test_two_that_the_kernel_refuses_cost_nobody_else(host: Host, backend: str) 
     until(lambda: agent.metric("onenth_set_aside_services", ip_family="IPv4") == 2)
     for n in (1, 2):
         host.api.put(service(f"bad{n}", f"10.96.2.{n}"))
-        agent.wait_rules(f"10.0.2.{n}:8080", seconds=30)
+        agent.wait_rules(f"10.0.2.{n}:8080")
 
     nat = str(agent.tables()["nat"])
     assert [n for n in range(1, GOOD + 1) if f"10.0.1.{n}:8080" not in nat] == []
@@ -71,7 +71,7 @@ def test_a_counter_that_somebody_deleted_comes_back(host: Host) -> None:
     """At the next look at the kernel, so that node ports do not wait for a restart."""
     agent = host.agent("--iptables-sync-period", "500ms").start()
     host.namespace.run(["nfacct", "delete", COUNTER])
-    until(lambda: COUNTER in host.namespace.run(["nfacct", "list"]).stdout, 20, agent.story)
+    until(lambda: COUNTER in host.namespace.run(["nfacct", "list"]).stdout, what=agent.story)
     host.api.put(
         service("web", "10.96.0.1", type="NodePort", ports=[port(node_port=30001)]),
         endpoint_slice("web", endpoint("10.0.0.1")),

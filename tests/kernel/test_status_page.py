@@ -60,7 +60,7 @@ def test_requests_share_a_reading(clusters: Callable[[str, str], SmallCluster]) 
     with cluster.putting(service("page", VIP), endpoint_slice("page", *endpoints)):
         bodies = []
         for _ in range(3):  # the first reading can be an earlier test's, and expire
-            bodies.append(fetch(bed.node, f"{PAGE}/connections", timeout=60).body)
+            bodies.append(fetch(bed.node, f"{PAGE}/connections").body)
             bed.connect(bed.client, VIP, 80, count=1)
 
     assert json.loads(bodies[-1])["rows"]

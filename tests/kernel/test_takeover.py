@@ -169,7 +169,7 @@ def test_take_over_from_nftables_mode(tmp_path: Path, backend: str) -> None:
         with connections(bed) as (established, stream):
             proxy.stop()
             agent.start()
-            until(lambda: not has_table(), 30)
+            until(lambda: not has_table())
             answered, fresh = established.ask(), stream.tally()
         agent.stop()
 

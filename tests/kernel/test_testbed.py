@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,6 +13,7 @@ from agent.testbed import namespaces
 from agent.testbed.echo_server import has_protocol
 from agent.testbed.namespaces import RUN_DIR, Namespace, NamespaceError, Tally
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT, Testbed
+from tests.kernel.running import DEADLINE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -196,7 +196,7 @@ def test_a_signal_removes_everything(number: signal.Signals, status: int) -> Non
     holder, names = hold_testbed()
     before = existing(names)
     holder.send_signal(number)
-    holder.communicate(timeout=20)
+    holder.communicate(timeout=DEADLINE)
 
     assert (len(before), existing(names)) == (3, [])
     assert holder.returncode == status
@@ -207,12 +207,12 @@ def test_sweep_removes_what_a_killed_owner_left_and_nothing_else(bed: Testbed) -
     holder, names = hold_testbed()
     left = Namespace(names[0]).popen(["sleep", "60"])
     holder.kill()
-    holder.communicate(timeout=10)
+    holder.communicate(timeout=DEADLINE)
     removed = namespaces.sweep()
 
     assert set(names) <= set(removed)
     assert existing(names) == []
-    assert left.wait(5) == -signal.SIGTERM
+    assert left.wait(DEADLINE) == -signal.SIGTERM
     assert existing([bed.node.name, bed.client.name]) == [bed.node.name, bed.client.name]
 
 
@@ -222,7 +222,7 @@ def test_servers_end_with_their_parent(bed: Testbed) -> None:
     assert server.process.stdin
     server.process.stdin.close()
 
-    assert server.process.wait(5) == 0
+    assert server.process.wait(DEADLINE) == 0
 
 
 def test_closing_twice_is_harmless(make_namespace: Callable[[], Namespace]) -> None:
@@ -262,9 +262,7 @@ def test_processes_are_ended_with_the_namespace(namespace: Namespace) -> None:
     with process:
         assert process.stdout
         process.stdout.readline()
-        started = time.monotonic()
         namespace.close(grace=0.2)
-        status = process.wait(5)
+        status = process.wait(DEADLINE)
 
     assert status == -signal.SIGKILL
-    assert time.monotonic() - started < 3

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.kernel.running import ROOT, until
+from tests.kernel.running import DEADLINE, ROOT, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -88,7 +88,7 @@ class Try:
         """Whatever happened, leave nothing behind."""
         if self.process is not None and self.process.poll() is None:
             os.killpg(self.process.pid, signal.SIGTERM)
-            self.process.wait(20)
+            self.process.wait(DEADLINE)
         if Path("/run/netns", self.name).exists():
             subprocess.run(["ip", "netns", "delete", self.name], check=False)
         self.kubeconfig.unlink(missing_ok=True)
@@ -110,7 +110,7 @@ def test_it_serves_and_takes_everything_down(script: Try) -> None:
     kubeconfig = script.kubeconfig.read_text("utf-8")
     assert script.process is not None
     os.killpg(script.process.pid, signal.SIGINT)
-    status = script.process.wait(20)
+    status = script.process.wait(DEADLINE)
 
     assert "10.96.0.10" in services
     assert "http://127.0.0.1:8001" in kubeconfig
@@ -164,7 +164,7 @@ def test_killed_hard_it_leaves_nothing_that_runs(script: Try) -> None:
     script.start()
     assert script.process is not None
     script.process.kill()
-    script.process.wait(20)
+    script.process.wait(DEADLINE)
     until(lambda: script.pids() == [], what=script.pids)
     script.start()
 

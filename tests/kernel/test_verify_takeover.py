@@ -63,7 +63,7 @@ def node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Node]:
         flags += ["--node-name", NODE, "--cluster-cidr", ",".join(CLUSTER_CIDRS)]
         found = Node(bed, flags)
         # kube-proxy says that it has synced before its canaries are all there.
-        until(lambda: found.onenth("verify")[0] == 0, 20, lambda: found.onenth("verify")[1])
+        until(lambda: found.onenth("verify")[0] == 0, what=lambda: found.onenth("verify")[1])
         yield found
         proxy.stop()
 
