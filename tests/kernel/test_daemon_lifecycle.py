@@ -14,6 +14,7 @@ from agent.kernel.sysctl import ROUTE_LOCALNET
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.fakes.apiserver import Fault
 from tests.kernel import shapes
+from tests.kernel.connections import no_connection_fails
 from tests.kernel.running import BACKENDS, Host, RunningAgent, iptables, serve_api, tables, until
 from tests.kernel.shapes import NODE, endpoint, endpoint_slice, service
 from tests.kernel.shim import Shim, without_iptables
@@ -248,22 +249,15 @@ def test_a_restart_changes_nothing(tmp_path: Path, backend: str) -> None:
         flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS))
         agent = RunningAgent(bed.node, tmp_path, api, *flags, backend=backend).start()
         before = agent.tables(), agent.tables("IPv6")
-        held = bed.start_client(bed.client, A, 80, count=60, hold=True)
-        opened = held.tally()
-        stream = bed.start_client(bed.client, A, 80, count=1500, concurrency=8, interval=0.01)
-        agent.stop()
-        agent.start()
-        agent.send(signal.SIGKILL)
-        agent.wait()
-        agent.start()
+        with no_connection_fails(bed, (A, 80)):
+            agent.stop()
+            agent.start()
+            agent.stop(signal.SIGKILL)
+            agent.start()
         after = agent.tables(), agent.tables("IPv6")
-        fresh, still = stream.tally(), held.ask()
         agent.stop()
 
     assert after == before
-    assert (opened.answered, opened.failures) == (60, {})
-    assert (still.answers, still.failures) == (opened.answers, {})
-    assert (fresh.answered, fresh.failures) == (1500, {})
 
 
 @EVERY_BACKEND

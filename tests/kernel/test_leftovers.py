@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import socket
 import sys
-import threading
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,6 +12,7 @@ from pyroute2 import IPRoute, IPSet
 
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.kernel import shapes
+from tests.kernel.connections import no_connection_fails
 from tests.kernel.running import BACKENDS, ROOT, RunningAgent, iptables, serve_api, until
 from tests.kernel.shapes import endpoint, endpoint_slice, port, service
 from tests.kernel.test_faults_tables import restore
@@ -31,6 +27,7 @@ if TYPE_CHECKING:
     from tests.kernel.running import Host
 
 CLUSTER_IP, NODE_PORT = "10.96.0.10", 30080
+TARGETS = ((CLUSTER_IP, 80), (NODE_IPS[0], NODE_PORT))
 #: kube-proxy 1.36 in mode nftables, with one Service and two endpoints (tests/parity/recorded).
 NFTABLES = """
 table ip kube-proxy {
@@ -118,53 +115,13 @@ def onenth(namespace: Namespace, *argv: str) -> subprocess.CompletedProcess[str]
     return namespace.run(["env", *command], check=False)
 
 
-def connect_until(stop: threading.Event, address: str, number: int) -> Counter[str]:
-    """Open one connection after the other; return the number of each outcome."""
-    outcomes: Counter[str] = Counter()
-    while not stop.wait(0.005):
-        try:
-            # The kernel sends a lost SYN again after a second, which would hide the loss.
-            with socket.create_connection((address, number), 0.9) as connection:
-                connection.settimeout(20)
-                connection.sendall(b"who\n")
-                outcomes["answered" if connection.recv(100) else "closed"] += 1
-        except OSError as error:
-            outcomes[repr(error)] += 1
-    return outcomes
-
-
-@contextlib.contextmanager
-def traffic(bed: Testbed) -> Iterator[None]:
-    """Keep 50 connections, and open new ones all the time; none may break or fail."""
-    stop, targets = threading.Event(), ((CLUSTER_IP, 80), (NODE_IPS[0], NODE_PORT))
-    with (
-        bed.start_client(bed.client, CLUSTER_IP, 80, count=50, hold=True) as held,
-        ThreadPoolExecutor(len(targets)) as threads,
-    ):
-        before = held.tally()
-        assert (before.answered, before.failures) == (50, {})
-        streams = [
-            threads.submit(partial(bed.client.call, connect_until, stop, address, number))
-            for address, number in targets
-        ]
-        try:
-            yield
-        finally:
-            stop.set()
-        assert held.ask().answers == before.answers
-        for stream in streams:
-            outcomes = stream.result()
-            assert outcomes["answered"] > 50
-            assert outcomes.keys() == {"answered"}, outcomes
-
-
 def test_from_the_nftables_mode_under_traffic(
     served: tuple[Testbed, RunningAgent, FakeAPIServer],
 ) -> None:
     """kube-proxy's tables are gone when the agent is ready; no connection broke or failed."""
     bed, agent, _ = served
     start_nftables_mode(bed)
-    with traffic(bed):
+    with no_connection_fails(bed, *TARGETS):
         agent.start()
         left = nft_tables(bed.node)
     removed = [
@@ -189,7 +146,7 @@ def test_from_the_iptables_mode_and_back_under_traffic(
         bed.node.run(["xtables-nft-multi", "iptables-restore", "--noflush"], stdin=rendered)
 
     start_iptables_mode()
-    with traffic(bed):
+    with no_connection_fails(bed, *TARGETS):
         agent.start()
         agent.stop()
         start_iptables_mode()

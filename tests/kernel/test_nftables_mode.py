@@ -13,6 +13,7 @@ import pytest
 from agent.cli.cleanup import clean
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.kernel import shapes
+from tests.kernel.connections import no_connection_fails
 from tests.kernel.running import NFTABLES, ROOT, RunningAgent, serve_api, tables, until
 from tests.kernel.shapes import endpoint, endpoint_slice, port, service
 
@@ -53,27 +54,18 @@ def test_a_change_of_the_mode_breaks_no_connection(tmp_path: Path, policy: str) 
             stack.callback(agents[-1].close)
         iptables, nftables, legacy = agents
         iptables.start()
-        held = stack.enter_context(bed.start_client(bed.client, WEB, 80, count=60, hold=True))
-        stream = stack.enter_context(
-            bed.start_client(
-                bed.client, NODE_IPS[0], NODE_PORT, count=2000, concurrency=4, interval=0.01
-            )
-        )
-        opened = held.tally()
-        iptables.stop()
-        nftables.start()
-        removed = nftables.wait_logged("removed leftovers of another proxy mode", family="IPv4")
-        rules_in_nftables_mode = "KUBE-SVC" in str(tables(bed.node, "nft"))
-        nftables.stop()
-        legacy.start()
-        until(lambda: not nftables.tables())
-        last, fresh = held.ask(), stream.tally()
+        with no_connection_fails(bed, (WEB, 80), (NODE_IPS[0], NODE_PORT)):
+            iptables.stop()
+            nftables.start()
+            removed = nftables.wait_logged("removed leftovers of another proxy mode", family="IPv4")
+            rules_in_nftables_mode = "KUBE-SVC" in str(tables(bed.node, "nft"))
+            nftables.stop()
+            legacy.start()
+            until(lambda: not nftables.tables())
         legacy.stop()
 
     assert removed["leftovers"] == ["iptables rules (nft)"]
     assert not rules_in_nftables_mode
-    assert (last.answers, last.failures) == (opened.answers, {})
-    assert (fresh.answered, fresh.failures) == (2000, {})
 
 
 def test_replaces_kube_proxys_table_with_its_first_sync(host: Host) -> None:

@@ -2,23 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-import time
 from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.testbed.testbed import NODE_IPS
 from tests.fakes.objects import cluster as crowd
+from tests.kernel.connections import no_connection_fails
 from tests.kernel.running import BACKENDS, NFTABLES, until
 from tests.kernel.shapes import endpoint, endpoint_slice, port, service, terminating
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from tests.kernel.smallcluster import SmallCluster
 
 STILL, ROLLING = "10.97.4.1", "10.97.4.2"
+
+
+@contextlib.contextmanager
+def until_synced(cluster: SmallCluster) -> Iterator[None]:
+    """Wait at the end of the block until the agent has finished another sync."""
+
+    def syncs() -> int:
+        return len(cluster.agent.logged("synced", family="IPv4"))
+
+    before = syncs()
+    yield
+    until(lambda: syncs() > before, what=cluster.agent.story)
 
 
 @pytest.mark.parametrize(
@@ -38,45 +51,25 @@ def test_no_connection_fails_while_rules_change(
     pods = [endpoint(pod.ips[0]) for pod in bed.pods]
     pairs = itertools.cycle(itertools.combinations(pods, 2))
     others = list(crowd(80, 3))
-    syncs = len(cluster.agent.logged("synced", family="IPv4"))
-    with cluster.putting(
+    objects = (
         service("still", STILL, type="NodePort", ports=[port(node_port=31500)]),
         endpoint_slice("still", *pods),
         service("rolling", ROLLING),
         endpoint_slice("rolling", *next(pairs)),
-        *others,
-    ):
-        with (
-            bed.start_client(bed.client, ROLLING, 80, count=60, hold=True) as held,
-            bed.start_client(bed.client, STILL, 80, count=1500, concurrency=4, interval=0.02) as a,
-            bed.start_client(
-                bed.client, ROLLING, 80, count=1500, concurrency=4, interval=0.02
-            ) as b,
-        ):
-            opened = held.tally()
-            number = 0
+    )
 
-            def churn() -> bool:
-                nonlocal number
-                number += 1
-                api.put(endpoint_slice("rolling", *next(pairs)))
-                for obj in others[number % 4 :: 7]:
-                    name = obj["metadata"]["name"]
-                    if number % 3:
-                        api.put({**obj, "endpoints": obj.get("endpoints", [])[number % 2 :]})
-                    else:
-                        api.delete(obj["kind"], name)
-                return a.process.poll() is not None and b.process.poll() is not None
+    def change(number: int) -> None:
+        api.put(endpoint_slice("rolling", *next(pairs)))
+        for obj in others[number % 4 :: 7]:
+            if number % 3:
+                api.put({**obj, "endpoints": obj.get("endpoints", [])[number % 2 :]})
+            else:
+                api.delete(obj["kind"], obj["metadata"]["name"])
 
-            until(churn)
-            still, rolling, last = a.tally(), b.tally(), held.ask()
-        rounds = len(cluster.agent.logged("synced", family="IPv4")) - syncs
-
-    assert (still.answered, still.failures) == (1500, {})
-    assert (rolling.answered, rolling.failures) == (1500, {})
-    assert last.answers == opened.answers
-    assert last.failures == {}
-    assert rounds > 30
+    with cluster.putting(*objects, *others), no_connection_fails(bed, (ROLLING, 80), (STILL, 80)):
+        for number in range(40):
+            with until_synced(cluster):
+                change(number)
 
 
 @pytest.mark.parametrize("backend", [*BACKENDS, NFTABLES])
@@ -106,21 +99,8 @@ def test_no_connection_fails_while_local_pods_are_replaced(
     )
     with (
         cluster.putting(local, endpoint_slice("local", *next(states))),
-        bed.start_client(
-            bed.client, NODE_IPS[0], 31501, count=800, concurrency=4, interval=0.01
-        ) as a,
-        bed.start_client(bed.client, balancer, 80, count=800, concurrency=4, interval=0.01) as b,
+        no_connection_fails(bed, (NODE_IPS[0], 31501), (balancer, 80)),
     ):
-        syncs = len(cluster.agent.logged("synced", family="IPv4"))
-
-        def replace() -> bool:
-            api.put(endpoint_slice("local", *next(states)))
-            time.sleep(0.05)
-            return a.process.poll() is not None and b.process.poll() is not None
-
-        until(replace)
-        tallies = a.tally(), b.tally()
-        syncs = len(cluster.agent.logged("synced", family="IPv4")) - syncs
-
-    assert [(tally.answered, tally.failures) for tally in tallies] == [(800, {})] * 2
-    assert syncs >= 9
+        for state in itertools.islice(states, 27):
+            with until_synced(cluster):
+                api.put(endpoint_slice("local", *state))

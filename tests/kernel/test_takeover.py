@@ -6,9 +6,7 @@ ONENTH_KUBE_PROXY names the program. Otherwise the recorded states of ``tests/pa
 
 from __future__ import annotations
 
-import contextlib
 import shutil
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,6 +17,7 @@ from agent.iptables.rule_parser import canonical, parse_rule
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS, Testbed
 from tests.fakes.objects import cluster as crowd
 from tests.kernel import shapes
+from tests.kernel.connections import no_connection_fails
 from tests.kernel.dialer import Call, dial
 from tests.kernel.kubeproxy import PROGRAM, KubeProxy
 from tests.kernel.running import (
@@ -35,9 +34,6 @@ from tests.kernel.test_leftovers import sets_and_interfaces
 from tests.parity.case import UNORDERED
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from agent.testbed.namespaces import LoadClient
     from tests.fakes.apiserver import FakeAPIServer
 
 pytestmark = [
@@ -50,8 +46,7 @@ needs_ipvs = pytest.mark.skipif(
 )
 A, B, LOCAL, UDP = "10.97.0.1", "fd00:97::1", "10.97.0.2", "10.97.0.3"
 NODE_PORT = 30001
-#: Number of new connections while the proxies change.
-NEW = 10_000
+TARGETS = ((A, 80), (NODE_IPS[0], NODE_PORT))
 
 
 def put_services(api: FakeAPIServer, bed: Testbed) -> None:
@@ -88,18 +83,6 @@ def meaning(found: Tables) -> dict[str, list[str]]:
     return shown
 
 
-@contextlib.contextmanager
-def connections(bed: Testbed) -> Iterator[tuple[LoadClient, LoadClient]]:
-    """Held ones, and a stream of new ones that takes at least 25 seconds."""
-    with (
-        bed.start_client(bed.client, A, 80, count=90, hold=True) as held,
-        bed.start_client(bed.client, NODE_IPS[0], NODE_PORT, count=NEW, concurrency=8,
-                         interval=0.02) as stream,
-    ):  # fmt: skip
-        assert held.tally().answered == 90
-        yield held, stream
-
-
 @pytest.mark.parametrize("crowded", [False, True], ids=["few", "many"])
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_take_over_and_hand_back(tmp_path: Path, backend: str, *, crowded: bool) -> None:
@@ -122,27 +105,19 @@ def test_take_over_and_hand_back(tmp_path: Path, backend: str, *, crowded: bool)
             seen.append({f: meaning(tables(bed.node, backend, f)) for f in shapes.FAMILIES})
 
         proxy.start()
-        with connections(bed) as (held, stream):
-            began = time.monotonic()
+        with no_connection_fails(bed, *TARGETS):
             look()
             proxy.stop()
             agent.start()
             look()
-            taken = held.ask()
             agent.stop()
             proxy.start()
             look()
             proxy.stop()
             agent.start()
-            changes = time.monotonic() - began
-            last, fresh = held.ask(), stream.tally()
             udp = dial(bed.client, {"udp": Call(UDP, 53, "udp")})["udp"].split()[0]
         agent.stop()
 
-    assert (taken.answered, taken.failures) == (90, {})
-    assert last.answers == taken.answers
-    assert (fresh.answered, fresh.failures) == (NEW, {})
-    assert fresh.seconds > changes  # it went on all the time
     assert udp == "pod-1"
     kube_proxy, ours, again = seen
     assert ("TREE" in str(ours)) is crowded
@@ -166,15 +141,11 @@ def test_take_over_from_nftables_mode(tmp_path: Path, backend: str) -> None:
 
         proxy.start()
         assert has_table()
-        with connections(bed) as (established, stream):
+        with no_connection_fails(bed, *TARGETS):
             proxy.stop()
             agent.start()
             until(lambda: not has_table())
-            answered, fresh = established.ask(), stream.tally()
         agent.stop()
-
-    assert (answered.answered, answered.failures) == (90, {})
-    assert (fresh.answered, fresh.failures) == (NEW, {})
 
 
 @needs_ipvs
@@ -188,15 +159,12 @@ def test_take_over_from_ipvs_mode(tmp_path: Path, backend: str) -> None:
         flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS))
         agent = RunningAgent(bed.node, tmp_path, api, *flags, backend=backend)
         proxy.start()
-        with connections(bed) as (established, stream):
+        with no_connection_fails(bed, *TARGETS):
             proxy.stop()
             agent.start()
-            answered, fresh = established.ask(), stream.tally()
         agent.stop()
 
     assert agent.logged("cannot remove leftovers of kube-proxy, retrying") == []
-    assert (answered.answered, answered.failures) == (90, {})
-    assert (fresh.answered, fresh.failures) == (NEW, {})
 
 
 @needs_ipvs
@@ -241,25 +209,19 @@ def test_hand_back_by_way_of_nftables_mode(tmp_path: Path, backend: str, mode: s
             for writer in (backend, NFTABLES)
         )
         agent.start()
-        with connections(bed) as (established, stream):
-            began = time.monotonic()
+        with no_connection_fails(bed, *TARGETS):
             agent.stop()
             in_nftables_mode.start()
             in_nftables_mode.wait_logged("removed leftovers of another proxy mode", family="IPv6")
             in_nftables_mode.stop()
             proxy.start()
             removed = bed.node.call(clean_own_tables, dry_run=False)
-            changes = time.monotonic() - began
-            answered, fresh = established.ask(), stream.tally()
         remaining = bed.node.run(["nft", "list", "tables"]).stdout
         proxy.stop()
 
     assert len(removed) == 2
     assert "onenth" not in remaining
     assert ("table ip kube-proxy" in remaining) is (mode == "nftables")
-    assert (answered.answered, answered.failures) == (90, {})
-    assert (fresh.answered, fresh.failures) == (NEW, {})
-    assert fresh.seconds > changes
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
