@@ -18,7 +18,6 @@ import json
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -26,26 +25,31 @@ if TYPE_CHECKING:
 
     from agent.testbed.namespaces import Namespace
 
-#: Seconds without an answer that count as dropped.
-PATIENCE = 1.2
+#: Seconds without an answer that count as dropped, if a call may be dropped.
+_SILENCE = 1.2
+#: The same for all other calls. Only a failing test waits that long.
+_DEADLINE = 20.0
+#: Maximum number of UDP calls that wait for an answer. More could overflow a server's socket.
+_DATAGRAMS = 16
 #: ``IP_RECVERR`` and ``IPV6_RECVERR`` (linux/in.h, linux/in6.h), which the socket module lacks.
 _RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
 
 
 @dataclasses.dataclass(frozen=True)
 class Call:
-    """One connection to try."""
+    """One connection to try. Set ``may_be_dropped`` if silence is an expected outcome."""
 
     address: str
     port: int
     protocol: str = "tcp"
     source: str = ""
+    may_be_dropped: bool = False
 
 
 def dial(namespace: Namespace, calls: Mapping[str, Call]) -> dict[str, str]:
     """Try all calls at once; returns the outcome of each."""
     asked = {name: dataclasses.asdict(call) for name, call in calls.items()}
-    answered = namespace.run([sys.executable, str(Path(__file__))], stdin=json.dumps(asked))
+    answered = namespace.run([sys.executable, __file__], stdin=json.dumps(asked), timeout=240)
     return dict(json.loads(answered.stdout))
 
 
@@ -67,7 +71,7 @@ async def _try(call: Any) -> str:
         try:
             if call["source"]:
                 sock.bind((call["source"], 0))
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(_SILENCE if call["may_be_dropped"] else _DEADLINE):
                 await loop.sock_connect(sock, (call["address"], call["port"]))
                 # A rule that drops or rejects in OUTPUT tells EPERM at once; why comes by ICMP.
                 with contextlib.suppress(PermissionError):
@@ -90,7 +94,15 @@ def _outcome(error: OSError) -> str:
 
 async def _main() -> None:
     calls = json.load(sys.stdin)
-    outcomes = await asyncio.gather(*(_try(call) for call in calls.values()))
+    datagrams = asyncio.Semaphore(_DATAGRAMS)
+
+    async def try_in_turn(call: Any) -> str:
+        if call["protocol"] != "udp" or call["may_be_dropped"]:
+            return await _try(call)
+        async with datagrams:
+            return await _try(call)
+
+    outcomes = await asyncio.gather(*(try_in_turn(call) for call in calls.values()))
     print(json.dumps(dict(zip(calls, outcomes, strict=True))))  # noqa: T201 (a script's output)
 
 

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -142,15 +143,14 @@ def test_a_masqueraded_entry_is_deleted(cluster: Cluster) -> None:
 def test_an_untranslated_entry_is_deleted(cluster: Cluster) -> None:
     """From the time without an endpoint: the Service's address is destination and endpoint."""
     cluster.lead_to(1, port=9)  # without such a rule a namespace tracks no connections
-    client = cluster.bed.start_client(
-        cluster.bed.client, cluster.service, 53, protocol="udp", hold=True, timeout=0.3
-    )
-    unanswered = client.tally()
+    bed = cluster.bed
+    send = partial(bed.connect, bed.client, cluster.service, 53, protocol="udp", source_port=4000)
+    unanswered = send(timeout=0.3)
     before = cluster.entries()
     cluster.lead_to(0)
-    stuck = client.ask()
+    stuck = send(timeout=0.3)
     deleted = cluster.delete(before)
-    moved = client.ask()
+    moved = send()
 
     assert unanswered.failures == {"timeout": 1}
     assert [one.endpoint for one in before] == [(cluster.service, 53)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from typing import TYPE_CHECKING
 
@@ -191,7 +192,8 @@ def test_neighbours_do_not_reach_what_listens_on_loopback(tmp_path: Path, backen
         until(lambda: dial(bed.client, attack)["loopback"] != "refused")
         before = dial(bed.client, attack)["loopback"]
         agent = RunningAgent(bed.node, tmp_path, api, backend=backend).start()
-        after = dial(bed.client, attack)["loopback"]
+        guarded = dataclasses.replace(attack["loopback"], may_be_dropped=True)
+        after = dial(bed.client, {"loopback": guarded})["loopback"]
         own = dial(bed.node, {"own": Call("127.0.0.1", NODE_PORT)})["own"]
         agent.stop()
         server.kill()

@@ -77,14 +77,14 @@ def ways_in(number: int, family: int) -> dict[str, tuple[str, int]]:
 
 @contextlib.contextmanager
 def senders(
-    cluster: SmallCluster, ways: dict[str, tuple[str, int]]
+    cluster: SmallCluster, ways: dict[str, tuple[str, int]], **options: float
 ) -> Iterator[dict[str, LoadClient]]:
     """One steady sender from outside to each way in; the first packet of each has been sent."""
     with contextlib.ExitStack() as stack:
         found = {
             name: stack.enter_context(
                 cluster.bed.start_client(
-                    cluster.bed.client, address, to, protocol="udp", hold=True, timeout=0.4
+                    cluster.bed.client, address, to, protocol="udp", hold=True, **options
                 )
             )
             for name, (address, to) in ways.items()
@@ -279,14 +279,14 @@ def test_a_changed_port_of_the_service_ends_flows(cluster: SmallCluster, family:
     address = ip("cluster", 9, family)
     with (
         cluster.putting(udp_service(name, 9, family), udp_slice(cluster, name, family, 1)),
-        senders(cluster, {"old": (address, 53)}) as found,
+        senders(cluster, {"old": (address, 53)}, timeout=1) as found,
     ):
-        before = asks(found["old"])
+        until(lambda: asks(found["old"]) == "pod-1")
         cluster.put(udp_service(name, 9, family, ports=[port(54, protocol="UDP")]))
         until(lambda: asks(found["old"]) == "", what=cluster.agent.story)
         fresh = dial(cluster.bed.client, {"new": Call(address, 54, "udp")})["new"].split()[0]
 
-    assert (before, fresh) == ("pod-1", "pod-1")
+    assert fresh == "pod-1"
 
 
 def test_tcp_is_left_alone(cluster: SmallCluster) -> None:

@@ -25,11 +25,14 @@ def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         yield Node(bed, "nft", tmp_path_factory.mktemp("node"))
 
 
-def answers(node: Node, address: str = NODE_IPS[0], port: int = NODE_PORT) -> bool:
-    """Whether connections of the external client succeed."""
-    tally = node.bed.connect(node.bed.client, address, port, count=3, timeout=1)
-    assert not (tally.answers and tally.failures)
-    return bool(tally.answers)
+def answers(node: Node, address: str = NODE_IPS[0]) -> bool:
+    """Return whether all connections of the external client succeed."""
+    return not node.bed.connect(node.bed.client, address, NODE_PORT, count=3).failures
+
+
+def is_unreachable(node: Node, address: str = NODE_IPS[0]) -> bool:
+    """Return whether no connection of the external client succeeds within a second."""
+    return not node.bed.connect(node.bed.client, address, NODE_PORT, count=3, timeout=1).answers
 
 
 def findings(node: Node, status: int = 1) -> list[dict[str, Any]]:
@@ -50,7 +53,7 @@ def repair(node: Node, finding: dict[str, Any]) -> None:
 def test_disabled_forwarding(node: Node, name: str) -> None:
     assert answers(node)
     node.namespace.write_sysctl(name, 0)
-    assert not answers(node)
+    assert is_unreachable(node)
 
     (finding,) = findings(node)
     assert (finding["kind"], finding["family"]) == ("kernel-setting", "IPv4")
@@ -65,7 +68,7 @@ def test_disabled_forwarding(node: Node, name: str) -> None:
 
 def test_disabled_ipv6_forwarding(node: Node) -> None:
     node.namespace.write_sysctl("net/ipv6/conf/all/forwarding", 0)
-    assert not answers(node, NODE_IPS[1])
+    assert is_unreachable(node, NODE_IPS[1])
 
     (finding,) = findings(node)
     assert (finding["kind"], finding["family"]) == ("kernel-setting", "IPv6")
@@ -89,7 +92,7 @@ def test_reverse_path_filter_with_an_asymmetric_route(node: Node) -> None:
     node.namespace.run(["ip", "rule", "add", "from", "10.64.0.0/24", "table", "77"])
     node.namespace.run(["ip", "rule", "add", "fwmark", "0x80/0x80", "table", "main"])
     try:
-        assert not answers(node)
+        assert is_unreachable(node)
         (finding,) = findings(node)
         assert "net/ipv4/conf/eth0/rp_filter is 1" in finding["text"]
         repair(node, finding)
@@ -108,7 +111,7 @@ def test_missing_route_to_endpoints(node: Node) -> None:
     routes = [["unreachable", f"10.64.0.{number}"] for number in (11, 12)]
     for route in routes:
         node.namespace.run(["ip", "route", "add", *route])
-    assert not answers(node)
+    assert is_unreachable(node)
     (finding,) = findings(node)
     assert finding["kind"] == "route-missing"
     assert finding["text"] == "no route to 10.64.0.11 and 1 other endpoint"
@@ -139,11 +142,10 @@ def test_pods_that_answer_each_other_on_their_bridge(node: Node) -> None:
     name = "net/bridge/bridge-nf-call-iptables"
     client, server = node.bed.pods
 
-    def pod_answers() -> bool:
-        tally = node.bed.connect(client.namespace, VIP, 80, count=20, timeout=1)
-        return not tally.failures
+    def failures(**options: float) -> int:
+        return node.bed.connect(client.namespace, VIP, 80, count=30, **options).failed
 
-    assert pod_answers()
+    assert failures() == 0
     for number in (1, 2):  # for connections of a pod to itself, as ``hairpinMode`` does
         port = ["dev", f"veth{number}", "type", "bridge_slave"]
         node.namespace.run(["ip", "link", "set", *port, "hairpin", "on"])
@@ -151,7 +153,7 @@ def test_pods_that_answer_each_other_on_their_bridge(node: Node) -> None:
         pod.namespace.run(["ip", "address", "add", f"{pod.ips[0]}/24", "dev", "eth0"])
         pod.namespace.run(["ip", "address", "delete", f"{pod.ips[0]}/32", "dev", "eth0"])
         pod.namespace.run(["ip", "route", "replace", "default", "via", "10.64.0.1"])
-    assert not pod_answers()
+    assert failures(timeout=1) > 0
 
     (finding,) = findings(node)
     assert f"{name} is 0" in finding["text"]
@@ -159,7 +161,7 @@ def test_pods_that_answer_each_other_on_their_bridge(node: Node) -> None:
     assert f"{name} is 0" in explained
 
     repair(node, finding)
-    assert pod_answers()
+    assert failures() == 0
     assert findings(node, status=0) == []
 
 

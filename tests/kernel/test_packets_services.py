@@ -210,7 +210,10 @@ def range_calls(who: str, family: int, source: str = "") -> dict[str, Call]:
     found = {}
     for number, place in enumerate(RANGES, 105):
         name = f"{place}, {who}, "
-        found[name + "balancer"] = Call(balancer_ip(number, family), 80, source=source)
+        is_dropped = RANGES[place][who] == "dropped"
+        found[name + "balancer"] = Call(
+            balancer_ip(number, family), 80, source=source, may_be_dropped=is_dropped
+        )
         found[name + "cluster"] = Call(cluster_ip(number, family), 80, source=source)
         found[name + "node port"] = Call(NODE_IPS[family], 31000 + number, source=source)
     return found

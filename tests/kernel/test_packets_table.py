@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import difflib
 import itertools
+import re
 from typing import TYPE_CHECKING
 
 import pytest
@@ -165,16 +166,25 @@ def seen_by_endpoint(outcome: str, bed: Testbed, family: int) -> str:
     return "leaves" if who in {"EHOSTUNREACH", "ENETUNREACH"} else who
 
 
+def is_dropped(state: str, policy: str, address: str, origin: str) -> bool:
+    """Return whether the table says "dropped" in a cell."""
+    rows = [re.split(r" {2,}", line) for line in EXPECTED.splitlines()]
+    (cells,) = (row[3:] for row in rows if row[:3] == [state, policy, address])
+    return cells[ORIGINS.index(origin)] == "dropped"
+
+
 def calls(family: int) -> dict[str, dict[str, Call]]:
     """All connections of a family, by origin and name."""
     found: dict[str, dict[str, Call]] = {origin: {} for origin in ORIGINS}
     for origin, protocol, address in itertools.product(ORIGINS, PROTOCOLS, ADDRESSES):
-        for number in range(1, len(CASES) + 1):
+        for number, (state, policy) in enumerate(CASES, 1):
             name = f"{shapes.FAMILIES[family]} {protocol} {number} {address} {origin}"
             if address == "nodeport":
-                found[origin][name] = Call(NODE_IPS[family], 30000 + number, protocol)
+                target = NODE_IPS[family], 30000 + number
             else:
-                found[origin][name] = Call(virtual(address, number, family), 80, protocol)
+                target = virtual(address, number, family), 80
+            may_be_dropped = is_dropped(state, policy, address, origin)
+            found[origin][name] = Call(*target, protocol, may_be_dropped=may_be_dropped)
     return found
 
 

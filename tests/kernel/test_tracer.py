@@ -181,20 +181,14 @@ def _check(kernel: Kernel, rng: random.Random) -> int:
                     packet = Packet(family, protocol, address, address, port)
                     source = address
                 possible = frozenset(trace(tables, packet, host, ruleset).outcomes)
+                expectation = Expected(packet, source, possible)
+                may_be_dropped = _fits(expectation, "dropped", names)
+                call = Call(address, port, protocol, may_be_dropped=may_be_dropped)
                 for time in range(TIMES):
                     name = f"{number} {address} {port} {protocol} {time}"
-                    calls[number][1][name] = Call(address, port, protocol)
-                    expected[name] = Expected(packet, source, possible)
+                    calls[number][1][name] = call
+                    expected[name] = expectation
     outcomes = dial_all(calls)
-    if lost := {
-        n
-        for n, said in outcomes.items()
-        if said == "dropped" and not _fits(expected[n], said, names)
-    }:
-        # A datagram may get lost while a neighbour is looked for; that does not happen twice.
-        outcomes |= dial_all(
-            [(ns, {n: c for n, c in one.items() if n in lost}) for ns, one in calls]
-        )
     wrong = {
         n: (said, expected[n])
         for n, said in outcomes.items()
