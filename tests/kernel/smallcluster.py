@@ -7,6 +7,7 @@ leave it as they found it: ``putting`` takes away again what it put.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
@@ -35,12 +36,12 @@ class Marker:
     def __init__(self, api: FakeAPIServer, agent: RunningAgent) -> None:
         self._api = api
         self._agent = agent
-        self._number = 0
+        # All numbers have three digits, so that no address is the beginning of another one.
+        self._numbers = itertools.cycle(range(100, 255))
 
     def settle(self) -> None:
         """Wait until the kernel holds what the API server does, in both families."""
-        self._number += 1
-        number = self._number
+        number = next(self._numbers)
         ips = {"IPv4": f"10.96.255.{number}", "IPv6": f"fd00:96:255::{number}"}
         pods = {"IPv4": f"10.64.255.{number}", "IPv6": f"fd00:10:64:255::{number}"}
         self._api.put(

@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -18,6 +19,9 @@ from tests.kernel.connections import no_connection_fails
 from tests.kernel.running import BACKENDS, Host, RunningAgent, iptables, serve_api, tables, until
 from tests.kernel.shapes import NODE, endpoint, endpoint_slice, service
 from tests.kernel.shim import Shim, without_iptables
+
+if TYPE_CHECKING:
+    from agent.testbed.namespaces import Namespace
 
 A, POD = "10.96.0.1", "10.0.0.1"
 EVERY_BACKEND = pytest.mark.parametrize("backend", BACKENDS)
@@ -76,7 +80,7 @@ def test_a_signal_while_the_lock_is_waited_for(host: Host, tmp_path: Path) -> No
     descriptor = os.open(lock, os.O_RDWR | os.O_CREAT)
     fcntl.flock(descriptor, fcntl.LOCK_EX)
     host.api.put(endpoint_slice("a", endpoint("10.0.0.2")))
-    until(lambda: "iptables-restore" in children(agent))
+    until(lambda: "iptables-restore" in command_lines(host.namespace))
     agent.send(signal.SIGTERM)
     time.sleep(0.3)
     waits = agent.running
@@ -87,10 +91,10 @@ def test_a_signal_while_the_lock_is_waited_for(host: Host, tmp_path: Path) -> No
     assert "10.0.0.2:8080" in str(agent.tables()["nat"])
 
 
-def children(agent: RunningAgent) -> str:
-    """Command lines of the processes inside of the namespace."""
-    pids = agent.namespace.run(["sh", "-c", "cat /proc/[0-9]*/cmdline | tr '\\0' ' '"])
-    return pids.stdout
+def command_lines(namespace: Namespace) -> str:
+    """Return the command lines of the processes in a namespace."""
+    paths = [f"/proc/{pid}/cmdline" for pid in namespace.pids()]
+    return namespace.run(["cat", *paths], check=False).stdout
 
 
 def test_a_signal_before_it_is_ready(host: Host) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-import time
 from typing import TYPE_CHECKING
 
 import pytest
@@ -157,24 +156,22 @@ def test_a_tcp_client_that_called_before_the_service_existed(
     cluster: SmallCluster, family: int
 ) -> None:
     """It connects from the same port as soon as the Service has rules, not two minutes later."""
-    address = ip("balancer", 5, family)
-
-    source = 45_000 + family  # a test on the other family leaves its port in TIME_WAIT
-
-    def answers() -> dict[str, int]:
-        tally = cluster.bed.connect(
-            cluster.bed.client, address, 80, count=1, timeout=1, source_port=source
-        )
-        return dict(tally.answers)
-
-    assert answers() == {}
-
+    bed, address = cluster.bed, ip("balancer", 12, family)
+    source_port = 20_000 + family  # below the ephemeral ports, which other tests leave in TIME_WAIT
+    connect = functools.partial(bed.connect, bed.client, address, 80, source_port=source_port)
+    entries = functools.partial(
+        flows, bed.node, "--orig-dst", address, family=shapes.FAMILIES[family].lower()
+    )
     name = f"late-{family}"
-    late = service(name, ip("cluster", 5, family), type="LoadBalancer", ingress=[address])
-    pod = endpoint(cluster.bed.pods[0].ips[family])
-    slices = shapes.endpoint_slice(name, pod, family=shapes.FAMILIES[family])
+    late = service(name, ip("cluster", 12, family), type="LoadBalancer", ingress=[address])
+    slices = shapes.endpoint_slice(name, endpoint(bed.pods[0].ips[family]))
+
+    cluster.settle()  # without any DNAT rule, the node would track no connections
+    assert connect(timeout=0.3).answers == {}
+    assert entries()
     with cluster.putting(late, slices):
-        until(lambda: answers() == {"pod-1": 1})
+        until(lambda: not entries(), what=cluster.agent.story)
+        assert connect().answers == {"pod-1": 1}
 
 
 def test_thousands_of_stale_flows_end_while_other_services_change(cluster: SmallCluster) -> None:
@@ -195,10 +192,11 @@ def test_thousands_of_stale_flows_end_while_other_services_change(cluster: Small
 
         def all_deleted() -> bool:
             cluster.api.put(udp_slice(cluster, "other", 0, next(turns)))
-            time.sleep(0.2)
-            return cluster.agent.metric(SWEPT, **labels) == before + 20_000
+            return (cluster.agent.metric(SWEPT, **labels) or 0) >= before + 20_000
 
         until(all_deleted, what=cluster.agent.story)
+        # The metric also counts the flows that earlier tests left.
+        until(lambda: not flows(cluster.bed.node, "-p", "udp", "--orig-dst", address))
         assert len(flows(cluster.bed.node, "-p", "udp", "--orig-dst", right)) == 1_000
 
 
@@ -301,8 +299,10 @@ def test_tcp_is_left_alone(cluster: SmallCluster) -> None:
         cluster.bed.start_client(cluster.bed.client, address, 80, count=5, hold=True) as held,
     ):  # fmt: skip
         held.tally()
+        beside = ip("cluster", 7, 0)
+        add_flows(cluster.bed.node, (beside, 53), (cluster.bed.pods[0].ips[0], TARGET), 1)
         cluster.put(shapes.endpoint_slice("tcp", pods[1]), udp_slice(cluster, "beside", 0, 2))
-        time.sleep(0.3)
+        until(lambda: not entry(cluster, beside, 53))  # the agent has cleaned up after the change
         answers = held.ask().answers
         fresh = cluster.bed.connect(cluster.bed.client, address, 80, count=5).answers
 

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 from playwright.sync_api import expect
 
 from tests import chromium
-from tests.kernel.running import environment, fetch
+from tests.kernel.crowd import call
+from tests.kernel.running import environment, fetch, until
 from tests.kernel.shapes import endpoint, endpoint_slice, service
 
 if TYPE_CHECKING:
@@ -58,10 +59,12 @@ def test_requests_share_a_reading(clusters: Callable[[str, str], SmallCluster]) 
     bed = cluster.bed
     endpoints = [endpoint(pod.ips[0]) for pod in bed.pods]
     with cluster.putting(service("page", VIP), endpoint_slice("page", *endpoints)):
-        bodies = []
-        for _ in range(3):  # the first reading can be an earlier test's, and expire
-            bodies.append(fetch(bed.node, f"{PAGE}/connections").body)
-            bed.connect(bed.client, VIP, 80, count=1)
 
-    assert json.loads(bodies[-1])["rows"]
-    assert len(set(bodies)) < 3
+        def shared_reading() -> str:
+            """Return a reading that stays the same despite a connection. A reading can expire."""
+            first = fetch(bed.node, f"{PAGE}/connections").body
+            assert bed.client.call(call, (VIP, 80)).startswith("pod-")
+            second = fetch(bed.node, f"{PAGE}/connections").body
+            return first if first == second and "default/page" in first else ""
+
+        assert json.loads(until(shared_reading))["rows"]

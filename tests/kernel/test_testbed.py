@@ -208,9 +208,8 @@ def test_sweep_removes_what_a_killed_owner_left_and_nothing_else(bed: Testbed) -
     left = Namespace(names[0]).popen(["sleep", "60"])
     holder.kill()
     holder.communicate(timeout=DEADLINE)
-    removed = namespaces.sweep()
+    namespaces.sweep()  # the testbed of a parallel test may have been faster
 
-    assert set(names) <= set(removed)
     assert existing(names) == []
     assert left.wait(DEADLINE) == -signal.SIGTERM
     assert existing([bed.node.name, bed.client.name]) == [bed.node.name, bed.client.name]

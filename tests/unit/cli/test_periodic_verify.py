@@ -113,12 +113,13 @@ def test_the_command_repeats_itself_until_a_signal(tmp_path: Path) -> None:
     broken = Broken(saved(rules_for(sample_store())))
     broken.drop("-A PREROUTING .*KUBE-SERVICES")
     (tmp_path / "saved.txt").write_text(str(broken))
-    with socket.create_server(("127.0.0.1", 0)) as free:
+    # On 127.0.0.1, another test could take the port before the command binds it.
+    with socket.create_server(("127.0.0.77", 0)) as free:
         port = free.getsockname()[1]
     argv = [
         *(sys.executable, "-m", "agent", "verify", "--watch", "--from-file", "saved.txt"),
         *(
-            f"--metrics-bind-address=127.0.0.1:{port}",
+            f"--metrics-bind-address=127.0.0.77:{port}",
             "--healthz-bind-address=",
             "--logging-format=json",
         ),
@@ -134,7 +135,7 @@ def test_the_command_repeats_itself_until_a_signal(tmp_path: Path) -> None:
     ) as process:
         assert process.stdout is not None
         next(line for line in process.stdout if "rules verified" in line)
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=5) as answer:
+        with urllib.request.urlopen(f"http://127.0.0.77:{port}/metrics", timeout=30) as answer:
             text = answer.read().decode()
         process.send_signal(signal.SIGTERM)
         assert process.wait(timeout=30) == 0
