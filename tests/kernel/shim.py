@@ -1,4 +1,4 @@
-"""The real iptables programs behind a wrapper that can be told to be slow, or to fail.
+"""The real iptables programs behind a wrapper that can be told to wait, or to fail.
 
 The agent finds its programs in ``/usr/sbin`` first. So it is run in a mount namespace of its own
 (``Shim.prefix``), in which the wrapper is mounted over the program of the chosen backend. Nothing
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 PROGRAMS = ("xtables-nft-multi", "xtables-legacy-multi")
 
-#: Every restore's input is kept; ``delay``, ``fail`` and ``refuse`` are read at each restore.
+#: Every restore's input is kept; ``hold``, ``fail`` and ``refuse`` are read at each restore.
 _WRAPPER = """\
 #!/bin/sh
 cd {folder} || exit 9
@@ -30,7 +30,7 @@ case "$1" in *-restore) ;; *) exec ./real-{program} "$@" ;; esac
 input=input.$(date +%s.%N).$$
 cat > "$input.part"
 mv "$input.part" "$input"
-if [ -e delay ]; then sleep "$(cat delay)"; fi
+while pattern=$(cat hold 2>/dev/null) && grep -q "$pattern" "$input"; do sleep 0.02; done
 if [ -e fail ] && grep -q "$(cat fail)" "$input"; then
     echo "$1: injected: Device or resource busy" >&2
     exit 1
@@ -74,9 +74,12 @@ class Shim:
             if path.suffix != ".part"
         ]
 
-    def delay(self, seconds: float | None) -> None:
-        """Make every restore wait before it begins; None ends that."""
-        self._set("delay", None if seconds is None else str(seconds))
+    def hold(self, pattern: str | None) -> None:
+        """Keep every restore waiting whose input matches a basic regular expression.
+
+        None lets the restores continue.
+        """
+        self._set("hold", pattern)
 
     def fail(self, pattern: str | None) -> None:
         """Fail every restore whose input has this (a basic regular expression); None ends that.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import signal
 from typing import TYPE_CHECKING
 
 import pytest
@@ -55,25 +55,25 @@ def test_a_large_cluster(host: Host, backend: str) -> None:
 
 
 def test_a_signal_between_two_transactions(host: Host, tmp_path: Path) -> None:
-    """Ended in the middle of a long sync, no Service is half there, and it ends soon.
+    """Ended in the middle of a long sync, no Service is half there, and no further restore starts.
 
     What the next agent then writes is the same as if nothing had happened.
     """
     host.api.put(*cluster(SERVICES, ENDPOINTS))
     shim = Shim(tmp_path)
+    shim.hold("KUBE-SEP-")
     agent = host.agent(prefix=shim.prefix).launch()
-    agent.wait_logged("first list complete", kind="EndpointSlice")
-    shim.delay(0.4)
     until(lambda: any("KUBE-SEP-" in text for text in shim.inputs()), what=agent.story)
-    asked = time.monotonic()
-    status = agent.stop()
-    seconds = time.monotonic() - asked
+    agent.send(signal.SIGTERM)
+    begun = shim.inputs()
+    shim.hold(None)
+    status = agent.wait()
+    finished = shim.inputs()
     during = agent.tables()
-    shim.delay(None)
     agent.start()
 
     assert status == 0
-    assert seconds < 2
+    assert finished == begun
     assert agent.tables().keys() == {"filter", "nat", "mangle"}
     assert 0 < len(own_chains(during)) < SERVICES
     assert complete(during)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 import os
 import signal
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,7 +15,16 @@ from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.fakes.apiserver import Fault
 from tests.kernel import shapes
 from tests.kernel.connections import no_connection_fails
-from tests.kernel.running import BACKENDS, Host, RunningAgent, iptables, serve_api, tables, until
+from tests.kernel.running import (
+    BACKENDS,
+    Host,
+    RunningAgent,
+    iptables,
+    serve_api,
+    stays,
+    tables,
+    until,
+)
 from tests.kernel.shapes import NODE, endpoint, endpoint_slice, service
 from tests.kernel.shim import Shim, without_iptables
 
@@ -55,13 +63,14 @@ def test_a_signal_finishes_the_running_restore(
     host.api.put(service("b", "fd00:96::2"), endpoint_slice("b", endpoint("fd00::2")))
     shim = Shim(tmp_path)
     agent = host.agent(backend=backend, prefix=shim.prefix).start()
-    shim.delay(1)
-    with host.api.store.condition:
-        host.api.put(
-            endpoint_slice("a", endpoint("10.0.0.2")), endpoint_slice("b", endpoint("fd00::3"))
-        )
+    shim.hold("10.0.0.2:8080")
+    host.api.put(
+        endpoint_slice("a", endpoint("10.0.0.2")), endpoint_slice("b", endpoint("fd00::3"))
+    )
     until(lambda: any("10.0.0.2:8080" in text for text in shim.inputs()))
-    status = agent.stop(number)
+    agent.send(number)
+    shim.hold(None)
+    status = agent.wait()
 
     assert status == 0
     assert "10.0.0.2:8080" in str(agent.tables()["nat"])
@@ -82,8 +91,7 @@ def test_a_signal_while_the_lock_is_waited_for(host: Host, tmp_path: Path) -> No
     host.api.put(endpoint_slice("a", endpoint("10.0.0.2")))
     until(lambda: "iptables-restore" in command_lines(host.namespace))
     agent.send(signal.SIGTERM)
-    time.sleep(0.3)
-    waits = agent.running
+    waits = stays(lambda: agent.running, 0.3)
     os.close(descriptor)
 
     assert waits
@@ -271,14 +279,14 @@ def test_killed_in_the_middle(host: Host, tmp_path: Path, backend: str) -> None:
     put_one(host)
     agent = host.agent(backend=backend, prefix=shim.prefix).start()
     right = agent.tables()
-    shim.delay(0.5)
+    shim.hold("10.0.0.2:8080")
     host.api.put(endpoint_slice("a", endpoint("10.0.0.2")))
     until(lambda: any("10.0.0.2:8080" in text for text in shim.inputs()))
     agent.send(signal.SIGKILL)
     assert agent.wait() == -signal.SIGKILL
-    shim.delay(None)
+    shim.hold(None)
     host.api.put(endpoint_slice("a", endpoint(POD)))
-    time.sleep(0.7)  # the restore that was running goes in by itself, or not: neither may matter
+    until(lambda: not host.namespace.pids())  # the restore that was running finishes by itself
     agent.start()
 
     assert agent.tables() == right

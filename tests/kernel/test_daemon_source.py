@@ -182,7 +182,7 @@ def test_objects_that_cannot_be_used_cost_nobody_else_anything(host: Host) -> No
     assert agent.metric("onenth_unusable_objects", kind="Service") == 1
     host.api.put(service("bad-ip", "10.96.0.30"))
     agent.wait_rules("-d 10.96.0.30/32", table="filter", chain="KUBE-SERVICES")
-    assert agent.metric("onenth_unusable_objects", kind="Service") == 0
+    until(lambda: agent.metric("onenth_unusable_objects", kind="Service") == 0)
     named = [line["object"] for line in agent.logged("invalid part of object ignored")]
     assert sorted(named) == ["default/bad-ip", "default/no-number-1"]
 

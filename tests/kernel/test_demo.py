@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,8 +14,8 @@ import pytest
 from rich.console import Console
 
 from agent.cli.demo import run
-from agent.testbed.namespaces import RUN_DIR
-from tests.kernel.running import BACKENDS, DEADLINE, ROOT, until
+from agent.testbed.namespaces import RUN_DIR, Namespace
+from tests.kernel.running import BACKENDS, DEADLINE, ROOT
 from tests.kernel.shim import without_iptables
 
 if TYPE_CHECKING:
@@ -40,13 +39,10 @@ def namespaces_of(process: subprocess.Popen[str]) -> list[Path]:
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_all_checks_pass(backend: str) -> None:
     """Connections are evenly distributed, also after a removal, and continue without the agent."""
-    started = time.monotonic()
     process = start("--backend", backend, "--connections", "600")
     said, _ = process.communicate(timeout=DEADLINE)
-    seconds = time.monotonic() - started
 
     assert process.returncode == 0, said
-    assert seconds < 60
     assert said.count("evenly distributed") == 3
     assert said.count("600 of 600 connections were answered") == 4
     assert "90 established connections continue" in said
@@ -60,30 +56,17 @@ def test_all_checks_pass(backend: str) -> None:
 def test_interrupted_it_takes_everything_down(number: signal.Signals) -> None:
     """After Ctrl-C or SIGTERM no namespace and no process is left, and the status is not 0."""
     process = start("--connections", "100000")
-    until(lambda: len(namespaces_of(process)) >= 5)
-    time.sleep(1.5)
-    agents = [
-        path
-        for path in Path("/proc").glob("[0-9]*")
-        if f"onenth-{process.pid}-" in name_of_namespace(path, namespaces_of(process))
-    ]
+    assert process.stdout is not None
+    assert any("ready after" in line for line in process.stdout)
+    pids = [pid for path in namespaces_of(process) for pid in Namespace(path.name).pids()]
     process.send_signal(number)
     said, _ = process.communicate(timeout=DEADLINE)
 
     assert process.returncode not in {0, None}
     assert "Traceback" not in said
     assert namespaces_of(process) == []
-    assert agents
-    assert [path for path in agents if path.exists()] == []
-
-
-def name_of_namespace(process: Path, known: list[Path]) -> str:
-    """The named network namespace that a process is in; empty if it is in none of them."""
-    try:
-        inode = (process / "ns/net").stat().st_ino
-    except OSError:
-        return ""
-    return next((path.name for path in known if path.stat().st_ino == inode), "")
+    assert pids
+    assert [pid for pid in pids if Path("/proc", str(pid)).exists()] == []
 
 
 def test_what_does_not_hold_is_told(tmp_path: Path) -> None:

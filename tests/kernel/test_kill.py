@@ -158,7 +158,11 @@ class Killing:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self.restores_killed += bool(children) and victim != "agent"
-        until(lambda: not any(parent(pid) for pid in children))
+        if victim == "restore":
+            until(lambda: not any(parent(pid) for pid in children))
+        else:
+            self.agent.wait()
+            until(lambda: not self.bed.node.pids())  # also a restore that began just now
 
     def check(self, callers: Callers, possible: list[Version]) -> None:
         """Every Service is as in one of these versions, and nothing that was open broke."""

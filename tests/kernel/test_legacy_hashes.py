@@ -159,7 +159,8 @@ def test_an_audit_without_the_library_finds_the_same_drift(
         (tmp_path / "iptc/ip4tc.py").write_text(module)
         spec = importlib.util.spec_from_file_location("iptc", tmp_path / "iptc/__init__.py")
     monkeypatch.setattr("importlib.util.find_spec", lambda _: spec)
-    monkeypatch.setattr(legacy_hashes, "_TIMEOUT", 1.0)
+    if "did not exit" in reason:
+        monkeypatch.setattr(legacy_hashes, "_TIMEOUT", 1.0)
     with structlog.testing.capture_logs() as logged:
         without_library = [namespace.call(syncer.audit) for _ in range(2)]
 

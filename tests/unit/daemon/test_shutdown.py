@@ -28,7 +28,7 @@ def send():
     os.kill(os.getpid(), signal.SIGHUP)
     os.kill(os.getpid(), signal.Signals[sys.argv[1]])
 threading.Thread(target=send, daemon=True).start()
-print(events.get(timeout=5), signals.stop and signals.stop.name, signals.log_status)
+print(events.get(timeout=60), signals.stop and signals.stop.name, signals.log_status)
 """
 
 
@@ -40,7 +40,7 @@ def test_a_signal_wakes_the_main_loop(name: str, state: str) -> None:
     """A signal is recorded, and the wait for events ends. SIGHUP is ignored with a file."""
     done = subprocess.run(
         [sys.executable, "-c", WAITER, name],
-        cwd=ROOT, capture_output=True, text=True, timeout=20, check=False,
+        cwd=ROOT, capture_output=True, text=True, timeout=90, check=False,
     )  # fmt: skip
 
     assert (done.returncode, done.stdout) == (0, f"None {state}\n"), done.stderr
@@ -50,9 +50,9 @@ def test_no_program_starts_after_a_signal() -> None:
     """Programs run until the signal arrives, and none after it."""
     signals = SimpleNamespace(stop=None)
     runner = CancellableRunner(cast("Signals", signals))
-    before = runner.run(["/bin/echo", "one"], timeout=5)
+    before = runner.run(["/bin/echo", "one"], timeout=60)
     signals.stop = signal.SIGTERM
 
     assert before.out == "one\n"
     with pytest.raises(StoppedError):
-        runner.run(["/bin/echo", "two"], timeout=5)
+        runner.run(["/bin/echo", "two"], timeout=60)

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
-import gc
-import time
+import cProfile
 from typing import TYPE_CHECKING
 
 from agent.inspect.checks import verify
@@ -48,36 +47,29 @@ def _dump(services: int) -> str:
     return as_dump(rules_for(store).tables())
 
 
-def _seconds(call: Callable[[], object]) -> float:
-    """Processor time of the fastest of three calls."""
-    times = []
-    gc.collect()
-    gc.disable()
-    try:
-        for _ in range(3):
-            started = time.process_time()
-            call()
-            times.append(time.process_time() - started)
-    finally:
-        gc.enable()
-    return min(times)
+def _calls(function: Callable[[], object]) -> int:
+    """Return the number of function calls. Unlike time, it does not depend on the machine."""
+    function()  # fills caches, so that earlier tests do not matter
+    with cProfile.Profile() as profile:
+        function()
+    return sum(entry.callcount for entry in profile.getstats())
 
 
 def _verify(text: str) -> list[Finding]:
     return verify(RuleIndex(read_tables(text, Family.V4)), tcp_be_liberal=False)
 
 
-def test_verify_takes_a_time_in_proportion_to_the_rules() -> None:
-    """Eight times as many rules take eight times as long, not 64 times."""
+def test_verify_does_work_in_proportion_to_the_rules() -> None:
+    """Eight times as many rules need eight times as many calls, not 64 times."""
     small, large = _dump(50), _dump(400)
 
     assert _verify(large) == []
-    assert _seconds(lambda: _verify(large)) < 24 * _seconds(lambda: _verify(small))
+    assert _calls(lambda: _verify(large)) < 12 * _calls(lambda: _verify(small))
 
 
-def test_top_reads_the_counters_faster_than_verify_checks_the_rules() -> None:
+def test_top_reads_the_counters_with_less_work_than_verify_needs() -> None:
     dump = Broken(_dump(200))
     text = "\n".join(f"[1:60] {line}" if line.startswith("-A") else line for line in dump.lines)
 
     assert len(read_counters(text)[0]) == 200
-    assert _seconds(lambda: read_counters(text)) < _seconds(lambda: _verify(text))
+    assert _calls(lambda: read_counters(text)) < _calls(lambda: _verify(text))

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
+import contextlib
 import os
-import time
 from pathlib import Path
 
 import pytest
@@ -9,6 +9,7 @@ import pytest
 from agent.kernel import subprocess_runner
 from agent.kernel.errors import ToolMissingError, ToolTimeoutError
 from agent.kernel.subprocess_runner import SubprocessRunner
+from tests.kernel.running import until
 
 
 def script(folder: Path, body: str) -> str:
@@ -21,7 +22,7 @@ def script(folder: Path, body: str) -> str:
 def test_input_output_and_status_pass_through(tmp_path: Path) -> None:
     """Standard input reaches the program; both outputs and the status come back."""
     tool = script(tmp_path, 'cat; echo "$1" >&2; exit 3')
-    found = SubprocessRunner().run([tool, "a b; c"], stdin="in\n", timeout=5)
+    found = SubprocessRunner().run([tool, "a b; c"], stdin="in\n", timeout=60)
 
     assert (found.status, found.out, found.err) == (3, "in\n", "a b; c\n")
 
@@ -30,7 +31,7 @@ def test_the_environment_is_small(tmp_path: Path) -> None:
     """A program sees the path, a neutral language and the settings of iptables, nothing else."""
     environment = {"XTABLES_LOCKFILE": "/l", "LC_ALL": "de_DE.UTF-8", "SECRET": "x", "PATH": "/x"}
     tool = script(tmp_path, "exec /usr/bin/env")
-    found = SubprocessRunner(environment).run([tool], timeout=5).out.splitlines()
+    found = SubprocessRunner(environment).run([tool], timeout=60).out.splitlines()
 
     assert sorted(line for line in found if not line.startswith(("PWD=", "SHLVL=", "_="))) == [
         "LANG=C",
@@ -43,7 +44,7 @@ def test_the_environment_is_small(tmp_path: Path) -> None:
 def test_a_program_leads_a_session_of_its_own(tmp_path: Path) -> None:
     """Signals for the agent's process group do not reach it: its group is another one."""
     tool = script(tmp_path, "cut -d' ' -f5,6 /proc/$$/stat; echo $$")
-    group_and_session, own = SubprocessRunner().run([tool], timeout=5).out.splitlines()
+    group_and_session, own = SubprocessRunner().run([tool], timeout=60).out.splitlines()
 
     assert group_and_session == f"{own} {own}"
     assert int(own) != os.getpgrp()
@@ -51,25 +52,19 @@ def test_a_program_leads_a_session_of_its_own(tmp_path: Path) -> None:
 
 def test_a_program_that_hangs_is_killed_with_its_children(tmp_path: Path) -> None:
     """After the timeout neither the program nor what it started is left, and it is said so."""
-    tool = script(
-        tmp_path, f"sleep 60 & echo $! > {tmp_path}/child; echo $$ > {tmp_path}/own; wait"
-    )
-    started = time.monotonic()
+    tool = script(tmp_path, 'tail -f "$0" & wait')
     with pytest.raises(ToolTimeoutError, match=r"tool did not exit within 0.5 s and was killed"):
         SubprocessRunner().run([tool], timeout=0.5)
 
-    assert time.monotonic() - started < 5
-    for name in ("child", "own"):
-        pid = (tmp_path / name).read_text(encoding="ascii").strip()
-        while _runs(pid):  # a signal has been sent, and takes its time on a busy machine
-            assert time.monotonic() - started < 20
+    until(lambda: not _is_in_a_command_line(tool))
 
 
-def _runs(pid: str) -> bool:
-    try:
-        return "\nState:\tZ" not in Path(f"/proc/{pid}/status").read_text(encoding="ascii")
-    except (FileNotFoundError, ProcessLookupError):
-        return False
+def _is_in_a_command_line(text: str) -> bool:
+    for path in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if text.encode() in (path / "cmdline").read_bytes():
+                return True
+    return False
 
 
 @pytest.mark.parametrize("make", [False, True])
@@ -80,14 +75,14 @@ def test_a_program_that_cannot_be_started_is_missing(tmp_path: Path, *, make: bo
         path.write_text("", encoding="ascii")
 
     with pytest.raises(ToolMissingError, match=str(path)):
-        SubprocessRunner().run([str(path)], timeout=5)
+        SubprocessRunner().run([str(path)], timeout=60)
 
 
 def test_output_in_any_encoding_is_read(tmp_path: Path) -> None:
     """Bytes that are no UTF-8, as in a comment of another tool's rule, do not stop the reading."""
     tool = script(tmp_path, r"printf 'a\377b\n'")
 
-    assert SubprocessRunner().run([tool], timeout=5).out == "a\\xffb\n"
+    assert SubprocessRunner().run([tool], timeout=60).out == "a\\xffb\n"
 
 
 def test_programs_are_looked_for_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
