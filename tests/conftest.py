@@ -3,11 +3,28 @@ from __future__ import annotations
 import signal
 from typing import TYPE_CHECKING
 
+from hypothesis import HealthCheck, Phase, settings
+
 from agent import logs
 from tests import given
 
 if TYPE_CHECKING:
     import pytest
+
+# Settings of the property tests. A slow machine is no reason to fail.
+SLOW = [HealthCheck.too_slow]
+settings.register_profile("onenth", deadline=None, max_examples=100, suppress_health_check=SLOW)
+#: Fast and deterministic, for ``make mutants``, which does not need the failing example.
+settings.register_profile(
+    "mutants",
+    deadline=None,
+    max_examples=10,
+    derandomize=True,
+    database=None,
+    phases=[Phase.explicit, Phase.generate],
+    suppress_health_check=SLOW,
+)
+settings.load_profile("onenth")
 
 
 def pytest_configure(config: pytest.Config) -> None:
