@@ -128,13 +128,13 @@ def test_flows_follow_the_endpoints_on_every_way_in(cluster: SmallCluster, famil
 
 @FAMILIES
 def test_flows_that_are_right_survive(cluster: SmallCluster, family: int) -> None:
-    """Of thirty senders to three endpoints only those of the one that left move: 3 -> 2 -> 3."""
+    """Of sixty senders to three endpoints only those of the one that left move: 3 -> 2 -> 3."""
     name = f"some-{family}"
     address = ip("cluster", 2, family)
     with (
         cluster.putting(udp_service(name, 2, family), udp_slice(cluster, name, family, 1, 2, 3)),
         cluster.bed.start_client(
-            cluster.bed.client, address, 53, protocol="udp", hold=True, count=30, each=True
+            cluster.bed.client, address, 53, protocol="udp", hold=True, count=60, each=True
         ) as client,
     ):
         client.tally()

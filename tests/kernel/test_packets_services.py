@@ -21,8 +21,8 @@ FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=shapes.FAMILIES)
 BRIDGE_IPS = ("10.64.0.1", "fd00:10:64::1")
 SOCKETS = (socket.AF_INET, socket.AF_INET6)
 HOST_BITS = (32, 128)
-#: Critical values of the chi-square distribution at p = 0.001, by degrees of freedom.
-CRITICAL = {2: 13.816, 3: 16.266}
+#: Critical values of the chi-square distribution at p = 0.000001, by degrees of freedom.
+CRITICAL = {2: 27.631, 3: 30.665}
 
 
 def cluster_ip(number: int, family: int) -> str:
@@ -53,8 +53,7 @@ def split_is_fair(cluster: SmallCluster, address: str, number: int, names: list[
 def test_every_endpoint_gets_its_share(cluster: SmallCluster, family: int) -> None:
     """3,000 connections to the cluster IP split evenly over four pods, and to a node port.
 
-    At p > 0.001. Chance alone fails that once in a thousand times, so a failure is tried once
-    more: a bias that matters fails again.
+    Random selection fails this once in a million times. A share of 30% instead of 25% usually does.
     """
     bed = cluster.bed
     everywhere = [
@@ -76,7 +75,7 @@ def test_every_endpoint_gets_its_share(cluster: SmallCluster, family: int) -> No
             (ip, 80, names),
             (NODE_IPS[family], 31001, names[:3]),
         ):
-            assert any(split_is_fair(cluster, address, number, wanted) for _ in range(2))
+            assert split_is_fair(cluster, address, number, wanted)
 
 
 @FAMILIES
@@ -156,7 +155,8 @@ def test_a_client_stays_with_its_endpoint(cluster: SmallCluster, family: int) ->
         cluster.put(endpoint_slice("sticky", *left))
         moved = ask_sticky(bed, family, sources)
 
-    assert set(first.values()) == {"pod-1", "pod-2", "pod-3"}
+    assert set(first.values()) <= {"pod-1", "pod-2", "pod-3"}
+    assert len(set(first.values())) > 1  # random selection fails this once in 3**19 times
     assert again == [first] * 3
     assert gone not in moved.values()
     stayed = {name: pod for name, pod in first.items() if pod != gone}

@@ -39,7 +39,7 @@ def test_connections_are_counted_where_they_went(node: Node) -> None:
     assert counted == tally.answers
     assert after["IPv4"]["expected"] == "1/3"
     # Even random selection looks uneven once in a hundred times.
-    assert after["IPv4"]["p"] > 0.0001
+    assert after["IPv4"]["p"] > 0.000_001
     assert after["IPv4"]["fair"] or after["IPv4"]["p"] < 0.01
     assert after["IPv6"]["established"] == 30
 
