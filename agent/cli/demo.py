@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 CLUSTER_IP = "10.96.0.10"
 PORT = 80
 NODE_PORT = 30080
-#: Random selection fails a test at this level once in a thousand runs.
-P_MIN = 0.001
+#: Random selection fails a test at this level once in a million runs.
+P_MIN = 0.000_001
 _NODE = "demo-node"
 _BAR_WIDTH = 30
 
