@@ -1,4 +1,4 @@
-"""What the environment names for tests: programs, and states to compare with.
+"""Variables of the environment that select the states to compare with.
 
 Every variable that begins with ONENTH_ is a setting to the agent, and one that it does not know
 is an error. So these are taken out of the environment before any test starts an agent.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 
-NAMES = ("ONENTH_ALL_STATES", "ONENTH_GOLDEN", "ONENTH_KUBE_PROXY")
+NAMES = ("ONENTH_ALL_STATES", "ONENTH_GOLDEN")
 _taken: dict[str, str] = {}
 
 

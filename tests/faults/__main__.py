@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from tests import programs
 from tests.faults.catalogue import FAULTS
 from tests.faults.run import PATIENCE, play
 from tests.faults.schedule import draw
@@ -48,6 +49,9 @@ def main() -> int:
         return 0
     if os.geteuid() != 0:
         print("needs root: network namespaces and netfilter", file=sys.stderr)
+        return 3
+    if not programs.find("kube-proxy"):
+        print(programs.how_to_install("kube-proxy"), file=sys.stderr)
         return 3
     if options.seed is None:
         options.seed = int.from_bytes(os.urandom(3), "big")

@@ -16,8 +16,7 @@ from agent.testbed import namespaces
 from agent.testbed.namespaces import Namespace, NamespaceError
 from agent.testbed.testbed import Testbed
 from tests import programs
-from tests.kernel.kubeproxy import NFTABLES_PROXIES
-from tests.kernel.running import BACKENDS, NFTABLES, Host
+from tests.kernel.running import BACKENDS, KUBE_PROXY, NFTABLES, Host
 from tests.kernel.smallcluster import SmallCluster
 
 if TYPE_CHECKING:
@@ -149,13 +148,13 @@ def onenth_cluster(
     return clusters(request.param, "flat")
 
 
-@pytest.fixture(params=(*BACKENDS, *NFTABLES_PROXIES))
+@pytest.fixture(params=(*BACKENDS, NFTABLES, KUBE_PROXY))
 def cluster(
     request: pytest.FixtureRequest, clusters: Callable[[str, str], SmallCluster]
 ) -> SmallCluster:
     """A cluster with an agent and servers, which a test must leave as it found it.
 
-    If there is a kube-proxy program, its nftables mode must pass the same tests.
+    kube-proxy's nftables mode must pass the same tests.
     """
     return clusters(request.param, "flat")
 

@@ -90,7 +90,7 @@ class SmallCluster:
             self.api = stack.enter_context(serve_api(self.bed.node))
             self.api.put(shapes.node(*NODE_IPS), shapes.node(*REMOTE_NODE_IPS, name=OTHER_NODE))
             self.agent = (
-                KubeProxy(self.bed, self.api, "nft", Path(folder), mode="nftables")
+                KubeProxy(self.bed.node, Path(folder), self.api, mode="nftables")
                 if self._backend == KUBE_PROXY
                 else RunningAgent(
                     self.bed.node, Path(folder), self.api, *self._flags, backend=self._backend

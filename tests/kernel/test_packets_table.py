@@ -22,8 +22,7 @@ from agent.testbed import namespaces
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.kernel import shapes
 from tests.kernel.dialer import Call, dial_all
-from tests.kernel.kubeproxy import NFTABLES_PROXIES
-from tests.kernel.running import BACKENDS, DEADLINE, iptables
+from tests.kernel.running import BACKENDS, DEADLINE, KUBE_PROXY, NFTABLES, iptables
 from tests.kernel.shapes import OTHER_NODE, endpoint, port, terminating
 
 if TYPE_CHECKING:
@@ -240,7 +239,7 @@ def network_behind(bed: Testbed) -> Iterator[None]:
 
 @pytest.mark.parametrize(
     ("backend", "layout"),
-    [*itertools.product(BACKENDS, ["flat", "tree"]), *((one, "flat") for one in NFTABLES_PROXIES)],
+    [*itertools.product(BACKENDS, ["flat", "tree"]), (NFTABLES, "flat"), (KUBE_PROXY, "flat")],
 )
 def test_every_cell_of_the_table(
     clusters: Callable[[str, str], SmallCluster], backend: str, layout: str

@@ -1,12 +1,7 @@
-"""From a real kube-proxy to this agent and back, under running connections.
-
-Needs kube-proxy itself (1.36), which is in no package of the reference systems: the variable
-ONENTH_KUBE_PROXY names the program. Otherwise the recorded states of ``tests/parity`` stand in.
-"""
+"""From a real kube-proxy to onenth and back, under running connections."""
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,11 +10,12 @@ import pytest
 from agent.cli.cleanup import clean_own_tables
 from agent.iptables.rule_parser import canonical, parse_rule
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS, Testbed
+from tests import programs
 from tests.fakes.objects import cluster as crowd
 from tests.kernel import shapes
 from tests.kernel.connections import no_connection_fails
 from tests.kernel.dialer import Call, dial
-from tests.kernel.kubeproxy import PROGRAM, KubeProxy
+from tests.kernel.kubeproxy import KubeProxy
 from tests.kernel.running import (
     BACKENDS,
     NFTABLES,
@@ -36,13 +32,9 @@ from tests.parity.case import UNORDERED
 if TYPE_CHECKING:
     from tests.fakes.apiserver import FakeAPIServer
 
-pytestmark = [
-    pytest.mark.skipif(not PROGRAM, reason="ONENTH_KUBE_PROXY does not name a kube-proxy program"),
-    pytest.mark.timeout(180),
-]
 needs_ipvs = pytest.mark.skipif(
-    not (Path("/proc/net/ip_vs").exists() and shutil.which("ipset") and shutil.which("ipvsadm")),
-    reason="needs the kernel module ip_vs, and the programs ipset and ipvsadm",
+    not Path("/proc/net/ip_vs").exists(),
+    reason="this kernel has no IPVS, or the module ip_vs is not loaded",
 )
 A, B, LOCAL, UDP = "10.97.0.1", "fd00:97::1", "10.97.0.2", "10.97.0.3"
 NODE_PORT = 30001
@@ -96,7 +88,7 @@ def test_take_over_and_hand_back(tmp_path: Path, backend: str, *, crowded: bool)
         put_services(api, bed)
         if crowded:
             api.put(*crowd(250, 3))
-        proxy = KubeProxy(bed, api, backend, tmp_path)
+        proxy = KubeProxy(bed.node, tmp_path, api, backend=backend)
         flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS))
         agent = RunningAgent(bed.node, tmp_path, api, *flags, backend=backend)
         seen = []
@@ -132,7 +124,7 @@ def test_take_over_from_nftables_mode(tmp_path: Path, backend: str) -> None:
     with Testbed(pods=3, remote_pods=1) as bed, serve_api(bed.node) as api:
         bed.serve(protocols=["tcp", "udp"])
         put_services(api, bed)
-        proxy = KubeProxy(bed, api, "nft", tmp_path, mode="nftables")
+        proxy = KubeProxy(bed.node, tmp_path, api, mode="nftables")
         flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS))
         agent = RunningAgent(bed.node, tmp_path, api, *flags, backend=backend)
 
@@ -155,7 +147,9 @@ def test_take_over_from_ipvs_mode(tmp_path: Path, backend: str) -> None:
     with Testbed(pods=3, remote_pods=1) as bed, serve_api(bed.node) as api:
         bed.serve(protocols=["tcp", "udp"])
         put_services(api, bed)
-        proxy = KubeProxy(bed, api, backend.replace(NFTABLES, "nft"), tmp_path, mode="ipvs")
+        proxy = KubeProxy(
+            bed.node, tmp_path, api, backend=backend.replace(NFTABLES, "nft"), mode="ipvs"
+        )
         flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS))
         agent = RunningAgent(bed.node, tmp_path, api, *flags, backend=backend)
         proxy.start()
@@ -171,9 +165,12 @@ def test_take_over_from_ipvs_mode(tmp_path: Path, backend: str) -> None:
 @pytest.mark.parametrize("backend", [*BACKENDS, NFTABLES])
 def test_virtual_servers_without_connections_are_deleted(tmp_path: Path, backend: str) -> None:
     """The IP sets and the interface are deleted with them. Another program's server stays."""
+    programs.require("ipvsadm")
     with Testbed(pods=3, remote_pods=1) as bed, serve_api(bed.node) as api:
         put_services(api, bed)
-        proxy = KubeProxy(bed, api, backend.replace(NFTABLES, "nft"), tmp_path, mode="ipvs")
+        proxy = KubeProxy(
+            bed.node, tmp_path, api, backend=backend.replace(NFTABLES, "nft"), mode="ipvs"
+        )
         proxy.start().stop()
         bed.node.run(["ipvsadm", "--add-service", "--tcp-service", "192.0.2.1:80", "-s", "rr"])
         agent = RunningAgent(bed.node, tmp_path, api, backend=backend).start()
@@ -202,7 +199,7 @@ def test_hand_back_by_way_of_nftables_mode(tmp_path: Path, backend: str, mode: s
     with Testbed(pods=3, remote_pods=1) as bed, serve_api(bed.node) as api:
         bed.serve(protocols=["tcp", "udp"])
         put_services(api, bed)
-        proxy = KubeProxy(bed, api, backend, tmp_path, mode=mode)
+        proxy = KubeProxy(bed.node, tmp_path, api, backend=backend, mode=mode)
         flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS))
         agent, in_nftables_mode = (
             RunningAgent(bed.node, tmp_path, api, *flags, backend=writer)
@@ -236,7 +233,7 @@ def test_hand_back_what_kube_proxy_does_not_know(tmp_path: Path, backend: str) -
         agent = RunningAgent(bed.node, tmp_path, api, *flags, backend=backend).start()
         ours = agent.tables()["nat"]
         agent.stop()
-        proxy = KubeProxy(bed, api, backend, tmp_path)
+        proxy = KubeProxy(bed.node, tmp_path, api, backend=backend)
         proxy.start()
         theirs = agent.tables()["nat"]
         api.delete("Service", "svc-00003")

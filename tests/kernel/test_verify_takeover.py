@@ -1,8 +1,4 @@
-"""The commands verify and plan on a node that kube-proxy manages.
-
-Needs kube-proxy itself, as ``test_takeover`` does; ``tests/unit/inspect/test_checks.py`` has the
-same for written-down states, everywhere.
-"""
+"""The commands verify, plan, explain and top on a node that a real kube-proxy manages."""
 
 from __future__ import annotations
 
@@ -15,17 +11,14 @@ import pytest
 
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.fakes.apiserver import write_kubeconfig
-from tests.kernel import test_takeover
 from tests.kernel.kubeproxy import KubeProxy
-from tests.kernel.running import BACKENDS, ROOT, serve_api, until
+from tests.kernel.running import BACKENDS, ROOT, serve_api
 from tests.kernel.shapes import NODE
 from tests.kernel.test_takeover import NODE_PORT, put_services
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
-
-pytestmark = test_takeover.pytestmark
 
 
 class Node:
@@ -57,14 +50,11 @@ def node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Node]:
     """kube-proxy has synced both families, with its own API server."""
     with Testbed(pods=3, remote_pods=1) as bed, serve_api(bed.node) as api:
         put_services(api, bed)
-        proxy = KubeProxy(bed, api, request.param, tmp_path)
+        proxy = KubeProxy(bed.node, tmp_path, api, backend=request.param)
         proxy.start()
         flags = ["--kubeconfig", str(write_kubeconfig(tmp_path / "kubeconfig", api))]
         flags += ["--node-name", NODE, "--cluster-cidr", ",".join(CLUSTER_CIDRS)]
-        found = Node(bed, flags)
-        # kube-proxy says that it has synced before its canaries are all there.
-        until(lambda: found.onenth("verify")[0] == 0, what=lambda: found.onenth("verify")[1])
-        yield found
+        yield Node(bed, flags)
         proxy.stop()
 
 
