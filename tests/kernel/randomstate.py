@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Sequence
 
-    from agent.testbed.testbed import Pod
+    from agent.testbed.testbed import Pair
 
 SERVICES = 8
 #: Addresses that are no interface's, by family: cluster IPs, load balancers, external ones.
@@ -30,8 +30,8 @@ RANGES = {
 _SOURCES = ("192.168.0.0/24", "10.64.0.0/16", "2001:db8::/64", "fd00:10:64::/48", "172.16.0.0/12")
 
 
-def services(rng: random.Random, pods: Sequence[Pod]) -> list[dict[str, Any]]:
-    """Services of all kinds with their slices, in both families."""
+def services(rng: random.Random, pods: Sequence[Pair]) -> list[dict[str, Any]]:
+    """Services of all kinds with their slices, in both families. ``pods`` are their addresses."""
     found: list[dict[str, Any]] = []
     for number in range(SERVICES):
         name = f"s{number}"
@@ -39,9 +39,9 @@ def services(rng: random.Random, pods: Sequence[Pod]) -> list[dict[str, Any]]:
         for index, family in enumerate(Family):
             endpoints = [
                 shapes.endpoint(
-                    pod.ips[index], rng.choice([NODE, NODE, OTHER_NODE]), ready=rng.random() < 0.8
+                    ips[index], rng.choice([NODE, NODE, OTHER_NODE]), ready=rng.random() < 0.8
                 )
-                for pod in pods
+                for ips in pods
                 if rng.random() < 0.7
             ]
             ports = [{"name": "a", "port": 8080, "protocol": "TCP"}]
@@ -76,6 +76,7 @@ def _service(rng: random.Random, name: str, number: int) -> dict[str, Any]:
         spec["externalTrafficPolicy"] = "Local"
     if rng.random() < 0.3:
         spec["sessionAffinity"] = "ClientIP"
+        spec["sessionAffinityConfig"] = {"clientIP": {"timeoutSeconds": 100 + number}}
     if rng.random() < 0.4:
         spec["externalIPs"] = [f"{RANGES[family][2]}{number + 10}" for family in Family]
     ingress = []

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from agent.testbed.namespaces import Namespace
+    from tests.kernel.shapes import Object
 
 PODS = 3
 #: How often each packet is sent. Selection is random, so a wrong endpoint may not show at once.
@@ -106,6 +107,10 @@ def _kernel(request: pytest.FixtureRequest, network: Testbed) -> Iterator[Kernel
     kernel = Kernel(network, request.param)
     yield kernel
     kernel.clear()
+
+
+def _services(rng: random.Random, bed: Testbed) -> list[Object]:
+    return randomstate.services(rng, [pod.ips for pod in bed.pods])
 
 
 def _targets(rng: random.Random, family: Family) -> list[tuple[str, int, str]]:
@@ -210,7 +215,7 @@ def _fits(expected: Expected, said: str, names: dict[str, str]) -> bool:
 def test_what_happens_is_possible(kernel: Kernel, seed: int) -> None:
     """Every packet ends at an endpoint that the walk gives, masqueraded or not, or refused."""
     rng = random.Random(seed)  # noqa: S311 (a test's)
-    objects = randomstate.services(rng, kernel.bed.pods)
+    objects = _services(rng, kernel.bed)
     kernel.hold(randomstate.rules_of(rng, objects))
 
     assert _check(kernel, rng) > 1000
@@ -221,7 +226,7 @@ def test_rules_of_others_count_as_well(kernel: Kernel, seed: int) -> None:
     """Chains with gotos, returns, marks, port lists and states do what the walk says."""
     rng = random.Random(seed)  # noqa: S311 (a test's)
     addresses = [ip for pod in kernel.bed.pods for ip in pod.ips] + [*CLIENT_IPS, *NODE_IPS]
-    kernel.hold(randomstate.rules_of(rng, randomstate.services(rng, kernel.bed.pods)))
+    kernel.hold(randomstate.rules_of(rng, _services(rng, kernel.bed)))
     for family in Family:
         kernel.add(family, randomstate.foreign(rng, family, addresses))
 
@@ -233,7 +238,7 @@ def test_tables_of_nftables_count_as_well(kernel: Kernel, seed: int) -> None:
     """Random tables beside those of iptables, with chains at all hooks and priorities."""
     rng = random.Random(seed)  # noqa: S311 (a test's)
     addresses = [ip for pod in kernel.bed.pods for ip in pod.ips] + [*CLIENT_IPS, *NODE_IPS]
-    kernel.hold(randomstate.rules_of(rng, randomstate.services(rng, kernel.bed.pods)))
+    kernel.hold(randomstate.rules_of(rng, _services(rng, kernel.bed)))
     for family in Family:
         kernel.bed.node.run(["nft", "-f", "-"], stdin=random_table(rng, family, addresses))
 

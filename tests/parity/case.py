@@ -16,8 +16,10 @@ from agent.state.store import Store
 from tests.fakes.objects import convert
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
+
+    AnyTables = Mapping[str, Mapping[str, Sequence[str]]]
 
 Case = dict[str, Any]
 
@@ -113,7 +115,7 @@ def _tracker_name(case: Case) -> str:
     return name if knows else ""
 
 
-def normalise(tables: Tables) -> Tables:
+def normalise(tables: AnyTables) -> Tables:
     """The same tables with rules sorted where their order has no meaning."""
     return {
         table: {
@@ -131,7 +133,7 @@ def _sorted(rules: Iterable[str]) -> list[str]:
     for rule in rules:
         if rule in tail:
             continue
-        if "-d 127.0.0.0/8 --dport" in rule:  # stays in front of the rule behind it
+        if "-d 127.0.0.0/8 " in rule:  # stays in front of the rule behind it
             held = (rule,)
         else:
             units.append((*held, rule))
@@ -143,16 +145,20 @@ def _sorted(rules: Iterable[str]) -> list[str]:
 def differences(case: Case) -> str:
     """A readable diff between what is expected and what we write; empty if they are equal."""
     _, rules = build(case)
-    expected, ours = normalise(case["expected"]), normalise(rules.tables())
-    if expected == ours:
+    if difference := diff(case["expected"], rules.tables()):
+        return f"case {case['name']}: config {json.dumps(case['config'])}\n{difference}"
+    return ""
+
+
+def diff(kube_proxy: AnyTables, onenth: AnyTables) -> str:
+    """Return a unified diff of the rules. It is empty if only an order without meaning differs."""
+    left, right = normalise(kube_proxy), normalise(onenth)
+    if left == right:
         return ""
-    left, right = _lines(expected), _lines(ours)
-    return "\n".join(
-        [
-            f"case {case['name']}: config {json.dumps(case['config'])}",
-            *difflib.unified_diff(left, right, "kube-proxy", "onenth", lineterm="", n=2),
-        ]
+    lines = difflib.unified_diff(
+        _lines(left), _lines(right), "kube-proxy", "onenth", lineterm="", n=2
     )
+    return "\n".join(lines) or f"different tables: {sorted(left)}, {sorted(right)}"
 
 
 def _lines(tables: Tables) -> list[str]:
