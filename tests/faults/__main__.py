@@ -38,9 +38,6 @@ def main() -> int:
     parser.add_argument("--nftables", action="store_true", help="run the agent in nftables mode")
     parser.add_argument("--broken", default="", help="break the agent in a way of broken.py")
     parser.add_argument("--patience", type=float, default=PATIENCE, help="seconds to be right in")
-    parser.add_argument(
-        "--again", action="store_true", help="play what missed something again; only twice counts"
-    )
     parser.add_argument("--list", action="store_true", help="name all faults, and end")
     parser.add_argument("--worker", type=int, default=-1, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -67,7 +64,7 @@ def _all(options: argparse.Namespace) -> int:
     for number in range(jobs):
         arguments = ["--seed", str(options.seed), "--runs", str(options.runs)]
         arguments += ["--jobs", str(jobs), "--worker", str(number)]
-        arguments += ["--patience", str(options.patience), *["--again"] * options.again]
+        arguments += ["--patience", str(options.patience)]
         arguments += ["--nftables"] * options.nftables
         arguments += ["--only", options.only, "--broken", options.broken]
         apart = ["unshare", "--mount", "--propagation", "private"]
@@ -101,9 +98,6 @@ def _worker(options: argparse.Namespace) -> int:
             schedule = draw(options.seed + number, FAULTS, options.only, nftables=options.nftables)
             result = play(stage, schedule, FAULTS, options.broken, options.patience)
             _tell(result)
-            if result.missed and options.again:
-                result = play(stage, schedule, FAULTS, options.broken, options.patience)
-                _tell(result)
             missed += bool(result.missed)
             if missed >= _ENOUGH:
                 break
