@@ -27,7 +27,7 @@ def _killed(run: Run, rng: random.Random) -> Iterator[None]:
         run.agent.stop(signal.SIGKILL)
         run.agent.launch()
         time.sleep(rng.choice([0.0, rng.uniform(0.0, 1.5)]))
-    run.started()
+    run.agent.wait_ready()
     yield
 
 
@@ -35,8 +35,7 @@ def _away(run: Run, rng: random.Random) -> Iterator[None]:
     """Stop the agent while the cluster changes."""
     run.agent.stop(rng.choice([signal.SIGKILL, signal.SIGTERM]))
     yield
-    run.agent.launch()
-    run.started()
+    run.agent.start()
 
 
 def _frozen(run: Run, _rng: random.Random) -> Iterator[None]:
@@ -50,8 +49,7 @@ def _read_only_sysctls(run: Run, _rng: random.Random) -> Iterator[None]:
     """Restart the agent with a read-only /proc/sys."""
     run.agent.stop()
     with run.stage.tools.read_only_sysctls():
-        run.agent.launch()
-        run.started()
+        run.agent.start()
     yield
 
 
@@ -80,8 +78,7 @@ def _disk_full(run: Run, rng: random.Random) -> Iterator[None]:
             file.write(b"x")
     if rng.random() < 0.5:  # started by a supervisor whose disk is full
         run.agent.stop()
-        run.agent.launch()
-        run.started()
+        run.agent.start()
     yield
     filler.unlink()
 

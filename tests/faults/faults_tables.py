@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from agent.state.model import Family
     from tests.faults.run import Run
     from tests.faults.schedule import ChangeType
+    from tests.kernel.running import Tables
 
 _BUILT_IN = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 #: Log events that indicate a repair. A scheduled full sync may repair the drift before an audit.
@@ -52,41 +53,53 @@ def _some(run: Run, rng: random.Random) -> list[Family]:
     return rng.sample(run.families, rng.randint(1, len(run.families)))
 
 
+@contextlib.contextmanager
+def _snapshot(run: Run, family: Family) -> Iterator[Tables]:
+    """Yield the tables to a block that changes them. The block may fail if the agent was faster."""
+    tables = run.held(family)
+    try:
+        yield tables
+    except NamespaceError:
+        if run.held(family) == tables:
+            raise
+
+
 def _delete_rules(run: Run, rng: random.Random) -> Iterator[None]:
     """Delete a few of the agent's rules at random."""
-    for family in _some(run, rng):
-        for table, chain, number in _positions(run, rng, family):
+    for family in _some(run, rng) * rng.randint(1, 4):
+        with _snapshot(run, family) as tables:
+            table, chain, number = rng.choice(_positions(tables))
             run.iptables("-t", table, "-D", chain, str(number), family=family)
     yield
 
 
-def _positions(run: Run, rng: random.Random, family: Family) -> list[tuple[str, str, int]]:
-    """Return random positions of the agent's rules, in descending order."""
-    positions = [
+def _positions(tables: Tables) -> list[tuple[str, str, int]]:
+    """Return table, chain and number of each of the agent's rules."""
+    return [
         (table, chain, number)
-        for table, chains in run.held(family).items()
+        for table, chains in tables.items()
         for chain, rules in chains.items()
         for number, rule in enumerate(rules, 1)
         if FOREIGN not in rule and FOREIGN not in chain
     ]
-    return sorted(rng.sample(positions, min(len(positions), rng.randint(1, 4))), reverse=True)
 
 
 def _insert_rules(run: Run, rng: random.Random) -> Iterator[None]:
     """Insert foreign rules into the agent's chains."""
-    for family in _some(run, rng):
-        for table, chain, number in _positions(run, rng, family):
+    rule = ("-m", "comment", "--comment", "intruder", "-j", "RETURN")
+    for family in _some(run, rng) * rng.randint(1, 4):
+        with _snapshot(run, family) as tables:
+            table, chain, number = rng.choice(_positions(tables))
             if chain not in _BUILT_IN:
-                rule = ("-m", "comment", "--comment", "intruder", "-j", "RETURN")
                 run.iptables("-t", table, "-I", chain, str(number), *rule, family=family)
     yield
 
 
 def _rename(run: Run, rng: random.Random) -> Iterator[None]:
     """Rename chains. Existing jumps follow the new names."""
-    for family in _some(run, rng):
-        chains = [c for c in run.held(family)["nat"] if c.startswith("KUBE-")]
-        for chain in rng.sample(sorted(chains), rng.randint(1, 3)):
+    for family in _some(run, rng) * rng.randint(1, 3):
+        with _snapshot(run, family) as tables:
+            chain = rng.choice(sorted(name for name in tables["nat"] if name.startswith("KUBE-")))
             name = f"{FOREIGN}-{rng.randrange(1 << 30)}"
             run.iptables("-t", "nat", "-E", chain, name, family=family)
     yield
@@ -100,17 +113,16 @@ def _remove_renamed(run: Run, family: Family) -> None:
 
     The jumps are in built-in chains, or in stale chains that the agent deletes later.
     """
-    nat = run.held(family)["nat"]
-    named = [chain for chain in nat if chain.startswith(f"{FOREIGN}-")]
-    jumps = [
-        f"-D {chain} {rule}"
-        for chain, rules in nat.items()
-        for rule in rules
-        if f"-j {FOREIGN}-" in rule and chain not in named
-    ]
-    lines = [f":{chain} - [0:0]" for chain in named] + [f"-X {chain}" for chain in named]
-    if named:
-        run.restore(family, "\n".join(["*nat", *jumps, *lines, "COMMIT", ""]), "--noflush")
+    while named := [chain for chain in run.held(family)["nat"] if chain.startswith(f"{FOREIGN}-")]:
+        with _snapshot(run, family) as tables:
+            jumps = [
+                f"-D {chain} {rule}"
+                for chain, rules in tables["nat"].items()
+                for rule in rules
+                if f"-j {FOREIGN}-" in rule and chain not in named
+            ]
+            lines = [f":{chain} - [0:0]" for chain in named] + [f"-X {chain}" for chain in named]
+            run.restore(family, "\n".join(["*nat", *jumps, *lines, "COMMIT", ""]), "--noflush")
 
 
 def _reload(run: Run, rng: random.Random) -> Iterator[None]:

@@ -176,8 +176,7 @@ def _restart(run: Run, *, counters: bool, without: str = "") -> None:
     for family, chain, number in reversed(places):
         run.iptables("-t", "nat", "-D", chain, str(number), family=family)
     run.counters = counters
-    run.agent.launch()
-    run.started()
+    run.agent.start()
 
 
 def _locked(seconds: float) -> ChangeType:

@@ -23,7 +23,7 @@ from tests.faults.oracle import FOREIGN, LEFT_OVER, Settings, clean, differences
 from tests.faults.schedule import Breaks
 from tests.faults.traffic import INTERVAL
 from tests.kernel import shapes
-from tests.kernel.running import NFTABLES, RunningAgent, iptables, serve_api, tables
+from tests.kernel.running import DEADLINE, NFTABLES, RunningAgent, iptables, serve_api, tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 #: Seconds between two audits.
 PERIOD = 1
 #: Seconds that the agent has to recover.
-PATIENCE = 30.0
+PATIENCE = DEADLINE
 TOKEN = "a-token"  # noqa: S105  of the fake API server
 _BOOKMARKS = 0.5
 _FAMILIES = (Family.V4, Family.V6)
@@ -240,10 +240,6 @@ class Run:
         for kind, name in gone:
             self.api.delete(kind, name)
         self.api.put(*put)
-
-    def started(self) -> None:
-        """Wait until the restarted agent is ready."""
-        self.agent.wait_ready(self._patience)
 
     # Judging -----------------------------------------------------------------------------
 
