@@ -77,7 +77,7 @@ class Namespace:
         return self.call(lambda: subprocess.Popen(list(argv), **options))
 
     def run(
-        self, argv: Sequence[str], *, stdin: str = "", timeout: float = 30.0, check: bool = True
+        self, argv: Sequence[str], *, stdin: str = "", timeout: float = 120.0, check: bool = True
     ) -> subprocess.CompletedProcess[str]:
         """Run a command inside and return its output.
 

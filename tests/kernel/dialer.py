@@ -49,7 +49,7 @@ class Call:
 def dial(namespace: Namespace, calls: Mapping[str, Call]) -> dict[str, str]:
     """Try all calls at once; returns the outcome of each."""
     asked = {name: dataclasses.asdict(call) for name, call in calls.items()}
-    answered = namespace.run([sys.executable, __file__], stdin=json.dumps(asked), timeout=240)
+    answered = namespace.run([sys.executable, __file__], stdin=json.dumps(asked))
     return dict(json.loads(answered.stdout))
 
 

@@ -356,7 +356,7 @@ def iptables(namespace: Namespace, backend: str, *argv: str, family: str = "IPv4
     name = f"{program}-save" if argv[0] == "save" else program
     rest = argv[1:] if argv[0] == "save" else argv
     command = [f"xtables-{backend}-multi", name, *wait, *rest]
-    return namespace.run(command, timeout=120.0).stdout  # another namespace may be in its way
+    return namespace.run(command).stdout
 
 
 def tables(namespace: Namespace, backend: str, family: str = "IPv4") -> Tables:
@@ -428,4 +428,4 @@ def add_flows(
         f" --reply-port-dst {source}\n"
         for client, source in ((f"172.16.0.{i // 10_000}", 1024 + i % 10_000) for i in range(count))
     ]
-    namespace.run(["conntrack", "-R", "/dev/stdin"], stdin="".join(lines), timeout=60.0)
+    namespace.run(["conntrack", "-R", "/dev/stdin"], stdin="".join(lines))

@@ -83,7 +83,6 @@ class Node:
         found = self.namespace.run(
             ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", *argv],
             check=False,
-            timeout=60,
         )
         assert found.returncode == status, found.stderr + found.stdout
         return found

@@ -32,7 +32,7 @@ class Node:
         """Exit status and output."""
         command = ["env", f"PYTHONPATH={ROOT}", sys.executable]
         command += ["-m", "agent", *argv, *(self._settings if settings else []), "-o", "json"]
-        done = self.bed.node.run(command, check=False, timeout=60)
+        done = self.bed.node.run(command, check=False)
         assert done.returncode in {0, 1}, done.stderr
         return done.returncode, json.loads(done.stdout)
 
