@@ -6,11 +6,13 @@ import os
 import subprocess
 from typing import TYPE_CHECKING, Any
 
+import pytest
 import yaml
 
 from agent.testbed.testbed import CLUSTER_CIDRS
 from tests import programs
 from tests.fakes.apiserver import FakeAPIServer, write_kubeconfig
+from tests.given import given
 from tests.kernel.running import DEADLINE, KUBE_PROXY, RunningAgent, until
 from tests.kernel.shapes import FAMILIES, NODE
 
@@ -20,6 +22,10 @@ if TYPE_CHECKING:
 
     from agent.testbed.namespaces import Namespace
 
+#: Marks the variants of a test with kube-proxy that take too long for every ``make test``.
+only_with_all_states = pytest.mark.skipif(
+    not given("ONENTH_ALL_STATES"), reason="runs with ONENTH_ALL_STATES=1, as in CI"
+)
 #: Settings that all tests use.
 _SETTINGS: dict[str, Any] = {
     "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",

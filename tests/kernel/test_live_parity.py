@@ -4,7 +4,7 @@ Each has a node of its own. Both get the same configuration file and the same ob
 after the other, so partial syncs are compared as well. The output of iptables-save is compared as
 text. The states are the objects of ``tests/parity/recorded``, and random dual-stack Services.
 
-Each configuration gets 10 states, or 50 with ONENTH_ALL_STATES=1.
+Two configurations get 10 states each. With ONENTH_ALL_STATES=1, all five get 50 states each.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import pytest
 from agent.cluster.objects import LABEL_HEADLESS, LABEL_SERVICE_NAME, LABEL_ZONE
 from tests.given import given
 from tests.kernel import randomstate, shapes
-from tests.kernel.kubeproxy import KubeProxy
+from tests.kernel.kubeproxy import KubeProxy, only_with_all_states
 from tests.kernel.running import HOST_IPS, Host, RunningAgent, Tables
 from tests.kernel.smallcluster import Marker
 from tests.parity.case import diff, load_cases
@@ -58,6 +58,7 @@ CONFIGURATIONS: dict[str, tuple[str, dict[str, Any]]] = {
         },
     ),
 }
+EVERYDAY = ("defaults", "bridge")
 #: The node of the recorded states.
 RECORDED_NODE = "node-a"
 NODE = shapes.node(
@@ -181,7 +182,13 @@ def policies_with_local_endpoints(tables: Tables) -> set[str]:
 
 
 @pytest.mark.usefixtures("counters")
-@pytest.mark.parametrize("configuration", CONFIGURATIONS)
+@pytest.mark.parametrize(
+    "configuration",
+    [
+        name if name in EVERYDAY else pytest.param(name, marks=only_with_all_states)
+        for name in CONFIGURATIONS
+    ],
+)
 def test_onenth_writes_the_same_rules_as_a_running_kube_proxy(
     make_namespace: Callable[[], Namespace], tmp_path: Path, configuration: str
 ) -> None:

@@ -15,7 +15,7 @@ from tests.fakes.objects import cluster as crowd
 from tests.kernel import shapes
 from tests.kernel.connections import no_connection_fails
 from tests.kernel.dialer import Call, dial
-from tests.kernel.kubeproxy import KubeProxy
+from tests.kernel.kubeproxy import KubeProxy, only_with_all_states
 from tests.kernel.running import (
     BACKENDS,
     NFTABLES,
@@ -75,8 +75,15 @@ def meaning(found: Tables) -> dict[str, list[str]]:
     return shown
 
 
-@pytest.mark.parametrize("crowded", [False, True], ids=["few", "many"])
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize(
+    ("backend", "crowded"),
+    [
+        pytest.param("nft", False, id="nft-few"),
+        pytest.param("nft", True, id="nft-many", marks=only_with_all_states),
+        pytest.param("legacy", False, id="legacy-few", marks=only_with_all_states),
+        pytest.param("legacy", True, id="legacy-many", marks=only_with_all_states),
+    ],
+)
 def test_take_over_and_hand_back(tmp_path: Path, backend: str, *, crowded: bool) -> None:
     """No established connection breaks and no new one fails, there and back.
 
@@ -118,7 +125,9 @@ def test_take_over_and_hand_back(tmp_path: Path, backend: str, *, crowded: bool)
         assert again[family] == kube_proxy[family]
 
 
-@pytest.mark.parametrize("backend", [*BACKENDS, NFTABLES])
+@pytest.mark.parametrize(
+    "backend", [NFTABLES, *(pytest.param(name, marks=only_with_all_states) for name in BACKENDS)]
+)
 def test_take_over_from_nftables_mode(tmp_path: Path, backend: str) -> None:
     """No connection fails, and kube-proxy's tables are deleted after the first sync."""
     with Testbed(pods=3, remote_pods=1) as bed, serve_api(bed.node) as api:
@@ -186,8 +195,8 @@ def test_virtual_servers_without_connections_are_deleted(tmp_path: Path, backend
     ("backend", "mode"),
     [
         ("nft", "nftables"),
-        ("legacy", "nftables"),
-        ("legacy", "iptables"),
+        pytest.param("legacy", "nftables", marks=only_with_all_states),
+        pytest.param("legacy", "iptables", marks=only_with_all_states),
         pytest.param("nft", "ipvs", marks=needs_ipvs),
     ],
 )
@@ -221,7 +230,7 @@ def test_hand_back_by_way_of_nftables_mode(tmp_path: Path, backend: str, mode: s
     assert ("table ip kube-proxy" in remaining) is (mode == "nftables")
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", [pytest.param("nft", marks=only_with_all_states), "legacy"])
 def test_hand_back_what_kube_proxy_does_not_know(tmp_path: Path, backend: str) -> None:
     """kube-proxy gets rid of the branches of a tree, so it can delete the chains behind them.
 

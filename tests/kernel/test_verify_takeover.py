@@ -11,8 +11,8 @@ import pytest
 
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.fakes.apiserver import write_kubeconfig
-from tests.kernel.kubeproxy import KubeProxy
-from tests.kernel.running import BACKENDS, ROOT, serve_api
+from tests.kernel.kubeproxy import KubeProxy, only_with_all_states
+from tests.kernel.running import ROOT, serve_api
 from tests.kernel.shapes import NODE
 from tests.kernel.test_takeover import NODE_PORT, put_services
 
@@ -45,7 +45,7 @@ class Node:
         return outcomes
 
 
-@pytest.fixture(params=BACKENDS)
+@pytest.fixture(params=["nft", pytest.param("legacy", marks=only_with_all_states)])
 def node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Node]:
     """kube-proxy has synced both families, with its own API server."""
     with Testbed(pods=3, remote_pods=1) as bed, serve_api(bed.node) as api:
@@ -69,6 +69,7 @@ def test_a_plan_for_kube_proxys_node_has_no_changes(node: Node) -> None:
     assert node.onenth("verify", settings=False)[0] == 0
 
 
+@only_with_all_states
 def test_every_target_and_sender_is_explained_there(node: Node) -> None:
     """By Service, address and number; thirds of a third, a refusal, source ranges, and why."""
     pods = {f"{pod.ips[0]}:8080" for pod in node.bed.pods}
