@@ -9,11 +9,12 @@ import msgspec
 from agent.cli.actual_state import InspectionError, TableSelection
 from agent.inspect.kernel_settings import KernelQueries
 from agent.inspect.packet import Host
+from agent.kernel.bulk_routes import interfaces_towards_many
 from agent.kernel.errors import KernelError
 from agent.kernel.interface_addresses import list_addresses
 from agent.kernel.kernel_queries import THIS_KERNEL
 from agent.kernel.leftovers import IptablesLeftovers, KernelLeftovers
-from agent.kernel.routes import interface_towards, source_towards
+from agent.kernel.routes import source_towards
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET, TCP_BE_LIBERAL, is_settable, read_int
 from agent.sync.takeover import LeftoverError
@@ -73,14 +74,15 @@ def this_node(options: TableSelection) -> NodeFacts:
     except KernelError as error:
         raise InspectionError(str(error)) from error
     liberal = read_int(TCP_BE_LIBERAL)
+    kernel = msgspec.structs.replace(THIS_KERNEL, routes=interfaces_towards_many)
     return NodeFacts(
-        Host(_without_prefixes(cidrs), interface_towards, source_towards),
+        Host(_without_prefixes(cidrs), kernel.route, source_towards),
         cidrs,
         None if liberal is None else bool(liberal),
         # A container without privileges cannot set it, and its agent writes rules without it.
         is_settable(ROUTE_LOCALNET, 1),
         live=True,
-        kernel=THIS_KERNEL,
+        kernel=kernel,
     )
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 #: Seconds between two checks, and until a changed result is checked again.
 _PERIOD, _CONFIRMATION = 30.0, 2.0
-#: Endpoints to check on this node, and on other nodes. The kernel needs 0.4 ms for each.
+#: Endpoints to check on this node, and on other nodes. Each takes about 2 ms.
 _MOST = 10
 _MOST_SERVICES = 100
 

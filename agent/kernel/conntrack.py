@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.kernel.errors import NetlinkError, UnsupportedError
+from agent.kernel.errors import NetlinkError, UnsupportedError, error_for
 from agent.kernel.netlink import (
     ATTRIBUTES,
     FAMILIES,
@@ -31,7 +31,6 @@ from agent.kernel.netlink import (
     PROTOCOLS,
     Channel,
     attribute,
-    error_for,
     messages,
     values,
 )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 from typing import TYPE_CHECKING
 
 from agent.sync.kernel_interface import ReadError
@@ -15,6 +17,7 @@ REMEDY = (
     "run as root, or in a container with the capability NET_ADMIN (and NET_RAW for the legacy"
     " backend)"
 )
+_UNSUPPORTED = {errno.EOPNOTSUPP, errno.EPROTONOSUPPORT, errno.EAFNOSUPPORT, errno.ENOSYS}
 
 
 class KernelError(Exception):
@@ -55,6 +58,16 @@ class UnsupportedError(NetlinkError):
 
 class DumpInterruptedError(NetlinkError):
     """A table changed while it was read, so some of its entries may be missing."""
+
+
+def error_for(action: str, number: int) -> KernelError:
+    """Return the exception for an error number of the kernel."""
+    text = f"{action}: {os.strerror(number)}"
+    if number in {errno.EPERM, errno.EACCES}:
+        return PrivilegeError(f"{text}; {REMEDY}")
+    if number in _UNSUPPORTED:
+        return UnsupportedError(f"{text}; this kernel does not support it", number)
+    return NetlinkError(text, number)
 
 
 @contextlib.contextmanager

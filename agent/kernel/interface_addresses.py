@@ -5,18 +5,29 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import socket
-import sys
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pyroute2 import IPRoute, NetlinkError
+from pyroute2.netlink import NETLINK_ROUTE, nlmsg
+from pyroute2.netlink.nlsocket import NetlinkSocket
+from pyroute2.netlink.rtnl import RTM_GETADDR, RTM_GETLINK, RTM_NEWADDR, RTM_NEWLINK
+from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
+from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
 from agent.kernel.errors import KernelError
-from agent.kernel.netlink import ATTRIBUTES, Channel, attribute, messages, values
+from agent.kernel.pyroute2_query import query
 
-_GET_LINK, _GET_ADDRESS, _GET_NAMESPACE = 18, 22, 90
-_NAMESPACE_ID, _PROCESS = 1, 2
-#: The rest of ``struct ifinfomsg`` and ``struct ifaddrmsg``: any interface.
-_ANY_LINK, _ANY_ADDRESS = bytes(12), bytes(4)
-_BRIDGE, _NAMESPACE = 10, 37
-_ADDRESS, _LOCAL, _TARGET_NAMESPACE = 1, 2, 10
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+class _NamespaceAddresses(nlmsg):
+    """A request for the addresses of another namespace. pyroute2 declares its ID as a string."""
+
+    fields = ifaddrmsg.fields
+    nla_map = ((10, "IFA_TARGET_NETNSID", "int32"),)
 
 
 def list_addresses() -> tuple[str, ...]:
@@ -25,8 +36,8 @@ def list_addresses() -> tuple[str, ...]:
     Raises:
         NetlinkError: the kernel did not list them.
     """
-    with Channel(socket.NETLINK_ROUTE) as channel:
-        return tuple(sorted(_read_addresses(channel)))
+    cidrs = query("listing addresses", IPRoute, lambda sock: _cidrs(sock.get_addr()))
+    return tuple(sorted(cidrs))
 
 
 def pod_networks(bridge: str) -> set[str]:
@@ -35,51 +46,71 @@ def pod_networks(bridge: str) -> set[str]:
     The kernel lists the addresses in the network namespace at the other end of each veth pair.
     An address appears again with the prefix of a route without a gateway that contains it.
     """
-    cidrs: set[str] = set()
     try:
-        index = socket.if_nametoindex(bridge).to_bytes(4, sys.byteorder)
-        with Channel(socket.NETLINK_ROUTE) as channel:
-            data = channel.dump_whole("listing links", 0, _GET_LINK, _ANY_LINK)
-            ports = [values(message, ATTRIBUTES + len(_ANY_LINK)) for message in messages(data)]
-        with Channel(socket.NETLINK_ROUTE, strict=True) as channel:
-            pods = {p[_NAMESPACE] for p in ports if p.get(_BRIDGE) == index and _NAMESPACE in p}
-            routes = _direct_routes(channel) if pods else {}
-            for pod in pods:
-                for cidr in _read_addresses(channel, attribute(_TARGET_NAMESPACE, pod)):
-                    ip = ipaddress.ip_interface(cidr).ip
-                    direct = (route for route in routes.get(pod, ()) if ip in route)
-                    cidrs |= {cidr, *(f"{ip}/{route.prefixlen}" for route in direct)}
+        read = partial(_read_pod_networks, bridge=socket.if_nametoindex(bridge))
+        return query("listing addresses of pods", _open_filtering_socket, read)
     except (KernelError, OSError):
         return set()
+
+
+def _open_filtering_socket() -> NetlinkSocket:
+    """Open a socket for requests with filters for the kernel, which ``IPRoute`` does not send."""
+    sock = NetlinkSocket(family=NETLINK_ROUTE, strict_check=True)
+    sock.register_policy({RTM_NEWLINK: ifinfmsg, RTM_NEWADDR: ifaddrmsg})
+    return sock
+
+
+def _read_pod_networks(sock: NetlinkSocket, bridge: int) -> set[str]:
+    cidrs: set[str] = set()
+    pods = _namespaces_on(sock, bridge)
+    routes = query("looking up namespaces", IPRoute, _direct_routes) if pods else {}
+    for pod in pods:
+        request = _NamespaceAddresses()
+        request["attrs"] = [("IFA_TARGET_NETNSID", pod)]
+        for cidr in _cidrs(sock.nlm_request(request, RTM_GETADDR)):
+            ip = ipaddress.ip_interface(cidr).ip
+            direct = (route for route in routes.get(pod, ()) if ip in route)
+            cidrs |= {cidr, *(f"{ip}/{route.prefixlen}" for route in direct)}
     return cidrs
 
 
-def _direct_routes(channel: Channel) -> dict[bytes, list[ipaddress.IPv4Network]]:
+def _namespaces_on(sock: NetlinkSocket, bridge: int) -> set[int]:
+    """Return the IDs of the network namespaces at the other ends of a bridge's ports."""
+    request = ifinfmsg()
+    request["attrs"] = [("IFLA_MASTER", bridge)]
+    ports = sock.nlm_request(request, RTM_GETLINK)
+    return {port.get_attr("IFLA_LINK_NETNSID") for port in ports} - {None}
+
+
+def _direct_routes(sock: IPRoute) -> dict[int, list[ipaddress.IPv4Network]]:
     """Return IPv4 routes without a gateway, by the network namespaces of visible processes."""
-    routes: dict[bytes, list[ipaddress.IPv4Network]] = {}
-    for process in Path("/proc").glob("[0-9]*"):
-        pid = attribute(_PROCESS, int(process.name).to_bytes(4, sys.byteorder))
-        with contextlib.suppress(KernelError, OSError):  # the process has exited
-            (answer,) = channel.request("looking up a namespace", 0, _GET_NAMESPACE, pid)
-            if (namespace := values(answer)[_NAMESPACE_ID]) not in routes:
-                rows = map(bytes.split, (process / "net/route").read_bytes().splitlines()[1:])
-                routes[namespace] = [
-                    ipaddress.IPv4Network((socket.ntohl(int(to, 16)), int(mask, 16).bit_count()))
-                    for _, to, gateway, _, _, _, _, mask, *_ in rows
-                    if not int(gateway, 16)
-                ]
+    routes: dict[int, list[ipaddress.IPv4Network]] = {}
+    for process in _one_process_per_namespace():
+        with contextlib.suppress(NetlinkError, OSError):  # the process has exited
+            namespace = sock.get_netnsid(pid=int(process.name))["nsid"]
+            rows = map(bytes.split, (process / "net/route").read_bytes().splitlines()[1:])
+            routes[namespace] = [
+                ipaddress.IPv4Network((socket.ntohl(int(to, 16)), int(mask, 16).bit_count()))
+                for _, to, gateway, _, _, _, _, mask, *_ in rows
+                if not int(gateway, 16)
+            ]
     return routes
 
 
-def _read_addresses(channel: Channel, namespace: bytes = b"") -> set[str]:
-    """Return the addresses of a network namespace; by default, of the channel's own."""
-    data = channel.dump_whole("listing addresses", 0, _GET_ADDRESS, _ANY_ADDRESS + namespace)
+def _one_process_per_namespace() -> Iterable[Path]:
+    """Return folders in /proc. Unlike ``ns/net``, ``net/route`` needs no right to trace them."""
+    processes: dict[int, Path] = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # the process has exited
+            processes.setdefault((process / "net/route").stat().st_ino, process)
+    return processes.values()
+
+
+def _cidrs(messages: Iterable[Any]) -> set[str]:
     cidrs = set()
-    for message in messages(data):
-        family, length = message[ATTRIBUTES - 4 : ATTRIBUTES - 2]
-        attributes = values(message, ATTRIBUTES + len(_ANY_ADDRESS))
-        # On a point-to-point link IFA_ADDRESS is the peer's, and IFA_LOCAL this node's.
-        address = attributes.get(_LOCAL) or attributes.get(_ADDRESS)
-        if address and family in {socket.AF_INET, socket.AF_INET6}:
-            cidrs.add(f"{socket.inet_ntop(family, address)}/{length}")
+    for message in messages:
+        if message["family"] in {socket.AF_INET, socket.AF_INET6}:
+            # On a point-to-point link IFA_ADDRESS is the peer's, and IFA_LOCAL this node's.
+            address = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
+            cidrs.add(f"{address}/{message['prefixlen']}")
     return cidrs

@@ -20,6 +20,10 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
+from pyroute2 import IPVS, IPRoute, IPSet, IPVSService
+from pyroute2 import NetlinkError as PyrouteError
+from pyroute2.netlink.nfnetlink.ipset import IPSET_FLAG_LIST_SETNAME
+
 from agent import logs
 from agent.iptables.save_parser import parse_save
 from agent.iptables.tokenizer import ParseError
@@ -27,8 +31,9 @@ from agent.kernel import nftables_netlink
 from agent.kernel.backend_choice import Backend, Tool, available_tools, holds_services
 from agent.kernel.errors import KernelError, NetlinkError
 from agent.kernel.iptables import Iptables
-from agent.kernel.netlink import FAMILIES, Channel, attribute, messages, string, values
+from agent.kernel.netlink import FAMILIES
 from agent.kernel.nftables_netlink import has_table
+from agent.kernel.pyroute2_query import as_text, query
 from agent.kernel.subprocess_runner import Runner
 from agent.kernel.subprocess_runner import find as find_program
 from agent.kernel.sysctl import NODE_PORTS
@@ -53,13 +58,8 @@ _SETS = (
     "HEALTH-CHECK",
     "IPVS-IPS",
 )
-#: linux/netfilter/ipset/ip_set.h
-_IPSET = 6 << 8
-_DESTROY_SET, _LIST_SETS = _IPSET | 3, _IPSET | 7
+#: IPSET_ERR_BUSY (linux/netfilter/ipset/ip_set.h).
 _SET_IN_USE = 4100
-_PROTOCOL, _SET_NAME, _FLAGS = 1, 2, 6
-_PROTOCOL_VERSION = attribute(_PROTOCOL, b"\x06")
-_NAMES_ONLY = attribute(_FLAGS, (1 << 1).to_bytes(4, "big"))
 #: Any request for sets loads this module.
 _IPSET_MODULE = Path("/sys/module/ip_set")
 #: The attributes that identify a virtual server (linux/ip_vs.h).
@@ -150,9 +150,6 @@ class KernelLeftovers(NftablesTables):
 
     def _remove_virtual_servers(self) -> None:
         """Delete the family's virtual servers, and the interface if the other family has none."""
-        from pyroute2 import IPRoute  # noqa: PLC0415  takes 10 MB, and few nodes need it
-        from pyroute2.netlink.exceptions import NetlinkError as PyrouteError  # noqa: PLC0415
-
         try:
             with IPRoute() as route:
                 (index,) = route.link_lookup(ifname=_INTERFACE)
@@ -216,18 +213,18 @@ def _ip_sets(family: Family) -> list[str]:
     if not _IPSET_MODULE.exists():
         return []
     prefix = "KUBE-" if family is Family.V4 else "KUBE-6-"
-    with Channel() as channel:
-        body = _PROTOCOL_VERSION + _NAMES_ONLY
-        data = channel.dump_whole("listing IP sets", socket.AF_INET, _LIST_SETS, body)
-    names = [values(message)[_SET_NAME].rstrip(b"\0").decode() for message in messages(data)]
+    names = query("listing IP sets", IPSet, _set_names)
     return [name for name in names if name.startswith(tuple(prefix + suffix for suffix in _SETS))]
 
 
+def _set_names(sock: IPSet) -> list[str]:
+    sets = sock.list(flags=IPSET_FLAG_LIST_SETNAME)  # without their entries
+    return [as_text(message.get_attr("IPSET_ATTR_SETNAME")) for message in sets]
+
+
 def _destroy_set(name: str) -> None:
-    body = _PROTOCOL_VERSION + string(_SET_NAME, name)
     try:
-        with Channel() as channel:
-            channel.request(f"deleting IP set {name}", socket.AF_INET, _DESTROY_SET, body)
+        query(f"deleting IP set {name}", IPSet, lambda sock: sock.destroy(name))
     except NetlinkError as error:
         if error.number != _SET_IN_USE:
             raise
@@ -256,9 +253,6 @@ def _destination(line: str) -> tuple[str, int]:
 
 def delete_virtual_servers(family: int, addresses: Container[str]) -> int:
     """Delete kube-proxy's virtual servers of a family; return the number of the other family's."""
-    from pyroute2 import IPVS, IPVSService  # noqa: PLC0415
-    from pyroute2.netlink.exceptions import NetlinkError as PyrouteError  # noqa: PLC0415
-
     other_family = 0
     try:
         ipvs = IPVS()

@@ -1,4 +1,4 @@
-"""A netlink socket for requests to netfilter, and the attributes in its messages.
+"""A netlink socket for large tables and frequent requests, and the attributes in its messages.
 
 The kernel sends the next part of a table only when the last one has been read, so a table never
 has to fit into memory, and the caller decodes only what it needs. docs/contributing/decisions/005
@@ -10,20 +10,12 @@ Requests go to the network namespace of the thread that opened the socket.
 from __future__ import annotations
 
 import errno
-import os
 import socket
 import struct
 import sys
 from typing import TYPE_CHECKING, Self
 
-from agent.kernel.errors import (
-    REMEDY,
-    DumpInterruptedError,
-    KernelError,
-    NetlinkError,
-    PrivilegeError,
-    UnsupportedError,
-)
+from agent.kernel.errors import DumpInterruptedError, NetlinkError, UnsupportedError, error_for
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -34,9 +26,7 @@ FAMILIES = {Family.V4: socket.AF_INET, Family.V6: socket.AF_INET6}
 #: Protocols that Services have, by IP's numbers (IANA).
 PROTOCOLS = {6: "tcp", 17: "udp", 132: "sctp"}
 _NETFILTER = 12
-_SOL_NETLINK, _STRICT_CHECK = 270, 12
 _REQUEST, _ACK, _DUMP, _INTERRUPTED = 0x01, 0x04, 0x300, 0x10
-FLAG_EXCL, FLAG_CREATE = 0x200, 0x400
 _ERROR, _DONE = 2, 3
 #: Length, type, flags, sequence number and port.
 _HEADER = struct.Struct("=IHHII")
@@ -54,8 +44,7 @@ _TYPE_MASK, NESTED = 0x3FFF, 0x8000
 _BUFFER = 1 << 16
 #: Ten seconds, as the kernel takes them (``struct timeval``).
 _TIMEOUT = struct.pack("@ll", 10, 0)
-_UNSUPPORTED = {errno.EOPNOTSUPP, errno.EPROTONOSUPPORT, errno.EAFNOSUPPORT, errno.ENOSYS}
-_DUMP_ATTEMPTS = 20
+DUMP_ATTEMPTS = 20
 
 
 class Channel:
@@ -63,11 +52,10 @@ class Channel:
 
     Every method raises PrivilegeError if the process lacks a capability, UnsupportedError if the
     kernel lacks the subsystem, and NetlinkError if the kernel rejects a request for another reason
-    or does not answer. ``action`` begins the text of these errors. With ``strict``, the kernel
-    applies the filters in a request for a dump.
+    or does not answer. ``action`` begins the text of these errors.
     """
 
-    def __init__(self, protocol: int = _NETFILTER, *, strict: bool = False) -> None:
+    def __init__(self, protocol: int = _NETFILTER) -> None:
         try:
             self._socket = socket.socket(
                 socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol
@@ -80,8 +68,6 @@ class Channel:
             ) from error
         # Not settimeout(), which asks the kernel once more for each message.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEOUT)
-        if strict:
-            self._socket.setsockopt(_SOL_NETLINK, _STRICT_CHECK, 1)
         self._socket.connect((0, 0))  # only the kernel can answer
 
     def __enter__(self) -> Self:
@@ -90,14 +76,12 @@ class Channel:
     def __exit__(self, *_: object) -> None:
         self._socket.close()
 
-    def request(
-        self, action: str, family: int, kind: int, body: bytes = b"", flags: int = 0
-    ) -> list[bytes]:
+    def request(self, action: str, family: int, kind: int, body: bytes = b"") -> list[bytes]:
         """Send a request with encoded attributes and return the messages that answer it.
 
         ``kind`` is the message type, with the subsystem in the upper byte.
         """
-        self._send(action, _message(family, kind, _REQUEST | _ACK | flags, body))
+        self._send(action, _message(family, kind, _REQUEST | _ACK, body))
         answers: list[bytes] = []
         for message_type, message in self._receive(action):
             if message_type == _ERROR:
@@ -157,7 +141,7 @@ class Channel:
         Raises:
             DumpInterruptedError: the table changed during each of many attempts.
         """
-        for _ in range(_DUMP_ATTEMPTS - 1):
+        for _ in range(DUMP_ATTEMPTS - 1):
             try:
                 return b"".join(self.dump(action, family, kind, body))
             except DumpInterruptedError:
@@ -233,13 +217,3 @@ def _check(action: str, message: bytes) -> None:
 
 def _error_number(message: bytes) -> int:
     return -int.from_bytes(message[HEADER_SIZE : HEADER_SIZE + 4], sys.byteorder, signed=True)
-
-
-def error_for(action: str, number: int) -> KernelError:
-    """Return the exception for an error number of the kernel."""
-    text = f"{action}: {os.strerror(number)}"
-    if number in {errno.EPERM, errno.EACCES}:
-        return PrivilegeError(f"{text}; {REMEDY}")
-    if number in _UNSUPPORTED:
-        return UnsupportedError(f"{text}; this kernel does not support it", number)
-    return NetlinkError(text, number)

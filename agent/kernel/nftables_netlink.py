@@ -7,6 +7,7 @@ Everything belongs to the network namespace of the calling thread. All functions
 PrivilegeError if this process may not read rules, UnsupportedError if the kernel has no nftables,
 and NetlinkError if the kernel rejects a request or the rules keep changing.
 
+Large tables, and the requests of every sync and audit, use ``Channel``. The others use pyroute2.
 Messages and attributes: ``linux/netfilter/nf_tables.h``.
 """
 
@@ -15,7 +16,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import re
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from pyroute2.netlink import NLM_F_REQUEST, nla
+from pyroute2.netlink.nfnetlink import nfgen_msg
+from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETOBJ, NFT_MSG_GETTABLE, NFTSocket
 
 from agent.kernel.errors import KernelError, NetlinkError, PrivilegeError, UnsupportedError
 from agent.kernel.netlink import (
@@ -27,6 +33,7 @@ from agent.kernel.netlink import (
     string,
     values,
 )
+from agent.kernel.pyroute2_query import as_text, query
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -39,8 +46,8 @@ _GET_CHAIN = _SUBSYSTEM | 4
 _GET_RULE = _SUBSYSTEM | 7
 _GET_SET = _SUBSYSTEM | 10
 _GET_GENERATION = _SUBSYSTEM | 16
-_GET_OBJECT = _SUBSYSTEM | 19
-_TABLE_NAME, _TABLE_FLAGS, _TABLE_HANDLE = 1, 2, 4
+_NEW_OBJECT = _SUBSYSTEM | 18
+_TABLE_NAME = 1
 _DORMANT = 1
 #: The family of tables for IPv4 and IPv6 (``linux/netfilter.h``).
 _INET = 1
@@ -48,14 +55,32 @@ _CHAIN_TABLE, _CHAIN_NAME, _CHAIN_HOOK = 1, 3, 4
 _RULE_TABLE, _RULE_CHAIN = 1, 2
 _GENERATION_ID = 1
 _SET_TABLE, _SET_NAME = 1, 2
-_OBJECT_TABLE, _OBJECT_NAME, _OBJECT_TYPE, _OBJECT_DATA = 1, 2, 3, 4
-_COUNTER_TYPE, _COUNTER_PACKETS = 1, 2
+_COUNTER_TYPE = 1
 #: A counter expression with its bytes and packets.
 _COUNTER = re.compile(re.escape(string(1, "counter")) + b".{28}", re.DOTALL)
 #: From this offset on, all messages of a dump have the same header.
 _SOCKET_ID = 12
 #: A verdict that jumps (NFT_JUMP), and the name of the chain.
 _JUMP = re.compile(re.escape(attribute(1, b"\xff\xff\xff\xfd")) + rb"..\x02\0([^\0]+)\0", re.DOTALL)
+
+
+class _CounterMessage(nfgen_msg):
+    """pyroute2 has no class for named counters."""
+
+    nla_map = (
+        ("NFTA_OBJ_UNSPEC", "none"),
+        ("NFTA_OBJ_TABLE", "asciiz"),
+        ("NFTA_OBJ_NAME", "asciiz"),
+        ("NFTA_OBJ_TYPE", "be32"),
+        ("NFTA_OBJ_DATA", "Counts"),
+    )
+
+    class Counts(nla):
+        nla_map = (
+            ("NFTA_COUNTER_UNSPEC", "none"),
+            ("NFTA_COUNTER_BYTES", "be64"),
+            ("NFTA_COUNTER_PACKETS", "be64"),
+        )
 
 
 def generation() -> int | None:
@@ -105,19 +130,23 @@ def set_names(family: Family, table: str) -> set[str]:
 def active_tables(family: Family) -> dict[tuple[bool, str], int]:
     """Return the numbers of the tables that a family's packets pass, by (is ``inet``, name)."""
     try:
-        with Channel() as channel:
-            dumps = {
-                number == _INET: channel.dump_whole("listing tables", number, _GET_TABLE)
-                for number in (FAMILIES[family], _INET)
-            }
+        dumps = {number == _INET: _list_tables(number) for number in (FAMILIES[family], _INET)}
     except UnsupportedError:
         return {}
     return {
-        (is_inet, _name(table[_TABLE_NAME])): int.from_bytes(table.get(_TABLE_HANDLE, b""))
-        for is_inet, data in dumps.items()
-        for table in map(values, messages(data))
-        if not int.from_bytes(table[_TABLE_FLAGS]) & _DORMANT
+        (is_inet, as_text(table.get("name"))): table.get("handle", 0)
+        for is_inet, tables in dumps.items()
+        for table in tables
+        if not table.get("flags") & _DORMANT
     }
+
+
+def _list_tables(family: int) -> list[Any]:
+    return query(
+        "listing tables",
+        partial(NFTSocket, nfgen_family=family),
+        lambda sock: list(sock.request_get(nfgen_msg(), NFT_MSG_GETTABLE)),
+    )
 
 
 def _name(value: bytes) -> str:
@@ -167,18 +196,23 @@ def jumps(family: Family, table: str, chain: str) -> list[str] | None:
 
 def read_counter(families: Iterable[Family], table: str, counter: str) -> float | None:
     """Return the packets of a named counter in all families; None if it cannot be read."""
-    body = string(_OBJECT_TABLE, table) + string(_OBJECT_NAME, counter)
-    body += attribute(_OBJECT_TYPE, _COUNTER_TYPE.to_bytes(4, "big"))
+
+    def read(sock: NFTSocket) -> int:
+        sock.register_policy(_NEW_OBJECT, _CounterMessage)
+        request = _CounterMessage()
+        request["attrs"] = [
+            ("NFTA_OBJ_TABLE", table),
+            ("NFTA_OBJ_NAME", counter),
+            ("NFTA_OBJ_TYPE", _COUNTER_TYPE),
+        ]
+        (reply,) = sock.request_get(request, NFT_MSG_GETOBJ, NLM_F_REQUEST)
+        return int(reply.get_nested("NFTA_OBJ_DATA", "NFTA_COUNTER_PACKETS"))
+
     packets = []
     for family in families:
-        try:
-            with Channel() as channel:
-                action = f"reading counter {counter}"
-                (answer,) = channel.request(action, FAMILIES[family], _GET_OBJECT, body)
-        except (NetlinkError, PrivilegeError):
-            continue
-        data = values(values(answer)[_OBJECT_DATA], 0)
-        packets.append(int.from_bytes(data[_COUNTER_PACKETS], "big"))
+        open_socket = partial(NFTSocket, nfgen_family=FAMILIES[family])
+        with contextlib.suppress(NetlinkError, PrivilegeError):
+            packets.append(query(f"reading counter {counter}", open_socket, read))
     return float(sum(packets)) if packets else None
 
 

@@ -86,7 +86,7 @@ def test_only_virtual_servers_of_kube_proxy_and_the_family_are_deleted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Those at Services' addresses and node ports; the other family's are counted."""
-    monkeypatch.setattr("pyroute2.IPVS", FakeIPVS)
+    monkeypatch.setattr("agent.kernel.leftovers.IPVS", FakeIPVS)
     others = delete_virtual_servers(socket.AF_INET, ON_INTERFACE)
 
     assert others == 1

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Self
 import pytest
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple, nfct_msg
 
-from agent.kernel import conntrack, nfacct
+from agent.kernel import conntrack
 from agent.kernel.errors import (
     DumpInterruptedError,
     NetlinkError,
@@ -241,24 +241,12 @@ class Table:
                 raise answer
             yield answer
 
-    def request(
-        self, action: str, _: int, __: int, body: bytes = b"", flags: int = 0
-    ) -> list[bytes]:
-        assert action
-        assert body
-        assert flags >= 0
-        answer = self.scripts.pop(0)[0]
-        if isinstance(answer, Exception):
-            raise answer
-        return [answer]
-
 
 @pytest.fixture(name="use")
 def _use(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Table]:
     def use(*scripts: list[bytes | Exception]) -> Table:
         table = Table(*scripts)
         monkeypatch.setattr(conntrack, "Channel", table)
-        monkeypatch.setattr(nfacct, "Channel", table)
         return table
 
     return use
@@ -290,22 +278,3 @@ def test_the_filter_is_encoded_as_pyroute2_does() -> None:
         ("CTA_TUPLE_ORIG", {"attrs": attrs}),
         ("CTA_FILTER", {"attrs": [("CTA_FILTER_ORIG_FLAGS", wanted.flags)]}),
     )
-
-
-# Counters
-
-
-def test_a_kernel_without_counters_is_unsupported(use: Callable[..., Table]) -> None:
-    """The kernel calls an unknown subsystem an invalid argument."""
-    use(*[[NetlinkError("what?", errno.EINVAL)]] * 2)
-    with pytest.raises(UnsupportedError, match="CONFIG_NETFILTER_NETLINK_ACCT"):
-        nfacct.ensure("name")
-
-
-def test_a_counter_that_cannot_be_created(use: Callable[..., Table]) -> None:
-    """Only the error "exists" is ignored."""
-    use([NetlinkError("exists", errno.EEXIST)])
-    nfacct.ensure("name")
-    use([NetlinkError("broken", errno.EIO)])
-    with pytest.raises(NetlinkError, match="broken"):
-        nfacct.ensure("name")

@@ -1,0 +1,59 @@
+"""Routes, as the kernel resolves them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.kernel.bulk_routes import interfaces_towards_many
+from agent.kernel.routes import interfaces_towards, is_source_accepted, source_towards
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from agent.testbed.namespaces import Namespace
+
+
+@pytest.fixture(name="node")
+def _node(namespace: Namespace) -> Namespace:
+    """A router with two interfaces, and without a default route."""
+    for command in (
+        "ip link add name left up type veth peer name right",
+        "ip link set right up",
+        "ip address add 192.0.2.1/24 dev left",
+        "ip address add 198.51.100.1/24 dev right",
+        "ip address add 2001:db8::1/64 dev right nodad",
+        "sysctl -w net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=1",
+    ):
+        namespace.run(command.split())
+    return namespace
+
+
+@pytest.mark.parametrize("look_up", [interfaces_towards, interfaces_towards_many])
+def test_each_address_has_its_interface(
+    node: Namespace, look_up: Callable[[Iterable[str]], dict[str, str | None]]
+) -> None:
+    """An address without a route has none."""
+    expected = {
+        "192.0.2.9": "left",
+        "203.0.113.9": None,
+        "192.0.2.1": "lo",
+        "2001:db8::9": "right",
+        "2001:db8:1::9": None,
+    }
+
+    assert node.call(look_up, expected) == expected
+
+
+def test_the_source_is_the_address_of_the_interface(node: Namespace) -> None:
+    """Without a route there is no source."""
+    assert node.call(source_towards, "192.0.2.9") == "192.0.2.1"
+    assert node.call(source_towards, "2001:db8::9") == "2001:db8::1"
+    assert node.call(source_towards, "203.0.113.9") is None
+
+
+def test_a_source_on_the_wrong_interface_is_rejected(node: Namespace) -> None:
+    """Reverse path filtering is strict."""
+    assert node.call(is_source_accepted, "192.0.2.9", "left", "198.51.100.9")
+    assert not node.call(is_source_accepted, "192.0.2.9", "right", "198.51.100.9")
