@@ -26,14 +26,6 @@ RUN /opt/onenth/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-h
 
 
 FROM debian:trixie-slim
-ARG REVISION=unknown
-ARG VERSION=unknown
-LABEL org.opencontainers.image.title="onenth" \
-      org.opencontainers.image.description="Implements Kubernetes Services with iptables or nftables rules" \
-      org.opencontainers.image.licenses="Apache-2.0" \
-      org.opencontainers.image.base.name="debian:trixie-slim" \
-      org.opencontainers.image.version="${VERSION}" \
-      org.opencontainers.image.revision="${REVISION}"
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends iptables libpython3-stdlib nftables python3-minimal \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/cache/debconf/*-old /var/log/* \
@@ -56,3 +48,12 @@ USER root
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["onenth", "status", "--probe", "livez"]
 ENTRYPOINT ["onenth"]
 CMD ["run"]
+# The revision changes with each commit. At the end, it leaves the cache of all layers valid.
+ARG REVISION=unknown
+ARG VERSION=unknown
+LABEL org.opencontainers.image.title="onenth" \
+      org.opencontainers.image.description="Implements Kubernetes Services with iptables or nftables rules" \
+      org.opencontainers.image.licenses="Apache-2.0" \
+      org.opencontainers.image.base.name="debian:trixie-slim" \
+      org.opencontainers.image.version="${VERSION}" \
+      org.opencontainers.image.revision="${REVISION}"
