@@ -3,6 +3,8 @@
 The pages use kind's default cluster name, so the test fails if that cluster exists. minikube gets
 a new profile. All commands run in a copy of the repository, with a kubeconfig of their own. Each
 scenario continues the one before it.
+
+The commands need a running Docker daemon and access to registries, as a reader has them.
 """
 
 from __future__ import annotations
@@ -21,12 +23,8 @@ if TYPE_CHECKING:
 _FIRST_SERVICE = """
     host * status daemonset/onenth --timeout=180s
     host kubectl wait *
-    host * apply -f docs/try/web.yaml
-    host * status deployment/web
+    see_it_work => 1/3.*sound
     check_service
-    host * exec *load_client* => "failures": {}
-    host * exec * explain default/web => 1/3
-    host * exec daemonset/onenth -- onenth verify
 """.strip()
 #: One step per line: a method of ``Reader``, its argument, and after "=>" a regular expression for
 #: its output.

@@ -1,8 +1,8 @@
 """The commands that README.md and docs/ print.
 
 Those of onenth, and programs that only read, are run in ``tests/kernel/test_doc_commands.py``.
-Those that need a cluster are run in ``e2e/test_documented.py``, and all others in
-``e2e/test_documented_host.py``.
+Those that need a cluster are run in ``e2e/test_getting_started.py`` and ``e2e/test_documented.py``,
+and all others in ``e2e/test_documented_host.py``.
 """
 
 from __future__ import annotations
@@ -44,6 +44,13 @@ def _read() -> list[str]:
     return sorted(plain | mentions)
 
 
+def _read_section(page: str, heading: str) -> list[str]:
+    """Return the commands of one section, in their order and exactly as they are printed."""
+    text = (ROOT / page).read_text("utf-8")
+    section = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"^\$ (.*)", section, re.MULTILINE)
+
+
 def _plain(command: str) -> str:
     return " ".join(re.sub(r"\s+#.*", "", command).split())
 
@@ -65,4 +72,5 @@ def is_run(command: str) -> bool:
     return in_pod(command).split()[0] in RUN or "| onenth" in command
 
 
+SEE_IT_WORK = _read_section("docs/getting-started.md", "See it work")
 COMMANDS = [command for command in _read() if not command.startswith(RUN_ELSEWHERE)]

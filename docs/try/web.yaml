@@ -1,4 +1,4 @@
-# Three endpoints that return their name, and a Service, for trying onenth in a cluster.
+# Three web servers that return their name, and a Service, for trying onenth in a cluster.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web}
@@ -10,11 +10,14 @@ spec:
     metadata:
       labels: {app: web}
     spec:
+      terminationGracePeriodSeconds: 1 # as process 1, Python ignores SIGTERM
       containers:
         - name: web
           image: onenth:0.1.0
-          command: [sh, -c, exec python -m agent.testbed.echo_server --name $HOSTNAME --port 8080]
-          stdin: true # the server stops when its input is closed
+          command: [sh, -c, hostname >/tmp/index.html && exec python -m http.server --directory /tmp 8080]
+          readinessProbe:
+            tcpSocket: {port: 8080}
+            periodSeconds: 2
 ---
 apiVersion: v1
 kind: Service

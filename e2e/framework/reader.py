@@ -10,10 +10,11 @@ import shutil
 import subprocess
 from typing import TYPE_CHECKING
 
-from e2e.framework.docker import IMAGE, ROOT
+from e2e.framework.docker import IMAGE
 from e2e.framework.shell import run, wait_for
 from tests import programs
-from tests.doc_commands import find_command
+from tests.doc_commands import SEE_IT_WORK, find_command
+from tests.paths import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -116,6 +117,10 @@ class Reader:
             finally:
                 process.terminate()
 
+    def see_it_work(self) -> str:
+        """Run the last section of getting-started.md."""
+        return self.shell("\n".join(SEE_IT_WORK))
+
     def _pods(self, field: str) -> list[str]:
         pods = f"{KUBECTL} get pods -l app.kubernetes.io/name=onenth"
         return self.shell(f"{pods} -o jsonpath='{{.items[*].{field}}}'").split()
@@ -125,7 +130,7 @@ class Reader:
         if int(count):
             self.shell(f"{KUBECTL} rollout status daemonset/onenth --timeout=180s")
         ready = "status.containerStatuses[0].ready"
-        wait_for(f"{count} agents", lambda: self._pods(ready) == ["true"] * int(count), interval=1)
+        wait_for(f"{count} agents", lambda: self._pods(ready) == ["true"] * int(count))
         return " ".join(self._pods("spec.containers[0].image"))
 
     def select_pod(self) -> None:
@@ -181,9 +186,9 @@ class Reader:
         name = f"web-{os.urandom(4).hex()}"
         expose = f"kubectl expose deployment web --name {name} --type NodePort --port 8080"
         port = self.shell(f"{expose} -o jsonpath='{{.spec.ports[0].nodePort}}'")
-        ask = f"exec 3<>/dev/tcp/$HOSTNAME/{port} && echo >&3 && head -n 1 <&3 | grep web-"
+        ask = f'exec 3<>/dev/tcp/$HOSTNAME/{port} && printf "GET /\\n\\n" >&3 && grep web- <&3'
         script = "; ".join(f"docker exec {n} timeout 3 bash -c '{ask}'" for n in nodes)
-        wait_for("an answer on each node", lambda: self.shell(script), interval=1)
+        wait_for("an answer on each node", lambda: self.shell(script))
 
     def check_no_rules(self, word: str) -> None:
         """Check that no iptables rule and no name of an nftables table contains a word."""

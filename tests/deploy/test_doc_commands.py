@@ -11,7 +11,7 @@ from agent import __version__
 from e2e.framework.reader import DOCUMENTED, steps
 from e2e.test_documented import KIND_SCENARIOS, MINIKUBE_SCENARIOS
 from e2e.test_documented_host import HOST_COMMANDS
-from tests.doc_commands import COMMANDS, find_command, is_run
+from tests.doc_commands import COMMANDS, SEE_IT_WORK, find_command, is_run
 from tests.paths import ROOT
 
 
@@ -23,7 +23,8 @@ def test_each_command_is_executed() -> None:
         for method, command, _ in steps(script)
         if method in DOCUMENTED
     }
-    remaining = {command for command in COMMANDS if not is_run(command)} - on_cluster
+    remaining = {command for command in COMMANDS if not is_run(command)}
+    remaining -= {*on_cluster, *SEE_IT_WORK}
     assert remaining == set(map(find_command, HOST_COMMANDS))
 
 
