@@ -2,7 +2,8 @@
 BACKEND ?= nft
 PYTEST_ARGS ?=
 BENCH_ARGS ?=
-PROVIDER ?= local
+PROVIDER ?= kind
+TESTS ?= e2e
 KILLS ?= 200
 MINUTES ?= 60
 SERVICES ?= 2000
@@ -65,9 +66,9 @@ faults: ## run an agent with random faults (SEED=n repeats a run; RUNS=n; root)
 	@hack/setup.sh test
 	@$(BIN)/python -m tests.faults --runs $(RUNS) $(if $(SEED),--seed $(SEED)) $(FAULTS_ARGS)
 
-e2e: ## test the image in a cluster: PROVIDER=local (default, needs no registry), kind, minikube, external
+e2e: ## test the image on a new kind cluster (PROVIDER=kind|minikube|external, TESTS=files)
 	@hack/setup.sh e2e
-	@$(BIN)/python -m pytest e2e -p no:randomly --durations 10 --provider $(PROVIDER) $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest $(TESTS) -p no:randomly --durations 10 --provider $(PROVIDER) $(PYTEST_ARGS)
 
 bench: ## measure CPU time, memory and delays with up to 10,000 Services (root)
 	@hack/setup.sh test

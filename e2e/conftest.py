@@ -5,132 +5,135 @@ All tests share one cluster. A failed test saves diagnostics as artifacts.
 
 from __future__ import annotations
 
+import contextlib
 import re
-import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
 from e2e.framework.artifacts import collect
-from e2e.framework.docker import IMAGE, Docker, NoDockerError, docker_running
-from e2e.framework.interface import UnsupportedError
-from tests import programs
+from e2e.framework.cluster import Cluster
+from e2e.framework.docker import IMAGE, Docker, docker_running
+from e2e.framework.manifests import agent_objects
+from e2e.providers.kind import KindCluster, NodeSetup
+from e2e.providers.minikube import MinikubeCluster
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
 
-    from e2e.framework.interface import Cluster
+    from e2e.framework.host import Family
 
 HERE = Path(__file__).parent
-#: The run order of the test modules. Modules that disrupt the cluster come last.
-ORDER = (
-    "test_documented", "test_image", "test_services", "test_policies", "test_rollout", "test_agent",
-    "test_outage", "test_takeover", "test_node", "test_monitoring", "test_documented_host",
-)  # fmt: skip
-PROVIDERS = ("local", "kind", "minikube", "external")
+#: These modules take long or need the internet. They run only if the command line names them.
+collect_ignore = ["test_conformance.py", "test_documented.py", "test_documented_host.py"]
+#: These modules disrupt the cluster, so they run last, in this order.
+_LAST = ("test_agent", "test_takeover", "test_monitoring", "test_node", "test_outage")
+_CLUSTER: pytest.StashKey[Cluster] = pytest.StashKey()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    group = parser.getgroup("e2e")
-    group.addoption("--provider", choices=PROVIDERS, default="local", help="where the cluster is")
-    group.addoption("--kubeconfig", help="of the cluster of --provider external")
-    group.addoption("--api-server", help="its API server's URL without a proxy")
-    group.addoption("--cluster-cidr", help="its pods' range, if not kind's")
-    group.addoption("--image", default=IMAGE, help="the agent's there; IMAGE-next is the next")
-    group.addoption(
-        "--ip-family", choices=("ipv4", "ipv6", "dual"), default="dual", help="of a kind cluster"
-    )
-    group.addoption("--host-commands", action="store_true", help="run test_documented_host.py")
-    group.addoption("--keep-cluster", action="store_true", help="leave it there at the end")
-    group.addoption("--outage-seconds", type=float, default=60.0, help="without an API server")
-    group.addoption(
-        "--artifacts", type=Path, default=HERE.parent / "e2e-artifacts",
-        help="folder for what failures leave",
-    )  # fmt: skip
+    add = parser.getgroup("e2e").addoption
+    add("--provider", choices=("kind", "minikube", "external"), default="kind")
+    add("--ip-family", choices=("ipv4", "ipv6", "dual"), default="dual", help="kind: IP families")
+    add("--proxy-mode", choices=("iptables", "nftables"), help="kind: one mode for all nodes")
+    add("--focus", help="test_conformance.py: regular expression that selects Kubernetes' tests")
+    add("--kubeconfig", type=Path, help="external: credentials of an administrator")
+    add("--api-server", help="external: URL of the API server that works without a proxy")
+    add("--cluster-cidr", help="external: range of the pods, if it differs from kind's")
+    add("--image", default=IMAGE, help="external: the agent's image; IMAGE-next must exist, too")
+    add("--keep-cluster", action="store_true", help="do not delete the cluster at the end")
+    add("--outage-seconds", type=float, default=60.0, help="duration of the API server's outage")
+    add("--artifacts", type=Path, default=HERE.parent / "e2e-artifacts", help="for diagnostics")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Sort the tests by module and set a default timeout. ``ORDER`` must list every module."""
-    e2e_items = [item for item in items if HERE in item.path.parents]
-    other_items = [item for item in items if item not in e2e_items]
-    items[:] = other_items + sorted(e2e_items, key=lambda item: ORDER.index(item.path.stem))
-    for item in e2e_items:
-        if item.get_closest_marker("timeout") is None:
-            # The first tests also wait for the image build and the cluster setup.
-            item.add_marker(pytest.mark.timeout(900))
+    """Sort the tests, and set a default timeout. Fixtures have the timeouts of their commands."""
+    items.sort(key=lambda item: _LAST.index(item.path.stem) if item.path.stem in _LAST else -1)
+    for item in items:
+        if HERE in item.path.parents and item.get_closest_marker("timeout") is None:
+            item.add_marker(pytest.mark.timeout(900, func_only=True))
 
 
 @pytest.fixture(scope="session", name="docker")
-def _docker(request: pytest.FixtureRequest) -> Iterator[Docker]:
+def _docker(pytestconfig: pytest.Config) -> Iterator[Docker]:
     """Docker with the project's image."""
-    programs.require("docker")
-    try:
-        with docker_running() as docker:
-            docker.build()
-            yield docker
-            if request.config.getoption("--keep-cluster"):
-                docker.forget()
-    except NoDockerError as error:
-        pytest.skip(f"needs Docker: {error}")
+    with docker_running() as docker:
+        docker.build_agent()
+        yield docker
+        if pytestconfig.getoption("--keep-cluster"):
+            docker.forget()
 
 
-@pytest.fixture(scope="session", name="cluster")
-def _cluster(request: pytest.FixtureRequest, docker: Docker) -> Iterator[Cluster]:
-    """The cluster that all tests share."""
-    cluster = _make(request.config, docker)
-    reporter = request.config.pluginmanager.get_plugin("terminalreporter")
-    if reporter is not None:
-        reporter.write_line(f"\ncluster: {cluster.description}")
-    request.config.stash[_CLUSTER] = cluster
-    yield cluster
-    if not request.config.getoption("--keep-cluster"):
-        cluster.close()
+@pytest.fixture(scope="session", name="shared_cluster")
+def _shared_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """The cluster of the selected provider, with the agent."""
+    config = request.config
+    cluster = _select_cluster(request)
+    with contextlib.ExitStack() as stack:
+        if not config.getoption("--keep-cluster"):
+            stack.callback(cluster.delete)
+        try:
+            cluster.set_up()
+        except Exception:
+            collect(cluster, config.getoption("--artifacts") / "set-up")
+            raise
+        config.stash[_CLUSTER] = cluster
+        yield cluster
+        del config.stash[_CLUSTER]
 
 
-def _make(config: pytest.Config, docker: Docker) -> Cluster:
-    provider = config.getoption("--provider")
-    folder = Path(tempfile.mkdtemp(prefix="onenth-e2e-"))
-    if provider == "local":
-        from e2e.local.provider import LocalCluster  # noqa: PLC0415  provider-specific
+def _select_cluster(request: pytest.FixtureRequest) -> Cluster:
+    option = request.config.option
+    if option.provider == "external":
+        return _external_cluster(request.config)
+    docker = request.getfixturevalue("docker")
+    folder = request.getfixturevalue("tmp_path_factory").mktemp("cluster")
+    if option.provider == "minikube":
+        return MinikubeCluster(docker, folder)
+    if option.proxy_mode:
+        setups = [NodeSetup(option.proxy_mode, "nft")] * 3
+        # Kubernetes' own tests find the proxy by kube-proxy's label.
+        return KindCluster(docker, folder, option.ip_family, setups, ["kube-proxy-label"])
+    return KindCluster(docker, folder, option.ip_family)
 
-        return LocalCluster(docker, folder)
-    from e2e.providers.kubernetes import make_cluster  # noqa: PLC0415  provider-specific
 
-    return make_cluster(provider, config, docker, folder)
+def _external_cluster(config: pytest.Config) -> Cluster:
+    option = config.option
+    if not option.kubeconfig or not option.api_server:
+        pytest.exit("--provider external needs --kubeconfig and --api-server")
+    settings = {"ONENTH_API_SERVER": option.api_server}
+    if option.cluster_cidr:
+        settings["ONENTH_CLUSTER_CIDR"] = option.cluster_cidr
+    return Cluster(option.kubeconfig, agent_objects("kind", settings, option.image), option.image)
 
 
-_CLUSTER: pytest.StashKey[Cluster] = pytest.StashKey()
-_FOLDERS: pytest.StashKey[list[str]] = pytest.StashKey()
+@pytest.fixture(scope="module", name="cluster")
+def _cluster(shared_cluster: Cluster) -> Iterator[Cluster]:
+    """The shared cluster. The Deployments and Services of a module are deleted after it."""
+    yield shared_cluster
+    shared_cluster.delete_test_objects()
+
+
+@pytest.fixture(params=["IPv4", "IPv6"], name="family")
+def _family(request: pytest.FixtureRequest, cluster: Cluster) -> Family:
+    """Each IP family. The test is skipped if the cluster lacks it."""
+    family: Family = request.param
+    if family not in cluster.families:
+        pytest.skip(f"this cluster has no {family}")
+    return family
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
-    item: pytest.Item, call: pytest.CallInfo[None]
+    item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Skip tests that the provider does not support, and save diagnostics after a failure."""
+    """Save diagnostics after a failure."""
     report = yield
-    if call.excinfo is not None and call.excinfo.errisinstance(UnsupportedError):
-        report.outcome = "skipped"
-        report.longrepr = (str(item.path), 0, f"Skipped: {call.excinfo.value}")
-    if report.failed:
-        cluster = item.config.stash.get(_CLUSTER, None)
-        if cluster is not None:
-            name = re.sub(r"[^A-Za-z0-9_.-]+", "-", f"{item.path.stem}-{item.name}")
-            folder = Path(item.config.getoption("--artifacts")) / name
-            collect(cluster, folder)
-            item.config.stash.setdefault(_FOLDERS, []).append(str(folder))
+    cluster = item.config.stash.get(_CLUSTER, None)
+    if report.failed and cluster is not None:
+        name = re.sub(r"[^A-Za-z0-9_.-]+", "-", f"{item.path.stem}-{item.name}")
+        folder = item.config.getoption("--artifacts") / name
+        collect(cluster, folder)
+        report.sections.append(("artifacts", str(folder)))
     return report
-
-
-def pytest_terminal_summary(
-    terminalreporter: pytest.TerminalReporter, config: pytest.Config
-) -> None:
-    """Print the artifact directories of the failed tests."""
-    for folder in config.stash.get(_FOLDERS, []):
-        terminalreporter.write_line(f"artefacts: {folder}")
-
-
-@pytest.fixture(name="families")
-def _families(cluster: Cluster) -> list[str]:
-    return list(cluster.families)

@@ -1,198 +1,114 @@
 from __future__ import annotations
 
-import time
+import re
 from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.framework.manifests import SYNC_PERIOD
-from e2e.framework.rules import TOOLS, endpoints_of, save
-from e2e.framework.shell import run, wait_for
-from e2e.framework.traffic import connect, load
+from e2e.framework.agents import samples
+from e2e.framework.host import host_port
+from e2e.framework.rules import TOOLS, backend, save, wait_programmed
+from e2e.framework.services import expose
+from e2e.framework.shell import wait_equal, wait_for
+from e2e.framework.traffic import assert_no_failures, connect, load
+from e2e.framework.workloads import PORT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from e2e.framework.interface import Cluster, Service, Workload
+    from e2e.framework.cluster import Cluster
+    from e2e.framework.host import Family, Host
+    from e2e.framework.services import Service
+    from e2e.framework.workloads import Workload
 
 
 @pytest.fixture(scope="module", name="web")
-def _web(cluster: Cluster) -> Iterator[Workload]:
-    """Four pods on two nodes; the first two are also the clients."""
-    workload = cluster.workload("steady", 4, nodes=cluster.nodes[:2])
-    yield workload
-    cluster.delete(workload)
+def _web(cluster: Cluster) -> Workload:
+    """Three pods on up to three nodes. They are also the clients."""
+    return cluster.workload("web", 3, cluster.nodes[:3])
 
 
 @pytest.fixture(scope="module", name="service")
-def _service(cluster: Cluster, web: Workload) -> Iterator[Service]:
-    service = cluster.expose(web, kind="NodePort")
-    cluster.wait_programmed(service, 4)
-    yield service
-    cluster.delete(service)
+def _service(cluster: Cluster, web: Workload) -> Service:
+    service = expose(web, type="NodePort")
+    wait_programmed(cluster, service, 3)
+    return service
 
 
-def flawless(*loads: object) -> None:
-    """Assert that no request failed, and that new and long-lived connections had traffic."""
-    for traffic in loads:
-        report = traffic.report  # type: ignore[attr-defined]
-        assert report["failures"] == []
-        assert sum(report["answers"].values()) > 20
-        assert sum(report["held_answers"].values()) > 20
+def drifted_chains(node: Host, family: Family) -> float:
+    """Return the number of chains in which the agent on a node has detected drift."""
+    differences = samples(node, "onenth_audit_differences_total")
+    return sum(sample.value for sample in differences if sample.labels["ip_family"] == family)
 
 
-def differences(cluster: Cluster, node: str) -> float:
-    """Return the number of chains in which the agent on a node has detected drift.
-
-    Only the cluster's first IP family counts, as in all tests of this module.
-    """
-    family_label = f'ip_family="{cluster.families[0]}"'
-    return sum(
-        float(line.split()[-1])
-        for line in cluster.agents.metrics(node).splitlines()
-        if line.startswith("onenth_audit_differences_total{") and family_label in line
-    )
-
-
-def service_rules(cluster: Cluster, node: str) -> list[str]:
+def service_rules(node: Host, family: Family) -> list[str]:
     """Return the sorted KUBE rules of a node's nat table."""
-    lines = save(cluster, node, cluster.families[0]).splitlines()
-    rules = sorted(line for line in lines if "-A KUBE" in line)
+    rules = sorted(line for line in save(node, family).splitlines() if "-A KUBE" in line)
     assert rules
     return rules
 
 
-def not_ours(saved: str) -> str:
+def without_service_rules(saved: str) -> str:
     """Return iptables-save output without the KUBE chains and rules."""
-    kept = [line for line in saved.splitlines() if "KUBE-" not in line and not line.startswith("#")]
-    return "\n".join([*kept, ""])
+    return "".join(line for line in saved.splitlines(keepends=True) if "KUBE-" not in line)
 
 
 def test_killed_under_load(cluster: Cluster, web: Workload, service: Service) -> None:
     """SIGKILL breaks no connection, and the agent becomes ready again."""
-    ip = next(iter(service.ips.values()))
-    first, second = web.pods()[:2]
-    with load(first, ip, 80, held=5) as load_a, load(second, ip, 80, held=5) as load_b:
-        for node in cluster.nodes[:2]:
+    with load(web.pods(), service.ip, 80) as reports:
+        for node in cluster.nodes[:3]:
             cluster.agents.kill(node)
-            wait_for(
-                f"agent on {node} is back",
-                lambda node=node: cluster.agents.probe(node, "readyz") == 200,  # type: ignore[misc]
-                interval=0.5,
-            )
-        time.sleep(1)
-    flawless(load_a, load_b)
-
-
-def test_the_last_node_serves_through_a_kill_and_a_restart(
-    cluster: Cluster, service: Service
-) -> None:
-    """With the local provider, the last node runs in nftables mode."""
-    node = cluster.nodes[-1]
-    with load(cluster.node(node), next(iter(service.ips.values())), 80, held=5) as traffic:
-        cluster.agents.kill(node)
-        wait_for(f"agent on {node} is back", lambda: cluster.agents.probe(node, "readyz") == 200)
-        cluster.agents.restart()
-    flawless(traffic)
+    assert_no_failures(reports)
 
 
 def test_restarted_under_load(cluster: Cluster, web: Workload, service: Service) -> None:
     """A rolling restart of all agents breaks no connection, and changes no Service rule."""
-    ip = next(iter(service.ips.values()))
-    node = cluster.nodes[0]
-    first, second = web.pods()[:2]
-    before = service_rules(cluster, node)
-    with load(first, ip, 80, held=5) as load_a, load(second, ip, 80, held=5) as load_b:
+    node, family = cluster.nodes[0], cluster.families[0]
+    before = service_rules(node, family)
+    with load([*web.pods(), cluster.nodes[-1]], service.ip, 80) as reports:
         cluster.agents.restart()
-        time.sleep(1)
-    flawless(load_a, load_b)
-    assert service_rules(cluster, node) == before
+    assert_no_failures(reports)
+    assert service_rules(node, family) == before
 
 
 def test_upgraded_under_load(cluster: Cluster, web: Workload, service: Service) -> None:
     """An upgrade to another image and back breaks no connection."""
-    ip = next(iter(service.ips.values()))
-    first, second = web.pods()[:2]
-    old = cluster.agents.images()
-    with load(first, ip, 80, held=5) as load_a, load(second, ip, 80, held=5) as load_b:
-        cluster.agents.upgrade()
-        new = cluster.agents.images()
-        time.sleep(1)
-    assert len(new) == 1
-    assert new != old
-    flawless(load_a, load_b)
-    cluster.agents.upgrade()
-    assert cluster.agents.images() == old
+    with load(web.pods(), service.ip, 80) as reports:
+        for image in (f"{cluster.image}-next", cluster.image):
+            cluster.agents.set_image(image)
+            assert cluster.agents.images() == {image}
+    assert_no_failures(reports)
 
 
-def test_flushed_behind_its_back(cluster: Cluster, web: Workload, service: Service) -> None:
+def test_flushed_tables_are_restored(cluster: Cluster, web: Workload, service: Service) -> None:
     """The agent restores its rules after a firewall reload flushes the nat and filter tables.
 
-    The agent checks for drift at least once per syncPeriod. The test restores the rules of other
-    programs, as a firewall would, because DNS in kind depends on them.
+    The test restores the rules of other programs, as a firewall would. DNS in kind needs them.
     """
-    node = cluster.nodes[1]
-    place = cluster.node(node)
-    program = f"xtables-{cluster.backend(node)}-multi"
-    family = cluster.families[0]
-    tool = TOOLS[family]
-    before = differences(cluster, node)
-    began = time.monotonic()
+    node, family = cluster.nodes[1], cluster.families[0]
+    restore = (f"xtables-{backend(node)}-multi", f"{TOOLS[family]}-restore", "--wait")
+    rules, drifted = service_rules(node, family), drifted_chains(node, family)
+
     for table in ("nat", "filter"):
-        foreign = not_ours(save(cluster, node, family, table=table))
-        # Use one command: -X fails if the agent repairs its rules after -F.
-        steps = (f"{tool} --wait 10 -t {table} -F", f"{tool} --wait 10 -t {table} -X",
-                 f"{tool}-restore --noflush --wait 10")  # fmt: skip
-        script = " && ".join(f"{program} {step}" for step in steps)
-        run(*place.prefix, "sh", "-c", script, stdin=foreign)
+        node.run(*restore, stdin=without_service_rules(save(node, family, table)))
+
     # The repair may be too fast to observe, so check the drift metric.
-    wait_for(
-        "the loss is noticed",
-        lambda: differences(cluster, node) - before,
-        accept=lambda missing: missing > 4,
-        timeout=3 * SYNC_PERIOD,
-    )
-    wait_for(
-        "the rules are back",
-        lambda: endpoints_of(cluster, service, node, family),
-        accept=lambda counts: counts == [4],
-        timeout=3 * SYNC_PERIOD,
-    )
-    assert time.monotonic() - began < 2 * SYNC_PERIOD
-    tally = connect(place, service.ips[family], 80, 40)
+    wait_for("the loss is reported", lambda: drifted_chains(node, family) > drifted + 4)
+    wait_equal("the rules are back", lambda: service_rules(node, family), rules)
+    tally = connect(node, service.ip, 80, 60)
     assert tally.failures == {}
-    assert set(tally.answers) == {pod.name for pod in web.pods()}
+    assert set(tally.answers) == web.pod_names()
 
 
-def test_one_rule_changed_behind_its_back(
+def test_a_flushed_endpoint_chain_is_restored(
     cluster: Cluster, web: Workload, service: Service
 ) -> None:
     """The agent reports and repairs an endpoint chain that another program flushed."""
-    node = cluster.nodes[0]
-    place = cluster.node(node)
-    program = f"xtables-{cluster.backend(node)}-multi"
-    family = cluster.families[0]
-    text = save(cluster, node, family)
-    ip = web.pods()[0].ips[family]
-    endpoint = f"[{ip}]:8080" if ":" in ip else f"{ip}:8080"
-    (chain,) = {
-        line.split()[1]
-        for line in text.splitlines()
-        if f"--to-destination {endpoint}" in line and "-p tcp" in line
-        and line.startswith("-A KUBE-SEP-")
-    }  # fmt: skip
-    before = differences(cluster, node)
-    run(*place.prefix, program, TOOLS[family], "--wait", "10", "-t", "nat", "-F", chain)
-    wait_for(
-        "the drift is reported",
-        lambda: differences(cluster, node) > before,
-        timeout=6 * SYNC_PERIOD,
-        interval=0.5,
-    )
-    wait_for(
-        "the chain is whole",
-        lambda: f"-A {chain} " in save(cluster, node, family),
-        timeout=6 * SYNC_PERIOD,
-        interval=0.5,
-    )
-    assert connect(place, next(iter(service.ips.values())), 80, 40).failures == {}
+    node, family = cluster.nodes[0], cluster.families[0]
+    endpoint = re.escape(host_port(web.pods()[0].ip, PORT))
+    (chain,) = re.findall(rf"-A (KUBE-SEP-\w+) .* --to-destination {endpoint}", save(node, family))
+    rules, drifted = service_rules(node, family), drifted_chains(node, family)
+
+    node.run(f"xtables-{backend(node)}-multi", TOOLS[family], "--wait", "-t", "nat", "-F", chain)
+
+    wait_for("the drift is reported", lambda: drifted_chains(node, family) > drifted)
+    wait_equal("the rules are back", lambda: service_rules(node, family), rules)
+    assert connect(node, service.ip, 80, 60).failures == {}

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from e2e.framework.docker import ROOT
 from e2e.framework.shell import run
 from tests.doc_commands import find_command
+from tests.paths import ROOT
 
 #: A pattern that selects a command, and a regular expression for its output.
 HOST_COMMANDS = {
@@ -23,12 +23,19 @@ _SECONDS = 1800
 
 @pytest.mark.timeout(_SECONDS)
 @pytest.mark.parametrize("pattern", HOST_COMMANDS)
-def test_the_command_works(pytestconfig: pytest.Config, pattern: str) -> None:
+def test_the_command_works(pattern: str) -> None:
     """Each command succeeds. A benchmark only has to finish, since its times depend on the load."""
-    if not pytestconfig.getoption("--host-commands"):
-        pytest.skip("needs --host-commands")
     # make passes the arguments of 'make e2e' on in these variables.
-    argv = "env", "-u", "MAKEFLAGS", "-u", "PYTEST_ARGS", *find_command(pattern).split()
+    argv = (
+        "env",
+        "-u",
+        "MAKEFLAGS",
+        "-u",
+        "PYTEST_ARGS",
+        "-u",
+        "TESTS",
+        *find_command(pattern).split(),
+    )
 
     result = run(*argv, cwd=ROOT, timeout=_SECONDS, check="bench" not in pattern)
 

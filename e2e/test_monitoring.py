@@ -1,53 +1,53 @@
 from __future__ import annotations
 
 import json
-import time
 from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.framework.prometheus import INTERVAL, Prometheus, prometheus
-from e2e.framework.shell import wait_for
+from e2e.framework.agents import probe
+from e2e.framework.prometheus import Prometheus, prometheus
+from e2e.framework.rules import wait_programmed
+from e2e.framework.services import expose
+from e2e.framework.shell import wait_equal, wait_for
 from e2e.framework.traffic import connect
 from hack.dashboard import TARGET
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from e2e.framework.interface import Cluster
+    from e2e.framework.cluster import Cluster
 
-PROBES = ("healthz", "livez", "readyz")
+PROBES = ("/healthz", "/livez", "/readyz")
 #: Panels whose series exist only after a matching event, or only if the kernel supports nfacct.
 MAY_BE_EMPTY = {"INVALID packets dropped"}
 
 
 @pytest.fixture(scope="module", name="server")
 def _server(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
-    """A Prometheus with enough samples for rates, scraped during traffic and endpoint changes."""
+    """A Prometheus that scraped all agents before and after traffic and endpoint changes."""
     with prometheus(cluster, tmp_path_factory.mktemp("prometheus")) as server:
-        time.sleep(2 * INTERVAL)
-        web = cluster.workload("watched", 2, nodes=cluster.nodes[:2])
-        service = cluster.expose(web)
-        cluster.wait_programmed(service, 2)
-        assert connect(web.pods()[0], next(iter(service.ips.values())), 80, 20).failures == {}
+        server.wait_scraped(len(cluster.nodes))
+        web = cluster.workload("web", 2, cluster.nodes[:2])
+        service = expose(web)
+        wait_programmed(cluster, service, 2)
+        assert connect(web.pods()[0], service.ip, 80, 20).failures == {}
         web.scale(1)
-        cluster.wait_programmed(service, 1)
+        wait_programmed(cluster, service, 1)
         # Probe the agents, as load balancers and kubelets do.
         for node in cluster.nodes:
-            assert {cluster.agents.probe(node, probe) for probe in PROBES} == {200}
-        time.sleep(3 * INTERVAL)
+            assert {probe(node, path) for path in PROBES} == {200}
+        server.wait_scraped(len(cluster.nodes))
         yield server
-        cluster.delete(service)
-        cluster.delete(web)
 
 
 def test_every_agent_is_scraped(cluster: Cluster, server: Prometheus) -> None:
     """Prometheus scrapes /metrics on every node without errors."""
     targets = server.get("api/v1/targets")["activeTargets"]
-    assert {target["labels"]["node"] for target in targets} == set(cluster.nodes)
-    assert [(target["health"], target["lastError"]) for target in targets] == [("up", "")] * len(
-        targets
-    )
+    states = {
+        target["labels"]["node"]: (target["health"], target["lastError"]) for target in targets
+    }
+    assert states == {node.name: ("up", "") for node in cluster.nodes}
 
 
 def test_the_alerts_are_loaded_and_quiet(server: Prometheus) -> None:
@@ -60,30 +60,26 @@ def test_the_alerts_are_loaded_and_quiet(server: Prometheus) -> None:
     assert "firing" not in server.alerts().values()
 
 
+def empty_queries(server: Prometheus) -> list[str]:
+    """Return the dashboard's queries without series, after Grafana's variables are substituted."""
+    panels = json.loads(TARGET.read_text("utf-8"))["panels"]
+    queries = [
+        target["expr"].replace("$__rate_interval", "10m").replace("$instance", ".*")
+        for panel in panels
+        if panel["title"] not in MAY_BE_EMPTY
+        for target in panel.get("targets", ())
+    ]
+    return [query for query in queries if not server.query(query)]
+
+
 def test_the_dashboards_queries_answer(server: Prometheus) -> None:
-    """Every dashboard query returns series after Grafana's variables are substituted."""
-    empty = []
-    for panel in json.loads(TARGET.read_text("utf-8"))["panels"]:
-        for target in panel.get("targets", ()):
-            expr = target["expr"].replace("$__rate_interval", "1m").replace("$instance", ".*")
-            if not server.query(expr) and panel["title"] not in MAY_BE_EMPTY:
-                empty.append((panel["title"], expr))
-    assert empty == []
+    """Every dashboard query returns series. A rate needs two samples, so it appears later."""
+    wait_equal("no query is empty", lambda: empty_queries(server), [])
 
 
 def test_an_agent_that_is_gone_is_noticed(cluster: Cluster, server: Prometheus) -> None:
     """The availability alerts become pending without agents, and resolve after a new deployment."""
-    cluster.agents.remove()
-    wait_for(
-        "OnenthDown and OnenthUnreachable are pending",
-        server.alerts,
-        accept=lambda alerts: {"OnenthDown", "OnenthUnreachable"} <= set(alerts),
-        timeout=30,
-    )
-    cluster.agents.deploy()
-    wait_for(
-        "no such alert",
-        server.alerts,
-        accept=lambda alerts: not {"OnenthDown", "OnenthUnreachable"} & set(alerts),
-        timeout=30,
-    )
+    names = {"OnenthDown", "OnenthUnreachable"}
+    with cluster.agents.removed():
+        wait_for(f"{names} are pending", server.alerts, accept=names.issubset)
+    wait_for(f"{names} are resolved", server.alerts, accept=names.isdisjoint)

@@ -2,42 +2,39 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from e2e.framework.shell import wait_for
-from e2e.framework.traffic import connect, load
+from e2e.framework.rules import wait_programmed
+from e2e.framework.services import expose
+from e2e.framework.shell import wait_equal
+from e2e.framework.traffic import assert_no_failures, connect, load
 
 if TYPE_CHECKING:
-    from e2e.framework.interface import Cluster
+    from e2e.framework.cluster import Cluster
 
 
 def test_a_node_restarts(cluster: Cluster) -> None:
     """A restarted node gets all its rules back, and traffic on another node continues."""
     stable_node, restarted_node = cluster.nodes[:2]
-    web = cluster.workload("staying", 2, nodes=[stable_node])
-    restarted_workload = cluster.workload("leaving", 1, nodes=[restarted_node])
-    service, other = cluster.expose(web, kind="NodePort"), cluster.expose(restarted_workload)
-    cluster.wait_programmed(service, 2)
-    cluster.wait_programmed(other, 1)
-    ip = next(iter(service.ips.values()))
-    with load(web.pods()[0], ip, 80, held=5) as running:
+    stable = cluster.workload("stable", 2, [stable_node])
+    stable_service = expose(stable, type="NodePort")
+    restarted_service = expose(cluster.workload("restarted", 1, [restarted_node]))
+    wait_programmed(cluster, stable_service, 2)
+    wait_programmed(cluster, restarted_service, 1)
+
+    with load(stable.pods()[:1], stable_service.ip, 80) as reports:
         cluster.restart_node(restarted_node)
-    assert running.report["failures"] == []
-    cluster.wait_programmed(service, 2)
-    cluster.wait_programmed(other, 1)
-    for family, address in service.ips.items():
-        tally = connect(cluster.node(restarted_node), address, 80, 40)
+
+    assert_no_failures(reports)
+    wait_programmed(cluster, stable_service, 2)
+    for family, ip in stable_service.ips.items():
+        tally = connect(restarted_node, ip, 80, 40)
         assert tally.failures == {}
-        assert set(tally.answers) == {pod.name for pod in web.pods()}
-        node_ip = cluster.node(restarted_node).ips[family]
-        assert connect(cluster.outside, node_ip, service.node_ports[80], 20).answered == 20
-    for place in (cluster.node(stable_node), web.pods()[0]):
-        wait_for(
-            f"{place.name} reaches the pod that was restarted",
-            lambda place=place: (
-                connect(  # type: ignore[misc]
-                    place, next(iter(other.ips.values())), 80, 10
-                ).answered
-            ),
-            accept=lambda answered: answered == 10,
-        )
-    for resource in (service, other, web, restarted_workload):
-        cluster.delete(resource)
+        assert set(tally.answers) == stable.pod_names()
+        node_port = stable_service.node_ports[80]
+        assert connect(cluster.outside, restarted_node.ips[family], node_port, 20).answered == 20
+    # The restarted pod can have a new address.
+    clients = (stable_node, stable.pods()[0])
+    wait_equal(
+        "the other node and its pod reach the restarted pod",
+        lambda: [connect(client, restarted_service.ip, 80, 10).answered for client in clients],
+        [10, 10],
+    )

@@ -1,67 +1,58 @@
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING
 
-from e2e.framework.shell import wait_for
-from e2e.framework.traffic import connect, load
+from e2e.framework.agents import probe, samples
+from e2e.framework.rules import wait_programmed
+from e2e.framework.services import expose
+from e2e.framework.shell import TIMEOUT, wait_for
+from e2e.framework.traffic import assert_no_failures, connect, load
 
 if TYPE_CHECKING:
     import pytest
 
-    from e2e.framework.interface import Cluster
+    from e2e.framework.cluster import Cluster
+    from e2e.framework.host import Host
 
 
-def contact(cluster: Cluster, node: str) -> float:
-    """Return the agent's longest time without contact to the API server, in seconds."""
-    return max(
-        float(line.split()[-1])
-        for line in cluster.agents.metrics(node).splitlines()
-        if line.startswith("onenth_source_last_contact_seconds{")
-    )
+def seconds_without_contact(node: Host) -> float:
+    """Return the time since the API server last sent data of any kind to a node's agent."""
+    return min(sample.value for sample in samples(node, "onenth_source_last_contact_seconds"))
 
 
-def watches(cluster: Cluster, node: str) -> dict[str, float]:
+def watches(node: Host) -> dict[str, float]:
     """Return the number of watches that a node's agent has opened, by kind of object."""
-    return {
-        line.split()[0]: float(line.split()[-1])
-        for line in cluster.agents.metrics(node).splitlines()
-        if line.startswith("onenth_source_watches_total{")
-    }
+    totals = samples(node, "onenth_source_watches_total")
+    return {sample.labels["kind"]: sample.value for sample in totals}
 
 
-def test_api_server_away_and_back(cluster: Cluster, request: pytest.FixtureRequest) -> None:
+def test_api_server_away_and_back(cluster: Cluster, pytestconfig: pytest.Config) -> None:
     """Traffic and health checks survive an API server outage. The agent then catches up."""
-    seconds = float(request.config.getoption("--outage-seconds"))
-    web = cluster.workload("lasting", 2, nodes=cluster.nodes[:2])
-    service = cluster.expose(web)
-    cluster.wait_programmed(service, 2)
-    ip = next(iter(service.ips.values()))
+    duration = pytestconfig.getoption("--outage-seconds")
+    web = cluster.workload("web", 3, cluster.nodes[:3])
+    service = expose(web)
+    wait_programmed(cluster, service, 3)
     node = cluster.nodes[0]
-    before = watches(cluster, node)
-    assert len(before) == 3
-    first, second = map(cluster.steady, web.pods())
-    with load(first, ip, 80, held=5) as load_a, load(second, ip, 80, held=5) as load_b:
-        with cluster.outage():
-            began = time.monotonic()
-            while time.monotonic() - began < seconds:
-                assert cluster.agents.probe(node, "healthz") == 200
-                time.sleep(min(5.0, seconds))
-            # Expect only half, because the API server serves open watches while it shuts down.
-            assert contact(cluster, node) > seconds / 2
-        web.scale(3)
-        # A starting API server returns 403 (no roles yet) and 410 (no history). The agent backs off
-        # after each error.
-        cluster.wait_programmed(service, 3)
-    for report in (load_a.report, load_b.report):
-        assert report["failures"] == []
-        assert sum(report["held_answers"].values()) > 100
+    watches_before = watches(node)
+    assert len(watches_before) == 3
+    statuses: set[int] = set()
+
+    def is_over() -> bool:
+        statuses.update(probe(probed, "/healthz") for probed in cluster.nodes)
+        return bool(seconds_without_contact(node) > duration)
+
+    clients = [cluster.without_api_server(pod) for pod in web.pods()]
+    with load(clients, service.ip, 80) as reports:
+        with cluster.api_server_stopped():
+            wait_for("the agent reports the whole outage", is_over, timeout=duration + TIMEOUT)
+        web.scale(4)
+        wait_programmed(cluster, service, 4)
+
+    assert statuses == {200}
+    assert_no_failures(reports)
     wait_for(
         "everything is watched again",
-        lambda: watches(cluster, node),
-        accept=lambda now: all(now[kind] > count for kind, count in before.items()),
-        timeout=60,
+        lambda: watches(node),
+        accept=lambda now: all(now[kind] > count for kind, count in watches_before.items()),
     )
-    assert set(connect(cluster.node(node), ip, 80, 60).answers) == {p.name for p in web.pods()}
-    cluster.delete(service)
-    cluster.delete(web)
+    assert set(connect(node, service.ip, 80, 100).answers) == web.pod_names()

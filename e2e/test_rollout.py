@@ -4,62 +4,59 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.framework.traffic import load, resolve
+from e2e.framework.kubectl import SYSTEM
+from e2e.framework.rules import wait_programmed
+from e2e.framework.services import ServicePort, expose
+from e2e.framework.traffic import assert_no_failures, load, resolve
+from e2e.framework.workloads import Workload
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from e2e.framework.interface import Cluster, Workload
+    from e2e.framework.cluster import Cluster
+    from e2e.framework.host import Family, Host
 
 
 @pytest.fixture(scope="module", name="clients")
-def _clients(cluster: Cluster) -> Iterator[Workload]:
-    """A pod on each of two nodes, to connect from."""
-    workload = cluster.workload("callers", 2, nodes=cluster.nodes[:2])
-    yield workload
-    cluster.delete(workload)
+def _clients(cluster: Cluster) -> list[Host]:
+    """A pod on each of up to three nodes, to connect from."""
+    nodes = cluster.nodes[:3]
+    return cluster.workload("clients", len(nodes), nodes).pods()
 
 
-def test_a_rolling_update_fails_no_request(cluster: Cluster, clients: Workload) -> None:
-    """While every pod of a Service is replaced, no new connection of any client fails."""
-    rolling = cluster.workload("rolling", 3, nodes=cluster.nodes[:2])
-    service = cluster.expose(rolling)
-    cluster.wait_programmed(service, 3)
-    before = {pod.name for pod in rolling.pods()}
-    ip = next(iter(service.ips.values()))
-    first, second = clients.pods()
-    with load(first, ip, 80) as load_a, load(second, ip, 80) as load_b:
-        rolling.rollout()
-        cluster.wait_programmed(service, 3)
-    after = {pod.name for pod in rolling.pods()}
-    assert not before & after
-    for report in (load_a.report, load_b.report):
-        assert report["failures"] == []
-        # Both old and new pods responded during the rollout.
-        assert set(report["answers"]) >= before | after
-    cluster.delete(service)
-    cluster.delete(rolling)
+def test_a_rolling_update_with_a_pre_stop_hook_fails_no_connection(
+    cluster: Cluster, clients: list[Host]
+) -> None:
+    """While every pod of a Service is replaced, no new connection of any client fails.
+
+    The hook keeps a pod serving until all nodes have removed it. Without the hook, the pod exits
+    first, and connections fail until the rules follow.
+    """
+    rolling = cluster.workload("rolling", 3, cluster.nodes[:3], pre_stop_seconds=15)
+    service = expose(rolling)
+    wait_programmed(cluster, service, 3)
+    old_pods = rolling.pod_names()
+    with load(clients, service.ip, 80, held=0) as reports:
+        rolling.restart()
+        wait_programmed(cluster, service, 3)
+    new_pods = rolling.pod_names()
+    assert not old_pods & new_pods
+    assert_no_failures(reports)
+    for report in reports:
+        assert set(report["answers"]) == old_pods | new_pods
 
 
-@pytest.mark.parametrize("family", ["IPv4", "IPv6"])
 def test_dns_survives_the_replacement_of_its_pods(
-    cluster: Cluster, clients: Workload, family: str
+    cluster: Cluster, clients: list[Host], family: Family
 ) -> None:
     """A resolver with a fixed UDP source port gets every response while DNS pods are replaced.
 
     A stale conntrack entry would keep sending its queries to a deleted pod.
     """
-    service, workload = cluster.dns_service()
-    if family not in service.ips:
-        pytest.skip(f"this cluster's DNS has no {family}")
-    ip = service.ips[family]  # type: ignore[index]
-    first, second = clients.pods()
-    name = "kubernetes.default.svc.cluster.local"
-    with resolve(first, ip, name) as load_a, resolve(second, ip, name) as load_b:
-        for pod in workload.pods():
-            workload.delete_pod(pod)
-        cluster.wait_programmed(service, 2)
-    for report in (load_a.report, load_b.report):
-        assert report["failures"] == []
-        assert report["answered"] > 50
-        assert report["gap"] < 5
+    coredns = Workload(cluster.kubectl, "coredns", "k8s-app=kube-dns", SYSTEM)
+    coredns.scale(2)
+    # The Service kube-dns has only one IP family.
+    service = expose(coredns, [ServicePort(53, target=53, protocol="UDP")])
+    wait_programmed(cluster, service, 2)
+    with resolve(clients, service.ips[family], "kubernetes.default.svc.cluster.local") as reports:
+        for pod in coredns.pods():
+            coredns.delete_pod(pod)
+    assert_no_failures(reports)

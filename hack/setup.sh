@@ -15,6 +15,7 @@ trap 'rm -rf "$scratch"' EXIT
 # tests/programs.py lists the programs that tests use from these packages.
 conda_packages=(
   actionlint
+  coredns
   etcd
   kubernetes-client=1.34
   kubernetes-helm

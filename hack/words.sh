@@ -7,7 +7,7 @@ words+='|\b([Ss]ome|[Nn]o|[Ee]very)body\b|\bdice\b|\blotter(y|ies)\b|\ball the s
 words+='|\b[Ll]ooking commands\b|\b[Ss]et aside\b'
 words+='|\b[Ss]trangers?\b|\b[Gg]iants?\b|\b[Gg]uilty\b|\b[Aa]miss\b'
 texts=(README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md Makefile Dockerfile docs deploy agent hack .github bench e2e tests)
-recorded=(':!e2e/data' ':!tests/data' ':!tests/parity/recorded')
+recorded=(':!tests/data' ':!tests/parity/recorded')
 if git grep --untracked -nE "$words" -- "${texts[@]}" "${recorded[@]}" ':!hack/words.sh'; then
   echo "Replace these words, for example: reported, invalid, the same, repair, again, random selection, quarantined." >&2
   exit 1

@@ -31,6 +31,7 @@ DEBIAN_PACKAGES = {
     "zsh": "zsh",
 }
 CONDA_PACKAGES = {
+    "coredns": "coredns",
     "etcd": "etcd",
     "helm": "kubernetes-helm",
     "kube-apiserver": "kubernetes-server",

@@ -1,150 +1,109 @@
-"""The agent's DaemonSet on a real cluster."""
+"""The agent's DaemonSet."""
 
 from __future__ import annotations
 
-import urllib.error
-import urllib.request
+import contextlib
 from typing import TYPE_CHECKING
 
-from e2e.framework.kubectl import SYSTEM, Kubectl, Object, is_ready
-from e2e.framework.shell import CommandError, run, wait_for
+from prometheus_client.parser import text_string_to_metric_families
+
+from e2e.framework.host import host_port
+from e2e.framework.kubectl import SYSTEM, Kubectl, Object, container_id
+from e2e.framework.shell import wait_for
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Iterator
 
-    from e2e.framework.interface import Place
+    from prometheus_client.samples import Sample
+
+    from e2e.framework.host import Host
 
 SELECTOR = "app.kubernetes.io/name=onenth"
-_METRICS, _HEALTH = 10249, 10256
-#: A script that kills the processes of one container. It runs in the node's PID namespace.
-_KILL = """
-import os, signal, sys
-found = []
-for pid in filter(str.isdecimal, os.listdir("/proc")):
-    try:
-        with open(f"/proc/{pid}/cgroup") as listed:
-            mine = sys.argv[1] in listed.read()
-    except OSError:
-        continue
-    if mine:
-        found.append(int(pid))
-if not found:
-    sys.exit(f"no process of container {sys.argv[1]}")
-for pid in found:
-    os.kill(pid, signal.SIGKILL)
-"""
+METRICS_PORT = 10249
+HEALTH_PORT = 10256
+_DAEMONSET = "daemonset/onenth"
 
 
-class KubeAgents:
-    """See ``e2e.framework.interface.Agents``.
+class Agents:
+    """The agent on every node.
 
     Args:
         kubectl: the client for the cluster.
-        objects: renders the manifests for an image.
-        images: the initial image and the image to upgrade to.
-        node: returns a privileged ``Place`` in the PID namespace of a node.
+        objects: the DaemonSet, and the other objects that it needs.
     """
 
-    def __init__(
-        self,
-        kubectl: Kubectl,
-        objects: Callable[[str], list[Object]],
-        images: tuple[str, str],
-        node: Callable[[str], Place],
-    ) -> None:
+    def __init__(self, kubectl: Kubectl, objects: list[Object]) -> None:
         self._kubectl = kubectl
         self._objects = objects
-        self._image, self._next = images
-        self._node = node
 
     def deploy(self) -> None:
-        """See ``Agents``."""
-        self._kubectl.apply(self._objects(self._image))
-        self._kubectl.rolled_out("daemonset/onenth", SYSTEM)
+        """Deploy the agents, and wait until they are ready."""
+        self._kubectl.apply(self._objects)
+        self.wait_ready()
 
-    def _pods(self) -> list[Object]:
-        return self._kubectl.pods(SELECTOR, SYSTEM)
+    def wait_ready(self) -> None:
+        """Wait until the rollout is complete. A ready agent has written its rules."""
+        self._kubectl.wait_rolled_out(_DAEMONSET, SYSTEM)
 
-    def _pod(self, node: str) -> Object:
-        for pod in self._pods():
-            if pod["spec"].get("nodeName") == node and is_ready(pod):
-                return pod
-        raise CommandError(f"no agent is ready on {node}")
-
-    def _nodes(self) -> Sequence[str]:
-        return [pod["spec"]["nodeName"] for pod in self._pods()]
-
-    def wait_ready(self, timeout: float = 90.0) -> None:
-        """See ``Agents``."""
-        self._kubectl.rolled_out("daemonset/onenth", SYSTEM, int(timeout))
-        for node in self._nodes():
-            wait_for(
-                f"agent on {node} ready",
-                lambda node=node: self.probe(node, "readyz"),  # type: ignore[misc]
-                accept=lambda status: status == 200,
-                timeout=timeout,
-            )
-
-    def kill(self, node: str) -> None:
-        """See ``Agents``. The signal comes from the node, and the kubelet restarts the agent."""
-        status = self._pod(node)["status"]["containerStatuses"][0]
-        container = status["containerID"].rpartition("/")[2]
-        run(*self._node(node).command("-c", _KILL, container))
+    @contextlib.contextmanager
+    def removed(self) -> Iterator[None]:
+        """Delete the DaemonSet during the ``with`` block. The rules remain."""
+        self._kubectl.delete([obj for obj in self._objects if obj["kind"] == "DaemonSet"])
+        try:
+            yield
+        finally:
+            self.deploy()
 
     def restart(self) -> None:
-        """See ``Agents``."""
-        self._kubectl("-n", SYSTEM, "rollout", "restart", "daemonset/onenth")
-        self.wait_ready(240)
+        """Replace the pods in a rolling update."""
+        self._kubectl("-n", SYSTEM, "rollout", "restart", _DAEMONSET)
+        self.wait_ready()
 
-    def upgrade(self) -> None:
-        """See ``Agents``."""
-        self._image, self._next = self._next, self._image
-        self._kubectl("-n", SYSTEM, "set", "image", "daemonset/onenth", f"*={self._image}")
-        self.wait_ready(240)
+    def set_image(self, image: str) -> None:
+        """Change the image in a rolling update."""
+        self._kubectl("-n", SYSTEM, "set", "image", _DAEMONSET, f"*={image}")
+        self.wait_ready()
 
-    def remove(self) -> None:
-        """See ``Agents``."""
-        self._kubectl.delete("daemonset", "onenth", SYSTEM)
-        self._kubectl.wait_gone(SELECTOR, SYSTEM)
+    def set_mode(self, mode: str) -> None:
+        """Change the proxy mode of all nodes in a rolling update, until the pods are removed."""
+        self._kubectl("-n", SYSTEM, "set", "env", _DAEMONSET, f"ONENTH_PROXY_MODE={mode}")
+        self.wait_ready()
 
-    def logs(self, node: str) -> str:
-        """See ``Agents``."""
-        names = [
-            pod["metadata"]["name"] for pod in self._pods() if pod["spec"].get("nodeName") == node
-        ]
-        return "".join(self._kubectl("-n", SYSTEM, "logs", name) for name in names)
+    def kill(self, node: Host) -> None:
+        """Kill the agent of a node with SIGKILL, and wait until the kubelet has restarted it."""
+        killed = container_id(self._pod(node))
+        processes = f"grep --files-with-matches {killed} /proc/[0-9]*/cgroup | cut -d / -f 3"
+        # A child process may exit before the signal. The wait below fails if the agent survives.
+        node.run("sh", "-c", f"kill -KILL $({processes}) || true")
+        wait_for(f"a new agent on {node.name}", lambda: container_id(self._pod(node)) != killed)
 
     def images(self) -> set[str]:
-        """See ``Agents``."""
-        return {pod["spec"]["containers"][0]["image"] for pod in self._pods() if is_ready(pod)}
+        """Return the images of the agents' pods."""
+        pods = self._kubectl.pods(SELECTOR, SYSTEM)
+        return {pod["spec"]["containers"][0]["image"] for pod in pods}
 
-    def command(self, node: str, *argv: str) -> list[str]:
-        """See ``Agents``."""
-        name = self._pod(node)["metadata"]["name"]
-        return [*self._kubectl.prefix, "-n", SYSTEM, "exec", "-i", name, "--", *argv]
+    def on(self, node: Host) -> Host:
+        """Return the agent's container on a node."""
+        return self._kubectl.host(self._pod(node))
 
-    def metrics(self, node: str) -> str:
-        """See ``Agents``."""
-        return self._get(node, _METRICS, "metrics")[1]
+    def metrics_target(self, node: Host) -> str:
+        """Return the address that the PodMonitor selects: the pod's port named ``metrics``."""
+        pod = self._pod(node)
+        ports = {port["name"]: port for port in pod["spec"]["containers"][0]["ports"]}
+        return host_port(pod["status"]["podIP"], ports["metrics"]["containerPort"])
 
-    def metrics_target(self, node: str) -> str:
-        """See ``Agents``."""
-        return f"{self._host(node)}:{_METRICS}"
+    def _pod(self, node: Host) -> Object:
+        return self._kubectl.ready_pod(SELECTOR, node.name, SYSTEM)
 
-    def probe(self, node: str, which: str) -> int:
-        """See ``Agents``."""
-        return self._get(node, _HEALTH, which)[0]
 
-    def _host(self, node: str) -> str:
-        """Return the address that the agent listens on (the pod's hostIP), formatted for a URL."""
-        ip = next(iter(self._node(node).ips.values()))
-        return f"[{ip}]" if ":" in ip else ip
+def samples(node: Host, name: str) -> list[Sample]:
+    """Return the samples of one metric of the agent on a node."""
+    _, text = node.get(METRICS_PORT, "/metrics")
+    families = text_string_to_metric_families(text)
+    return [sample for family in families for sample in family.samples if sample.name == name]
 
-    def _get(self, node: str, port: int, path: str) -> tuple[int, str]:
-        url = f"http://{self._host(node)}:{port}/{path}"
-        try:
-            with urllib.request.urlopen(url, timeout=5) as response:
-                return response.status, response.read().decode()
-        except urllib.error.HTTPError as error:
-            with error:
-                return error.code, error.read().decode()
+
+def probe(node: Host, path: str) -> int:
+    """Return the HTTP status of /healthz, /livez or /readyz of the agent on a node."""
+    status, _ = node.get(HEALTH_PORT, path)
+    return status

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import TYPE_CHECKING
 
+from e2e.framework.agents import METRICS_PORT, SELECTOR
+from e2e.framework.kubectl import SYSTEM
 from e2e.framework.shell import CommandError, run
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from e2e.framework.interface import Cluster
+    from e2e.framework.cluster import Cluster
 
 #: Commands to run in each node's network namespace, by output file.
 _COMMANDS = {
@@ -28,32 +29,38 @@ with NFCTSocket() as socket:
     for entry in socket.dump():
         print(entry)
 """
+#: Arguments of kubectl, by output file.
+_KUBECTL = {
+    "objects.txt": ("get", "all,endpointslices,configmaps", "-A", "-o", "wide"),
+    "nodes.txt": ("describe", "nodes"),
+    "pods.txt": ("describe", "pods", "-A"),
+    "events.txt": ("get", "events", "-A", "--sort-by=.lastTimestamp"),
+    "agents.log": ("-n", SYSTEM, "logs", "-l", SELECTOR, "--prefix", "--tail=-1"),
+}
 
 
 def collect(cluster: Cluster, folder: Path) -> None:
-    """Write the diagnostics of all nodes to ``folder``. A failed command leaves its error there."""
+    """Write the diagnostics of a cluster to ``folder``. A failed command leaves its error there."""
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "cluster.txt").write_text(cluster.description + "\n", "utf-8")
+    cluster.export_logs(folder)
+    for name, arguments in _KUBECTL.items():
+        _write(folder / name, *cluster.kubectl.prefix, *arguments)
     for node in cluster.nodes:
-        node_folder = folder / node
+        node_folder = folder / node.name
         node_folder.mkdir(exist_ok=True)
-        place = cluster.node(node)
         for name, argv in _COMMANDS.items():
-            _write(node_folder / name, [*place.prefix, *argv])
-        _write(node_folder / "conntrack.txt", place.command("-c", _CONNTRACK))
-        with contextlib.suppress(CommandError, OSError):
-            (node_folder / "agent.log").write_text(cluster.agents.logs(node), "utf-8")
+            _write(node_folder / name, *node.prefix, *argv)
+        _write(node_folder / "conntrack.txt", *node.prefix, node.python, "-c", _CONNTRACK)
         try:
-            (node_folder / "metrics.txt").write_text(cluster.agents.metrics(node), "utf-8")
-        except (CommandError, OSError) as error:
-            (node_folder / "metrics.txt").write_text(f"none: {error}\n", "utf-8")
-    cluster.collect(folder)
+            _, metrics = node.get(METRICS_PORT, "/metrics")
+        except OSError as error:
+            metrics = f"{error}\n"
+        (node_folder / "metrics.txt").write_text(metrics, "utf-8")
 
 
-def _write(path: Path, argv: list[str]) -> None:
+def _write(path: Path, *argv: str) -> None:
     try:
-        result = run(*argv, timeout=30, check=False)
+        text = run(*argv, timeout=30).stdout
     except CommandError as error:
-        path.write_text(f"{error}\n", "utf-8")
-    else:
-        path.write_text(result.stdout + result.stderr, "utf-8")
+        text = f"{error}\n"
+    path.write_text(text, "utf-8")

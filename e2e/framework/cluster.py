@@ -1,4 +1,4 @@
-"""A real Kubernetes cluster, controlled with kubectl. Subclasses create it and manage its nodes.
+"""A Kubernetes cluster whose only Service proxy is the agent.
 
 Each node runs a privileged ``toolbox`` pod with hostNetwork and hostPID, to read rules and kill
 processes. The toolbox and the test pods use the agent's image, so no other image is pulled.
@@ -7,347 +7,202 @@ processes. The toolbox and the test pods use the agent's image, so no other imag
 from __future__ import annotations
 
 import contextlib
-import json
-import shutil
+import dataclasses
+import functools
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from e2e.framework import kube_proxy
-from e2e.framework.agents import KubeAgents
-from e2e.framework.docker import IMAGE, NEXT
-from e2e.framework.interface import Place, Service, ServicePort, UnsupportedError
-from e2e.framework.kubectl import NAMESPACE, SYSTEM, Kubectl, Object, is_ready, started
-from e2e.framework.manifests import agent_objects
-from e2e.framework.rules import wait_programmed
-from e2e.framework.shell import CommandError, run, wait_for
-from e2e.framework.workloads import KubeWorkload, deployment, pod_ips, service_object
+import pytest
+
+from e2e.framework.agents import SELECTOR, Agents
+from e2e.framework.host import Host
+from e2e.framework.kubectl import NAMESPACE, SYSTEM, Kubectl, Object, container_id, is_ready
+from e2e.framework.shell import run, wait_for
+from e2e.framework.workloads import TEST_LABEL, Workload, deployment_object
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from e2e.framework.interface import Family, Workload
+    from e2e.framework.host import Family
 
-TOOLBOX = "toolbox"
-_APISERVER = "kube-apiserver.yaml"
 _CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+_API_SERVER_MANIFEST = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 
 
-class KubeCluster:
-    """See ``e2e.framework.interface.Cluster``.
+class Cluster:
+    """An existing cluster: the provider ``external``. Other providers override the last methods.
 
     Args:
         kubeconfig: the file with the administrator's credentials.
-        overlay: the name of a directory in deploy/overlays.
-        settings: entries for the agent's ConfigMap, such as the API server's address.
-        images: the initial image and the image to upgrade to, as named on the nodes.
+        agent_objects: the agent's manifests.
+        image: the agent's image, as the nodes know it. ``IMAGE-next`` is the image to upgrade to.
+
+    Attributes:
+        nodes: the workers, then the control plane nodes. Commands run in their toolbox.
     """
 
-    def __init__(
-        self,
-        kubeconfig: Path,
-        overlay: str,
-        settings: dict[str, str],
-        images: tuple[str, str] = (IMAGE, NEXT),
-    ) -> None:
+    def __init__(self, kubeconfig: Path, agent_objects: list[Object], image: str) -> None:
         self.kubectl = Kubectl(kubeconfig)
-        self._overlay = overlay
-        self._settings = settings
-        self._image = images[0]
-        self.agents = KubeAgents(self.kubectl, self._objects, images, self.node)
-        self._places: dict[str, Place] = {}
-        self._backends: dict[str, str] = {}
+        self.agents = Agents(self.kubectl, agent_objects)
+        self.image = image
+        self.nodes: list[Host] = []
 
     def set_up(self) -> None:
-        """Deploy the agent and the helpers, and wait until the cluster works."""
-        self.kubectl.apply([_namespace()])
-        self.kubectl.apply(self._objects(self._image))
+        """Create the cluster, deploy the agent and the toolbox, and wait until all is ready."""
+        self.create()
         # Deploy the agent first, because a CNI plugin may need the API server's Service.
-        self.kubectl("wait", "--for=condition=Ready", "nodes", "--all", "--timeout=300s",
-                     timeout=330)  # fmt: skip
-        self.kubectl.rolled_out("daemonset/onenth", SYSTEM)
-        self.kubectl.apply([_toolbox(self._image)])
-        self.kubectl.rolled_out(f"daemonset/{TOOLBOX}")
-        self.kubectl.rolled_out("deployment/coredns", SYSTEM, 300)
-        self.agents.wait_ready()
+        self.agents.deploy()
+        self.kubectl("wait", "--for=condition=Ready", "nodes", "--all", "--timeout=-1s")
+        self.kubectl.apply([_namespace(), _toolbox_daemonset(self.image)])
+        self.kubectl.wait_rolled_out("deployment/coredns", SYSTEM)
+        nodes = self.kubectl.items("nodes")
+        nodes.sort(key=lambda node: _CONTROL_PLANE in node["metadata"]["labels"])
+        self.nodes = [self._toolbox(node["metadata"]["name"]) for node in nodes]
 
-    def _objects(self, image: str) -> list[Object]:
-        return agent_objects(self._overlay, self._settings, image)
-
-    # Cluster properties ------------------------------------------------------------------
-
-    @property
-    def description(self) -> str:
-        """See ``Cluster``."""
-        version = json.loads(self.kubectl("get", "--raw", "/version"))["gitVersion"]
-        nodes = ", ".join(f"{node} ({self.backend(node)})" for node in self.nodes)
-        return f"{type(self).__name__}: Kubernetes {version}; {nodes}"
+    def _toolbox(self, node: str) -> Host:
+        pod = self.kubectl.ready_pod("app=toolbox", node)
+        return dataclasses.replace(self.kubectl.host(pod), name=node)
 
     @property
     def families(self) -> list[Family]:
-        """See ``Cluster``."""
-        return list(pod_ips(self._toolbox_pod(self.nodes[0])))
+        """The IP families. The first is the primary one."""
+        return list(self.nodes[0].ips)
 
-    @property
-    def nodes(self) -> list[str]:
-        """See ``Cluster``. The control plane is appended if there are fewer than two workers."""
-        items = self.kubectl.items("nodes")
-        names = [n["metadata"]["name"] for n in items]
-        workers = [n["metadata"]["name"] for n in items if _CONTROL_PLANE not in
-                   n["metadata"]["labels"]]  # fmt: skip
-        control_planes = [name for name in names if name not in workers]
-        return sorted(workers) if len(workers) >= 2 else sorted(workers) + sorted(control_planes)
-
-    @property
-    def outside(self) -> Place:
-        """See ``Cluster``."""
-        return Place("this machine", (), sys.executable, self._own_ips())
-
-    def _own_ips(self) -> dict[Family, str]:
-        """Return the test host's source addresses for traffic to the first node."""
-        ips: dict[Family, str] = {}
-        for family, ip in self.node(self.nodes[0]).ips.items():
+    @functools.cached_property
+    def outside(self) -> Host:
+        """This machine as an external client, with its source addresses towards the nodes."""
+        ips = {}
+        for family, ip in self.nodes[0].ips.items():
             words = run("ip", "route", "get", ip).stdout.split()
             ips[family] = words[words.index("src") + 1]
-        return ips
-
-    def _toolbox_pod(self, node: str) -> Object:
-        for pod in self.kubectl.pods(f"app={TOOLBOX}"):
-            if pod["spec"].get("nodeName") == node and is_ready(pod):
-                return pod
-        raise CommandError(f"no toolbox is ready on {node}")
-
-    def node(self, name: str) -> Place:
-        """See ``Cluster``."""
-        if name not in self._places:
-            pod = self._toolbox_pod(name)
-            prefix = (*self.kubectl.prefix, "-n", NAMESPACE, "exec", "-i",
-                      pod["metadata"]["name"], "--")  # fmt: skip
-            self._places[name] = Place(name, prefix, "python", pod_ips(pod), name)
-        return self._places[name]
-
-    def _place(self, pod: Object) -> Place:
-        meta, node = pod["metadata"], pod["spec"]["nodeName"]
-        prefix = (*self.kubectl.prefix, "-n", meta["namespace"], "exec", "-i", meta["name"], "--")
-        return Place(meta["name"], prefix, "python", pod_ips(pod), node)
-
-    def backend(self, node: str) -> str:
-        """See ``Cluster``."""
-        if node not in self._backends:
-            argv = ("xtables-nft-multi", "iptables-save", "-t", "mangle")
-            hints = run(*self.node(node).prefix, *argv).stdout
-            nft = "KUBE-IPTABLES-HINT" in hints or "KUBE-KUBELET-CANARY" in hints
-            self._backends[node] = "nft" if nft else "legacy"
-        return self._backends[node]
-
-    def api_service(self) -> str:
-        """See ``Cluster``."""
-        spec = self.kubectl.get("-n", "default", "service", "kubernetes")["spec"]
-        return str(spec["clusterIP"])
-
-    def steady(self, place: Place) -> Place:
-        """See ``Cluster``."""
-        raise UnsupportedError(f"{place.name} can only be reached through the API server")
-
-    # Workloads and Services --------------------------------------------------------------
+        return Host("this machine", ips, python=sys.executable)
 
     def workload(
-        self, name: str, replicas: int = 1, *, nodes: Sequence[str] = (), dns: bool = False
-    ) -> KubeWorkload:
-        """See ``Cluster``."""
-        if dns:
-            raise UnsupportedError("this cluster has a DNS of its own")
-        wanted = list(nodes) or self.nodes
-        self.kubectl.apply([deployment(name, replicas, wanted, self._image)])
-        workload = KubeWorkload(self.kubectl, name, self._place)
-        workload.scale(replicas)
+        self, name: str, replicas: int, nodes: Sequence[Host], *, pre_stop_seconds: int = 0
+    ) -> Workload:
+        """Start echo servers, spread over ``nodes``, and wait until they are ready."""
+        deployment = deployment_object(
+            name,
+            replicas,
+            nodes=[node.name for node in nodes],
+            image=self.image,
+            pre_stop_seconds=pre_stop_seconds,
+        )
+        self.kubectl.apply([deployment])
+        workload = Workload(self.kubectl, name, f"app={name}")
+        workload.wait_ready(replicas)
         return workload
 
-    def expose(
-        self,
-        workload: Workload,
-        ports: Sequence[ServicePort] = (ServicePort(80),),
-        *,
-        kind: str = "ClusterIP",
-        **spec: Any,
-    ) -> Service:
-        """See ``Cluster``."""
-        port_specs = [
-            {"name": p.name, "port": p.port, "targetPort": p.target, "protocol": p.protocol}
-            for p in ports
-        ]
-        self.kubectl.apply([service_object(workload.name, port_specs, kind, spec)])
-        return self._read_service(workload.name, NAMESPACE)
-
-    def _read_service(self, name: str, namespace: str) -> Service:
-        spec = self.kubectl.get("-n", namespace, "service", name)["spec"]
-        ips: dict[Family, str] = dict(zip(spec["ipFamilies"], spec["clusterIPs"], strict=True))
-        ports = [
-            ServicePort(p["port"], p["targetPort"] if isinstance(p["targetPort"], int) else 0,
-                        p["protocol"], p.get("name", ""))
-            for p in spec["ports"]
-        ]  # fmt: skip
-        node_ports = {p["port"]: p["nodePort"] for p in spec["ports"] if "nodePort" in p}
-        health = spec.get("healthCheckNodePort", 0)
-        return Service(name, namespace, ips, tuple(ports), node_ports, health)
-
-    def wait_programmed(self, service: Service, endpoints: int) -> None:
-        """See ``Cluster``."""
-        wait_programmed(self, service, endpoints)
-
-    def dns_service(self) -> tuple[Service, KubeWorkload]:
-        """See ``Cluster``."""
-        workload = KubeWorkload(
-            self.kubectl, "coredns", self._place, namespace=SYSTEM, selector="k8s-app=kube-dns"
-        )
-        if len(workload.pods()) < 2:
-            workload.scale(2)
-        service = self._read_service("kube-dns", SYSTEM)
-        self.wait_programmed(service, len(workload.pods()))
-        return service, workload
-
-    def delete(self, what: Workload | Service) -> None:
-        """See ``Cluster``."""
-        kind = "service" if isinstance(what, Service) else "deployment"
-        self.kubectl.delete(kind, what.name)
-
-    # Disruptions -------------------------------------------------------------------------
-
-    def outage(self) -> contextlib.AbstractContextManager[None]:
-        """See ``Cluster``."""
-        raise UnsupportedError("the API server of this cluster is not ours to stop")
+    def delete_test_objects(self) -> None:
+        """Delete the Deployments and Services that tests created."""
+        selection = ("deployments,services", "--all-namespaces", "-l", TEST_LABEL)
+        self.kubectl("delete", *selection, "--cascade=foreground")
 
     @contextlib.contextmanager
-    def _without_apiserver(
-        self, *on_control_plane: str, env: dict[str, str] | None = None
-    ) -> Iterator[None]:
-        """Stop kube-apiserver temporarily by moving its static pod manifest.
-
-        Args:
-            on_control_plane: the command prefix that runs a command on the control plane node.
-            env: the environment for the command.
-        """
-        manifest, backup = f"/etc/kubernetes/manifests/{_APISERVER}", f"/root/{_APISERVER}"
-        run(*on_control_plane, "mv", manifest, backup, env=env)
+    def api_server_stopped(self) -> Iterator[None]:
+        """Stop kube-apiserver during the ``with`` block, by moving its static pod's manifest."""
+        prefix = self.node_command(self.nodes[-1].name)
+        backup = "/root/kube-apiserver.yaml"
+        run(*prefix, "mv", _API_SERVER_MANIFEST, backup)
         try:
-            # Check /version: during shutdown /readyz fails while requests are still served.
-            wait_for(
-                "the API server is gone", lambda: not self._api_answers("/version"), timeout=120
-            )
+            # During the shutdown /readyz fails, but other requests are still served.
+            wait_for("the API server has stopped", lambda: not self._api_server_answers("/version"))
             yield
         finally:
-            run(*on_control_plane, "mv", backup, manifest, env=env)
-            wait_for("the API server is back", self._api_answers, timeout=240, interval=0.5)
+            run(*prefix, "mv", backup, _API_SERVER_MANIFEST)
+            wait_for("the API server is ready", lambda: self._api_server_answers("/readyz"))
 
-    def _api_answers(self, path: str = "/readyz") -> bool:
-        argv = (*self.kubectl.prefix, "get", "--raw", path, "--request-timeout=5s")
-        return run(*argv, check=False, timeout=30).returncode == 0
+    def _api_server_answers(self, path: str) -> bool:
+        argv = (*self.kubectl.prefix, "get", "--raw", path, "--request-timeout=20s")
+        return run(*argv, check=False).returncode == 0
 
-    def restart_node(self, node: str) -> None:
-        """See ``Cluster``."""
-        before = {pod["metadata"]["uid"]: started(pod) for pod in self._pods_on(node)}
-        self._restart_machine(node)
-        self._places.clear()
-        # The Ready conditions are stale for some time, so also compare the start times.
+    def without_api_server(self, pod: Host) -> Host:
+        """Return a test pod whose commands run through the container runtime of its node."""
+        container = container_id(self.kubectl.get("-n", NAMESPACE, "pod", pod.name))
+        prefix = (*self.node_command(pod.node), *self.container_command(container))
+        return dataclasses.replace(pod, prefix=prefix)
+
+    def restart_node(self, node: Host) -> None:
+        """Restart a node, and wait until all its pods are ready again."""
+        old_containers = set(self._containers_on(node).values())
+        self.reboot(node.name)
+        # The Ready conditions are outdated for some time, so also wait for new containers.
         wait_for(
-            f"the pods of {node} have started again",
-            lambda: self._pods_on(node),
-            accept=lambda pods: all(
-                is_ready(pod) and started(pod) > before.get(pod["metadata"]["uid"], "")
-                for pod in pods
-            ),
-            timeout=300,
-            interval=2,
+            f"the pods of {node.name} have restarted",
+            lambda: self._containers_on(node),
+            accept=lambda now: not set(now.values()) & {None, *old_containers},
         )
-        self.agents.wait_ready()
 
-    def _pods_on(self, node: str) -> list[Object]:
-        argv = ("pods", "-A", "--field-selector", f"spec.nodeName={node}")
-        namespaces = {NAMESPACE, SYSTEM}
-        return [
-            pod for pod in self.kubectl.items(*argv) if pod["metadata"]["namespace"] in namespaces
+    def _containers_on(self, node: Host) -> dict[str, str | None]:
+        """Return the container of each pod of the agent and the tests; None if it is not ready."""
+        on_node = ("pods", "--field-selector", f"spec.nodeName={node.name}")
+        pods = [
+            *self.kubectl.items("-n", NAMESPACE, *on_node),
+            *self.kubectl.items("-n", SYSTEM, "-l", SELECTOR, *on_node),
         ]
+        return {
+            pod["metadata"]["name"]: container_id(pod) if is_ready(pod) else None for pod in pods
+        }
 
-    def _restart_machine(self, node: str) -> None:
-        raise UnsupportedError(f"{node} is not ours to restart")
+    def create(self) -> None:
+        """Create the cluster without kube-proxy, and load the agent's images."""
 
-    @contextlib.contextmanager
-    def other_proxy(self, service: Service, workload: Workload) -> Iterator[str]:
-        """See ``Cluster``."""
-        del service, workload  # kube-proxy serves all Services
-        image = kube_proxy.image_on_nodes(self.kubectl)
-        config = self.kubectl.get("-n", SYSTEM, "configmap", "onenth")["data"]
-        cidrs = self._cidrs_of_families(config.get("ONENTH_CLUSTER_CIDR", ""))
-        self.agents.remove()
-        try:
-            kube_proxy.start(self.kubectl, image, config["ONENTH_API_SERVER"], cidrs)
-            kube_proxy.wait_synced([next(iter(self.node(n).ips.values())) for n in self.nodes])
-            yield f"kube-proxy ({image})"
-        finally:
-            kube_proxy.stop(self.kubectl)
-            self.agents.deploy()
-            self.agents.wait_ready()
+    def delete(self) -> None:
+        """Remove what the tests created. The agent stays, as the cluster has no other proxy."""
+        self.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found")
 
-    def _cidrs_of_families(self, cidrs: str) -> str:
-        """Return only the CIDRs of the cluster's IP families. kube-proxy rejects other CIDRs."""
-        wanted = {":" if family == "IPv6" else "." for family in self.families}
-        return ",".join(c for c in cidrs.split(",") if any(mark in c for mark in wanted))
+    def export_logs(self, folder: Path) -> None:
+        """Write the logs of the nodes to a folder, if they are accessible."""
 
-    def collect(self, folder: Path) -> None:
-        """See ``Cluster``."""
-        for name, argv in {
-            "objects.txt": ("get", "all,endpointslices,configmaps", "-A", "-o", "wide"),
-            "nodes.txt": ("describe", "nodes"),
-            "pods.txt": ("describe", "pods", "-A"),
-            "events.txt": ("get", "events", "-A", "--sort-by=.lastTimestamp"),
-        }.items():
-            result = run(*self.kubectl.prefix, *argv, check=False)
-            (folder / name).write_text(result.stdout + result.stderr, "utf-8")
+    def node_command(self, node: str) -> tuple[str, ...]:
+        """Return the command that runs its arguments on a node, without the API server."""
+        pytest.skip(f"cannot reach {node} without the API server")
 
-    def close(self) -> None:
-        """See ``Cluster``. Deletes the test namespace."""
-        self.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found", timeout=180)
+    def container_command(self, container: str) -> tuple[str, ...]:
+        """Return the command of a node that runs its arguments in a container."""
+        return ("crictl", "exec", "-i", container)
 
-
-def need_program(name: str) -> None:
-    """Require a program in PATH.
-
-    Raises:
-        UnsupportedError: the program is missing.
-    """
-    if shutil.which(name) is None:
-        raise UnsupportedError(f"needs {name} in PATH")
+    def reboot(self, node: str) -> None:
+        """Stop a node and start it again."""
+        pytest.skip(f"cannot restart {node}")
 
 
 def _namespace() -> Object:
+    """Return the namespace of the tests. It admits the privileged toolbox."""
     labels = {"pod-security.kubernetes.io/enforce": "privileged"}
-    return {
-        "apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE, "labels": labels}
-    }  # fmt: skip
+    metadata = {"name": NAMESPACE, "labels": labels}
+    return {"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}
 
 
-def _toolbox(image: str) -> Object:
-    labels = {"app": TOOLBOX}
+def _toolbox_daemonset(image: str) -> Object:
+    """Return the DaemonSet of the toolbox."""
+    labels = {"app": "toolbox"}
     container = {
-        "name": TOOLBOX, "image": image, "imagePullPolicy": "IfNotPresent",
+        "name": "toolbox",
+        "image": image,
+        "imagePullPolicy": "IfNotPresent",
         "command": ["sleep", "infinity"],
         "securityContext": {"privileged": True},
+        "resources": {"requests": {"cpu": "50m"}},
         "volumeMounts": [{"name": "xtables-lock", "mountPath": "/run/xtables.lock"}],
-    }  # fmt: skip
-    spec = {
-        "hostNetwork": True, "hostPID": True, "dnsPolicy": "Default",
-        "terminationGracePeriodSeconds": 0, "tolerations": [{"operator": "Exists"}],
+    }
+    lock = {"path": "/run/xtables.lock", "type": "FileOrCreate"}
+    pod = {
+        "hostNetwork": True,
+        "hostPID": True,
+        "dnsPolicy": "Default",
+        "terminationGracePeriodSeconds": 0,
+        "tolerations": [{"operator": "Exists"}],
         "containers": [container],
-        "volumes": [{
-            "name": "xtables-lock",
-            "hostPath": {"path": "/run/xtables.lock", "type": "FileOrCreate"},
-        }],
-    }  # fmt: skip
+        "volumes": [{"name": "xtables-lock", "hostPath": lock}],
+    }
     return {
-        "apiVersion": "apps/v1", "kind": "DaemonSet",
-        "metadata": {"name": TOOLBOX, "namespace": NAMESPACE, "labels": labels},
+        "apiVersion": "apps/v1",
+        "kind": "DaemonSet",
+        "metadata": {"name": "toolbox", "namespace": NAMESPACE},
         "spec": {
             "selector": {"matchLabels": labels},
-            "template": {"metadata": {"labels": labels}, "spec": spec},
+            "template": {"metadata": {"labels": labels}, "spec": pod},
         },
-    }  # fmt: skip
+    }

@@ -1,8 +1,8 @@
 """Find or start a Docker daemon, and build the project's image.
 
-If ``debian:trixie-slim`` is missing, debootstrap builds an image with that name. The project's
-Dockerfile then works without an image registry. This base image includes the host's apt settings,
-pip settings and CA certificates, so that the build reaches the host's package mirrors.
+If ``debian:trixie-slim`` cannot be pulled, debootstrap builds an image with that name. The
+project's Dockerfile then works without an image registry. This base image includes the host's apt
+settings, pip settings and CA certificates, so that the build reaches the host's package mirrors.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from agent import __version__
-from e2e.framework.shell import CommandError, run, wait_for
+from e2e.framework.shell import TIMEOUT, CommandError, run, wait_equal
+from tests import programs
+from tests.paths import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-ROOT = Path(__file__).resolve().parents[2]
 STATE = Path("/var/cache/onenth-e2e")
 RUN = Path("/run/onenth-e2e")
 BASE = "debian:trixie-slim"
@@ -43,15 +44,11 @@ _SLIM = (
     "usr/share/doc", "usr/share/man", "usr/share/info", "usr/share/locale", "usr/share/lintian",
     "var/cache/apt", "var/lib/apt/lists", "var/log",
 )  # fmt: skip
-_CAP_SYS_RESOURCE = 24
-
-
-class NoDockerError(Exception):
-    """Docker is unavailable on this machine."""
+_CAP_SYS_RESOURCE = 1 << 24
 
 
 class DockerError(Exception):
-    """Docker is installed but does not work."""
+    """No Docker daemon is available."""
 
 
 class Docker:
@@ -62,39 +59,33 @@ class Docker:
     """
 
     def __init__(self) -> None:
-        self.env = dict(os.environ)
+        # kind cannot load an image with attestations.
+        self.env = {**os.environ, "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
         self._daemon: subprocess.Popen[bytes] | None = None
         self._lock: IO[str] | None = None
-
-    @property
-    def started(self) -> bool:
-        """True if this object started the daemon, so that ``stop`` stops it."""
-        return self._daemon is not None
 
     def start(self) -> None:
         """Connect to a running daemon, or start one.
 
         Raises:
-            NoDockerError: Docker is not installed, or this user cannot start a daemon.
-            DockerError: the new daemon exited or did not become ready.
+            DockerError: this user cannot start a daemon, or the daemon did not become ready.
         """
-        if shutil.which("docker") is None:
-            raise NoDockerError("there is no docker command; install docker.io")
+        programs.require("docker")
         if self._answers():
             return
         self.env["DOCKER_HOST"] = _SOCKET
         self._wait_for_others()
         if self._answers():  # a daemon left over from a killed run
             return
-        if os.geteuid() != 0 or shutil.which("dockerd", path=_path()) is None:
-            raise NoDockerError("no Docker daemon answers, and starting one takes root and dockerd")
+        if os.geteuid() != 0 or programs.find("dockerd") is None:
+            raise DockerError("no Docker daemon answers, and starting one takes root and dockerd")
         STATE.mkdir(parents=True, exist_ok=True)
         with (RUN / "dockerd.log").open("wb") as log:
             self._daemon = subprocess.Popen(
-                _DAEMON, stdout=log, stderr=log, env={**os.environ, "PATH": _path()},
-                start_new_session=True,
+                [*_DAEMON, *_runtime_options()], stdout=log, stderr=log,
+                env={**os.environ, "PATH": programs.search_path()}, start_new_session=True,
             )  # fmt: skip
-        end = time.monotonic() + 60
+        end = time.monotonic() + TIMEOUT
         while not self._answers():
             if self._daemon.poll() is not None or time.monotonic() > end:
                 self.stop()
@@ -160,21 +151,30 @@ class Docker:
         argv = ("docker", "container", "inspect", name)
         return run(*argv, env=self.env, check=False).returncode == 0
 
-    def build(self) -> None:
-        """Build ``IMAGE`` from the project's Dockerfile, and ``NEXT`` from ``IMAGE``."""
-        if not self.has_image(BASE) and shutil.which("debootstrap", path=_path()):
-            self._make_base()
+    def pull(self, image: str) -> bool:
+        """Pull an image unless it exists. Return False if the registry does not deliver it."""
+        if self.has_image(image):
+            return True
+        return run("docker", "pull", image, env=self.env, check=False, timeout=900).returncode == 0
+
+    def save(self, archive: Path, *images: str) -> None:
+        """Write images to a tar archive."""
+        self("save", "--output", str(archive), *images, timeout=600)
+
+    def build(self, context: Path, tag: str, *options: str) -> None:
+        """Build an image from the Dockerfile in a folder."""
         # Build in the host network, because the private daemon has no bridge network.
-        common = ("build", "--quiet", "--network", "host")
-        # kind cannot load an image with attestations.
-        self.env["BUILDX_NO_DEFAULT_ATTESTATIONS"] = "1"
-        self(
-            *common, "--tag", IMAGE, "--build-arg", f"VERSION={__version__}",
-            "--build-arg", f"REVISION={_revision()}", str(ROOT), timeout=900,
-        )  # fmt: skip
+        self("build", "--network", "host", "--tag", tag, *options, str(context), timeout=1800)
+
+    def build_agent(self) -> None:
+        """Build ``IMAGE`` from the project's Dockerfile, and ``NEXT`` from ``IMAGE``."""
+        if not self.pull(BASE):
+            self._make_base()
+        version, revision = f"VERSION={__version__}", f"REVISION={_revision()}"
+        self.build(ROOT, IMAGE, "--build-arg", version, "--build-arg", revision)
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "Dockerfile").write_text(f"FROM {IMAGE}\nLABEL onenth.dev/next=true\n")
-            self(*common, "--tag", NEXT, folder)
+            self.build(Path(folder), NEXT)
 
     def _make_base(self) -> None:
         with tempfile.TemporaryDirectory(dir=STATE if STATE.exists() else None) as folder:
@@ -182,7 +182,7 @@ class Docker:
             mirror = os.environ.get("ONENTH_DEBIAN_MIRROR", "")
             run(
                 "debootstrap", "--variant=minbase", "trixie", str(tree), *filter(None, [mirror]),
-                timeout=900, env={**os.environ, "PATH": _path()},
+                timeout=900, env={**os.environ, "PATH": programs.search_path()},
             )  # fmt: skip
             for name in _SLIM:
                 shutil.rmtree(tree / name, ignore_errors=True)
@@ -191,20 +191,6 @@ class Docker:
             archive = Path(folder, "base.tar")
             run("tar", "--numeric-owner", "-C", str(tree), "-cf", str(archive), ".", timeout=300)
             self("import", str(archive), BASE, timeout=300)
-
-    def privileged(self) -> tuple[str, ...]:
-        """Return the options that give a container all privileges available on the host.
-
-        ``--privileged`` asks for every capability and fails where this process lacks one, as in
-        some virtual machines.
-        """
-        bounding = int(_status("CapBnd"), 16)
-        if bounding >> _CAP_SYS_RESOURCE & 1:
-            return ("--privileged",)
-        return (
-            "--cap-add", "ALL", "--cap-drop", "SYS_RESOURCE",
-            "--security-opt", "seccomp=unconfined", "--security-opt", "systempaths=unconfined",
-        )  # fmt: skip
 
 
 @contextlib.contextmanager
@@ -218,8 +204,13 @@ def docker_running() -> Iterator[Docker]:
         docker.stop()
 
 
-def _path() -> str:
-    return os.environ.get("PATH", "") + ":/usr/local/sbin:/usr/sbin:/sbin"
+def _runtime_options() -> list[str]:
+    """Return the options of dockerd with which ``--privileged`` works on this machine."""
+    bounding_set = int(_status("CapBnd"), 16)
+    if bounding_set & _CAP_SYS_RESOURCE:
+        return []
+    runtime = shutil.copy(ROOT / "e2e/data/runc-without-sys-resource.sh", STATE)
+    return ["--add-runtime", f"limited={runtime}", "--default-runtime", "limited"]
 
 
 def _status(field: str) -> str:
@@ -264,19 +255,8 @@ def _copy_settings(tree: Path) -> None:
     shutil.copy("/etc/resolv.conf", tree / "etc/resolv.conf")
 
 
-def container_pid(docker: Docker, name: str) -> int:
-    """Return the host PID of a container's main process."""
-    pid = int(docker.inspect(name)["State"]["Pid"])
-    if pid == 0:
-        raise CommandError(f"container {name} does not run")
-    return pid
-
-
-def wait_healthy(docker: Docker, name: str, timeout: float = 60.0) -> None:
+def wait_healthy(docker: Docker, name: str) -> None:
     """Wait until a container's HEALTHCHECK passes."""
-    wait_for(
-        f"{name} healthy",
-        lambda: docker.inspect(name)["State"]["Health"]["Status"],
-        accept=lambda status: status == "healthy",
-        timeout=timeout,
+    wait_equal(
+        f"{name} healthy", lambda: docker.inspect(name)["State"]["Health"]["Status"], "healthy"
     )

@@ -2,69 +2,56 @@
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import json
-import urllib.request
 from typing import TYPE_CHECKING
 
-from e2e.framework.interface import UnsupportedError
+import pytest
+
+from e2e.framework.host import by_family
 from e2e.framework.kubectl import SYSTEM, Kubectl, Object
-from e2e.framework.shell import wait_for
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator
+
+    from e2e.framework.cluster import Cluster
 
 NAME = "onenth-e2e-kube-proxy"
-_HEALTHZ = 10256
 _FOLDER = "/var/lib/kube-proxy"
 _ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 
-def image_on_nodes(kubectl: Kubectl) -> str:
-    """Return the name of the kube-proxy image on the nodes.
+@contextlib.contextmanager
+def kube_proxy(cluster: Cluster, mode: str) -> Iterator[None]:
+    """Run kube-proxy on every node during the ``with`` block. Its rules remain afterwards."""
+    settings = cluster.kubectl.get("-n", SYSTEM, "configmap", "onenth")["data"]
+    # kube-proxy rejects a range of a family that the cluster does not have.
+    ranges = by_family(settings["ONENTH_CLUSTER_CIDR"].split(","))
+    objects = _objects(
+        image=_image_on_nodes(cluster.kubectl),
+        api_server=settings["ONENTH_API_SERVER"],
+        cluster_cidr=",".join(ranges[family] for family in cluster.families),
+        mode=mode,
+    )
+    cluster.kubectl.apply(objects)
+    try:
+        cluster.kubectl.wait_rolled_out(f"daemonset/{NAME}", SYSTEM)
+        yield
+    finally:
+        cluster.kubectl.delete(objects)
 
-    Raises:
-        UnsupportedError: no node has a kube-proxy image.
-    """
+
+def _image_on_nodes(kubectl: Kubectl) -> str:
     for node in kubectl.items("nodes"):
         for image in node["status"].get("images", ()):
             for name in image.get("names") or ():
                 if "/kube-proxy" in name and "@" not in name:
                     return str(name)
-    raise UnsupportedError("no node of this cluster has an image of kube-proxy")
+    pytest.skip("no node of this cluster has an image of kube-proxy")
 
 
-def start(kubectl: Kubectl, image: str, api_server: str, cluster_cidr: str) -> None:
-    """Start kube-proxy on every node."""
-    kubectl.apply(_objects(image, api_server, cluster_cidr))
-    kubectl.rolled_out(f"daemonset/{NAME}", SYSTEM)
-
-
-def wait_synced(ips: Sequence[str]) -> None:
-    """Wait until kube-proxy is healthy on the nodes with these addresses."""
-    for ip in ips:
-        host = f"[{ip}]" if ":" in ip else ip
-        wait_for(
-            f"kube-proxy at {ip} is healthy",
-            functools.partial(_status, f"http://{host}:{_HEALTHZ}/healthz"),
-            accept=lambda status: status == 200,
-        )
-
-
-def _status(url: str) -> int:
-    with urllib.request.urlopen(url, timeout=5) as response:  # noqa: S310  always http
-        return int(response.status)
-
-
-def stop(kubectl: Kubectl) -> None:
-    """Remove kube-proxy from every node. Its rules remain."""
-    kubectl.delete("daemonset", NAME, SYSTEM)
-    kubectl.wait_gone(f"app={NAME}", SYSTEM)
-    kubectl("delete", "clusterrolebinding", NAME, "--ignore-not-found")
-    kubectl("-n", SYSTEM, "delete", "serviceaccount,configmap", NAME, "--ignore-not-found")
-
-
-def _objects(image: str, api_server: str, cluster_cidr: str) -> list[Object]:
+def _objects(*, image: str, api_server: str, cluster_cidr: str, mode: str) -> list[Object]:
+    """Return kube-proxy's DaemonSet, with its account and configuration."""
     meta = {"name": NAME, "namespace": SYSTEM}
     return [
         {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": meta},
@@ -80,7 +67,7 @@ def _objects(image: str, api_server: str, cluster_cidr: str) -> list[Object]:
         {
             "apiVersion": "v1", "kind": "ConfigMap", "metadata": meta,
             "data": {
-                "config.conf": json.dumps(_configuration(cluster_cidr)),
+                "config.conf": json.dumps(_configuration(cluster_cidr, mode)),
                 "kubeconfig.conf": json.dumps(_kubeconfig(api_server)),
             },
         },
@@ -88,11 +75,11 @@ def _objects(image: str, api_server: str, cluster_cidr: str) -> list[Object]:
     ]  # fmt: skip
 
 
-def _configuration(cluster_cidr: str) -> Object:
+def _configuration(cluster_cidr: str, mode: str) -> Object:
     return {
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1", "kind": "KubeProxyConfiguration",
         "clientConnection": {"kubeconfig": f"{_FOLDER}/kubeconfig.conf"},
-        "mode": "iptables",
+        "mode": mode,
         "clusterCIDR": cluster_cidr,
         # The nodes share the host's conntrack limits, so kube-proxy must not change them.
         "conntrack": {

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from e2e.framework.host import Host, by_family
 from e2e.framework.shell import run, wait_for
+from tests import programs
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,15 +27,16 @@ class Kubectl:
     """
 
     def __init__(self, kubeconfig: Path) -> None:
-        self.prefix = ("kubectl", "--kubeconfig", str(kubeconfig))
+        self.kubeconfig = kubeconfig
+        self.prefix = (programs.require("kubectl"), "--kubeconfig", str(kubeconfig))
 
-    def __call__(self, *argv: str, stdin: str = "", timeout: float = 120.0) -> str:
+    def __call__(self, *argv: str, stdin: str = "") -> str:
         """Run kubectl and return its standard output.
 
         Raises:
             CommandError: kubectl failed.
         """
-        return run(*self.prefix, *argv, stdin=stdin, timeout=timeout).stdout
+        return run(*self.prefix, *argv, stdin=stdin).stdout
 
     def get(self, *argv: str) -> Object:
         """Return the decoded output of ``kubectl get``: an object or a list."""
@@ -47,36 +50,43 @@ class Kubectl:
 
     def apply(self, objects: Sequence[Object]) -> None:
         """Create or change objects."""
-        manifest = {"apiVersion": "v1", "kind": "List", "items": list(objects)}
-        self("apply", "-f", "-", stdin=json.dumps(manifest))
+        self("apply", "-f", "-", stdin=_manifest(objects))
 
-    def delete(self, kind: str, name: str, namespace: str = NAMESPACE) -> None:
-        """Delete an object and its dependents, and wait for the deletion."""
-        self(
-            "-n", namespace, "delete", kind, name, "--ignore-not-found", "--cascade=foreground",
-            "--timeout=120s", timeout=150,
-        )  # fmt: skip
+    def delete(self, objects: Sequence[Object]) -> None:
+        """Delete objects, and wait until their pods are gone."""
+        options = ("--ignore-not-found", "--cascade=foreground")
+        self("delete", *options, "-f", "-", stdin=_manifest(objects))
 
-    def rolled_out(self, what: str, namespace: str = NAMESPACE, timeout: int = 240) -> None:
+    def wait_rolled_out(self, what: str, namespace: str = NAMESPACE) -> None:
         """Wait until the rollout of a Deployment or DaemonSet is complete."""
-        self(
-            "-n", namespace, "rollout", "status", what, f"--timeout={timeout}s",
-            timeout=timeout + 30,
-        )  # fmt: skip
+        self("-n", namespace, "rollout", "status", what)
 
     def pods(self, selector: str, namespace: str = NAMESPACE) -> list[Object]:
         """Return the pods that match a label selector, including terminating pods."""
         return self.items("-n", namespace, "pods", "-l", selector)
 
-    def wait_gone(self, selector: str, namespace: str) -> None:
-        """Wait until no pod has the label."""
-        wait_for(
-            f"no pod {selector}",
-            lambda: self.pods(selector, namespace),
-            accept=lambda pods: not pods,
-            timeout=120,
-            interval=0.5,
+    def ready_pod(self, selector: str, node: str, namespace: str = NAMESPACE) -> Object:
+        """Wait until a DaemonSet's pod on a node is ready, and return it."""
+        on_node = ("-l", selector, "--field-selector", f"spec.nodeName={node}")
+        pods = wait_for(
+            f"a pod {selector} is ready on {node}",
+            lambda: list(filter(is_ready, self.items("-n", namespace, "pods", *on_node))),
         )
+        return pods[0]
+
+    def host(self, pod: Object) -> Host:
+        """Return a pod as a host whose commands run with ``kubectl exec``."""
+        name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
+        return Host(
+            name=name,
+            ips=by_family(entry["ip"] for entry in pod["status"]["podIPs"]),
+            prefix=(*self.prefix, "-n", namespace, "exec", "-i", name, "--"),
+            node=pod["spec"]["nodeName"],
+        )
+
+
+def _manifest(objects: Sequence[Object]) -> str:
+    return json.dumps({"apiVersion": "v1", "kind": "List", "items": list(objects)})
 
 
 def is_ready(pod: Object) -> bool:
@@ -85,7 +95,7 @@ def is_ready(pod: Object) -> bool:
     return conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]
 
 
-def started(pod: Object) -> str:
-    """Return the latest start time of a pod's containers, as a sortable RFC 3339 string."""
-    statuses = pod["status"].get("containerStatuses", ())
-    return max((s["state"].get("running", {}).get("startedAt", "") for s in statuses), default="")
+def container_id(pod: Object) -> str:
+    """Return the runtime's ID of a pod's container. It changes when the container restarts."""
+    (status,) = pod["status"]["containerStatuses"]
+    return str(status.get("containerID", "")).rpartition("/")[2]

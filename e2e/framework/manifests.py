@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Any
 from tests.kustomize import render
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
+
+    from e2e.framework.kubectl import Object
 
 #: Kinds that need the Prometheus operator.
 _OPERATOR = {"PodMonitor", "PrometheusRule"}
@@ -15,23 +17,37 @@ _OPERATOR = {"PodMonitor", "PrometheusRule"}
 SYNC_PERIOD = 10
 
 
-def agent_objects(overlay: str, settings: Mapping[str, str], image: str) -> list[dict[str, Any]]:
+def agent_objects(
+    overlay: str, settings: Mapping[str, str], image: str, components: Sequence[str] = ()
+) -> list[Object]:
     """Render an overlay with the monitoring component.
 
     Args:
         overlay: the name of a directory in deploy/overlays.
         settings: additional entries for the ConfigMap.
         image: the agent's image.
+        components: the names of more directories in deploy/components.
     """
-    objects = render(f"overlays/{overlay}", "monitoring")
+    objects = render(f"overlays/{overlay}", "monitoring", *components)
     for obj in objects:
         if obj["kind"] == "ConfigMap" and obj["metadata"]["name"] == "onenth":
             obj["data"] |= {"ONENTH_IPTABLES_SYNC_PERIOD": f"{SYNC_PERIOD}s", **settings}
-        if obj["kind"] == "DaemonSet":
-            spec = obj["spec"]["template"]["spec"]
-            for container in (*spec["initContainers"], *spec["containers"]):
-                container["image"] = image
+    for container in containers(objects):
+        container["image"] = image
     return [obj for obj in objects if obj["kind"] not in _OPERATOR]
+
+
+def pod_spec(objects: list[Object]) -> Object:
+    """Return the spec of the DaemonSet's pods."""
+    (daemonset,) = (obj for obj in objects if obj["kind"] == "DaemonSet")
+    spec: Object = daemonset["spec"]["template"]["spec"]
+    return spec
+
+
+def containers(objects: list[Object]) -> list[Object]:
+    """Return the init container and the container of the DaemonSet."""
+    spec = pod_spec(objects)
+    return [*spec["initContainers"], *spec["containers"]]
 
 
 def alert_rules() -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""A real Prometheus, on this machine, that scrapes every node's agent and loads the alerts."""
+"""A real Prometheus, on this machine, that scrapes the DaemonSet's pods and loads the alerts."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import json
 import socket
 import subprocess
+import time
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -21,10 +22,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from e2e.framework.interface import Cluster
+    from e2e.framework.cluster import Cluster
 
-#: Seconds between scrapes.
-INTERVAL = 2
+#: The time between scrapes, which also limits the duration of a scrape.
+_INTERVAL = "5s"
 
 
 class Prometheus:
@@ -52,6 +53,11 @@ class Prometheus:
         series: list[dict[str, Any]] = self.get("api/v1/query", query=expr)["result"]
         return series
 
+    def wait_scraped(self, targets: int) -> None:
+        """Wait until this number of targets has been scraped again."""
+        fresh = f"timestamp(up == 1) > {time.time()}"
+        wait_for(f"{targets} targets are scraped", lambda: len(self.query(fresh)) == targets)
+
     def alerts(self) -> dict[str, str]:
         """Return the state of each pending or firing alert."""
         return {
@@ -64,9 +70,10 @@ class Prometheus:
 def prometheus(cluster: Cluster, folder: Path) -> Iterator[Prometheus]:
     """Run Prometheus during the ``with`` block. Skip the test if it is not installed."""
     program = programs.require("prometheus")
-    targets = {node: cluster.agents.metrics_target(node) for node in cluster.nodes}
+    # Debian builds Prometheus without the service discovery for Kubernetes.
+    targets = {node.name: cluster.agents.metrics_target(node) for node in cluster.nodes}
     config = {
-        "global": {"scrape_interval": f"{INTERVAL}s", "evaluation_interval": f"{INTERVAL}s"},
+        "global": {"scrape_interval": _INTERVAL, "evaluation_interval": _INTERVAL},
         "rule_files": ["rules.yaml"],
         "scrape_configs": [{
             "job_name": "onenth",
@@ -87,7 +94,7 @@ def prometheus(cluster: Cluster, folder: Path) -> Iterator[Prometheus]:
         )  # fmt: skip
     try:
         server = Prometheus(port)
-        wait_for("Prometheus is ready", lambda: server.get("api/v1/status/buildinfo"), timeout=60)
+        wait_for("Prometheus is ready", lambda: server.get("api/v1/status/buildinfo"))
         yield server
     finally:
         process.terminate()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import TYPE_CHECKING
 
@@ -11,28 +12,38 @@ from agent.rules import chain_names
 from e2e.framework.shell import run, wait_for
 
 if TYPE_CHECKING:
-    from e2e.framework.interface import Cluster, Family, Service
+    from e2e.framework.cluster import Cluster
+    from e2e.framework.host import Family, Host
+    from e2e.framework.services import Service
 
 TOOLS: dict[Family, str] = {"IPv4": "iptables", "IPv6": "ip6tables"}
 
 
-def save(cluster: Cluster, node: str, family: Family, backend: str = "", table: str = "nat") -> str:
-    """Return the iptables-save output of a table. The default backend is the node's."""
-    program = f"xtables-{backend or cluster.backend(node)}-multi"
-    argv = [program, f"{TOOLS[family]}-save", "-t", table]
-    return run(*cluster.node(node).prefix, *argv).stdout
+def backend(node: Host) -> str:
+    """Return the iptables backend of a node's kubelet: legacy or nft."""
+    mangle = node.run("xtables-nft-multi", "iptables-save", "-t", "mangle")
+    return "nft" if "KUBE-IPTABLES-HINT" in mangle else "legacy"
 
 
-def endpoints_of(cluster: Cluster, service: Service, node: str, family: Family) -> list[int]:
+def save(node: Host, family: Family, table: str = "nat") -> str:
+    """Return the iptables-save output of a table, from the backend of the node's kubelet."""
+    return node.run(f"xtables-{backend(node)}-multi", f"{TOOLS[family]}-save", "-t", table)
+
+
+def nftables_table(node: Host, family: Family) -> str:
+    """Return the listing of onenth's nftables table, or an empty string if there is none."""
+    argv = "nft", "list", "table", "ip" if family == "IPv4" else "ip6", "onenth"
+    return run(*node.prefix, *argv, check=False).stdout
+
+
+def endpoints_of(service: Service, node: Host, family: Family) -> list[int]:
     """Return the number of endpoints in a node's rules for each port of a Service.
 
     The count is 0 until rules for the cluster IP and the node port jump to the Service's chains.
-    Until then, the chains may belong to a deleted Service with the same name.
     """
-    argv = "nft", "list", "table", "ip" if family == "IPv4" else "ip6", "onenth"
-    if table := run(*cluster.node(node).prefix, *argv, check=False).stdout:
+    if table := nftables_table(node, family):
         return _endpoints_in_table(table, service, family)
-    text = save(cluster, node, family)
+    text = save(node, family)
     counts = []
     for port in service.ports:
         key = f"{service.namespace}/{service.name}" + (f":{port.name}" if port.name else "")
@@ -71,10 +82,7 @@ def wait_programmed(cluster: Cluster, service: Service, endpoints: int) -> None:
     for node in cluster.nodes:
         for family in service.ips:
             wait_for(
-                f"{endpoints} endpoints of {service.name} on {node} ({family})",
-                lambda node=node, family=family: endpoints_of(  # type: ignore[misc]
-                    cluster, service, node, family
-                ),
+                f"{endpoints} endpoints of {service.name} on {node.name} ({family})",
+                functools.partial(endpoints_of, service, node, family),
                 accept=lambda counts: set(counts) == {endpoints},
-                timeout=60,
             )

@@ -11,6 +11,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 T = TypeVar("T")
+#: Seconds that a command or a wait may take. Only a failing test waits this long, even on a busy
+#: machine.
+TIMEOUT = 300.0
 
 
 class CommandError(Exception):
@@ -24,7 +27,7 @@ class NotInTimeError(AssertionError):
 def run(
     *argv: str,
     stdin: str = "",
-    timeout: float = 120.0,
+    timeout: float = TIMEOUT,
     check: bool = True,
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
@@ -53,11 +56,10 @@ def wait_for(
     what: str,
     ask: Callable[[], T],
     *,
-    timeout: float = 60.0,
-    interval: float = 0.1,
+    timeout: float = TIMEOUT,
     accept: Callable[[T], bool] = bool,
 ) -> T:
-    """Call ``ask`` until its result passes ``accept``. Retry after command errors.
+    """Call ``ask`` until its result passes ``accept``. An error counts as "not yet".
 
     Raises:
         NotInTimeError: the timeout expired.
@@ -75,7 +77,12 @@ def wait_for(
             seen = answer
         if time.monotonic() > deadline:
             raise NotInTimeError(f"{what}: not in {timeout:g} s; last seen: {seen!s:.4000}")
-        time.sleep(interval)
+        time.sleep(0.3)
+
+
+def wait_equal(what: str, ask: Callable[[], object], expected: object) -> None:
+    """Call ``ask`` until it returns ``expected``. See ``wait_for``."""
+    wait_for(what, ask, accept=lambda answer: answer == expected)
 
 
 def _short(argv: Sequence[str]) -> str:

@@ -7,20 +7,24 @@ import dataclasses
 import json
 import select
 import subprocess
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
-from e2e.framework.docker import ROOT
-from e2e.framework.shell import CommandError, run
+from e2e.framework.shell import TIMEOUT, CommandError, run
+from tests.paths import ROOT
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Iterator, Mapping
     from pathlib import Path
-    from types import TracebackType
 
-    from e2e.framework.interface import Place
+    from e2e.framework.host import Host
 
 _LOAD = ROOT / "e2e/pods/load.py"
 _RESOLVE = ROOT / "e2e/pods/resolve.py"
+#: The time after which a connection or a request counts as failed. On a busy machine, a server
+#: beside the API server can be 10 seconds behind.
+_ANSWER_SECONDS = 30
+#: Provides the report of each client. The reports are empty until the block ends.
+Reports = contextlib.AbstractContextManager[list[dict[str, Any]]]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,69 +41,60 @@ class Tally:
         return sum(self.answers.values())
 
 
-def connect(place: Place, address: str, port: int, count: int = 1, **options: Any) -> Tally:
+def connect(client: Host, address: str, port: int, count: int = 1, **options: Any) -> Tally:
     """Open connections and count the responses. ``options`` are passed to the load client."""
     argv = ["-m", "agent.testbed.load_client", address, str(port), "--count", str(count)]
-    for name, value in options.items():
+    for name, value in {"timeout": _ANSWER_SECONDS, **options}.items():
         argv += [f"--{name.replace('_', '-')}", str(value)]
-    result = run(*place.command(*argv), timeout=120, cwd=ROOT)
+    result = run(*client.prefix, client.python, *argv, cwd=ROOT)
     report = json.loads(result.stdout)
     return Tally(report["answers"], report["peers"], report["failures"])
 
 
-class Background:
-    """A background program that runs until its standard input closes, then prints a report."""
+@contextlib.contextmanager
+def _in_background(client: Host, script: Path, **options: Any) -> Iterator[dict[str, Any]]:
+    """Run a script of pods/ during the ``with`` block, which begins at its first response.
 
-    def __init__(self, place: Place, source: Path, options: Mapping[str, Any]) -> None:
-        self.place = place
-        self.report: dict[str, Any] = {}
-        self._process = subprocess.Popen(
-            place.command("-c", source.read_text("utf-8"), json.dumps(options)),
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT,
-        )  # fmt: skip
-
-    def __enter__(self) -> Self:
-        if self._line(60.0) != "started\n":
-            self._process.kill()
-            self._process.wait()
-            raise CommandError(f"no load from {self.place.name} came through in 60 s")
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        process = self._process
-        if process.stdin is None or process.stdout is None:
-            raise CommandError("a load without streams")
-        with contextlib.suppress(BrokenPipeError):
-            # Also write a line, because some exec transports do not forward EOF.
-            process.stdin.write("stop\n")
-            process.stdin.close()
+    Yields a dictionary that contains the script's report after the block.
+    """
+    report: dict[str, Any] = {}
+    argv = [*client.prefix, client.python, "-c", script.read_text("utf-8"), json.dumps(options)]
+    with subprocess.Popen(
+        argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
         try:
-            rest = process.stdout.read()
-            process.wait(60)
+            assert process.stdout is not None
+            has_output = select.select([process.stdout], [], [], TIMEOUT)[0]
+            if not has_output or process.stdout.readline() != "started\n":
+                raise CommandError(f"{script.name} in {client.name} got no response")
+            yield report
+            # Also write a line, because some exec transports do not forward EOF.
+            output, _ = process.communicate("stop\n", TIMEOUT)
+            report.update(json.loads(output))
         finally:
             process.kill()
-            process.stdout.close()
-        if error is None:
-            self.report = json.loads(rest)
-
-    def _line(self, timeout: float) -> str:
-        stream = self._process.stdout
-        if stream is None or not select.select([stream], [], [], timeout)[0]:
-            return ""
-        return stream.readline()
 
 
-def load(place: Place, address: str, port: int, **options: Any) -> Background:
-    """Return a context manager that generates load. See ``pods/load.py`` for the options."""
-    return Background(place, _LOAD, {"address": address, "port": port, **options})
+@contextlib.contextmanager
+def _from_each(
+    clients: Iterable[Host], script: Path, **options: Any
+) -> Iterator[list[dict[str, Any]]]:
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(_in_background(client, script, **options)) for client in clients]
 
 
-def resolve(place: Place, address: str, name: str, **options: Any) -> Background:
-    """Return a context manager that sends DNS queries. See ``pods/resolve.py`` for the options."""
-    settings = {"interval": 0.05, "timeout": 1.0, "tries": 3, "limit": 240.0, **options}
-    return Background(place, _RESOLVE, {"address": address, "name": name, **settings})
+def load(clients: Iterable[Host], address: str, port: int, *, held: int = 5) -> Reports:
+    """Open connections from each client during a ``with`` block. See ``pods/load.py``."""
+    options = {"address": address, "port": port, "held": held, "timeout": _ANSWER_SECONDS}
+    return _from_each(clients, _LOAD, **options)
+
+
+def resolve(clients: Iterable[Host], address: str, name: str) -> Reports:
+    """Send DNS queries from each client during a ``with`` block. See ``pods/resolve.py``."""
+    return _from_each(clients, _RESOLVE, address=address, name=name)
+
+
+def assert_no_failures(reports: Iterable[dict[str, Any]]) -> None:
+    """Assert that each client of ``load`` or ``resolve`` got a response to every request."""
+    for report in reports:
+        assert report["failures"] == [], report

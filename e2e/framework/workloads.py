@@ -1,136 +1,116 @@
-"""Test workloads as Deployments in a real cluster."""
+"""Deployments of the tests."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import dataclasses
+from typing import TYPE_CHECKING
 
-from e2e.framework.interface import PORT, Place
 from e2e.framework.kubectl import NAMESPACE, Kubectl, Object, is_ready
-from e2e.framework.shell import wait_for
+from e2e.framework.shell import wait_equal
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Sequence
 
-    from e2e.framework.interface import Family
+    from e2e.framework.host import Host
 
-#: Termination grace period in seconds. Python ignores SIGTERM as PID 1, so a pod serves for the
-#: whole period.
-GRACE = 5
-APP = "app.kubernetes.io/name"
-
-
-def pod_ips(pod: Object) -> dict[Family, str]:
-    """Return a pod's addresses by family."""
-    ips: dict[Family, str] = {}
-    for entry in pod["status"].get("podIPs", ()):
-        ips["IPv6" if ":" in entry["ip"] else "IPv4"] = entry["ip"]
-    return ips
+#: The port of the echo servers, TCP and UDP.
+PORT = 8080
+#: The label of the Deployments and Services that are deleted after each test module.
+TEST_LABEL = "onenth.dev/e2e"
 
 
-class KubeWorkload:
-    """An existing Deployment."""
+@dataclasses.dataclass(frozen=True)
+class Workload:
+    """An existing Deployment.
 
-    def __init__(
-        self,
-        kubectl: Kubectl,
-        name: str,
-        place: Callable[[Object], Place],
-        *,
-        namespace: str = NAMESPACE,
-        selector: str = "",
-    ) -> None:
-        self.name = name
-        self.namespace = namespace
-        self.selector = selector or f"{APP}={name}"
-        self._kubectl = kubectl
-        self._place = place
+    Attributes:
+        selector: the label of its pods, as ``key=value``.
+    """
 
-    def pods(self) -> list[Place]:
-        """See ``Workload``."""
-        pods = self._kubectl.pods(self.selector, self.namespace)
-        return [self._place(pod) for pod in pods if is_ready(pod)]
+    kubectl: Kubectl
+    name: str
+    selector: str
+    namespace: str = NAMESPACE
+
+    def pods(self) -> list[Host]:
+        """Return the ready pods."""
+        pods = self.kubectl.pods(self.selector, self.namespace)
+        return [self.kubectl.host(pod) for pod in pods if is_ready(pod)]
+
+    def pod_names(self) -> set[str]:
+        """Return the names of the ready pods. Each echo server responds with its pod's name."""
+        return {pod.name for pod in self.pods()}
 
     def scale(self, replicas: int) -> None:
-        """See ``Workload``."""
-        self._kubectl(
-            "-n", self.namespace, "scale", f"deployment/{self.name}", f"--replicas={replicas}"
-        )
-        self._settled(replicas)
+        """Set the number of pods, and wait until it is reached."""
+        deployment = f"deployment/{self.name}"
+        self.kubectl("-n", self.namespace, "scale", deployment, f"--replicas={replicas}")
+        self.wait_ready(replicas)
 
-    def rollout(self) -> None:
-        """See ``Workload``."""
+    def restart(self) -> None:
+        """Replace every pod in a rolling update, and wait until the old pods are gone."""
         replicas = len(self.pods())
-        self._kubectl("-n", self.namespace, "rollout", "restart", f"deployment/{self.name}")
-        self._settled(replicas)
+        self.kubectl("-n", self.namespace, "rollout", "restart", f"deployment/{self.name}")
+        self.wait_ready(replicas)
 
-    def delete_pod(self, pod: Place) -> None:
-        """See ``Workload``."""
+    def delete_pod(self, pod: Host) -> None:
+        """Delete a pod, and wait until its replacement is ready."""
         replicas = len(self.pods())
-        self._kubectl("-n", self.namespace, "delete", "pod", pod.name, "--wait=false")
-        wait_for(
-            f"pod {pod.name} is replaced",
-            self._names,
-            accept=lambda names: pod.name not in names and len(names) == replicas,
-            timeout=120,
-            interval=0.5,
-        )
-        self._settled(replicas)
+        self.kubectl("-n", self.namespace, "delete", "pod", pod.name)
+        self.wait_ready(replicas)
 
-    def _names(self) -> set[str]:
-        pods = self._kubectl.pods(self.selector, self.namespace)
-        return {pod["metadata"]["name"] for pod in pods}
-
-    def _settled(self, replicas: int) -> None:
+    def wait_ready(self, replicas: int) -> None:
         """Wait until exactly ``replicas`` pods exist and all are ready."""
-        self._kubectl.rolled_out(f"deployment/{self.name}", self.namespace)
-        wait_for(
+        self.kubectl.wait_rolled_out(f"deployment/{self.name}", self.namespace)
+        wait_equal(
             f"{replicas} pods of {self.name}",
-            lambda: self._kubectl.pods(self.selector, self.namespace),
-            accept=lambda pods: len(pods) == replicas and all(map(is_ready, pods)),
-            timeout=180,
-            interval=0.5,
+            lambda: [is_ready(pod) for pod in self.kubectl.pods(self.selector, self.namespace)],
+            [True] * replicas,
         )
 
 
-def deployment(name: str, replicas: int, nodes: Sequence[str], image: str) -> Object:
-    """Return a Deployment of echo servers, spread over ``nodes``."""
-    labels = {APP: name}
-    spec: dict[str, Any] = {
-        "terminationGracePeriodSeconds": GRACE,
+def deployment_object(
+    name: str, replicas: int, *, nodes: Sequence[str], image: str, pre_stop_seconds: int
+) -> Object:
+    """Return a Deployment of echo servers with the label ``app``, spread over ``nodes``."""
+    labels = {"app": name}
+    spread = {
+        "maxSkew": 1,
+        "topologyKey": "kubernetes.io/hostname",
+        "whenUnsatisfiable": "DoNotSchedule",
+        "labelSelector": {"matchLabels": labels},
+        "matchLabelKeys": ["pod-template-hash"],
+    }
+    pod = {
+        # As process 1, the server would ignore SIGTERM. It must exit at once, as most servers do.
+        "shareProcessNamespace": True,
         "enableServiceLinks": False,
         "tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}],
-        "topologySpreadConstraints": [{
-            "maxSkew": 1, "topologyKey": "kubernetes.io/hostname",
-            "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": labels},
-            "matchLabelKeys": ["pod-template-hash"],
-        }],
-        "affinity": _on(nodes),
-        "containers": [_container(image)],
-    }  # fmt: skip
+        "topologySpreadConstraints": [spread],
+        "affinity": _node_affinity(nodes),
+        "containers": [_echo_server(image, pre_stop_seconds)],
+    }
     return {
-        "apiVersion": "apps/v1", "kind": "Deployment",
-        "metadata": {"name": name, "namespace": NAMESPACE, "labels": labels},
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": name, "namespace": NAMESPACE, "labels": {TEST_LABEL: ""}},
         "spec": {
             "replicas": replicas,
             "selector": {"matchLabels": labels},
             "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
-            "template": {"metadata": {"labels": labels}, "spec": spec},
+            "template": {"metadata": {"labels": labels}, "spec": pod},
         },
-    }  # fmt: skip
-
-
-def _on(nodes: Sequence[str]) -> Object:
-    expression = {"key": "kubernetes.io/hostname", "operator": "In", "values": list(nodes)}
-    terms = [{"matchExpressions": [expression]}]
-    return {
-        "nodeAffinity": {
-            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}
-        }
     }
 
 
-def _container(image: str) -> Object:
-    return {
+def _node_affinity(nodes: Sequence[str]) -> Object:
+    expression = {"key": "kubernetes.io/hostname", "operator": "In", "values": list(nodes)}
+    selector = {"nodeSelectorTerms": [{"matchExpressions": [expression]}]}
+    return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": selector}}
+
+
+def _echo_server(image: str, pre_stop_seconds: int) -> Object:
+    container = {
         "name": "server",
         "image": image,
         "imagePullPolicy": "IfNotPresent",
@@ -138,22 +118,13 @@ def _container(image: str) -> Object:
         "args": ["--name", "$(POD_NAME)", "--port", str(PORT), "--protocol", "tcp,udp"],
         # The server exits when its standard input closes.
         "stdin": True,
-        "env": [
-            {"name": "POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}
-        ],
-        "readinessProbe": {"tcpSocket": {"port": PORT}, "periodSeconds": 1},
-    }  # fmt: skip
-
-
-def service_object(
-    name: str, ports: Sequence[Mapping[str, Any]], kind: str, spec: Object
-) -> Object:
-    """Return a Service for the pods of a workload."""
-    return {
-        "apiVersion": "v1", "kind": "Service",
-        "metadata": {"name": name, "namespace": NAMESPACE, "labels": {APP: name}},
-        "spec": {
-            "type": kind, "selector": {APP: name}, "ipFamilyPolicy": "PreferDualStack",
-            "ports": list(ports), **spec,
-        },
-    }  # fmt: skip
+        "env": [{"name": "POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
+        "readinessProbe": {"tcpSocket": {"port": PORT}, "periodSeconds": 1, "timeoutSeconds": 10},
+        # Without a request, the pod gets almost no CPU time while its node is busy.
+        "resources": {"requests": {"cpu": "200m"}},
+    }
+    if pre_stop_seconds:
+        container["lifecycle"] = {
+            "preStop": {"exec": {"command": ["sleep", str(pre_stop_seconds)]}}
+        }
+    return container

@@ -1,130 +1,84 @@
-"""Generate load from a pod, and report responses and failures.
+"""Open TCP connections from a pod, and report responses and failures.
 
-The script runs with ``python -c`` and imports only the standard library. It prints ``started`` at
-the first response. It exits on data or EOF on standard input.
+The script runs with ``python -c`` and imports only the standard library. It prints ``started`` when
+its long-lived connections and one new connection got a response. After data or EOF on standard
+input, it uses each long-lived connection once more, opens 50 more connections, and exits.
 
 The options are one JSON object:
-    address, port, protocol: the destination. The protocol is tcp or udp.
+    address, port: the destination.
     held: number of long-lived connections that send requests repeatedly.
-    interval: seconds between new connections.
     timeout: timeout of a connection attempt or request, in seconds.
-    limit: maximum run time in seconds.
 
 The report is one JSON object:
-    answers, held_answers: responses on new and long-lived connections, by server name.
+    answers: the number of responses on new connections, by server name.
     failures: a list of [seconds since the start, error].
-    seconds: the run time.
-    gap: the longest time without a response.
 """
 
-import asyncio
 import collections
-import ipaddress
 import json
-import os
+import select
 import socket
 import sys
 import time
-from typing import Any
+from concurrent.futures import ThreadPoolExecutor
+
+OPTIONS = json.loads(sys.argv[1])
+BEGIN = time.monotonic()
+servers: list[str] = []
+failures: list[tuple[float, str]] = []
 
 
-class Load:
-    def __init__(self, options: dict[str, Any]) -> None:
-        self.address: str = options["address"]
-        self.port: int = options["port"]
-        self.udp = options.get("protocol", "tcp") == "udp"
-        self.interval: float = options.get("interval", 0.02)
-        self.timeout: float = options.get("timeout", 5.0)
-        self.limit: float = options.get("limit", 300.0)
-        self.held: int = options.get("held", 0)
-        self.answers: collections.Counter[str] = collections.Counter()
-        self.held_answers: collections.Counter[str] = collections.Counter()
-        self.failures: list[tuple[float, str]] = []
-        self.begin = self.last = time.monotonic()
-        self.gap = 0.0
-        self.ended = asyncio.Event()
-
-    def note(self, line: bytes, counter: "collections.Counter[str]") -> None:
-        now = time.monotonic()
-        if not self.answers and not self.held_answers:
-            print("started", flush=True)
-        self.gap = max(self.gap, now - self.last)
-        self.last = now
-        counter[line.decode(errors="replace").split()[0]] += 1
-
-    def fail(self, what: str, error: BaseException) -> None:
-        self.failures.append((round(time.monotonic() - self.begin, 3), f"{what}: {error!r}"))
-
-    async def connect(self) -> socket.socket:
-        version = ipaddress.ip_address(self.address).version
-        family = socket.AF_INET if version == 4 else socket.AF_INET6
-        sock = socket.socket(family, socket.SOCK_DGRAM if self.udp else socket.SOCK_STREAM)
-        sock.settimeout(0)
-        try:
-            async with asyncio.timeout(self.timeout):
-                loop = asyncio.get_running_loop()
-                await loop.sock_connect(sock, (self.address, self.port))
-        except BaseException:
-            sock.close()
-            raise
-        return sock
-
-    async def ask(self, connection: socket.socket) -> bytes:
-        loop = asyncio.get_running_loop()
-        async with asyncio.timeout(self.timeout):
-            await loop.sock_sendall(connection, b"who\n")
-            data = b""
-            while not data.endswith(b"\n"):
-                chunk = await loop.sock_recv(connection, 4096)
-                if not chunk:
-                    raise ConnectionResetError("closed by the server")
-                data += chunk
-        return data
-
-    async def once(self) -> None:
-        try:
-            with await self.connect() as connection:
-                self.note(await self.ask(connection), self.answers)
-        except OSError as error:
-            self.fail("new", error)
-
-    async def hold(self) -> None:
-        try:
-            with await self.connect() as connection:
-                while not self.ended.is_set():
-                    self.note(await self.ask(connection), self.held_answers)
-                    await asyncio.sleep(0.2)
-        except OSError as error:
-            self.fail("held", error)
-
-    async def run(self) -> None:
-        loop = asyncio.get_running_loop()
-        loop.add_reader(sys.stdin, self.watch_input)
-        loop.call_later(self.limit, self.ended.set)
-        tasks = {asyncio.create_task(self.hold()) for _ in range(self.held)}
-        while not self.ended.is_set():
-            tasks.add(asyncio.create_task(self.once()))
-            tasks = {task for task in tasks if not task.done()}
-            await asyncio.sleep(self.interval)
-        await asyncio.gather(*tasks)
-        self.gap = max(self.gap, time.monotonic() - self.last)
-        report = {
-            "answers": self.answers,
-            "held_answers": self.held_answers,
-            "failures": self.failures,
-            "seconds": time.monotonic() - self.begin,
-            "gap": self.gap,
-        }
-        print(json.dumps(report), flush=True)
-
-    def watch_input(self) -> None:
-        os.read(sys.stdin.fileno(), 4096)
-        asyncio.get_running_loop().remove_reader(sys.stdin)
-        self.ended.set()
+def connect() -> socket.socket:
+    return socket.create_connection((OPTIONS["address"], OPTIONS["port"]), OPTIONS["timeout"])
 
 
-async def main() -> None:
-    await Load(json.loads(sys.argv[1])).run()
+def ask(connection: socket.socket) -> str:
+    """Send a request, and return the name of the server."""
+    connection.sendall(b"who\n")
+    answer = connection.recv(4096)
+    if not answer:
+        raise ConnectionResetError("closed by the server")
+    return answer.decode().split()[0]
 
 
-asyncio.run(main())
+def record_failure(what: str, error: OSError) -> None:
+    failures.append((round(time.monotonic() - BEGIN, 3), f"{what}: {error!r}"))
+
+
+def is_stopped(wait: float) -> bool:
+    return bool(select.select([sys.stdin], [], [], wait)[0])
+
+
+def use_new_connection() -> None:
+    try:
+        with connect() as connection:
+            servers.append(ask(connection))
+    except OSError as error:
+        record_failure("new", error)
+
+
+def use_held_connection(connection: socket.socket) -> None:
+    try:
+        while not is_stopped(wait=0.2):
+            ask(connection)
+        ask(connection)
+    except OSError as error:
+        record_failure("held", error)
+
+
+def main() -> None:
+    held = [connect() for _ in range(OPTIONS["held"])]
+    for connection in (*held, connect()):
+        ask(connection)
+    print("started", flush=True)
+    with ThreadPoolExecutor(max_workers=500) as pool:
+        for connection in held:
+            pool.submit(use_held_connection, connection)
+        while not is_stopped(wait=0.02):
+            pool.submit(use_new_connection)
+        for _ in range(50):
+            pool.submit(use_new_connection)
+    print(json.dumps({"answers": collections.Counter(servers), "failures": failures}))
+
+
+main()

@@ -1,0 +1,88 @@
+"""Services of the tests."""
+
+from __future__ import annotations
+
+import dataclasses
+import secrets
+from typing import TYPE_CHECKING, Any
+
+from e2e.framework.host import by_family
+from e2e.framework.workloads import PORT, TEST_LABEL
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from e2e.framework.host import Family
+    from e2e.framework.kubectl import Object
+    from e2e.framework.workloads import Workload
+
+
+@dataclasses.dataclass(frozen=True)
+class ServicePort:
+    """A port of a Service, with the target port on its pods."""
+
+    port: int
+    target: int = PORT
+    protocol: str = "TCP"
+    name: str = ""
+
+
+@dataclasses.dataclass(frozen=True)
+class Service:
+    """A Service with the addresses and ports that the cluster allocated.
+
+    Attributes:
+        ips: the cluster IPs by family.
+        node_ports: the node ports by Service port.
+        health_check_node_port: the health check node port, or 0 if unset.
+    """
+
+    name: str
+    namespace: str
+    ips: Mapping[Family, str]
+    ports: Sequence[ServicePort]
+    node_ports: Mapping[int, int]
+    health_check_node_port: int
+
+    @property
+    def ip(self) -> str:
+        """The cluster IP of the cluster's primary family."""
+        return next(iter(self.ips.values()))
+
+
+def expose(
+    workload: Workload, ports: Sequence[ServicePort] = (ServicePort(80),), **fields: Any
+) -> Service:
+    """Create a Service with a new name for a workload. ``fields`` are added to its spec."""
+    name = f"{workload.name}-{secrets.token_hex(2)}"
+    workload.kubectl.apply([_service_object(name, workload, ports, fields)])
+    spec = workload.kubectl.get("-n", workload.namespace, "service", name)["spec"]
+    return Service(
+        name=name,
+        namespace=workload.namespace,
+        ips=by_family(spec["clusterIPs"]),
+        ports=ports,
+        node_ports={port["port"]: port["nodePort"] for port in spec["ports"] if "nodePort" in port},
+        health_check_node_port=spec.get("healthCheckNodePort", 0),
+    )
+
+
+def _service_object(
+    name: str, workload: Workload, ports: Sequence[ServicePort], fields: Object
+) -> Object:
+    """Return a Service with all IP families of the cluster."""
+    port_specs = [
+        {"name": port.name, "port": port.port, "targetPort": port.target, "protocol": port.protocol}
+        for port in ports
+    ]
+    return {
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"name": name, "namespace": workload.namespace, "labels": {TEST_LABEL: ""}},
+        "spec": {
+            "selector": dict([workload.selector.split("=")]),
+            "ipFamilyPolicy": "PreferDualStack",
+            "ports": port_specs,
+            **fields,
+        },
+    }

@@ -1,0 +1,170 @@
+"""The provider ``kind``: a new cluster whose three nodes are containers."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from typing import TYPE_CHECKING, NamedTuple
+
+import yaml
+
+from e2e.framework.cluster import Cluster
+from e2e.framework.docker import IMAGE, NEXT
+from e2e.framework.manifests import agent_objects, containers, pod_spec
+from e2e.framework.shell import run
+from e2e.providers.node_image.build import build_node_image, install_kind
+from tests import programs
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from e2e.framework.docker import Docker
+    from e2e.framework.kubectl import Object
+
+PUBLISHED_IMAGE = (
+    "kindest/node:v1.34.3@sha256:08497ee19eace7b4b5348db5c6a1591d7752b164530a36f855cb0f2bdcbadd48"
+)
+_CONFIG_FOLDER = "/etc/onenth"
+#: Without the API server, the controllers would lose their lease and exit. After the outage they
+#: could also mistake the missing heartbeats for failed nodes.
+_KUBEADM_PATCH = """
+kind: ClusterConfiguration
+controllerManager:
+  extraArgs: {leader-elect: "false", node-monitor-grace-period: 30m}
+scheduler:
+  extraArgs: {leader-elect: "false"}
+"""
+
+
+class NodeSetup(NamedTuple):
+    """The proxy mode of a node's agent, and the iptables backend of its kubelet."""
+
+    mode: str
+    backend: str
+
+
+#: In the order of ``Cluster.nodes``: two workers and the control plane.
+MIXED_NODES = (
+    NodeSetup("iptables", "nft"),
+    NodeSetup("iptables", "legacy"),
+    NodeSetup("nftables", "nft"),
+)
+
+
+class KindCluster(Cluster):
+    """A kind cluster without kube-proxy.
+
+    Args:
+        docker: a daemon that has the agent's images.
+        folder: an empty folder for the files of the cluster.
+        family: ipv4, ipv6 or dual.
+        setups: the settings of two workers and of the control plane.
+        components: names of folders in deploy/components.
+    """
+
+    def __init__(
+        self,
+        docker: Docker,
+        folder: Path,
+        family: str,
+        setups: Sequence[NodeSetup] = MIXED_NODES,
+        components: Sequence[str] = (),
+    ) -> None:
+        self.name = f"onenth-{secrets.token_hex(3)}"
+        self._docker = docker
+        self._folder = folder
+        self._family = family
+        self.setups = setups
+        settings = {
+            "ONENTH_API_SERVER": f"https://{self.name}-control-plane:6443",
+            "ONENTH_CONFIG": f"{_CONFIG_FOLDER}/config.yaml",
+        }
+        objects = agent_objects("kind", settings, IMAGE, components)
+        _mount_config_folder(objects)
+        super().__init__(folder / "kubeconfig", objects, IMAGE)
+        if programs.find("kind") is None:
+            install_kind(docker)
+        self.node_image = node_image(docker)
+
+    def create(self) -> None:
+        roles = ("worker", "worker", "control-plane")
+        config = {
+            "kind": "Cluster",
+            "apiVersion": "kind.x-k8s.io/v1alpha4",
+            "networking": {"kubeProxyMode": "none", "ipFamily": self._family},
+            "kubeadmConfigPatches": [_KUBEADM_PATCH],
+            "nodes": [
+                {"role": role, "image": self.node_image, "extraMounts": self._mounts(setup)}
+                for role, setup in zip(roles, self.setups, strict=True)
+            ],
+        }
+        path = self._folder / "kind.yaml"
+        path.write_text(yaml.safe_dump(config), "utf-8")
+        self._kind("create", "cluster", "--config", str(path), "--retain")
+        self.load_images(IMAGE, NEXT)
+
+    def _mounts(self, setup: NodeSetup) -> list[Object]:
+        """Write the files that select a node's mode and backend, and return their mounts."""
+        folder = self._folder / "-".join(setup)
+        folder.mkdir(exist_ok=True)
+        config = folder / "config.yaml"
+        config.write_text(f"mode: {setup.mode}\n", "utf-8")
+        # The kubelet finds this script before the image's iptables. The agent follows the kubelet.
+        script = folder / "iptables"
+        command = f'exec xtables-{setup.backend}-multi "$(basename "$0")" "$@"'
+        script.write_text(f"#!/bin/sh\n{command}\n", "utf-8")
+        script.chmod(0o755)
+        files = {
+            f"{_CONFIG_FOLDER}/config.yaml": config,
+            "/usr/local/sbin/iptables": script,
+            "/usr/local/sbin/ip6tables": script,
+        }
+        return [
+            {"containerPath": target, "hostPath": str(source), "readOnly": True}
+            for target, source in files.items()
+        ]
+
+    def load_images(self, *images: str) -> None:
+        """Copy images from Docker to all nodes."""
+        archive = self._folder / "images.tar"
+        self._docker.save(archive, *images)
+        self._kind("load", "image-archive", str(archive))
+        archive.unlink()
+
+    def delete(self) -> None:
+        self._kind("delete", "cluster")
+
+    def export_logs(self, folder: Path) -> None:
+        # kind fails if a node lacks a program such as journalctl, but writes all other logs.
+        self._kind("export", "logs", str(folder / "kind"), check=False)
+
+    def node_command(self, node: str) -> tuple[str, ...]:
+        return (*self._docker.command, "exec", "-i", node)
+
+    def container_command(self, container: str) -> tuple[str, ...]:
+        # Debian has no package of crictl.
+        return ("runc", "--root", "/run/containerd/runc/k8s.io", "exec", container)
+
+    def reboot(self, node: str) -> None:
+        self._docker("restart", node)
+
+    def _kind(self, *argv: str, check: bool = True) -> None:
+        env = {**self._docker.env, "KUBECONFIG": str(self.kubectl.kubeconfig)}
+        run(programs.require("kind"), *argv, "--name", self.name, env=env, check=check, timeout=900)
+
+
+def node_image(docker: Docker) -> str:
+    """Return ``ONENTH_KIND_IMAGE``, else the published image, else one built from packages."""
+    if image := os.environ.get("ONENTH_KIND_IMAGE"):
+        return image
+    if docker.pull(PUBLISHED_IMAGE):
+        return PUBLISHED_IMAGE
+    return build_node_image(docker)
+
+
+def _mount_config_folder(objects: list[Object]) -> None:
+    """Let each agent read a file of its node, so that one DaemonSet can have several modes."""
+    pod_spec(objects)["volumes"].append({"name": "config", "hostPath": {"path": _CONFIG_FOLDER}})
+    for container in containers(objects):
+        container["volumeMounts"].append({"name": "config", "mountPath": _CONFIG_FOLDER})

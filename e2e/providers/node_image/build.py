@@ -1,0 +1,73 @@
+"""Build kind and a node image from packages of Debian and conda-forge, without a registry."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import tarfile
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from e2e.framework.docker import BASE
+from tests import programs
+
+if TYPE_CHECKING:
+    from e2e.framework.docker import Docker
+
+_FOLDER = Path(__file__).parent
+#: Each is a program of conda-forge, and a stage of the Dockerfile.
+_COMPONENTS = (
+    "coredns",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-proxy",
+    "kube-scheduler",
+)
+_PROGRAMS = (*_COMPONENTS, "kubeadm", "kubectl", "kubelet")
+_STAGES = (*_COMPONENTS, "etcd", "pause")
+
+
+def build_node_image(docker: Docker) -> str:
+    """Return the name of the node image. It is built again only if its sources changed."""
+    paths = [Path(programs.require(name)) for name in _PROGRAMS]
+    sources = sorted(path for path in _FOLDER.iterdir() if path.is_file())
+    image = f"onenth-e2e/node:{_digest(docker, [*sources, *paths])}"
+    if docker.has_image(image):
+        return image
+    _import_programs(docker, paths)
+    for stage in _STAGES:
+        docker.build(_FOLDER, f"onenth-e2e/{stage}", "--target", stage)
+    with tempfile.TemporaryDirectory() as folder:
+        context = shutil.copytree(_FOLDER, Path(folder, "context"))
+        docker.save(context / "images.tar", *(f"onenth-e2e/{stage}" for stage in _STAGES))
+        docker.build(context, image, "--target", "node")
+    return image
+
+
+def install_kind(docker: Docker) -> None:
+    """Copy kind from Debian 13's package to ``.tools``. Debian 12 and conda-forge have none."""
+    image = "onenth-e2e/unpacked"
+    docker.build(_FOLDER, image, "--target", "unpacked")
+    container = docker("create", image, "true").strip()
+    try:
+        programs.TOOLS.mkdir(parents=True, exist_ok=True)
+        docker("cp", f"{container}:/unpacked/usr/bin/kind", str(programs.TOOLS))
+    finally:
+        docker("rm", container)
+
+
+def _digest(docker: Docker, paths: list[Path]) -> str:
+    digest = hashlib.sha256(docker.inspect(BASE)["Id"].encode())
+    for path in paths:
+        digest.update(path.read_bytes())
+    return digest.hexdigest()[:12]
+
+
+def _import_programs(docker: Docker, paths: list[Path]) -> None:
+    """Put the programs into an image. In the build context, each stage would transfer them."""
+    with tempfile.NamedTemporaryFile(suffix=".tar") as file:
+        with tarfile.open(file.name, "w", dereference=True) as archive:
+            for path in paths:
+                archive.add(path, path.name)
+        docker("import", file.name, "onenth-e2e/programs", timeout=600)

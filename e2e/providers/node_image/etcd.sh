@@ -1,0 +1,11 @@
+#!/bin/bash
+# Starts Debian's etcd 3.5 without the options that kubeadm writes for etcd 3.6.
+options=()
+for option; do
+  case "$option" in
+    --feature-gates=* | --watch-progress-notify-interval=*) ;;
+    *) options+=("$option") ;;
+  esac
+done
+# The data is deleted with the cluster, and a busy disk must not delay the API server.
+exec /usr/bin/etcd --unsafe-no-fsync --experimental-watch-progress-notify-interval=5s "${options[@]}"

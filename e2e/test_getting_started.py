@@ -1,0 +1,42 @@
+from __future__ import annotations
+
+import os
+import re
+from typing import TYPE_CHECKING
+
+import pytest
+
+from e2e.framework.docker import IMAGE
+from e2e.framework.shell import run
+from e2e.framework.workloads import Workload
+from tests import programs
+from tests.doc_commands import SEE_IT_WORK
+from tests.paths import ROOT
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from e2e.framework.cluster import Cluster
+
+
+@pytest.fixture(name="web")
+def _web(cluster: Cluster) -> Iterator[Workload]:
+    """The Deployment that the commands create."""
+    if cluster.image != IMAGE:
+        pytest.skip(f"docs/try/web.yaml needs the image {IMAGE}")
+    yield Workload(cluster.kubectl, "web", "app=web", "default")
+    cluster.kubectl("delete", "--ignore-not-found", "-f", str(ROOT / "docs/try/web.yaml"))
+
+
+def test_see_it_work_is_right_when_pasted_as_one_block(cluster: Cluster, web: Workload) -> None:
+    """All 300 connections succeed and reach all three pods, and the rules are sound."""
+    kubeconfig = str(cluster.kubectl.kubeconfig)
+    env = {**os.environ, "KUBECONFIG": kubeconfig, "PATH": programs.search_path()}
+
+    # As in a terminal, a command that reads standard input would consume the following lines.
+    output = run("bash", "-e", stdin="\n".join([*SEE_IT_WORK, ""]), env=env, cwd=ROOT).stdout
+
+    counts = dict(re.findall(r"^(web-\S+) (\d+)$", output, re.MULTILINE))
+    assert set(counts) == web.pod_names(), output
+    assert sum(map(int, counts.values())) == 300
+    assert output.splitlines()[-1] == "sound", output
