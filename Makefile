@@ -71,7 +71,7 @@ e2e: ## test the image on a new kind cluster (PROVIDER=kind|minikube|external, T
 	@$(BIN)/python -m pytest $(TESTS) -p no:randomly --durations 10 --provider $(PROVIDER) $(PYTEST_ARGS)
 
 bench: ## measure CPU time, memory and delays with up to 10,000 Services (root)
-	@hack/setup.sh test
+	@hack/setup.sh bench
 	@$(BIN)/python -m bench $(BENCH_ARGS)
 
 bench-quick: ## measure with 1,000 Services in under a minute (root)

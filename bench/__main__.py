@@ -14,6 +14,7 @@ from agent.kernel.backend_choice import Backend
 from agent.testbed import namespaces
 from bench import (
     audit,
+    comparison,
     endpoint,
     figures,
     first,
@@ -47,11 +48,14 @@ MEASUREMENTS: dict[str, Callable[[Scale, Clusters], Iterator[Figure]]] = {
     "nftables": nftables.measure,
     "packets": packets.measure,
     "verify": verify.measure,
+    "comparison": comparison.measure,
     "large": large.measure,
 }
 IN_CLUSTERS = {"start", "memory", "storm"}
 #: Benchmarks that run only if ``--only`` selects them.
 APART = {"large"}
+#: Benchmarks that ``--quick`` leaves out.
+SLOW = {"comparison"}
 
 
 def main() -> int:
@@ -67,7 +71,8 @@ def main() -> int:
     scale = QUICK if options.quick else FULL
     namespaces.sweep()
     started = time.monotonic()
-    results = run(scale, options.only or [name for name in MEASUREMENTS if name not in APART])
+    left_out = APART | SLOW if options.quick else APART
+    results = run(scale, options.only or [name for name in MEASUREMENTS if name not in left_out])
     now = f"{dt.datetime.now().astimezone():%Y-%m-%dT%H%M%S}"
     path = options.output or Path("bench-results", f"{now}{'-quick' if scale.quick else ''}.json")
     version = tool(Backend.NFT).version

@@ -23,7 +23,7 @@ MIN_SYNC_PERIOD = 1.0
 _TICKS = os.sysconf("SC_CLK_TCK")
 _START_SECONDS = 180.0
 #: The malloc settings of the container image and the systemd unit.
-_TUNABLES = {
+TUNABLES = {
     "GLIBC_TUNABLES": "glibc.malloc.mmap_threshold=524288:glibc.malloc.trim_threshold=1048576"
 }
 
@@ -92,7 +92,7 @@ class Cluster:
             *("--kubeconfig", str(self.kubeconfig), "--cluster-cidr", objects.CLUSTER_CIDR),
             *("--iptables-min-sync-period", f"{MIN_SYNC_PERIOD:g}s"),
             backend=self._backend,
-            environment=self.bed.environment | _TUNABLES,
+            environment=self.bed.environment | TUNABLES,
             node=objects.NODE,
         )
 

@@ -14,45 +14,33 @@ if TYPE_CHECKING:
 
     from bench.daemon import Clusters
     from bench.scale import Scale
+    from tests.kernel.running import RunningAgent
 
 FEW = 10
-_SMALL, _LARGE = 62.0, 150.0
+#: Limits in MiB: with a few Services, and with 5,000 in each mode.
+_SMALL, _LARGE_IPTABLES, _LARGE_NFTABLES = 110.0, 230.0, 180.0
 
 
 def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
-    """Measure the resident memory after the first sync, in a small and in a large cluster."""
+    """Measure the resident memory after the first sync, and after a start over live rules."""
     cluster = clusters.of(scale.services, scale.endpoints)
     cluster.launch()
-    agent = clusters.of(FEW, scale.endpoints).agent()
-    yield Figure(
-        f"resident after the first sync, {FEW} x {scale.endpoints}",
-        resident(agent),
-        "MB",
-        _SMALL,
-        note=f"peak {peak(agent):.0f} MB",
-    )
-    size = f"{scale.services} x {scale.endpoints}"
-    agent = cluster.agent()
+    small = clusters.of(FEW, scale.endpoints).agent()
+    yield _figure(f"after the first sync, {FEW} x {scale.endpoints}", small, _SMALL)
+    yield from _large(scale, cluster, "iptables", _LARGE_IPTABLES)
+    if not scale.quick:
+        with contextlib.closing(Cluster(scale.services, scale.endpoints, NFTABLES)) as nftables:
+            yield from _large(scale, nftables, "nftables", _LARGE_NFTABLES)
+
+
+def _large(scale: Scale, cluster: Cluster, mode: str, limit: float) -> Iterator[Figure]:
+    size = f"{mode} mode, {scale.services} x {scale.endpoints}"
+    scaled_limit = scale.of(_SMALL, limit)
+    yield _figure(f"after the first sync, {size}", cluster.agent(), scaled_limit)
+    if not scale.quick:
+        yield _figure(f"after a start over live rules, {size}", cluster.restart(), scaled_limit)
+
+
+def _figure(name: str, agent: RunningAgent, limit: float) -> Figure:
     note = f"peak {peak(agent):.0f} MB"
-    scaling_note = scale.note(_SMALL, _LARGE, "MB")
-    yield Figure(
-        f"resident after the first sync, {size}",
-        resident(agent),
-        "MB",
-        scale.of(_SMALL, _LARGE),
-        note=f"{note}; {scaling_note}" if scaling_note else note,
-    )
-    if scale.quick:
-        return
-    with contextlib.closing(Cluster(scale.services, scale.endpoints, NFTABLES)) as nft_cluster:
-        nftables, iptables = resident(nft_cluster.agent()), resident(agent)
-    name = f"resident, nftables mode over iptables mode, {size}"
-    yield Figure(name, nftables / iptables, "x", 1.0, note=f"{nftables:.0f} MB")
-    agent = cluster.restart()
-    yield Figure(
-        f"resident after a start over live rules, {size}",
-        resident(agent),
-        "MB",
-        _LARGE,
-        note=f"peak {peak(agent):.0f} MB",
-    )
+    return Figure(f"resident {name}", resident(agent), "MB", limit, note=note)

@@ -23,12 +23,14 @@ NODE = "node-1"
 NODE_IP = "192.0.2.10"
 #: The pod address range, passed to the agent as --cluster-cidr.
 CLUSTER_CIDR = "10.128.0.0/9"
+SERVICE_CIDR = "10.64.0.0/16"
 #: Number of namespaces. Services are assigned to them round-robin.
 NAMESPACES = 40
 #: The port and targetPort of every Service.
 PORT, TARGET_PORT = 80, 8080
 
-_FIRST_IP = ipaddress.IPv4Address("10.64.0.1")
+#: A real API server takes the first address of the range for its own Service.
+_FIRST_IP = ipaddress.IPv4Address("10.64.0.2")
 _FIRST_POD = ipaddress.IPv4Address("10.128.0.1")
 _TIME = "2026-05-04T10:11:12Z"
 

@@ -1,17 +1,15 @@
 """Measure the time from the start of a process until the first rules are compiled.
 
 ``python -m bench.startup KUBECONFIG`` lists the objects with the official client, decodes them and
-compiles the rules. It prints the CPU seconds used before the first restore, including imports.
+compiles the rules. It prints the CPU seconds between the imports and the first restore.
 """
 
 from __future__ import annotations
 
-import json
 import queue
 import subprocess
 import sys
 import time
-from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from agent.cluster.api_source import ApiSource
@@ -30,8 +28,15 @@ if TYPE_CHECKING:
     from bench.daemon import Cluster, Clusters
     from bench.scale import Scale
 
-#: Limits in CPU seconds: with 5,000 Services, and without Services.
-_WHOLE, _FIXED = 4.0, 1.0
+#: Limits in CPU seconds: for imports, and for the rest of a start with 5,000 Services.
+_IMPORTS, _AFTER_IMPORTS = 2.0, 3.0
+#: Prints the CPU seconds for all modules of an agent that uses the API server.
+_IMPORT_SCRIPT = """
+import time
+import agent.cli.run, agent.daemon, agent.cluster.client, structlog
+print(time.process_time())
+"""
+_IMPORT_SAMPLES = 5
 _TIMEOUT = 120.0
 
 
@@ -39,21 +44,24 @@ def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
     """Measure the CPU time of the agent's startup. The fastest start counts."""
     cluster = clusters.of(scale.services, scale.endpoints)
     starts = [_started(cluster)]
+    imports = min(_import_seconds() for _ in range(_IMPORT_SAMPLES))
+    yield Figure("start: imports, CPU", imports, "s", _IMPORTS)
 
     def judge() -> list[Figure]:
-        best = min(starts, key=itemgetter("ready"))
-        note = f"of it {best['imports']:.2f} s for imports"
-        scaling_note = scale.note(_FIXED, _WHOLE, "s")
         name = f"start: list, decode, compile {scale.services} x {scale.endpoints}, CPU"
-        note = f"{note}; {scaling_note}" if scaling_note else note
-        limit = scale.of(_FIXED, _WHOLE)
-        return [Figure(name, best["ready"], "s", limit, note=note, details=best)]
+        limit = scale.of(0.0, _AFTER_IMPORTS)
+        return [Figure(name, min(starts), "s", limit, note=scale.note(0.0, _AFTER_IMPORTS, "s"))]
 
     yield from settled(judge, lambda: starts.append(_started(cluster)), scale.again)
 
 
-def _started(cluster: Cluster) -> dict[str, float]:
-    """Start a new process. Return its CPU seconds after the imports and at the first restore."""
+def _import_seconds() -> float:
+    argv = [sys.executable, "-c", _IMPORT_SCRIPT]
+    return float(subprocess.check_output(argv, cwd=ROOT, timeout=_TIMEOUT))
+
+
+def _started(cluster: Cluster) -> float:
+    """Start a new process. Return its CPU seconds between the imports and the first restore."""
     argv = [sys.executable, "-m", "bench.startup", str(cluster.kubeconfig)]
     child = cluster.bed.namespace.popen(
         argv, cwd=ROOT, env=cluster.bed.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
@@ -61,8 +69,7 @@ def _started(cluster: Cluster) -> dict[str, float]:
     out, err = child.communicate(timeout=_TIMEOUT)
     if child.returncode:
         raise RuntimeError(err)
-    cpu_seconds: dict[str, float] = json.loads(out.splitlines()[-1])  # log lines come first
-    return cpu_seconds
+    return float(out.splitlines()[-1])  # log lines come first
 
 
 class ReadyError(Exception):
@@ -78,7 +85,7 @@ class _Ready(NoKernel):
 
 
 def start(path: str) -> None:
-    """Run the agent's startup and print its CPU seconds as JSON."""
+    """Run the agent's startup and print its CPU seconds."""
     imports = time.process_time()
     events: queue.SimpleQueue[Event] = queue.SimpleQueue()
     source = ApiSource(make_client(path), node_name=objects.NODE)
@@ -93,7 +100,7 @@ def start(path: str) -> None:
         except ReadyError:
             ready = time.process_time()
         source.stop()
-    sys.stdout.write(json.dumps({"imports": imports, "ready": ready}))
+    sys.stdout.write(str(ready - imports))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what a purpose needs, if it is missing: system packages with apt, the locked Python
 # packages in .venv, and programs for tests in .tools.
-# Usage: hack/setup.sh run|test|e2e|fuzz|mutants|audit
+# Usage: hack/setup.sh run|test|e2e|bench|fuzz|mutants|audit
 set -euo pipefail
 trap 'exit 130' INT TERM # an interrupted question is not answered with "missing"
 cd "$(dirname "$0")/.."
@@ -16,7 +16,6 @@ trap 'rm -rf "$scratch"' EXIT
 conda_packages=(
   actionlint
   coredns
-  etcd
   kubernetes-client=1.34
   kubernetes-helm
   kubernetes-node=1.34
@@ -118,6 +117,31 @@ unpack_prometheus() { # installing Debian's package would start a service
   fi
 }
 
+download_etcd() ( # from Debian 13, through the Debian mirror of this machine
+  cd "$scratch"
+  local mirror options=(-o Dir::Etc::SourceList="$scratch/sources.list" -o Dir::Etc::SourceParts=-
+    -o Dir::State::Lists="$scratch/lists" -o Dir::Cache="$scratch")
+  mkdir lists
+  apt-get update
+  # shellcheck disable=SC2016 # apt replaces the field
+  mirror="$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1)"
+  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >sources.list
+  apt-get "${options[@]}" update && apt-get "${options[@]}" download etcd-server
+)
+
+unpack_etcd() { # that of Debian 12 and of conda-forge is too old for lists from the watch cache
+  if [ -x "$tools/bin/etcd" ] || ! has apt-get; then
+    return
+  fi
+  echo "installing etcd in .tools"
+  if quietly download_etcd; then
+    dpkg-deb --extract "$scratch"/etcd-server_*.deb "$scratch"
+    install -D --target-directory "$tools/bin" "$scratch/usr/bin/etcd"
+  else
+    echo "the comparison with kube-proxy needs etcd 3.5.13 or newer in PATH" >&2
+  fi
+}
+
 uv_install() { # uv_install ARGUMENT...: uv pip install in .venv, with the locked versions
   local command=(pip install --quiet --python .venv --compile-bytecode
     --constraints requirements.lock --build-constraints requirements.lock "$@")
@@ -158,6 +182,10 @@ case "$purpose" in
     install_for_tests
     install_docker
     ;;
+  bench)
+    install_for_tests
+    unpack_etcd
+    ;;
   fuzz | mutants)
     install_for_tests --group "$purpose"
     ;;
@@ -166,7 +194,7 @@ case "$purpose" in
     install_python_packages --group audit
     ;;
   *)
-    echo "usage: hack/setup.sh run|test|e2e|fuzz|mutants|audit" >&2
+    echo "usage: hack/setup.sh run|test|e2e|bench|fuzz|mutants|audit" >&2
     exit 2
     ;;
 esac

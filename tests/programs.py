@@ -32,7 +32,6 @@ DEBIAN_PACKAGES = {
 }
 CONDA_PACKAGES = {
     "coredns": "coredns",
-    "etcd": "etcd",
     "helm": "kubernetes-helm",
     "kube-apiserver": "kubernetes-server",
     "kube-controller-manager": "kubernetes-server",
