@@ -15,12 +15,14 @@ response is under way. These rules keep a probe from waiting for other clients:
 from __future__ import annotations
 
 import contextlib
+import re
 import selectors
 import socket
 import struct
 import time
 from collections import Counter, deque
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
@@ -31,10 +33,9 @@ MAX_HEAD_BYTES = 16 * 1024
 #: Connections that the kernel queues for a port: the default of net.core.somaxconn.
 BACKLOG = 4096
 _END_OF_HEAD = b"\r\n\r\n"
-_HEAD_TOO_LONG = (
-    b"HTTP/1.1 431 Request Header Fields Too Large\r\n"
-    b"Content-Length: 0\r\nConnection: close\r\n\r\n"
-)
+#: The method of a request and the slash with which its path begins. Scheme and host between them
+#: are removed, because aiohttp can take 0.1 s to decode a host in punycode.
+_REQUEST_START = re.compile(rb"(?P<method>[A-Z]+) (https?://[^/\s]*)?/")
 #: Age and number of the connections that decide which address is the busiest.
 _RECENT_SECONDS, _MOST_RECENT = 5.0, 16_384
 #: ``struct tcp_info`` up to ``tcpi_unacked``, which is the queue length of a listening socket.
@@ -205,13 +206,13 @@ class ConnectionPool:
         """Read the next part of a request. The connection is new, or its request is incomplete."""
         is_open = _receive(connection)
         head, end, _ = connection.head.partition(_END_OF_HEAD)
-        if end:
-            connection.head = head + end
+        if end and (start := _REQUEST_START.match(head)):
+            connection.head = start["method"] + b" /" + head[start.end() :] + end
             self._move(connection, self._pending)
+        elif end:
+            self._reject(connection, HTTPStatus.BAD_REQUEST)
         elif len(head) >= MAX_HEAD_BYTES:
-            with contextlib.suppress(OSError):
-                connection.sock.send(_HEAD_TOO_LONG, socket.MSG_DONTWAIT)
-            self._abort(connection)
+            self._reject(connection, HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
         elif not is_open:
             self._abort(connection)
         elif connection not in self._stages:
@@ -229,6 +230,13 @@ class ConnectionPool:
         stage.remove(connection)
         if stage is self._incomplete:
             self._selector.unregister(connection.sock)
+
+    def _reject(self, connection: Connection, status: HTTPStatus) -> None:
+        headers = "Content-Length: 0\r\nConnection: close\r\n"
+        response = f"HTTP/1.1 {status.value} {status.phrase}\r\n{headers}\r\n"
+        with contextlib.suppress(OSError):  # the client has gone
+            connection.sock.send(response.encode(), socket.MSG_DONTWAIT)
+        self._abort(connection)
 
     def _abort(self, connection: Connection) -> None:
         self.remove(connection)

@@ -99,11 +99,12 @@ def test_a_rejected_method_names_the_others() -> None:
         b"GET /a b HTTP/1.1\r\nHost: a",
         b"GET " + b"/" * 2000 + b" HTTP/1.1\r\nHost: a",
         b"GET http://[ HTTP/1.1\r\nHost: a",
-        b"GET http://a:b/ HTTP/1.1\r\nHost: a",
+        b"CONNECT xn--a:80 HTTP/1.1\r\nHost: a",
+        b"",
         b"GET /hello HTTP/1.1\r\nno colon",
         b"GET /hello HTTP/1.1\r\nHost: a" + b"\r\na:b" * 3000,
     ],
-    ids=["TLS", "space", "long path", "host", "port", "header", "3000 headers"],
+    ids=["TLS", "space", "long path", "host", "CONNECT", "empty", "header", "3000 headers"],
 )
 def test_a_malformed_request_is_rejected_without_a_log_line(
     head: bytes, caplog: pytest.LogCaptureFixture
@@ -117,6 +118,14 @@ def test_a_malformed_request_is_rejected_without_a_log_line(
 
     assert response.split()[1] == b"400"
     assert (logged, caplog.records) == ([], [])
+
+
+def test_host_in_the_url_is_not_decoded() -> None:
+    """Decoding punycode takes quadratic time, and would fail for this invalid host."""
+    with serving(HttpServer("test", ANY_PORT, {"/hello": hello})) as port:
+        response = exchange(port, b"GET http://xn--a/hello HTTP/1.1\r\nHost: a\r\n\r\n")
+
+    assert response.split()[1] == b"200"
 
 
 def test_an_invalid_expectation_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
