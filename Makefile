@@ -4,6 +4,7 @@ PYTEST_ARGS ?=
 BENCH_ARGS ?=
 PROVIDER ?= kind
 TESTS ?= e2e
+MODE ?= iptables
 KILLS ?= 200
 MINUTES ?= 60
 SERVICES ?= 2000
@@ -18,7 +19,7 @@ export PATH := $(CURDIR)/.tools/bin:$(PATH)
 export PYTHONDONTWRITEBYTECODE =
 VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' agent/__init__.py)
 
-.PHONY: help setup demo test kill fuzz mutants faults faults-check soak flood e2e bench bench-quick image release install-yaml pictures lock lint audit format clean
+.PHONY: help setup demo test kill fuzz mutants faults faults-check soak flood e2e conformance bench bench-quick image release install-yaml pictures lock lint audit format clean
 
 help: ## list all targets
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 14
@@ -69,6 +70,10 @@ faults: ## run an agent with random faults (SEED=n repeats a run; RUNS=n; root)
 e2e: ## test the image on a new kind cluster (PROVIDER=kind|minikube|external, TESTS=files)
 	@hack/setup.sh e2e
 	@$(BIN)/python -m pytest $(TESTS) -p no:randomly --durations 10 --provider $(PROVIDER) $(PYTEST_ARGS)
+
+conformance: ## run Kubernetes' tests of Services on kind, with e2e.test from PATH (MODE=iptables|nftables)
+	@hack/setup.sh e2e
+	@$(BIN)/python -m pytest e2e/test_conformance.py --capture no --proxy-mode $(MODE) $(PYTEST_ARGS)
 
 bench: ## measure CPU time, memory and delays with up to 10,000 Services (root)
 	@hack/setup.sh bench

@@ -1,0 +1,60 @@
+"""Kubernetes' own end-to-end tests of the Service proxy: ``make conformance``."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from typing import TYPE_CHECKING
+
+import pytest
+
+from e2e.framework.shell import run
+from e2e.providers.kind import KindCluster
+from tests import programs
+
+if TYPE_CHECKING:
+    from e2e.framework.cluster import Cluster
+    from e2e.framework.docker import Docker
+
+FOCUS = r"\[sig-network\] (Services|Conntrack|KubeProxy|Networking Granular Checks: Services)"
+#: These tests need SSH access to the nodes, a cluster of their own, SCTP, or a feature gate.
+SKIP = r"\[(Disruptive|Serial|Feature:SCTPConnectivity|Feature:OffByDefault)\]"
+#: The images that the selected tests use.
+IMAGES = re.compile(r"/(agnhost|busybox|distroless-iptables|pause):")
+PROCESSES = 6
+
+
+@pytest.fixture(scope="session", name="suite")
+def _suite() -> tuple[str, str]:
+    """The paths of ginkgo and e2e.test."""
+    ginkgo, e2e_test = programs.find("ginkgo"), programs.find("e2e.test")
+    if ginkgo is None or e2e_test is None:
+        pytest.exit(
+            "needs e2e.test and ginkgo in PATH. Each Kubernetes release has both in the archive"
+            " kubernetes-test-linux-amd64.tar.gz, in the same folder as its other downloads."
+        )
+    return ginkgo, e2e_test
+
+
+@pytest.mark.timeout(7200, func_only=True)
+def test_kubernetes_tests_of_the_service_proxy_pass(
+    suite: tuple[str, str], docker: Docker, cluster: Cluster, pytestconfig: pytest.Config
+) -> None:
+    """ginkgo prints the results, and also writes them to the folder of the artifacts."""
+    ginkgo, e2e_test = suite
+    if isinstance(cluster, KindCluster):
+        # The nodes have no route to a registry if the tests started the Docker daemon.
+        images = filter(IMAGES.search, run(e2e_test, "--list-images").stdout.split())
+        cluster.load_images(*filter(docker.pull, images))
+    selection = ["--focus", pytestconfig.getoption("--focus") or FOCUS, "--skip", SKIP]
+    ginkgo_options = [f"--procs={PROCESSES}", "--timeout=110m", "--fail-on-empty", *selection]
+    test_options = [
+        f"--kubeconfig={cluster.kubectl.kubeconfig}",
+        f"--kubectl-path={programs.require('kubectl')}",
+        f"--report-dir={pytestconfig.getoption('--artifacts') / 'conformance'}",
+        "--disable-log-dump",
+    ]
+
+    result = subprocess.run([ginkgo, *ginkgo_options, e2e_test, "--", *test_options], check=False)
+
+    assert result.returncode == 0
