@@ -31,7 +31,6 @@ from kubernetes.client import (
     CoreV1Api,
     DiscoveryV1Api,
     EventsV1Api,
-    EventsV1Event,
 )
 from urllib3 import BaseHTTPResponse, exceptions
 
@@ -131,7 +130,7 @@ class Client:
 
         def call(api: ApiClient) -> BaseHTTPResponse:
             headers = {"Accept-Encoding": "gzip"}
-            return _list_method(api, kind)(_headers=headers, **_raw(timeouts), **parameters)
+            return _call_raw(_list_method(api, kind), timeouts, _headers=headers, **parameters)
 
         return self._request(call)
 
@@ -145,17 +144,16 @@ class Client:
 
         def call(api: ApiClient) -> BaseHTTPResponse:
             method = _list_method(api, kind)
-            return method(watch=True, allow_watch_bookmarks=True, **_raw(timeouts), **parameters)
+            return _call_raw(method, timeouts, watch=True, allow_watch_bookmarks=True, **parameters)
 
         return self._request(call)
 
     def create_event(self, event: dict[str, Any], timeouts: Timeouts) -> None:
         """Create an Event of ``events.k8s.io/v1``, given as in JSON, in its namespace."""
-        namespace = event["metadata"]["namespace"]
-        body = EventsV1Event.model_validate(event)
 
-        def call(api: ApiClient) -> Any:
-            return EventsV1Api(api).create_namespaced_event(namespace, body, **_raw(timeouts))
+        def call(api: ApiClient) -> BaseHTTPResponse:
+            method = EventsV1Api(api).create_namespaced_event
+            return _call_raw(method, timeouts, namespace=event["metadata"]["namespace"], body=event)
 
         with self._request(call):
             pass
@@ -247,7 +245,7 @@ class _MeasuredApiClient(ApiClient):
         return result
 
 
-def _list_method(api: ApiClient, kind: Kind) -> Callable[..., BaseHTTPResponse]:
+def _list_method(api: ApiClient, kind: Kind) -> Callable[..., Any]:
     """Return the method of the official client that lists and watches a kind."""
     methods: dict[Kind, Callable[..., Any]] = {
         Kind.SERVICE: CoreV1Api(api).list_service_for_all_namespaces,
@@ -257,9 +255,17 @@ def _list_method(api: ApiClient, kind: Kind) -> Callable[..., BaseHTTPResponse]:
     return methods[kind]
 
 
-def _raw(timeouts: Timeouts) -> dict[str, Any]:
-    """Return the options with which a method of an API class returns urllib3's response."""
-    return {"_preload_content": False, "_request_timeout": timeouts}
+def _call_raw(method: Any, timeouts: Timeouts, **parameters: object) -> BaseHTTPResponse:
+    """Call a bound method of an API class, and return urllib3's response.
+
+    The methods have pydantic's decorator ``validate_call``, and ``raw_function`` is its documented
+    way to omit the validation. Otherwise a thread waits for the server inside pydantic's Rust code,
+    and the process aborts if that thread wakes up while Python exits.
+    """
+    response: BaseHTTPResponse = method.raw_function(
+        method.__self__, _preload_content=False, _request_timeout=timeouts, **parameters
+    )
+    return response
 
 
 def _status_error(response: BaseHTTPResponse) -> StatusError:

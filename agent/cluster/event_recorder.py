@@ -72,8 +72,6 @@ class EventRecorder:
 
 def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, Any]:
     """Return an Event as the API server accepts it."""
-    # The API requires six decimals, and the official client omits them if they are all zero.
-    now = now.replace(microsecond=now.microsecond or 1)
     body: dict[str, Any] = {
         "apiVersion": "events.k8s.io/v1",
         "kind": "Event",

@@ -5,6 +5,7 @@ import re
 import select
 import socket
 import socketserver
+import subprocess
 import sys
 import threading
 from contextlib import nullcontext
@@ -425,19 +426,43 @@ def test_only_the_beginning_of_an_error_is_read(server: FakeAPIServer, pod: Path
     assert str(caught.value) == f"500 Internal Server Error: {body[:200]!r}"
 
 
-@pytest.mark.parametrize(
-    ("microsecond", "sent"),
-    [(678, "2026-01-02T03:04:05.000678+00:00"), (0, "2026-01-02T03:04:05.000001+00:00")],
-)
-def test_event_time_has_six_decimals(
-    server: FakeAPIServer, pod: Path, microsecond: int, sent: str
-) -> None:
-    """The API server accepts no other format for a MicroTime."""
-    now = dt.datetime(2026, 1, 2, 3, 4, 5, microsecond, tzinfo=dt.UTC)
+def test_event_arrives_unchanged(server: FakeAPIServer, pod: Path) -> None:
+    """The time keeps its six decimals, which the API requires and the client's models drop."""
+    now = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.UTC)
     event = make_event(NodeEvent("Reason", "Action", "A problem."), "here", now)
     make_client(api_server=server.url, service_account=pod).create_event(event, (2, 2))
 
-    assert server.events == [event | {"eventTime": sent}]
+    assert server.events == [event]
+    assert event["eventTime"] == "2026-01-02T03:04:05.000000Z"
+
+
+#: Exits while a thread waits for a response. The request times out during the finalization.
+_EXIT_DURING_A_REQUEST = """
+import socket, sys, threading, time
+from pathlib import Path
+from agent.cluster.client import make_client
+from agent.cluster.objects import Kind
+
+class SlowFinalization:
+    def __del__(self, sleep=time.sleep):
+        sleep(2)
+
+server = socket.create_server(("127.0.0.1", 0))
+url = f"http://127.0.0.1:{server.getsockname()[1]}"
+client = make_client(api_server=url, service_account=Path(sys.argv[1]))
+threading.Thread(target=client.list(Kind.NODE, (30, 1)).__enter__, daemon=True).start()
+connection, _ = server.accept()
+connection.recv(1)
+slow = SlowFinalization()
+"""
+
+
+def test_exit_during_a_request_does_not_abort(pod: Path) -> None:
+    """Python ends such a thread with pthread_exit, which aborts if it passes pydantic's code."""
+    command = [sys.executable, "-c", _EXIT_DURING_A_REQUEST, str(pod)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stderr
 
 
 def test_a_source_over_tls_follows(secure: FakeAPIServer, pod: Path) -> None:

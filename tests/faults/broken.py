@@ -66,7 +66,12 @@ def _merges_lists() -> None:
 
 def _trusts_silence() -> None:
     """Wait an hour for an unresponsive API server."""
-    _replace(client, "_raw", lambda _: {"_preload_content": False, "_request_timeout": 3600.0})
+    call = client._call_raw
+
+    def patient(method: Any, timeouts: Any, **parameters: Any) -> Any:
+        return call(method, (timeouts[0], 3600.0), **parameters)
+
+    _replace(client, "_call_raw", patient)
 
 
 def _keeps_quiet() -> None:
