@@ -7,6 +7,7 @@ every text is an attempt.
 from __future__ import annotations
 
 import json
+import mimetypes
 import re
 import sys
 import sysconfig
@@ -34,6 +35,7 @@ ENVIRONMENT = {"PATH", "LC_ALL", "LANG", "XTABLES_LOCKFILE", "XTABLES_LIBDIR"}
 KERNEL = re.compile(
     r"/proc/(stat|self/(stat|limits|fd|status)|thread-self/status)"
     r"|/proc/net/ip6?_tables_names"
+    r"|/proc/net/psched"  # pyroute2 reads it when it is imported
     r"|/proc/sys/net/(netfilter/nf_conntrack_\w+|ipv4/(conf/all/route_localnet|ip_local_\w+))"
     r"|/proc/sys/net/bridge/bridge-nf-call-ip6?tables"
     r"|/sys/module/(nf_conntrack/parameters/hashsize|xt_recent/parameters/ip_list_tot)"
@@ -88,7 +90,10 @@ def hostile(number: int) -> Sequence[dict[str, Any]]:
 
 
 def code(path: str) -> bool:
-    """Whether it is Python's own, or the agent's code."""
+    """Whether it is Python's own, a file of a library, or the agent's code."""
+    # aiohttp reads the system's media types when it is imported.
+    if path.startswith(sysconfig.get_path("purelib")) or path in mimetypes.knownfiles:
+        return True
     roots = (sys.prefix, sys.base_prefix, str(ROOT), "/usr/lib/python3", "/etc/localtime")
     return path.startswith(roots) and not path.endswith((".json", ".yaml"))
 
