@@ -110,7 +110,9 @@ def test_a_deleted_node_object(host: Host) -> None:
     before = agent.tables()
     host.api.delete("Node", shapes.NODE, "")
     until(lambda: agent.get("/healthz").status == 503, what=agent.story)
-    unusable = json.loads(agent.get("/statusz?format=json", 10249).body)["invalidObjects"]
+    unusable = until(
+        lambda: json.loads(agent.get("/statusz?format=json", 10249).body)["invalidObjects"]
+    )
     during = agent.tables()
     host.api.put(shapes.node("192.0.2.77", HOST_IPS[1], podCIDR="10.0.9.0/24"))
     until(lambda: agent.get("/healthz").status == 200, what=agent.story)
