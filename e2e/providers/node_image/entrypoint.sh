@@ -43,6 +43,8 @@ run_kubelet() {
 
 leave_root_cgroup
 protect_host_settings
+# Otherwise the ptp plugin sets it with the first pod, and a node without pods serves no node port.
+echo 1 >/proc/sys/net/ipv4/ip_forward
 mount --make-rshared /
 mkdir -p /etc/cni/net.d /etc/kubernetes/manifests
 [ -s /etc/machine-id ] || tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
