@@ -6,7 +6,6 @@ set -euo pipefail
 trap 'exit 130' INT TERM # an interrupted question is not answered with "missing"
 cd "$(dirname "$0")/.."
 purpose="${1:-run}"
-python="${PYTHON:-python3}"
 tools="$PWD/.tools"
 PATH="$PATH:/usr/sbin:/sbin"
 scratch="$(mktemp -d)"
@@ -26,6 +25,17 @@ conda_packages=(
 has() {
   command -v "$1" >/dev/null 2>&1
 }
+
+is_recent_python() {
+  "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+}
+
+# The distribution's Python comes first: it is an optimized build, like that of the image. One that
+# pyenv compiled takes a third longer.
+if [ -z "${PYTHON:-}" ] && is_recent_python /usr/bin/python3; then
+  export PYTHON=/usr/bin/python3
+fi
+python="${PYTHON:-python3}"
 
 quietly() { # quietly COMMAND...: show the output only if the command fails
   "$@" >"$scratch/log" 2>&1 || {
@@ -151,7 +161,7 @@ uv_install() { # uv_install ARGUMENT...: uv pip install in .venv, with the locke
 }
 
 install_python_packages() { # install_python_packages [--group GROUP]...
-  if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
+  if ! is_recent_python "$python"; then
     echo "$python is $("$python" --version 2>&1), and 3.11 or newer is needed: set PYTHON to one" >&2
     exit 3
   fi
