@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import os
 import platform
 import queue
@@ -150,6 +151,7 @@ def run(loaded: LoadedConfig) -> int:
         KernelError: the other backend already holds Service rules (exit code 1).
     """
     client = find_objects(loaded.config)
+    gc.freeze()  # otherwise each full collection searches the libraries' objects for 0.2 s
     preflight.require_net_admin()
     events = EventQueue()
     signals = Signals(lambda: events.put(None), ignore_hangup=loaded.file is not None)
