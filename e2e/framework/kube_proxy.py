@@ -10,6 +10,7 @@ import pytest
 
 from e2e.framework.host import by_family
 from e2e.framework.kubectl import SYSTEM, Kubectl, Object
+from tests.kubeconfig import single_context
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -90,14 +91,7 @@ def _configuration(cluster_cidr: str, mode: str) -> Object:
 
 def _kubeconfig(api_server: str) -> Object:
     cluster = {"server": api_server, "certificate-authority": f"{_ACCOUNT}/ca.crt"}
-    return {
-        "apiVersion": "v1",
-        "kind": "Config",
-        "current-context": "default",
-        "contexts": [{"name": "default", "context": {"cluster": "default", "user": "default"}}],
-        "clusters": [{"name": "default", "cluster": cluster}],
-        "users": [{"name": "default", "user": {"tokenFile": f"{_ACCOUNT}/token"}}],
-    }
+    return single_context(cluster=cluster, user={"tokenFile": f"{_ACCOUNT}/token"})
 
 
 def _daemonset(image: str) -> Object:

@@ -22,6 +22,7 @@ from tests.api.helpers import FAST, Notes, Sink
 from tests.fakes import certificates
 from tests.fakes.apiserver import FakeAPIServer
 from tests.fakes.objects import service
+from tests.kubeconfig import single_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -47,14 +48,7 @@ def _server(authority: Certificate, tmp_path: Path) -> Iterator[FakeAPIServer]:
 
 def _write_kubeconfig(folder: Path, server: FakeAPIServer, user: dict[str, Any]) -> Path:
     cluster = {"server": server.url, "certificate-authority": "server/ca.pem"}
-    config = {
-        "apiVersion": "v1",
-        "kind": "Config",
-        "current-context": "c",
-        "clusters": [{"name": "c", "cluster": cluster}],
-        "users": [{"name": "u", "user": user}],
-        "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
-    }
+    config = single_context(cluster=cluster, user=user)
     (folder / "next").write_text(yaml.safe_dump(config))
     return (folder / "next").rename(folder / "kubeconfig")
 

@@ -25,6 +25,7 @@ import yaml
 from tests.fakes.handler import Fault, Handler, HTTPServer, Plan, Request, State
 from tests.fakes.objects import cluster, node
 from tests.fakes.store import RESOURCES
+from tests.kubeconfig import single_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -261,15 +262,8 @@ def _serve(
 
 def write_kubeconfig(path: Path, server: FakeAPIServer, **user: str) -> Path:
     """Write a kubeconfig for the server; ``user`` is the user's entry."""
-    name = "fake"
-    config = {
-        "apiVersion": "v1",
-        "kind": "Config",
-        "current-context": name,
-        "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
-        "clusters": [{"name": name, "cluster": {"server": server.url}}],
-        "users": [{"name": name, "user": {k.replace("_", "-"): v for k, v in user.items()}}],
-    }
+    entry = {key.replace("_", "-"): value for key, value in user.items()}
+    config = single_context(cluster={"server": server.url}, user=entry)
     path.write_text(yaml.safe_dump(config), "utf-8")
     return path
 

@@ -24,6 +24,7 @@ from tests.faults.schedule import Breaks
 from tests.faults.traffic import INTERVAL
 from tests.kernel import shapes
 from tests.kernel.running import DEADLINE, NFTABLES, RunningAgent, iptables, serve_api, tables
+from tests.kubeconfig import single_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -181,14 +182,7 @@ class Run:
         cluster = {"server": self.api.url}
         if self.schedule.tls:
             cluster["certificate-authority"] = str(self.stage.certificates.authority)
-        config = {
-            "apiVersion": "v1",
-            "kind": "Config",
-            "current-context": "fake",
-            "contexts": [{"name": "fake", "context": {"cluster": "fake", "user": "fake"}}],
-            "clusters": [{"name": "fake", "cluster": cluster}],
-            "users": [{"name": "fake", "user": {"tokenFile": str(token)}}],
-        }
+        config = single_context(cluster=cluster, user={"tokenFile": str(token)})
         path = folder / "kubeconfig"
         path.write_text(yaml.safe_dump(config), "utf-8")
         return path
