@@ -20,7 +20,7 @@ import psutil
 from agent.kernel.backend_choice import Backend
 from bench import objects
 from bench.bed import Bed
-from bench.daemon import MIN_SYNC_PERIOD, TUNABLES
+from bench.daemon import MIN_SYNC_PERIOD, TUNABLES, process_cpu_seconds
 from bench.figures import Figure
 from bench.real_api_server import PORT, PROXY_ADDRESS, RealApiServer, missing_program
 from tests import programs
@@ -148,7 +148,7 @@ class _Comparison:
             self._wait_for_sync(proxy, after=0)
             idle_cpu = idle_load * (time.monotonic() - began)
             return Costs(
-                start=_cpu_seconds(process),
+                start=process_cpu_seconds(process.pid),
                 server_cpu=self._server.cpu_seconds() - server_before - idle_cpu,
                 memory=process.memory_info().rss / 2**20,
                 traffic=self._sent_bytes() / 1e6,
@@ -159,13 +159,13 @@ class _Comparison:
         """Return the mean CPU seconds for a change that is synced by itself."""
         time.sleep(MIN_SYNC_PERIOD)
         until(lambda: process.cpu_percent(0.5) < 5, _SYNC_SECONDS)  # a second sync may follow
-        before = _cpu_seconds(process)
+        before = process_cpu_seconds(process.pid)
         for number in range(_CHANGES):
             syncs = self._syncs(proxy)
             pods = [*objects.pods_of(number, self._endpoints)[1:], next(self._unused_pods)]
             self._server.replace(objects.endpoint_slice(number, pods))
             self._wait_for_sync(proxy, after=syncs)
-        return (_cpu_seconds(process) - before) / _CHANGES
+        return (process_cpu_seconds(process.pid) - before) / _CHANGES
 
     @contextlib.contextmanager
     def _running(self, proxy: str, mode: str) -> Iterator[psutil.Process]:
@@ -206,11 +206,6 @@ class _Comparison:
         argv = ["iptables-legacy", "--list", "INPUT", "1", "--verbose", "--exact", "--numeric"]
         _packets, sent, *_ = self._bed.namespace.run(argv).stdout.split()
         return int(sent)
-
-
-def _cpu_seconds(process: psutil.Process) -> float:
-    times = process.cpu_times()
-    return times.user + times.system + times.children_user + times.children_system
 
 
 def _medians(samples: list[Costs]) -> Costs:

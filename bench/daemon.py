@@ -6,12 +6,13 @@ import contextlib
 import functools
 import http.client
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
 from typing import Self
 from urllib.parse import urlsplit
+
+import psutil
 
 from agent.kernel.backend_choice import Backend
 from bench import objects
@@ -20,7 +21,6 @@ from tests.kernel.running import ROOT, RunningAgent
 
 #: The default minSyncPeriod in seconds. Changes that are further apart are synced separately.
 MIN_SYNC_PERIOD = 1.0
-_TICKS = os.sysconf("SC_CLK_TCK")
 _START_SECONDS = 180.0
 #: The malloc settings of the container image and the systemd unit.
 TUNABLES = {
@@ -150,11 +150,10 @@ def _status(agent: RunningAgent, name: str) -> float:
     return int(line.split()[1]) / 1024
 
 
-def cpu(agent: RunningAgent) -> float:
-    """Return the CPU seconds of the agent and its exited child processes (proc(5))."""
-    text = Path(f"/proc/{pid_of(agent)}/stat").read_text("utf-8")
-    fields = text.rpartition(")")[2].split()
-    return sum(map(int, fields[11:15])) / _TICKS
+def process_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process and its exited child processes."""
+    times = psutil.Process(pid).cpu_times()
+    return times.user + times.system + times.children_user + times.children_system
 
 
 class Writer:

@@ -9,14 +9,15 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Self
 
-import psutil
 import urllib3
 import yaml
 
 from bench import objects
+from bench.daemon import process_cpu_seconds
 from tests import programs
 from tests.fakes import certificates
 from tests.kernel.running import until
+from tests.kubeconfig import single_context
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -130,8 +131,7 @@ class RealApiServer:
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that kube-apiserver and etcd have used."""
-        times = [psutil.Process(process.pid).cpu_times() for process in self._processes]
-        return sum(time.user + time.system for time in times)
+        return sum(process_cpu_seconds(process.pid) for process in self._processes)
 
     def _write(self, method: str, path: str, obj: objects.Object) -> None:
         metadata = {key: value for key, value in obj["metadata"].items() if key != "uid"}
@@ -167,14 +167,7 @@ class RealApiServer:
             "tls-server-name": "127.0.0.1",
             "certificate-authority": "ca.pem",
         }
-        config = {
-            "apiVersion": "v1",
-            "kind": "Config",
-            "current-context": "bench",
-            "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "proxy"}}],
-            "clusters": [{"name": "bench", "cluster": cluster}],
-            "users": [{"name": "proxy", "user": {"token": self._token}}],
-        }
+        config = single_context(cluster=cluster, user={"token": self._token})
         self.kubeconfig.write_text(yaml.safe_dump(config), "utf-8")
 
 

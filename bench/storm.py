@@ -15,7 +15,7 @@ import time
 from typing import TYPE_CHECKING
 
 from bench import objects
-from bench.daemon import MIN_SYNC_PERIOD, Writer, cpu
+from bench.daemon import MIN_SYNC_PERIOD, Writer, pid_of, process_cpu_seconds
 from bench.figures import Figure
 
 if TYPE_CHECKING:
@@ -48,14 +48,14 @@ def _storm(bed: Bed, agent: RunningAgent, writer: Writer, scale: Scale) -> Itera
         for pod in range(scale.services * scale.endpoints)
     }
     single = _one_by_one(agent, writer, scale, expected)
-    before, began = cpu(agent), time.monotonic()
+    before, began = process_cpu_seconds(pid_of(agent)), time.monotonic()
     histogram = _histogram(agent)
     for number in range(scale.storm):
         _pause(began + scale.storm_seconds * number / scale.storm)
         _change(writer, scale, scale.singles + number, expected)
     programmed = _settle(agent, histogram, scale.storm)
     worst = max(line["latency"] or 0.0 for line in agent.logged("synced", family="IPv4"))
-    spent = cpu(agent) - before
+    spent = process_cpu_seconds(pid_of(agent)) - before
     wrong_count = len(expected ^ _destinations(bed))
     size = f"{scale.storm} changes in {scale.storm_seconds:g} s"
     yield Figure(f"storm, {size}: endpoints that are wrong in the end", wrong_count, "", 0)
@@ -80,10 +80,10 @@ def _one_by_one(agent: RunningAgent, writer: Writer, scale: Scale, expected: set
     """Return the CPU seconds of a separately synced change: the minimum, to exclude audits."""
     cpu_seconds: list[float] = []
     for number in range(scale.singles):
-        before = cpu(agent)
+        before = process_cpu_seconds(pid_of(agent))
         _change(writer, scale, number, expected)
         time.sleep(_SYNC_SECONDS)
-        cpu_seconds.append(cpu(agent) - before)
+        cpu_seconds.append(process_cpu_seconds(pid_of(agent)) - before)
         time.sleep(MIN_SYNC_PERIOD * 1.1 - _SYNC_SECONDS)
     return min(cpu_seconds)
 
