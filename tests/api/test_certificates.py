@@ -157,7 +157,7 @@ def test_events_and_commands_trust_an_intermediate_authority(chains: Path, tmp_p
         for command in (["verify"], ["plan"], ["explain", "shop/web"]):
             arguments = [*command, "--from-file", str(dump), "--kubeconfig", kubeconfig]
             CliRunner().invoke(cli, arguments)
-        until(lambda: server.events, 10)
+        until(lambda: server.events)
 
         assert len(server.seen("list", "services")) == 3
 

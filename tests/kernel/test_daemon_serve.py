@@ -51,21 +51,21 @@ def test_a_health_check_port_tells_what_a_load_balancer_needs(host: Host, tmp_pa
     good = check(host)
     rule = agent.rules("KUBE-NODEPORTS", "filter")
     host.api.put(endpoint_slice("local", shapes.terminating(POD), elsewhere))
-    until(lambda: check(host).status == 503, 5, agent.story)
+    until(lambda: check(host).status == 503, what=agent.story)
     none = check(host)
     still = agent.rules("KUBE-NODEPORTS", "filter")
     host.api.put(endpoint_slice("local", endpoint(POD)))
-    until(lambda: check(host).status == 200, 5, agent.story)
+    until(lambda: check(host).status == 200, what=agent.story)
     shim.fail(".")
     host.api.put(service("other", "10.96.0.2"))
-    until(lambda: check(host).status == 503, 10, agent.story)
+    until(lambda: check(host).status == 503, what=agent.story)
     sick = check(host)
     shim.fail(None)
     host.api.put(local_service(number=HEALTH_PORT + 1))
-    until(lambda: check(host, number=HEALTH_PORT + 1).status == 200, 10, agent.story)
+    until(lambda: check(host, number=HEALTH_PORT + 1).status == 200, what=agent.story)
     moved = check(host).status
     host.api.delete("Service", "local")
-    until(lambda: check(host, number=HEALTH_PORT + 1).status == 0, 5, agent.story)
+    until(lambda: check(host, number=HEALTH_PORT + 1).status == 0, what=agent.story)
 
     assert good.status == 200
     assert good.headers["X-Load-Balancing-Endpoint-Weight"] == "2"
@@ -86,7 +86,7 @@ def test_a_health_check_port_tells_what_a_load_balancer_needs(host: Host, tmp_pa
 def test_a_health_check_port_that_is_taken(host: Host) -> None:
     """An Event, a log line and a metric report it; rules and other ports work.
 
-    Once it is free, the agent binds it within seconds, though nothing else happens.
+    Once it is free, the agent binds it without a sync.
     """
     taken = host.namespace.call(socket.create_server, ("", HEALTH_PORT))
     host.api.put(
@@ -94,13 +94,13 @@ def test_a_health_check_port_that_is_taken(host: Host) -> None:
         local_service("fine", "10.96.0.2", HEALTH_PORT + 1), endpoint_slice("fine", endpoint(POD)),
     )  # fmt: skip
     with taken:
-        agent = host.agent().start()
+        agent = host.agent("--iptables-sync-period", "1h").start()
         line = agent.wait_logged("cannot bind health check node port, retrying")
         reason = "FailedToStartServiceHealthcheck"
-        event = until(lambda: [e for e in host.api.events if e["reason"] == reason], 10)[0]
+        event = until(lambda: [e for e in host.api.events if e["reason"] == reason])[0]
         failing = agent.metric("onenth_health_check_ports_failing")
         fine = check(host, number=HEALTH_PORT + 1).status
-    until(lambda: check(host).status == 200, 10, agent.story)
+    until(lambda: check(host).status == 200, what=agent.story)
 
     assert (line["service"], line["port"]) == ("default/local", HEALTH_PORT)
     assert event["type"] == "Warning"
@@ -122,7 +122,7 @@ def test_a_load_balancer_that_is_open_by_mistake(host: Host) -> None:
         endpoint_slice("web", endpoint(POD)),
     )  # fmt: skip
     agent = host.agent().start()
-    (event,) = until(lambda: host.api.events, 10, agent.story)
+    (event,) = until(lambda: host.api.events, what=agent.story)
     reasons = [line["reason"] for line in agent.logged("invalid part of object ignored")]
     rules = str(agent.tables()["nat"])
 
@@ -143,7 +143,7 @@ def test_an_address_that_belongs_to_another_service(host: Host) -> None:
         service("a", "10.96.0.2", externalIPs=[A]), endpoint_slice("a", endpoint(REMOTE)),
     )  # fmt: skip
     agent = host.agent().start()
-    (event,) = until(lambda: host.api.events, 10, agent.story)
+    (event,) = until(lambda: host.api.events, what=agent.story)
     (line,) = agent.logged("invalid part of object ignored")
     unusable = agent.metric("onenth_unusable_objects", kind="Service")
     before = [rule for rule in agent.rules().splitlines() if f"-d {A}/32" in rule]
@@ -167,9 +167,9 @@ def test_health_check_ports_listen_where_node_ports_do(host: Host) -> None:
     at_start = [check(host, address).status for address in (HOST_IPS[0], f"[{HOST_IPS[1]}]")]
     elsewhere = check(host, "127.0.0.1").status
     host.namespace.run(["ip", "address", "add", "192.0.2.77", "dev", "lo"])
-    until(lambda: check(host, "192.0.2.77").status == 200, 5, agent.story)
+    until(lambda: check(host, "192.0.2.77").status == 200, what=agent.story)
     host.namespace.run(["ip", "address", "del", HOST_IPS[0], "dev", "lo"])
-    until(lambda: check(host, HOST_IPS[0]).status == 0, 5, agent.story)
+    until(lambda: check(host, HOST_IPS[0]).status == 0, what=agent.story)
     rest = [check(host, address).status for address in ("192.0.2.77", f"[{HOST_IPS[1]}]")]
 
     assert at_start == [200, 200]
@@ -262,7 +262,7 @@ def test_programming_latency_is_measured_from_the_change(host: Host, *, listed: 
             host.api.cut()
     agent.wait_rules("10.0.0.2:8080")
     name = "kubeproxy_network_programming_duration_seconds"
-    until(lambda: agent.metric(f"{name}_count", ip_family="IPv4") == 1, 5)
+    until(lambda: agent.metric(f"{name}_count", ip_family="IPv4") == 1)
 
     seconds = agent.metric(f"{name}_sum", ip_family="IPv4")
     assert seconds is not None
@@ -279,8 +279,8 @@ def test_no_change_is_pending_in_a_quiet_cluster(host: Host) -> None:
     host.api.delete("EndpointSlice", "a-1")  # as the garbage collector does, a moment later
     host.api.put(service("b", "10.96.0.2", labels={"a": "b"}))
     prefix = "kubeproxy_sync_proxy_rules"
-    until(lambda: agent.metric(f"{prefix}_service_changes_total") == 4, 5)
-    until(lambda: agent.metric(f"{prefix}_endpoint_changes_total") == 2, 5)
+    until(lambda: agent.metric(f"{prefix}_service_changes_total") == 4)
+    until(lambda: agent.metric(f"{prefix}_endpoint_changes_total") == 2)
 
     assert agent.metric(f"{prefix}_service_changes_pending") == 0
     assert agent.metric(f"{prefix}_endpoint_changes_pending") == 0
