@@ -6,7 +6,8 @@ response is under way. These rules keep a probe from waiting for other clients:
 - Every poll empties the kernel's queues. They are first in, first out, so a probe would wait there
   behind the flood. Accepting and closing a connection costs a tenth of a response.
 - Only the request line and the headers are read. A body and further requests stay in the kernel.
-- Clients with pending requests take turns.
+- Clients with pending requests take turns. A flood from many addresses has many turns, so the
+  server also asks for the requests of the quietest clients.
 - At the limit, the fullest stage loses a connection, so silent connections cannot displace
   requests. The network with most connections in that stage loses it, and in that network the
   address that has connected most often in the last seconds.
@@ -84,6 +85,11 @@ class _Stage:
         self._length -= 1
         if not queue:
             del self.queues[connection.client]
+
+    def clients_of_fullest_networks(self) -> list[Client]:
+        most = max(self.networks.values())
+        fullest = {network for network, count in self.networks.items() if count == most}
+        return [client for client in self.queues if client.network in fullest]
 
     def next_in_turn(self) -> Connection:
         """Return the oldest connection of the first client, which becomes the last one."""
@@ -178,6 +184,19 @@ class ConnectionPool:
         self._move(connection, self._responding)
         return connection
 
+    def take_quietest(self) -> Connection | None:
+        """Like ``take``, but from the network with fewest requests, and its least busy address."""
+        if not self._pending:
+            return None
+        networks, recent = self._pending.networks, self._recent.counts
+
+        def load(client: Client) -> tuple[int, int]:
+            return networks[client.network], recent[client.address]
+
+        connection = self._pending.queues[min(self._pending.queues, key=load)][0]
+        self._move(connection, self._responding)
+        return connection
+
     def remove(self, connection: Connection) -> None:
         """Forget a connection, if it is still in the pool."""
         if connection in self._stages:
@@ -195,12 +214,11 @@ class ConnectionPool:
 
     def _most_expendable(self) -> Connection:
         stage = max(self._incomplete, self._pending, self._responding, key=len)
-        queues, networks, recent = stage.queues, stage.networks, self._recent.counts
-
-        def load(client: Client) -> tuple[int, int, int]:
-            return networks[client.network], recent[client.address], len(queues[client])
-
-        return queues[max(queues, key=load)][0]
+        clients = stage.clients_of_fullest_networks()
+        addresses = [client.address for client in clients]
+        busiest = max(addresses, key=self._recent.counts.__getitem__)
+        queues = [stage.queues[client] for client in clients if client.address == busiest]
+        return max(queues, key=len)[0]
 
     def _read(self, connection: Connection) -> None:
         """Read the next part of a request. The connection is new, or its request is incomplete."""

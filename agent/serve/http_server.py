@@ -38,10 +38,12 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.serve.connection_pool import Connection
 
-#: Requests in one round. With a full pool, a request waits for at most eight rounds.
+#: Requests of one round that are taken in turn. With a full pool, each is in one of eight rounds.
 ROUND_REQUESTS = 32
+#: Requests of the quietest clients, with which each round begins.
+_QUIET_REQUESTS = 4
 #: Pause after a round as a multiple of its CPU time, and the longest pause in seconds.
-_PAUSE, LONGEST_PAUSE = 9, 0.05
+_PAUSE, _LONGEST_PAUSE = 9, 0.1
 _STOP_SECONDS = 5.0
 
 
@@ -167,7 +169,7 @@ class HttpThread:
             await self._wait_for_work()
             await self._run_round()
             before, cpu_time = cpu_time, time.thread_time()
-            await asyncio.sleep(min(_PAUSE * (cpu_time - before), LONGEST_PAUSE))
+            await asyncio.sleep(min(_PAUSE * (cpu_time - before), _LONGEST_PAUSE))
 
     async def _wait_for_work(self) -> None:
         has_input = asyncio.Event()
@@ -185,7 +187,9 @@ class HttpThread:
         except OSError as error:  # such as too many open files
             self.log.error("cannot accept connection", error=error.strerror)  # noqa: TRY400
             await asyncio.sleep(1.0)
-        for connection in itertools.islice(iter(self._pool.take, None), ROUND_REQUESTS):
+        quietest = itertools.islice(iter(self._pool.take_quietest, None), _QUIET_REQUESTS)
+        in_turn = itertools.islice(iter(self._pool.take, None), ROUND_REQUESTS)
+        for connection in itertools.chain(quietest, in_turn):
             handler = self._handlers[connection.client.port]
             task = self._loop.create_task(self._responder.respond(connection, handler))
             task.add_done_callback(functools.partial(self._finish, connection))

@@ -56,8 +56,9 @@ def test_probes_are_answered_during_a_flood(kind: str) -> None:
         assert [ask(port, "/probe")[1] for _ in range(5)] == [b"ok"] * 5
 
 
-def test_a_probe_overtakes_the_requests_of_a_flood() -> None:
-    """Behind 200 requests of another address, it is in the first round."""
+@pytest.mark.parametrize("source", ["127.0.0.2", "127.0.1.{}"], ids=["address", "network"])
+def test_a_probe_overtakes_the_requests_of_a_flood(source: str) -> None:
+    """Behind 200 requests of other addresses, it is in the first round."""
     paths: list[str] = []
     is_blocked, proceed = threading.Event(), threading.Event()
 
@@ -74,8 +75,8 @@ def test_a_probe_overtakes_the_requests_of_a_flood() -> None:
     with serving(server) as port, contextlib.ExitStack() as stack:
         stack.enter_context(send(port, "/block", "127.0.0.2"))
         assert is_blocked.wait(10)
-        for _ in range(200):
-            stack.enter_context(send(port, "/flood", "127.0.0.2"))
+        for number in range(1, 201):
+            stack.enter_context(send(port, "/flood", source.format(number)))
         probe = stack.enter_context(send(port, "/probe", "127.0.0.1"))
         proceed.set()
         assert probe.recv(100).startswith(b"HTTP/1.1 200 ")
