@@ -17,6 +17,9 @@ import time
 from typing import NamedTuple
 
 _PAUSE = 0.002
+#: Seconds between the repetitions of a connection. Each round of a flooded server still finds new
+#: bytes, and the flood does not compete with the agent for the kernel's time.
+_REPEAT_SECONDS = 0.02
 _FIRST_ADDRESS = ipaddress.ip_address("127.1.0.1")
 #: ip(7). Without it, ``bind`` searches for a free port, which takes longer than the connection.
 _IP_BIND_ADDRESS_NO_PORT = 24
@@ -64,6 +67,8 @@ class Flooder:
                     self._selector.unregister(key.fileobj)
                     key.fileobj.close()
                     self.ended += 1
+            if self._repeated:
+                time.sleep(_REPEAT_SECONDS)
             if time.monotonic() - last_report >= 1:
                 last_report += 1
                 sys.stdout.write(f"{self.ended}\n")
