@@ -44,6 +44,11 @@ _SYNCED = {
     "onenth": re.compile(r'"event": "synced".*"family": "IPv4"'),
     "kube-proxy": re.compile(r'"SyncProxyRules complete" ipFamily="IPv4"'),
 }
+#: The log line with which each proxy reports that it has all Services, or all EndpointSlices.
+_LISTED = {
+    "onenth": re.compile(r'"event": "first list complete".*"kind": "(Service|EndpointSlice)"'),
+    "kube-proxy": re.compile(r'"Caches are synced" controller="(service|endpoint slice) config"'),
+}
 #: Counts what the server sends to a proxy. iptables-legacy is apart from the proxies' rules.
 _COUNTING_RULE = f"INPUT --source {PROXY_ADDRESS} --protocol tcp --source-port {PORT}"
 
@@ -145,11 +150,14 @@ class _Comparison:
         began = time.monotonic()
         server_before = self._server.cpu_seconds()
         with self._running(proxy, mode) as process:
-            self._wait_for_sync(proxy, after=0)
+            # During a long first sync, the server's idle load would outweigh the cost of the lists.
+            self._wait_for_lines(_LISTED[proxy], 2)
             idle_cpu = idle_load * (time.monotonic() - began)
+            server_cpu = self._server.cpu_seconds() - server_before - idle_cpu
+            self._wait_for_lines(_SYNCED[proxy], 1)
             return Costs(
                 start=process_cpu_seconds(process.pid),
-                server_cpu=self._server.cpu_seconds() - server_before - idle_cpu,
+                server_cpu=server_cpu,
                 memory=process.memory_info().rss / 2**20,
                 traffic=self._sent_bytes() / 1e6,
                 change=self._change_endpoints(proxy, process),
@@ -161,10 +169,10 @@ class _Comparison:
         until(lambda: process.cpu_percent(0.5) < 5, _SYNC_SECONDS)  # a second sync may follow
         before = process_cpu_seconds(process.pid)
         for number in range(_CHANGES):
-            syncs = self._syncs(proxy)
+            syncs = self._count_lines(_SYNCED[proxy])
             pods = [*objects.pods_of(number, self._endpoints)[1:], next(self._unused_pods)]
             self._server.replace(objects.endpoint_slice(number, pods))
-            self._wait_for_sync(proxy, after=syncs)
+            self._wait_for_lines(_SYNCED[proxy], syncs + 1)
         return (process_cpu_seconds(process.pid) - before) / _CHANGES
 
     @contextlib.contextmanager
@@ -192,12 +200,12 @@ class _Comparison:
             finally:
                 process.kill()
 
-    def _syncs(self, proxy: str) -> int:
-        return len(_SYNCED[proxy].findall(self._log.read_text("utf-8")))
+    def _count_lines(self, pattern: re.Pattern[str]) -> int:
+        return len(pattern.findall(self._log.read_text("utf-8")))
 
-    def _wait_for_sync(self, proxy: str, *, after: int) -> None:
+    def _wait_for_lines(self, pattern: re.Pattern[str], count: int) -> None:
         until(
-            lambda: self._syncs(proxy) > after,
+            lambda: self._count_lines(pattern) >= count,
             _SYNC_SECONDS,
             lambda: self._log.read_text("utf-8")[-2000:],
         )
