@@ -6,6 +6,7 @@ compiles the rules. It prints the CPU seconds between the imports and the first 
 
 from __future__ import annotations
 
+import gc
 import queue
 import subprocess
 import sys
@@ -86,6 +87,7 @@ class _Ready(NoKernel):
 
 def start(path: str) -> None:
     """Run the agent's startup and print its CPU seconds."""
+    gc.freeze()  # as the daemon does
     imports = time.process_time()
     events: queue.SimpleQueue[Event] = queue.SimpleQueue()
     source = ApiSource(make_client(path), node_name=objects.NODE)
