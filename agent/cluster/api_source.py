@@ -23,6 +23,7 @@ import math
 import random
 import threading
 import time
+from http import HTTPStatus
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -206,7 +207,7 @@ class _Reflector:
         status = failure.status if isinstance(failure, StatusError) else 0
         if failure is not None and not self._version:
             if status in {401, 403} and not self._has_listed:
-                raise self._refusal(failure)
+                raise self._refusal(failure, status)
             self._measure("lists_total", 1, "failed")
             self._pause("list failed", failure)
             return
@@ -229,10 +230,17 @@ class _Reflector:
             self._version = ""
         self._pause(f"watch {end.value}", failure)
 
-    def _refusal(self, failure: ApiError) -> SourceError:
+    def _refusal(self, failure: ApiError, status: int) -> SourceError:
+        server = f"the API server at {self._source.client.url}"
+        if status == HTTPStatus.UNAUTHORIZED:
+            return SourceError(
+                f"{server} does not accept the agent's credentials: {failure}. The token or"
+                " certificate of the kubeconfig or service account is invalid or has expired;"
+                " replace it"
+            )
         plural = _PLURALS[self.kind]
         return SourceError(
-            f"the API server at {self._source.client.url} does not let the agent list {plural}:"
+            f"{server} does not let the agent list {plural}:"
             f" {failure}. Give its user or service account the verbs list and watch on"
             f" {plural}, or give the agent other credentials"
         )

@@ -33,6 +33,7 @@ from kubernetes.client import (
     EventsV1Api,
 )
 from urllib3 import BaseHTTPResponse, exceptions
+from urllib3.util import parse_url
 
 from agent import __version__, logs
 from agent.cluster.api_errors import (
@@ -170,7 +171,20 @@ class Client:
         except (exceptions.HTTPError, http.client.HTTPException, OSError) as error:
             if problem := describe_failure(error):
                 raise UntrustedServerError(problem) from error
-            raise UnreachableError(str(error) or repr(error)) from error
+            raise UnreachableError(self._describe(error)) from error
+
+    def _describe(self, error: Exception) -> str:
+        """Return where a connection failed, and why."""
+        reason = _first_cause(error)
+        if isinstance(error, exceptions.ProxyError):
+            proxy = parse_url(self._api.configuration.proxy or "").netloc  # without the login
+            return (
+                f"cannot reach the API server through the proxy {proxy}: {reason}. Correct"
+                " HTTPS_PROXY, or proxy-url in the kubeconfig, or add the API server to NO_PROXY"
+            )
+        if isinstance(error, exceptions.ConnectTimeoutError):  # also a refused connection
+            return f"cannot reach the API server at {self.url}: {reason}"
+        return f"the connection to the API server at {self.url} broke: {reason}"
 
     def _send(self, call: ApiCall) -> BaseHTTPResponse:
         """Send a request; if the credentials are not accepted, once more with the present ones."""
@@ -266,6 +280,13 @@ def _call_raw(method: Any, timeouts: Timeouts, **parameters: object) -> BaseHTTP
         method.__self__, _preload_content=False, _request_timeout=timeouts, **parameters
     )
     return response
+
+
+def _first_cause(error: BaseException) -> str:
+    """Return the text of the error that urllib3's errors wrap, such as "Connection refused"."""
+    while cause := error.__cause__ or error.__context__:
+        error = cause
+    return getattr(error, "strerror", None) or str(error) or repr(error)
 
 
 def _status_error(response: BaseHTTPResponse) -> StatusError:

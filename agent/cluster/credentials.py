@@ -124,7 +124,7 @@ def read_service_account(folder: Path, api_server: str) -> Credentials:
     if not (api_server or (host and port)):
         raise SourceError(
             "not in a pod (KUBERNETES_SERVICE_HOST is not set): give a kubeconfig (--kubeconfig)"
-            " or manifests (--manifests)"
+            " or manifests (--manifests). The variable KUBECONFIG is not read"
         )
     configuration = _new_configuration()
     configuration.host = api_server or f"https://{f'[{host}]' if ':' in host else host}:{port}"

@@ -394,6 +394,33 @@ def test_requests_use_the_proxy_of_the_environment(
     assert set(proxy.asked[1:]) == {"other.example:443"}
 
 
+@pytest.fixture(name="closed_port")
+def _closed_port() -> Iterator[int]:
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield reserved.getsockname()[1]
+
+
+def test_an_unreachable_server_is_named_with_the_reason(pod: Path, closed_port: int) -> None:
+    url = f"https://127.0.0.1:{closed_port}"
+
+    with pytest.raises(UnreachableError) as caught:
+        _get(make_client(api_server=url, service_account=pod))
+
+    assert str(caught.value) == f"cannot reach the API server at {url}: Connection refused"
+
+
+def test_an_unreachable_proxy_is_named_without_its_login(
+    pod: Path, closed_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HTTPS_PROXY", f"http://user:secret@127.0.0.1:{closed_port}")
+
+    with pytest.raises(UnreachableError, match=r"HTTPS_PROXY.*NO_PROXY") as caught:
+        _get(make_client(api_server=f"https://{_NAME}", service_account=pod))
+
+    assert f"through the proxy 127.0.0.1:{closed_port}: Connection refused." in str(caught.value)
+
+
 @pytest.mark.parametrize("scheme", ["socks4", "socks5", "socks5h", "SOCKS5", "ftp"])
 def test_an_unsupported_proxy_is_an_error_at_the_start(
     pod: Path, monkeypatch: pytest.MonkeyPatch, scheme: str

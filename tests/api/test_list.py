@@ -120,8 +120,13 @@ def test_an_absent_server_is_waited_for(tmp_path: Path) -> None:
         source.stop()
 
 
-@pytest.mark.parametrize("status", [401, 403])
-def test_a_refusal_at_the_start_is_final(server: FakeAPIServer, source: Start, status: int) -> None:
+@pytest.mark.parametrize(
+    ("status", "advice"),
+    [(401, "is invalid or has expired"), (403, "list and watch on endpointslices")],
+)
+def test_a_refusal_at_the_start_is_final(
+    server: FakeAPIServer, source: Start, status: int, advice: str
+) -> None:
     """401 and 403 for the first list end the source as refused, and say what to do."""
     server.fail(Fault(status=status), plural="endpointslices", times=None)
     _, sink = source(listed=False)
@@ -132,7 +137,7 @@ def test_a_refusal_at_the_start_is_final(server: FakeAPIServer, source: Start, s
     assert isinstance(failed.error, SourceError)
     assert str(status) in str(failed.error)
     assert server.url in str(failed.error)
-    assert "list and watch on endpointslices" in str(failed.error)
+    assert advice in str(failed.error)
 
 
 def test_one_401_is_answered_with_fresh_credentials(server: FakeAPIServer, source: Start) -> None:

@@ -195,10 +195,9 @@ def test_without_iptables(host: Host, tmp_path: Path) -> None:
     assert "install the iptables package" in said
 
 
-@pytest.mark.parametrize("code", [401, 403])
-def test_refused_by_the_api_server(host: Host, code: int) -> None:
+def test_refused_by_the_api_server(host: Host) -> None:
     """A first list that may not be read is final, and names the verbs to allow: 4."""
-    host.api.fail(Fault(status=code), verb="list", plural="endpointslices", times=None)
+    host.api.fail(Fault(status=403), verb="list", plural="endpointslices", times=None)
     agent = host.agent()
     status, said = fails(agent)
 
