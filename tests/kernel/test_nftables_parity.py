@@ -23,8 +23,7 @@ from agent.nftables.chains import ip_keyword
 from agent.nftables.table_content import NftablesRuleSet
 from agent.state.model import Family
 from agent.state.node import PRIMARY
-from tests.given import given
-from tests.parity.case import build, case_node, load_cases
+from tests.parity.case import build, case_node, load_cases, sample_for_inspection
 from tests.parity.test_parity import golden_file
 
 if TYPE_CHECKING:
@@ -162,9 +161,8 @@ def differences(
 @pytest.mark.parametrize("part", range(PARTS))
 def test_packets_meet_the_same_outcome_as_with_kube_proxy(namespace: Namespace, part: int) -> None:
     """Each kind of packet goes where kube-proxy sends it, with the same probability."""
-    share = 1 if given("ONENTH_ALL_STATES") else SHARE
     recorded = {case["name"]: case["expected"] for case in load_cases(RECORDED)}
-    cases = load_cases(golden_file())[part * share :: PARTS * share]
+    cases = sample_for_inspection(load_cases(golden_file()), SHARE)[part::PARTS]
 
     assert len(cases) >= 15
     assert [

@@ -17,7 +17,6 @@ from agent.kernel.connection_meter import ConnectionMeter
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.nftables.chains import ip_keyword
 from agent.state.model import Family
-from tests.given import given
 from tests.kernel.running import until
 from tests.kernel.test_explain_nftables import FIREWALLD, onenth
 from tests.kernel.test_nftables_parity import (
@@ -27,7 +26,7 @@ from tests.kernel.test_nftables_parity import (
     load,
     node_of,
 )
-from tests.parity.case import build, load_cases
+from tests.parity.case import build, load_cases, sample_for_inspection
 from tests.parity.test_parity import golden_file
 from tests.unit.cli.test_inspect import onenth as invoke
 from tests.unit.inspect.test_old_kube_proxy import DATA, SERVICES
@@ -73,9 +72,9 @@ def rules_of(proxy: str) -> str:
 @pytest.mark.parametrize("part", range(PARTS))
 def test_recorded_states_are_sound(namespace: Namespace, part: int) -> None:
     """In the tables of both proxies, with the Services and without."""
-    share = 1 if given("ONENTH_ALL_STATES") else 20
+    cases = sample_for_inspection(load_cases(golden_file()), share=20)
     recorded = {case["name"]: case["expected"] for case in load_cases(RECORDED)}
-    for case in load_cases(golden_file())[part * share :: PARTS * share]:
+    for case in cases[part::PARTS]:
         node = node_of(case)
         kube_proxy = kube_proxy_commands(ip_keyword(node.family), recorded[case["name"]])
         for commands in (kube_proxy, compile_case(case).everything()):

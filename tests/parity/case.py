@@ -14,6 +14,7 @@ from agent.state.model import Family, NodeConfig
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_view
 from agent.state.store import Store
 from tests.fakes.objects import convert
+from tests.given import given
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
     AnyTables = Mapping[str, Mapping[str, Sequence[str]]]
 
 Case = dict[str, Any]
+
+#: A state with this many endpoints is large.
+_MANY_ENDPOINTS = 1000
 
 #: kube-proxy writes these in map order; their rules match different packets.
 UNORDERED = {"KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES", "KUBE-NODEPORTS", "KUBE-PROXY-FIREWALL"}
@@ -32,6 +36,20 @@ def load_cases(path: Path) -> list[Case]:
     raw = path.read_bytes()
     text = gzip.decompress(raw) if raw[:2] == b"\x1f\x8b" else raw
     return [json.loads(line) for line in text.splitlines() if line.strip()]
+
+
+def sample_for_inspection(cases: list[Case], share: int) -> list[Case]:
+    """Return one of ``share`` small states; with ONENTH_ALL_STATES, all of them and a large one.
+
+    Inspecting one large state takes as long as inspecting a hundred small ones.
+    """
+    small = [case for case in cases if _count_endpoints(case) < _MANY_ENDPOINTS]
+    large = [case for case in cases if _count_endpoints(case) >= _MANY_ENDPOINTS]
+    return small + large[:1] if given("ONENTH_ALL_STATES") else small[::share]
+
+
+def _count_endpoints(case: Case) -> int:
+    return sum(len(one.get("endpoints") or ()) for one in case["endpointSlices"])
 
 
 def case_node(config: dict[str, Any]) -> NodeConfig:

@@ -16,8 +16,7 @@ import pytest
 from agent.inspect.checks import verify
 from agent.state.model import Family
 from tests.fakes.dumps import as_dump, index_of
-from tests.given import given
-from tests.parity.case import build, load_cases
+from tests.parity.case import build, load_cases, sample_for_inspection
 from tests.parity.test_parity import WRITTEN, golden_file
 
 if TYPE_CHECKING:
@@ -148,7 +147,7 @@ def test_every_state_broken_in_every_way_that_fits() -> None:
 @pytest.mark.parametrize("part", range(PARTS))
 def test_recorded_states_broken_in_every_way_that_fits(part: int) -> None:
     """Broken rules are detected in a sample of kube-proxy's recorded states, or all on request."""
-    cases = load_cases(golden_file())[:: 1 if given("ONENTH_ALL_STATES") else SHARE]
+    cases = sample_for_inspection(load_cases(golden_file()), SHARE)
     counts: Counter[str] = Counter()
 
     assert missed(cases[part::PARTS], counts) == []
