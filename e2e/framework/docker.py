@@ -106,8 +106,11 @@ class Docker:
         return run("docker", "info", env=self.env, check=False, timeout=30).returncode == 0
 
     def stop(self) -> None:
-        """Stop the daemon if this object started it."""
+        """Stop the daemon if this object started it, and remove its unused networks."""
         if self._daemon is not None:
+            # The bridge of kind's network would outlast the daemon, with its routes. Those hide the
+            # nodes of a later daemon, which uses the same address ranges.
+            run("docker", "network", "prune", "--force", env=self.env, check=False)
             self._daemon.terminate()
             try:
                 self._daemon.wait(30)
