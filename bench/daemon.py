@@ -94,6 +94,7 @@ class Cluster:
             backend=self._backend,
             environment=self.bed.environment | TUNABLES,
             node=objects.NODE,
+            new_interpreter=True,
         )
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
 """The agent as people run it: a child process in a node's namespace, watched from outside.
 
-``RunningAgent`` starts ``python -m agent run`` on a fake API server or on manifests, waits until it
+``RunningAgent`` starts ``onenth run`` on a fake API server or on manifests, waits until it
 is ready, and reads what it shows: its log, its metrics, its probes and its exit status. What the
 kernel holds is read here with the real tools and taken apart without any code of the agent.
 """
@@ -27,6 +27,7 @@ from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET
 from tests import programs
 from tests.fakes.apiserver import FakeAPIServer, write_kubeconfig
+from tests.kernel.forked import ForkedProcess
 from tests.kernel.shapes import NODE, node
 
 if TYPE_CHECKING:
@@ -125,7 +126,7 @@ def fetch(namespace: Namespace, url: str, timeout: float = DEADLINE) -> Reply:
 
 
 class RunningAgent:
-    """``python -m agent run`` in a namespace; ``flags`` are added to what the tests need.
+    """``onenth run`` in a namespace; ``flags`` are added to what the tests need.
 
     Attributes:
         process: the child, once started.
@@ -143,6 +144,7 @@ class RunningAgent:
         environment: dict[str, str] | None = None,
         node: str = NODE,
         module: str = "agent",
+        new_interpreter: bool = False,
     ) -> None:
         """Nothing runs yet.
 
@@ -156,7 +158,10 @@ class RunningAgent:
             environment: variables besides this process's.
             node: name of the Node.
             module: what is run as the agent.
+            new_interpreter: start Python anew, instead of a fork (``tests.kernel.forked``).
+                ``prefix`` and ``module`` imply it.
         """
+        self._is_forked = not (new_interpreter or prefix or module != "agent")
         self._module = module
         self.namespace = namespace
         self.backend = backend
@@ -177,24 +182,34 @@ class RunningAgent:
             self._flags = ["--manifests", str(source), *self._flags]
         self._out = folder / "agent.log"
         self._err = folder / "agent.err"
-        self.process: subprocess.Popen[str] | None = None
+        self.process: subprocess.Popen[str] | ForkedProcess | None = None
 
     # Its life ----------------------------------------------------------------------------
 
     def launch(self, *, mode: str = "w") -> RunningAgent:
         """Start or restart the agent. The log is truncated unless ``mode`` is "a"."""
         assert self.process is None or self.process.poll() is not None
-        argv = [*self._prefix, sys.executable, "-m", self._module, "run", "--log-format", "json"]
-        argv += ["--iptables-min-sync-period", "0s", "--conntrack-max-per-core", "0"]
+        arguments = ["run", "--log-format", "json", "--iptables-min-sync-period", "0s"]
+        arguments += ["--conntrack-max-per-core", "0", *self._flags]
+        variables = environment() | self._environment
         with self._out.open(mode) as out, self._err.open(mode) as err:
-            self.process = self.namespace.popen(
-                [*argv, *self._flags],
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=err,
-                cwd=self._folder,
-                env=environment() | self._environment,
-            )
+            if self._is_forked:
+                self.process = ForkedProcess(
+                    self.namespace,
+                    arguments,
+                    streams=(Path(os.devnull), self._out, self._err),
+                    folder=self._folder,
+                    environment=variables,
+                )
+            else:
+                self.process = self.namespace.popen(
+                    [*self._prefix, sys.executable, "-m", self._module, *arguments],
+                    stdin=subprocess.DEVNULL,
+                    stdout=out,
+                    stderr=err,
+                    cwd=self._folder,
+                    env=variables,
+                )
         return self
 
     def start(self, seconds: float = DEADLINE) -> RunningAgent:

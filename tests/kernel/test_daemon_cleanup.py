@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.faults.tools import Tools
+from tests.kernel.forked import run_onenth
 from tests.kernel.running import BACKENDS, ROOT, Host, Tables, iptables, tables
 from tests.kernel.shapes import FAMILIES, endpoint, endpoint_slice, port, service
 from tests.kernel.test_faults_tables import restore
@@ -58,8 +59,7 @@ def everything(namespace: Namespace) -> Everything:
 
 
 def cleanup(namespace: Namespace, *flags: str) -> subprocess.CompletedProcess[str]:
-    argv = [sys.executable, "-m", "agent", "cleanup", *flags]
-    return namespace.run(["env", f"PYTHONPATH={ROOT}", *argv], check=False)
+    return run_onenth(namespace, "cleanup", *flags)
 
 
 def copy_rules(namespace: Namespace, source: str, target: str) -> None:

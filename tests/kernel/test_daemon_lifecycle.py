@@ -109,7 +109,7 @@ def test_a_signal_before_it_is_ready(host: Host) -> None:
     """Told to end while it still waits for the first list, it writes nothing and exits 0."""
     put_one(host)
     host.api.fail(Fault(hang=True), verb="list", times=None)
-    agent = host.agent().launch()
+    agent = host.agent(new_interpreter=True).launch()
     agent.wait_logged("starting")
     status = agent.stop()
 
@@ -198,7 +198,7 @@ def test_without_iptables(host: Host, tmp_path: Path) -> None:
 def test_refused_by_the_api_server(host: Host) -> None:
     """A first list that may not be read is final, and names the verbs to allow: 4."""
     host.api.fail(Fault(status=403), verb="list", plural="endpointslices", times=None)
-    agent = host.agent()
+    agent = host.agent(new_interpreter=True)  # other threads wait for responses during the exit
     status, said = fails(agent)
 
     assert status == 4
@@ -258,7 +258,8 @@ def test_a_restart_changes_nothing(tmp_path: Path, backend: str) -> None:
         pods = [endpoint(pod.ips[0]) for pod in bed.pods]
         api.put(shapes.node(*NODE_IPS), service("a", A), endpoint_slice("a", *pods))
         flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS))
-        agent = RunningAgent(bed.node, tmp_path, api, *flags, backend=backend).start()
+        agent = RunningAgent(bed.node, tmp_path, api, *flags, backend=backend, new_interpreter=True)
+        agent.start()
         before = agent.tables(), agent.tables("IPv6")
         with no_connection_fails(bed, (A, 80)):
             agent.stop()

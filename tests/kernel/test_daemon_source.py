@@ -6,7 +6,6 @@ import re
 import shutil
 import socket
 import ssl
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,6 +13,7 @@ import pytest
 
 from tests.fakes.apiserver import FakeAPIServer, Fault
 from tests.kernel import shapes
+from tests.kernel.forked import run_onenth
 from tests.kernel.running import HOST_IPS, serve_api, stays, until
 from tests.kernel.shapes import NODE, endpoint, endpoint_slice, service
 
@@ -267,7 +267,7 @@ def test_denied_access_is_reported(host: Host, code: int) -> None:
     host.api.fail(Fault(status=code), times=None)
     host.api.cut()
     until(lambda: agent.get("/healthz").status == 503)
-    status = host.namespace.run([sys.executable, "-m", "agent", "status"]).stdout
+    status = run_onenth(host.namespace, "status").stdout
     rejected = agent.metric("onenth_api_credentials_rejected_seconds")
     host.api.heal()
     until(lambda: agent.get("/healthz").status == 200)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -15,7 +14,7 @@ from agent.nftables.chains import ip_keyword
 from agent.state.model import Family
 from agent.sync.planner import render
 from tests.fakes.objects import endpoint_slice, service
-from tests.kernel.running import ROOT
+from tests.kernel.forked import run_onenth
 from tests.kernel.test_nftables_parity import RECORDED, kube_proxy_commands, load
 from tests.parity.case import build, load_cases
 from tests.parity.test_parity import golden_file
@@ -41,8 +40,7 @@ table inet firewalld {
 
 def onenth(namespace: Namespace, *arguments: str) -> str:
     """Return the output of a command in a namespace."""
-    command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", *arguments]
-    return namespace.run(command, check=False).stdout
+    return run_onenth(namespace, *arguments).stdout
 
 
 def outcomes(namespace: Namespace, *arguments: str) -> list[dict[str, Any]]:

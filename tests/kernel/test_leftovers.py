@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -13,12 +12,12 @@ from pyroute2 import IPRoute, IPSet
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.kernel import shapes
 from tests.kernel.connections import no_connection_fails
-from tests.kernel.running import BACKENDS, ROOT, RunningAgent, iptables, serve_api, until
+from tests.kernel.forked import run_onenth
+from tests.kernel.running import BACKENDS, RunningAgent, iptables, serve_api, until
 from tests.kernel.shapes import endpoint, endpoint_slice, port, service
 from tests.kernel.test_faults_tables import restore
 
 if TYPE_CHECKING:
-    import subprocess
     from collections.abc import Iterator
     from pathlib import Path
 
@@ -109,12 +108,6 @@ def nft_tables(namespace: Namespace) -> list[str]:
     return [line for line in found if "kube-proxy" in line]
 
 
-def onenth(namespace: Namespace, *argv: str) -> subprocess.CompletedProcess[str]:
-    """Run a command of onenth."""
-    command = [f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", *argv]
-    return namespace.run(["env", *command], check=False)
-
-
 def test_from_the_nftables_mode_under_traffic(
     served: tuple[Testbed, RunningAgent, FakeAPIServer],
 ) -> None:
@@ -139,8 +132,7 @@ def test_from_the_iptables_mode_and_back_under_traffic(
     bed, agent, _ = served
     manifests = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects(bed)})
     flags = ("--node-name", shapes.NODE, "--cluster-cidr", CLUSTER_CIDRS[0], "--family", "IPv4")
-    rendered = bed.node.run(["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", "render",
-                             "--manifests", "-", *flags], stdin=manifests).stdout  # fmt: skip
+    rendered = run_onenth(bed.node, "render", "--manifests", "-", *flags, stdin=manifests).stdout
 
     def start_iptables_mode() -> None:
         bed.node.run(["xtables-nft-multi", "iptables-restore", "--noflush"], stdin=rendered)
@@ -235,12 +227,12 @@ def test_commands_show_and_remove_leftovers(namespace: Namespace) -> None:
     restore(namespace, "nft", "filter", *IPVS_FILTER)
     restore(namespace, "nft", "nat", *IPVS_NAT)
     namespace.run(["nft", "-f", "-"], stdin=NFTABLES % ("10.64.0.11", "10.64.0.12"))
-    verified = onenth(namespace, "verify", "-o", "json")
-    planned = onenth(namespace, "cleanup", "--dry-run")
+    verified = run_onenth(namespace, "verify", "-o", "json")
+    planned = run_onenth(namespace, "cleanup", "--dry-run")
     before = nft_tables(namespace)
-    cleaned = onenth(namespace, "cleanup", "--leftovers")
+    cleaned = run_onenth(namespace, "cleanup", "--leftovers")
     after = namespace.call(sets_and_interfaces)
-    again = onenth(namespace, "cleanup", "--leftovers")
+    again = run_onenth(namespace, "cleanup", "--leftovers")
 
     findings = [one for one in json.loads(verified.stdout)["findings"] if one["kind"] == "leftover"]
     assert verified.returncode == 1

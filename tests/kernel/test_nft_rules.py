@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from agent.testbed.testbed import NODE_IPS, Testbed
 from tests.kernel import shapes
+from tests.kernel.forked import run_onenth
 from tests.kernel.running import RunningAgent, serve_api, until
 from tests.kernel.test_faults_tables import REPAIRED, restore
-from tests.kernel.test_leftovers import onenth
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -103,9 +103,9 @@ def test_commands_see_all_chains(host: Host) -> None:
         "--node-name",
         shapes.NODE,
     )
-    verified = onenth(host.namespace, "verify", *flags)
-    planned = onenth(host.namespace, "plan", *flags)
-    cleaned = onenth(host.namespace, "cleanup")
+    verified = run_onenth(host.namespace, "verify", *flags)
+    planned = run_onenth(host.namespace, "plan", *flags)
+    cleaned = run_onenth(host.namespace, "cleanup")
     left = host.namespace.run(["nft", "list", "ruleset"]).stdout
 
     for result in (verified, planned, cleaned):

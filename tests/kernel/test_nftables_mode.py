@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
-import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -14,7 +13,8 @@ from agent.cli.cleanup import clean
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.kernel import shapes
 from tests.kernel.connections import no_connection_fails
-from tests.kernel.running import NFTABLES, ROOT, RunningAgent, serve_api, tables, until
+from tests.kernel.forked import run_onenth
+from tests.kernel.running import NFTABLES, RunningAgent, serve_api, tables, until
 from tests.kernel.shapes import endpoint, endpoint_slice, port, service
 
 if TYPE_CHECKING:
@@ -169,22 +169,22 @@ def test_cleanup_keeps_the_rules_of_a_kube_proxy_that_took_over(host: Host) -> N
     """``--keep-kube-proxy`` deletes onenth's table alone, and not before kube-proxy has rules."""
     put_web(host)
     host.agent(backend=NFTABLES).start().stop()
-    command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent"]
-    command += ["cleanup", "--keep-kube-proxy"]
+    command = ["cleanup", "--keep-kube-proxy"]
     chain = ["xtables-nft-multi", "iptables", "-t", "nat"]
     host.namespace.run([*chain, "-N", "KUBE-SERVICES"])  # kube-proxy's first step
-    too_early = host.namespace.run(command, check=False)
+    too_early = run_onenth(host.namespace, *command)
     host.namespace.run([*chain, "-A", "KUBE-SERVICES", "-j", "RETURN"])
-    removed = host.namespace.run(command).stdout
-    again = host.namespace.run(command).stdout
+    removed = run_onenth(host.namespace, *command)
+    again = run_onenth(host.namespace, *command)
 
     assert too_early.returncode == 1
     assert "kube-proxy has not written its rules yet" in too_early.stderr
-    assert removed.splitlines() == [
+    assert (removed.returncode, again.returncode) == (0, 0)
+    assert removed.stdout.splitlines() == [
         "IPv4: removed nftables table ip onenth",
         "IPv6: removed nftables table ip6 onenth",
     ]
-    assert again == "nothing to remove\n"
+    assert again.stdout == "nothing to remove\n"
     assert tables(host.namespace, "nft")["nat"]["KUBE-SERVICES"] == ["-j RETURN"]
 
 
@@ -240,8 +240,7 @@ def test_starts_with_a_table_that_has_other_declarations(host: Host) -> None:
 
 def run_command(host: Host, *arguments: str) -> str:
     """Return the output of a command of onenth."""
-    command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", *arguments]
-    return host.namespace.run(command, check=False).stdout
+    return run_onenth(host.namespace, *arguments).stdout
 
 
 @pytest.mark.parametrize(("backend", "with_services"), [(NFTABLES, True), ("nft", False)])

@@ -15,6 +15,7 @@ import pytest
 from agent.testbed.testbed import Testbed
 from tests import programs
 from tests.kernel import shapes
+from tests.kernel.forked import run_onenth
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -80,10 +81,7 @@ class Node:
 
     def onenth(self, *argv: str, status: int = 0) -> subprocess.CompletedProcess[str]:
         """Run a command in the node's namespace."""
-        found = self.namespace.run(
-            ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", *argv],
-            check=False,
-        )
+        found = run_onenth(self.namespace, *argv)
         assert found.returncode == status, found.stderr + found.stdout
         return found
 
@@ -225,8 +223,7 @@ def test_a_node_without_a_route_is_told(node: Node) -> None:
         saved = node.namespace.run([node.tool("IPv4", "-save")]).stdout
         bed.node.run([node.tool("IPv4", "-restore")], stdin=saved)
         bed.node.run(["ip", "route", "flush", "table", "main"])
-        argv = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", "explain"]
-        out = bed.node.run([*argv, f"{VIPS[0]}:80", "--from", "node"]).stdout
+        out = run_onenth(bed.node, "explain", f"{VIPS[0]}:80", "--from", "node").stdout
 
     assert "no route to 10.96.0.1" in " ".join(out.split())
 

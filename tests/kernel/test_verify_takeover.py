@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from fractions import Fraction
 from typing import TYPE_CHECKING, Any
 
@@ -11,8 +10,9 @@ import pytest
 
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.fakes.apiserver import write_kubeconfig
+from tests.kernel.forked import run_onenth
 from tests.kernel.kubeproxy import KubeProxy, only_with_all_states
-from tests.kernel.running import ROOT, serve_api
+from tests.kernel.running import serve_api
 from tests.kernel.shapes import NODE
 from tests.kernel.test_takeover import NODE_PORT, put_services
 
@@ -30,9 +30,8 @@ class Node:
 
     def onenth(self, *argv: str, settings: bool = True) -> tuple[int, Any]:
         """Exit status and output."""
-        command = ["env", f"PYTHONPATH={ROOT}", sys.executable]
-        command += ["-m", "agent", *argv, *(self._settings if settings else []), "-o", "json"]
-        done = self.bed.node.run(command, check=False)
+        flags = self._settings if settings else []
+        done = run_onenth(self.bed.node, *argv, *flags, "-o", "json")
         assert done.returncode in {0, 1}, done.stderr
         return done.returncode, json.loads(done.stdout)
 

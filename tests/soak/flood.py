@@ -129,7 +129,7 @@ def running(services: int, backend: str) -> Iterator[tuple[Host, RunningAgent]]:
             shapes.endpoint_slice("probe", shapes.endpoint("10.99.0.1")),
         )  # fmt: skip
         lock = {"XTABLES_LOCKFILE": str(folder / "lock")}
-        yield host, host.agent(backend=backend, environment=lock).start(60)
+        yield host, host.agent(backend=backend, environment=lock, new_interpreter=True).start(60)
 
 
 def compare(host: Host, agent: RunningAgent) -> bool:

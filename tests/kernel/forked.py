@@ -1,0 +1,132 @@
+"""Start ``onenth`` as a fork of a process that has already imported it.
+
+A new interpreter needs up to 2 s of CPU time for imports, and the tests start about a thousand. A
+fork runs the same code, in a process and a session of its own. It differs in three ways: imports
+are done, the hash seed is that of all other forks, and the exit skips the interpreter's cleanup.
+Tests that depend on one of these, and all measurements, start a new interpreter.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from pyroute2 import netns
+
+from agent.cli import COMMANDS, main
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from agent.testbed.namespaces import Namespace
+
+_CONTEXT = multiprocessing.get_context("forkserver")
+_CONTEXT.set_forkserver_preload(
+    [__name__, "agent.cluster.client", *(f"agent.cli.{command}" for command in COMMANDS)]
+)
+
+
+class ForkedProcess:
+    """``onenth`` in a network namespace, with the methods of ``subprocess.Popen``.
+
+    Args:
+        namespace: where the process runs.
+        arguments: the command and its options.
+        streams: files for standard input, output and error. Output is appended.
+        folder: the working directory.
+        environment: all variables of the process.
+    """
+
+    def __init__(
+        self,
+        namespace: Namespace,
+        arguments: Sequence[str],
+        *,
+        streams: tuple[Path, Path, Path],
+        folder: Path,
+        environment: Mapping[str, str],
+    ) -> None:
+        self.args = ["onenth", *arguments]
+        self._process = _CONTEXT.Process(
+            target=_become_onenth, args=(namespace.path, self.args, streams, folder, environment)
+        )
+        self._process.start()
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+
+    def poll(self) -> int | None:
+        """Return the exit status, minus the number of a fatal signal, or None while it runs."""
+        return self._process.exitcode
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Return the result of ``poll`` after the exit.
+
+        Raises:
+            subprocess.TimeoutExpired: the process still runs after ``timeout`` seconds.
+        """
+        self._process.join(timeout)
+        status = self.poll()
+        if status is None:
+            raise subprocess.TimeoutExpired(self.args, timeout or 0)
+        return status
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal, unless the process has exited."""
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        """Send SIGKILL, unless the process has exited."""
+        self._process.kill()
+
+
+def run_onenth(
+    namespace: Namespace, *arguments: str, stdin: str = ""
+) -> subprocess.CompletedProcess[str]:
+    """Run a command of onenth in a namespace, and return its exit status and output."""
+    with tempfile.TemporaryDirectory() as folder:
+        source, output, errors = (Path(folder, name) for name in ("stdin", "stdout", "stderr"))
+        source.write_text(stdin, "utf-8")
+        process = ForkedProcess(
+            namespace,
+            arguments,
+            streams=(source, output, errors),
+            folder=Path.cwd(),
+            environment=dict(os.environ),
+        )
+        try:
+            status = process.wait(120)
+        finally:
+            process.kill()
+        return subprocess.CompletedProcess(
+            process.args, status, output.read_text("utf-8"), errors.read_text("utf-8")
+        )
+
+
+def _become_onenth(
+    namespace: Path,
+    argv: list[str],
+    streams: tuple[Path, Path, Path],
+    folder: Path,
+    environment: Mapping[str, str],
+) -> None:
+    netns.setns(str(namespace), flags=0, fork=False)
+    os.setsid()
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    source, output, errors = streams
+    sys.stdin = source.open(encoding="utf-8")
+    sys.stdout = output.open("a", encoding="utf-8")
+    sys.stderr = errors.open("a", encoding="utf-8", buffering=1)
+    for descriptor, stream in enumerate((sys.stdin, sys.stdout, sys.stderr)):
+        os.dup2(stream.fileno(), descriptor)
+    sys.argv = argv
+    main()
