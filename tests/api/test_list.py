@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import socket
 import time
 from typing import TYPE_CHECKING
 
@@ -13,6 +12,7 @@ from agent.cluster.source import ListReplaced, ObjectRejected, SourceError
 from tests.api.helpers import FAST, Sink
 from tests.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.fakes.objects import cluster, endpoint_slice, node, service
+from tests.fakes.serving import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -103,9 +103,7 @@ def test_the_watch_begins_at_the_list_s_version(server: FakeAPIServer, source: S
 
 def test_an_absent_server_is_waited_for(tmp_path: Path) -> None:
     """A refused connection at the start is tried again until there is a server."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
     late = FakeAPIServer(port=port)
     late.stop_listening()
     client = make_client(str(write_kubeconfig(tmp_path / "kubeconfig", late)))

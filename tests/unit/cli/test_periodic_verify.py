@@ -3,7 +3,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -18,6 +17,7 @@ from structlog.testing import capture_logs
 from agent.cli.periodic_verify import CHECK_SECONDS, PeriodicVerifier, check
 from agent.config.loader import load
 from tests.fakes.dumps import Broken, rules_for, sample_store, saved
+from tests.fakes.serving import free_ports
 
 ROOT = Path(__file__).parents[3]
 FINDING = '{"family": "IPv4", "kind": "probability", "service": "shop/web", "rule": ""}'
@@ -113,13 +113,11 @@ def test_the_command_repeats_itself_until_a_signal(tmp_path: Path) -> None:
     broken = Broken(saved(rules_for(sample_store())))
     broken.drop("-A PREROUTING .*KUBE-SERVICES")
     (tmp_path / "saved.txt").write_text(str(broken))
-    # On 127.0.0.1, another test could take the port before the command binds it.
-    with socket.create_server(("127.0.0.77", 0)) as free:
-        port = free.getsockname()[1]
+    (port,) = free_ports(1)
     argv = [
         *(sys.executable, "-m", "agent", "verify", "--watch", "--from-file", "saved.txt"),
         *(
-            f"--metrics-bind-address=127.0.0.77:{port}",
+            f"--metrics-bind-address=127.0.0.1:{port}",
             "--healthz-bind-address=",
             "--logging-format=json",
         ),
@@ -135,7 +133,7 @@ def test_the_command_repeats_itself_until_a_signal(tmp_path: Path) -> None:
     ) as process:
         assert process.stdout is not None
         next(line for line in process.stdout if "rules verified" in line)
-        with urllib.request.urlopen(f"http://127.0.0.77:{port}/metrics", timeout=30) as answer:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=30) as answer:
             text = answer.read().decode()
         process.send_signal(signal.SIGTERM)
         assert process.wait(timeout=30) == 0

@@ -14,7 +14,7 @@ import pytest
 from agent.cluster.objects import Key
 from agent.serve.health import HealthCheckServer, answer
 from agent.state.model import Family
-from tests.fakes.serving import ask
+from tests.fakes.serving import ask, free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -54,12 +54,6 @@ def _node() -> Iterator[Node]:
     node.ports.set_addresses([LOCAL])
     yield node
     node.ports.stop()
-
-
-def free_ports(count: int, host: str = LOCAL) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        holders = [stack.enter_context(socket.create_server((host, 0))) for _ in range(count)]
-        return [holder.getsockname()[1] for holder in holders]
 
 
 @pytest.mark.parametrize(
@@ -144,9 +138,8 @@ def test_a_port_can_change_hands_in_one_sync(node: Node) -> None:
 
 def test_a_taken_port_is_reported_once_and_tried_again(node: Node) -> None:
     """A port in use is reported once, affects no other port, and is bound later."""
-    (other,) = free_ports(1)
-    with socket.create_server((LOCAL, 0)) as holder:
-        taken = holder.getsockname()[1]
+    taken, other = free_ports(2)
+    with socket.create_server((LOCAL, taken)):
         for _ in range(3):
             node.sync({A: taken, B: other}, {A: 1, B: 1})
         assert ask(other)[0] == 200

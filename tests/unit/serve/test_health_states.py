@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import http.client
-import socket
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -23,6 +22,7 @@ from agent.serve.metrics import Metrics
 from agent.state.model import Family
 from agent.state.node import node_info
 from tests.fakes.cluster import node
+from tests.fakes.serving import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -203,8 +203,7 @@ def test_what_every_port_says(agent: Agent, row: Row) -> None:
     row.story(agent)
     port = agent.server.port
     assert port is not None
-    with socket.create_server(("127.0.0.1", 0)) as holder:
-        check = holder.getsockname()[1]
+    (check,) = free_ports(1)
     found = {path: ask(port, f"/{path}") for path in ("healthz", "livez", "readyz")}
     for name, count in (("local", 2), ("elsewhere", 0)):
         agent.ports.set_services(V4, {WEB: (check, count)}).result(5)

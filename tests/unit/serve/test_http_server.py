@@ -20,7 +20,7 @@ from agent.serve.metrics import Metrics
 from agent.serve.metrics_route import metrics_route
 from agent.serve.responses import constant
 from agent.state.model import Family
-from tests.fakes.serving import ANY_PORT, ask, serving
+from tests.fakes.serving import ANY_PORT, ask, free_ports, serving
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -268,11 +268,8 @@ def test_listens_on_both_families(address: str, hosts: list[str]) -> None:
 
 def test_a_taken_address_is_tried_again() -> None:
     """While the port is taken, attempts are counted and logged once; it serves once it is free."""
-    with (
-        structlog.testing.capture_logs() as logged,
-        socket.create_server(("127.0.0.1", 0)) as holder,
-    ):
-        port = holder.getsockname()[1]
+    (port,) = free_ports(1)
+    with structlog.testing.capture_logs() as logged, socket.create_server(("127.0.0.1", port)):
         limits = Limits(retry_seconds=0.05)
         server = HttpServer("test", f"127.0.0.1:{port}", {"/hello": hello}, limits=limits)
         server.start()
