@@ -67,6 +67,9 @@ faults: ## run an agent with random faults (SEED=n repeats a run; RUNS=n; root)
 	@hack/setup.sh test
 	@$(BIN)/python -m tests.faults --runs $(RUNS) $(if $(SEED),--seed $(SEED)) $(FAULTS_ARGS)
 
+# Without a cluster, all scenarios would be skipped.
+e2e conformance: export REQUIRE_PROGRAMS = 1
+
 e2e: ## test the image on a new kind cluster (PROVIDER=kind|minikube|external, TESTS=files)
 	@hack/setup.sh e2e
 	@$(BIN)/python -m pytest $(TESTS) -p no:randomly --durations 10 --provider $(PROVIDER) $(PYTEST_ARGS)

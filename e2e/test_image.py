@@ -199,6 +199,7 @@ def test_init_sets_what_the_agent_may_not(docker: Docker, container: str) -> Non
     assert docker("exec", container, "cat", f"/proc/sys/{name}") == "1\n"
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_observe_looks_at_another_proxys_rules(
     docker: Docker, container: str, folder: Path
 ) -> None:

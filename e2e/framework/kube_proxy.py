@@ -48,7 +48,7 @@ def _image_on_nodes(kubectl: Kubectl) -> str:
             for name in image.get("names") or ():
                 if "/kube-proxy" in name and "@" not in name:
                     return str(name)
-    pytest.skip("no node of this cluster has an image of kube-proxy")
+    pytest.fail("no node has an image of kube-proxy: pull one, or deselect test_takeover.py")
 
 
 def _objects(*, image: str, api_server: str, cluster_cidr: str, mode: str) -> list[Object]:
