@@ -35,4 +35,5 @@ jobs:
           TARGET: ${{ matrix.target }}
         run: |
           read -ra arguments <<<"$TARGET"
+          [ "$TARGET" != test ] || arguments+=(ONENTH_ALL_STATES=1)
           sudo env PATH="$PATH" REQUIRE_PROGRAMS=1 make "${arguments[@]}"
