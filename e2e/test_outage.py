@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from e2e.framework.agents import probe, samples
 from e2e.framework.rules import wait_programmed
 from e2e.framework.services import expose
-from e2e.framework.shell import TIMEOUT, wait_for
+from e2e.framework.shell import TIMEOUT, CommandError, wait_for
 from e2e.framework.traffic import assert_no_failures, connect, load
 
 if TYPE_CHECKING:
@@ -35,10 +35,13 @@ def test_api_server_away_and_back(cluster: Cluster, pytestconfig: pytest.Config)
     node = cluster.nodes[0]
     watches_before = watches(node)
     assert len(watches_before) == 3
-    statuses: set[int] = set()
+    statuses: set[int | str] = set()
 
     def is_over() -> bool:
-        statuses.update(probe(probed, "/healthz") for probed in cluster.nodes)
+        try:
+            statuses.update(probe(probed, "/healthz") for probed in cluster.nodes)
+        except (CommandError, OSError) as error:  # wait_for would ignore it
+            statuses.add(str(error))
         return bool(seconds_without_contact(node) > duration)
 
     clients = [cluster.without_api_server(pod) for pod in web.pods()]

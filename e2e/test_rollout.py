@@ -47,9 +47,10 @@ def test_a_rolling_update_with_a_pre_stop_hook_fails_no_connection(
 def test_dns_survives_the_replacement_of_its_pods(
     cluster: Cluster, clients: list[Host], family: Family
 ) -> None:
-    """A resolver with a fixed UDP source port gets every response while DNS pods are replaced.
+    """A resolver with a fixed UDP source port moves to a new DNS pod when its pod is deleted.
 
-    A stale conntrack entry would keep sending its queries to a deleted pod.
+    A stale conntrack entry would send its queries to the deleted pod forever. The resolver repeats
+    a query for up to 20 s, because Kubernetes reports the exit of a pod only after some seconds.
     """
     coredns = Workload(cluster.kubectl, "coredns", "k8s-app=kube-dns", SYSTEM)
     coredns.scale(2)
