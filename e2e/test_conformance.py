@@ -20,7 +20,7 @@ FOCUS = r"\[sig-network\] (Services|Conntrack|KubeProxy|Networking Granular Chec
 #: These tests need SSH access to the nodes, a cluster of their own, SCTP, or a feature gate.
 SKIP = r"\[(Disruptive|Serial|Feature:SCTPConnectivity|Feature:OffByDefault)\]"
 #: The images that the selected tests use.
-IMAGES = re.compile(r"/(agnhost|busybox|distroless-iptables|pause):")
+IMAGES = re.compile(r"/(e2e-test-images/(agnhost|busybox)|distroless-iptables|pause):")
 PROCESSES = 6
 
 
@@ -31,21 +31,33 @@ def _suite() -> tuple[str, str]:
     if ginkgo is None or e2e_test is None:
         pytest.exit(
             "needs e2e.test and ginkgo in PATH. Each Kubernetes release has both in the archive"
-            " kubernetes-test-linux-amd64.tar.gz, in the same folder as its other downloads."
+            " kubernetes-test-linux-amd64.tar.gz, in the same folder as the downloads that"
+            " https://kubernetes.io/releases/download/ lists."
         )
     return ginkgo, e2e_test
 
 
+@pytest.fixture(scope="session", name="images")
+def _images(suite: tuple[str, str], docker: Docker) -> list[str]:
+    """The images of the tests, in Docker. The nodes may have no route to a registry."""
+    _, e2e_test = suite
+    names = list(filter(IMAGES.search, run(e2e_test, "--list-images").stdout.split()))
+    images = list(filter(docker.pull, names))
+    # The list has several versions of some images, of which the selected tests use one.
+    available = {image.partition(":")[0] for image in images}
+    if missing := [name for name in names if name.partition(":")[0] not in available]:
+        pytest.exit(f"cannot pull {', '.join(missing)}: load these images into Docker")
+    return images
+
+
 @pytest.mark.timeout(7200, func_only=True)
 def test_kubernetes_tests_of_the_service_proxy_pass(
-    suite: tuple[str, str], docker: Docker, cluster: Cluster, pytestconfig: pytest.Config
+    suite: tuple[str, str], images: list[str], cluster: Cluster, pytestconfig: pytest.Config
 ) -> None:
     """ginkgo prints the results, and also writes them to the folder of the artifacts."""
     ginkgo, e2e_test = suite
     if isinstance(cluster, KindCluster):
-        # The nodes have no route to a registry if the tests started the Docker daemon.
-        images = filter(IMAGES.search, run(e2e_test, "--list-images").stdout.split())
-        cluster.load_images(*filter(docker.pull, images))
+        cluster.load_images(*images)
     selection = ["--focus", pytestconfig.getoption("--focus") or FOCUS, "--skip", SKIP]
     ginkgo_options = [f"--procs={PROCESSES}", "--timeout=110m", "--fail-on-empty", *selection]
     test_options = [
