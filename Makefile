@@ -130,5 +130,6 @@ format: ## format the code with ruff
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
 
-clean: ## remove everything that the targets created
-	@rm -rf .venv .tools .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist mutants
+clean: ## remove what the targets created in this folder
+	@rm -rf .venv .tools .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist mutants \
+	  e2e-artifacts

@@ -30,6 +30,7 @@ collect_ignore = ["test_conformance.py", "test_documented.py", "test_documented_
 #: These modules disrupt the cluster, so they run last, in this order.
 _LAST = ("test_agent", "test_takeover", "test_monitoring", "test_node", "test_outage")
 _CLUSTER: pytest.StashKey[Cluster] = pytest.StashKey()
+_KEPT: pytest.StashKey[list[str]] = pytest.StashKey()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -71,7 +72,11 @@ def _shared_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     config = request.config
     cluster = _select_cluster(request)
     with contextlib.ExitStack() as stack:
-        if not config.getoption("--keep-cluster"):
+        if config.getoption("--keep-cluster"):
+            config.stash[_KEPT] = [f"export KUBECONFIG={cluster.kubectl.kubeconfig}"]
+            if isinstance(cluster, KindCluster):
+                config.stash[_KEPT] += cluster.commands_to_delete()
+        else:
             stack.callback(cluster.delete)
         try:
             cluster.set_up()
@@ -122,6 +127,13 @@ def _family(request: pytest.FixtureRequest, cluster: Cluster) -> Family:
     if family not in cluster.families:
         pytest.skip(f"this cluster has no {family}")
     return family
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print how to use and to delete a cluster that was kept."""
+    if commands := terminalreporter.config.stash.get(_KEPT, None):
+        terminalreporter.section("use the cluster, and then delete it")
+        terminalreporter.line("\n".join(commands))
 
 
 @pytest.hookimpl(wrapper=True)

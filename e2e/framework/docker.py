@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 STATE = Path("/var/cache/onenth-e2e")
 RUN = Path("/run/onenth-e2e")
+PID_FILE = RUN / "docker.pid"
 BASE = "debian:trixie-slim"
 IMAGE = f"onenth:{__version__}"
 #: A copy of IMAGE with a different digest, for upgrade tests.
@@ -36,7 +37,7 @@ _SOCKET = f"unix://{RUN}/docker.sock"
 #: The daemon must not change the host's netfilter tables, addresses and sysctls.
 _DAEMON = (
     "dockerd", "--host", _SOCKET, "--data-root", f"{STATE}/docker", "--exec-root", f"{RUN}/exec",
-    "--pidfile", f"{RUN}/docker.pid", "--bridge=none", "--iptables=false", "--ip6tables=false",
+    "--pidfile", str(PID_FILE), "--bridge=none", "--iptables=false", "--ip6tables=false",
     "--ip-masq=false", "--ip-forward=false",
 )  # fmt: skip
 #: Directories that are emptied, as in Debian's slim images.
@@ -133,6 +134,11 @@ class Docker:
             CommandError: the command failed.
         """
         return run("docker", *argv, env=self.env, **options).stdout
+
+    @property
+    def is_private(self) -> bool:
+        """True if this test run or an earlier one started the daemon."""
+        return self.env.get("DOCKER_HOST") == _SOCKET
 
     @property
     def command(self) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import yaml
 
 from e2e.framework.cluster import Cluster
-from e2e.framework.docker import IMAGE, NEXT
+from e2e.framework.docker import IMAGE, NEXT, PID_FILE
 from e2e.framework.manifests import agent_objects, containers, pod_spec
 from e2e.framework.shell import run
 from e2e.providers.node_image.build import build_node_image, install_kind
@@ -134,6 +134,14 @@ class KindCluster(Cluster):
 
     def delete(self) -> None:
         self._kind("delete", "cluster")
+
+    def commands_to_delete(self) -> list[str]:
+        """Return shell commands that delete the cluster, and stop a private Docker daemon."""
+        delete = f"{programs.require('kind')} delete cluster --name {self.name}"
+        if not self._docker.is_private:
+            return [delete]
+        host = f"export DOCKER_HOST={self._docker.env['DOCKER_HOST']}"
+        return [host, delete, "docker network prune --force", f"pkill --pidfile {PID_FILE}"]
 
     def export_logs(self, folder: Path) -> None:
         # kind fails if a node lacks a program such as journalctl, but writes all other logs.
