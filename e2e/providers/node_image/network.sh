@@ -1,6 +1,6 @@
 #!/bin/bash
-# The pod network: a veth pair for each pod of this node, and routes to the pods of other nodes.
-# Runs until the watch of the nodes ends.
+# The pod network: a veth pair and host ports for each pod of this node, and routes to the pods of
+# other nodes. Runs until the watch of the nodes ends.
 set -euo pipefail
 
 default_route() { # ADDRESS
@@ -16,7 +16,7 @@ configure_cni() { # POD_CIDRS
   cat >/etc/cni/net.d/ptp.conflist <<EOF
 {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "ptp", "ipam": {
   "type": "host-local", "dataDir": "/run/cni-ipam", "ranges": [${ranges%,}], "routes": [${routes%,}]
-}}]}
+}}, {"type": "portmap", "capabilities": {"portMappings": true}}]}
 EOF
 }
 
