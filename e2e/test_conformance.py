@@ -20,8 +20,12 @@ FOCUS = r"\[sig-network\] (Services|Conntrack|KubeProxy|Networking Granular Chec
 #: These tests need SSH access to the nodes, a cluster of their own, SCTP, or a feature gate.
 SKIP = r"\[(Disruptive|Serial|Feature:SCTPConnectivity|Feature:OffByDefault)\]"
 #: The images that the selected tests use.
-IMAGES = re.compile(r"/(e2e-test-images/(agnhost|busybox)|distroless-iptables|pause):")
+IMAGES = re.compile(
+    r"/(e2e-test-images/(agnhost|busybox|regression-issue-74839)|distroless-iptables|pause):"
+)
 PROCESSES = 6
+#: The label and the taint of a control plane node.
+_CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 
 
 @pytest.fixture(scope="session", name="suite")
@@ -58,12 +62,15 @@ def test_kubernetes_tests_of_the_service_proxy_pass(
     ginkgo, e2e_test = suite
     if isinstance(cluster, KindCluster):
         cluster.load_images(*images)
+        # Some tests are skipped with fewer than three schedulable nodes.
+        cluster.kubectl("taint", "nodes", "--selector", _CONTROL_PLANE, f"{_CONTROL_PLANE}-")
     selection = ["--focus", pytestconfig.getoption("--focus") or FOCUS, "--skip", SKIP]
     ginkgo_options = [f"--procs={PROCESSES}", "--timeout=110m", "--fail-on-empty", *selection]
     test_options = [
         f"--kubeconfig={cluster.kubectl.kubeconfig}",
         f"--kubectl-path={programs.require('kubectl')}",
         f"--report-dir={pytestconfig.getoption('--artifacts') / 'conformance'}",
+        f"--num-nodes={len(cluster.nodes)}",  # without it, tests with two nodes are skipped
         "--disable-log-dump",
     ]
 
