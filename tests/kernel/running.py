@@ -158,7 +158,7 @@ class RunningAgent:
             environment: variables besides this process's.
             node: name of the Node.
             module: what is run as the agent.
-            new_interpreter: start Python anew, instead of a fork (``tests.kernel.forked``).
+            new_interpreter: start a new Python instead of a fork (``tests.kernel.forked``).
                 ``prefix`` and ``module`` imply it.
         """
         self._is_forked = not (new_interpreter or prefix or module != "agent")
