@@ -18,6 +18,7 @@ from e2e.framework.docker import IMAGE, Docker, docker_running
 from e2e.framework.manifests import agent_objects
 from e2e.providers.kind import KindCluster, NodeSetup
 from e2e.providers.minikube import MinikubeCluster
+from tests import programs
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
@@ -30,7 +31,7 @@ collect_ignore = ["test_conformance.py", "test_documented.py", "test_documented_
 #: These modules disrupt the cluster, so they run last, in this order.
 _LAST = ("test_agent", "test_takeover", "test_monitoring", "test_node", "test_outage")
 _CLUSTER: pytest.StashKey[Cluster] = pytest.StashKey()
-_KEPT: pytest.StashKey[list[str]] = pytest.StashKey()
+_KEPT: pytest.StashKey[Cluster] = pytest.StashKey()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -73,9 +74,7 @@ def _shared_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     cluster = _select_cluster(request)
     with contextlib.ExitStack() as stack:
         if config.getoption("--keep-cluster"):
-            config.stash[_KEPT] = [f"export KUBECONFIG={cluster.kubectl.kubeconfig}"]
-            if isinstance(cluster, KindCluster):
-                config.stash[_KEPT] += cluster.commands_to_delete()
+            config.stash[_KEPT] = cluster
         else:
             stack.callback(cluster.delete)
         try:
@@ -131,9 +130,15 @@ def _family(request: pytest.FixtureRequest, cluster: Cluster) -> Family:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print how to use and to delete a cluster that was kept."""
-    if commands := terminalreporter.config.stash.get(_KEPT, None):
-        terminalreporter.section("use the cluster, and then delete it")
-        terminalreporter.line("\n".join(commands))
+    cluster = terminalreporter.config.stash.get(_KEPT, None)
+    if cluster is None:
+        return
+    terminalreporter.section("use the cluster")
+    terminalreporter.line(f"export KUBECONFIG={cluster.kubectl.kubeconfig}")
+    terminalreporter.line(f"export PATH={programs.TOOLS}:$PATH")
+    if isinstance(cluster, KindCluster):
+        terminalreporter.section("delete the cluster")
+        terminalreporter.line("\n".join(cluster.commands_to_delete()))
 
 
 @pytest.hookimpl(wrapper=True)

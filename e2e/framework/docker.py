@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import tempfile
 import time
+import warnings
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
@@ -125,7 +126,8 @@ class Docker:
 
     def forget(self) -> None:
         """Leave the daemon running at the end."""
-        self._daemon = None
+        with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+            self._daemon = None  # Popen warns that its process still runs
 
     def __call__(self, *argv: str, **options: Any) -> str:
         """Run a docker command and return its standard output.
