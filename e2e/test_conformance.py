@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from e2e.framework.cluster import CONTROL_PLANE
 from e2e.framework.shell import run
 from e2e.providers.kind import KindCluster
 from tests import programs
@@ -24,8 +25,6 @@ IMAGES = re.compile(
     r"/(e2e-test-images/(agnhost|busybox|regression-issue-74839)|distroless-iptables|pause):"
 )
 PROCESSES = 6
-#: The label and the taint of a control plane node.
-_CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 
 
 @pytest.fixture(scope="session", name="suite")
@@ -63,7 +62,7 @@ def test_kubernetes_tests_of_the_service_proxy_pass(
     if isinstance(cluster, KindCluster):
         cluster.load_images(*images)
         # Some tests are skipped with fewer than three schedulable nodes.
-        cluster.kubectl("taint", "nodes", "--selector", _CONTROL_PLANE, f"{_CONTROL_PLANE}-")
+        cluster.kubectl("taint", "nodes", "--selector", CONTROL_PLANE, f"{CONTROL_PLANE}-")
     selection = ["--focus", pytestconfig.getoption("--focus") or FOCUS, "--skip", SKIP]
     ginkgo_options = [f"--procs={PROCESSES}", "--timeout=110m", "--fail-on-empty", *selection]
     test_options = [

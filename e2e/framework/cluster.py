@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from e2e.framework.host import Family
 
-_CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 _API_SERVER_MANIFEST = "/etc/kubernetes/manifests/kube-apiserver.yaml"
 
 
@@ -57,7 +57,7 @@ class Cluster:
         self.kubectl.apply([_namespace(), _toolbox_daemonset(self.image)])
         self.kubectl.wait_rolled_out("deployment/coredns", SYSTEM)
         nodes = self.kubectl.items("nodes")
-        nodes.sort(key=lambda node: _CONTROL_PLANE in node["metadata"]["labels"])
+        nodes.sort(key=lambda node: CONTROL_PLANE in node["metadata"]["labels"])
         self.nodes = [self._toolbox(node["metadata"]["name"]) for node in nodes]
 
     def _toolbox(self, node: str) -> Host:
