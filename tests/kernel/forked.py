@@ -87,9 +87,12 @@ class ForkedProcess:
 
 
 def run_onenth(
-    namespace: Namespace, *arguments: str, stdin: str = ""
+    namespace: Namespace, *arguments: str, stdin: str = "", check: bool = False
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command of onenth in a namespace, and return its exit status and output."""
+    """Run a command of onenth in a namespace, and return its exit status and output.
+
+    With ``check``, the test fails unless the exit status is 0.
+    """
     with tempfile.TemporaryDirectory() as folder:
         source, output, errors = (Path(folder, name) for name in ("stdin", "stdout", "stderr"))
         source.write_text(stdin, "utf-8")
@@ -104,6 +107,7 @@ def run_onenth(
             status = process.wait(120)
         finally:
             process.kill()
+        assert not (check and status), f"exit status {status}: {errors.read_text('utf-8')}"
         return subprocess.CompletedProcess(
             process.args, status, output.read_text("utf-8"), errors.read_text("utf-8")
         )

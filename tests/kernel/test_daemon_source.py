@@ -267,7 +267,7 @@ def test_denied_access_is_reported(host: Host, code: int) -> None:
     host.api.fail(Fault(status=code), times=None)
     host.api.cut()
     until(lambda: agent.get("/healthz").status == 503)
-    status = run_onenth(host.namespace, "status").stdout
+    status = run_onenth(host.namespace, "status", check=True).stdout
     rejected = agent.metric("onenth_api_credentials_rejected_seconds")
     host.api.heal()
     until(lambda: agent.get("/healthz").status == 200)

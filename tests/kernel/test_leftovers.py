@@ -132,7 +132,9 @@ def test_from_the_iptables_mode_and_back_under_traffic(
     bed, agent, _ = served
     manifests = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects(bed)})
     flags = ("--node-name", shapes.NODE, "--cluster-cidr", CLUSTER_CIDRS[0], "--family", "IPv4")
-    rendered = run_onenth(bed.node, "render", "--manifests", "-", *flags, stdin=manifests).stdout
+    rendered = run_onenth(
+        bed.node, "render", "--manifests", "-", *flags, stdin=manifests, check=True
+    ).stdout
 
     def start_iptables_mode() -> None:
         bed.node.run(["xtables-nft-multi", "iptables-restore", "--noflush"], stdin=rendered)

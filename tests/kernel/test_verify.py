@@ -223,7 +223,7 @@ def test_a_node_without_a_route_is_told(node: Node) -> None:
         saved = node.namespace.run([node.tool("IPv4", "-save")]).stdout
         bed.node.run([node.tool("IPv4", "-restore")], stdin=saved)
         bed.node.run(["ip", "route", "flush", "table", "main"])
-        out = run_onenth(bed.node, "explain", f"{VIPS[0]}:80", "--from", "node").stdout
+        out = run_onenth(bed.node, "explain", f"{VIPS[0]}:80", "--from", "node", check=True).stdout
 
     assert "no route to 10.96.0.1" in " ".join(out.split())
 
