@@ -11,6 +11,7 @@ import msgspec
 from agent.errors import ParseError
 from agent.failover import rules
 from agent.failover.actual_table import ActualTable
+from agent.state.addresses import canonical_addresses
 from agent.state.model import FAILOVER_TABLE
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ def parse_table(text: str, family: Family) -> ActualTable | None:
     """Return the table of a family; None if the text lacks it. Raises ParseError."""
     if FAILOVER_TABLE not in text:
         return None
+    text = canonical_addresses(text)
     if not text.lstrip().startswith("{"):
         return _from_text(text, family)
     try:

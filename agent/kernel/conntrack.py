@@ -34,6 +34,7 @@ from agent.kernel.netlink import (
     messages,
     values,
 )
+from agent.state.addresses import canonical_addresses
 from agent.state.model import Endpoint, Family
 
 if TYPE_CHECKING:
@@ -144,7 +145,7 @@ def parse(family: Family, message: bytes) -> Connection | None:
 def _address(packed: bytes, port: bytes) -> Address:
     """Decode an address and a port; most entries of a node share a few."""
     family = socket.AF_INET if len(packed) == 4 else socket.AF_INET6
-    return socket.inet_ntop(family, packed), int.from_bytes(port, "big")
+    return canonical_addresses(socket.inet_ntop(family, packed)), int.from_bytes(port, "big")
 
 
 def translated(family: Family) -> Iterator[tuple[tuple[str, str, int], tuple[str, str, int]]]:

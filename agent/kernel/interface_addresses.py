@@ -18,6 +18,7 @@ from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
 from agent.errors import KernelError
 from agent.kernel.pyroute2_query import query
+from agent.state.addresses import canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -131,5 +132,5 @@ def _cidrs(messages: Iterable[Any]) -> set[str]:
         if message["family"] in {socket.AF_INET, socket.AF_INET6}:
             # On a point-to-point link IFA_ADDRESS is the peer's, and IFA_LOCAL this node's.
             address = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
-            cidrs.add(f"{address}/{message['prefixlen']}")
+            cidrs.add(f"{canonical_addresses(address)}/{message['prefixlen']}")
     return cidrs

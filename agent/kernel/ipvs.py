@@ -13,7 +13,6 @@ from __future__ import annotations
 import errno
 import socket
 from functools import partial
-from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -127,7 +126,8 @@ def _destination(line: str) -> tuple[str, int]:
     """Return the virtual server's address and port: fields 4 and 5, in hexadecimal."""
     address, port = line.split()[3:5]
     packed = bytes.fromhex(address.strip("[]").replace(":", ""))
-    return str(ip_address(packed)), int(port, 16)
+    family = socket.AF_INET if len(packed) == 4 else socket.AF_INET6
+    return socket.inet_ntop(family, packed), int(port, 16)  # as pyroute2 prints the others
 
 
 def delete_virtual_servers(family: int, addresses: Container[str]) -> int:

@@ -23,6 +23,7 @@ from agent.kernel.netlink import (
     string,
     values,
 )
+from agent.state.addresses import canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -136,7 +137,7 @@ class NftSet(NamedTuple):
             if field is int:
                 parts.append(int.from_bytes(part[:2], "big"))
             elif len(part) == size:
-                parts.append(socket.inet_ntop(FAMILIES[self.family], part))
+                parts.append(canonical_addresses(socket.inet_ntop(FAMILIES[self.family], part)))
             else:
                 return ()
         return tuple(parts)

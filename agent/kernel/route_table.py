@@ -13,6 +13,7 @@ from pathlib import Path
 from pyroute2 import IPRoute
 
 from agent.kernel.pyroute2_query import as_text, query
+from agent.state.addresses import canonical_addresses
 from agent.state.model import Family, Route
 
 _ROUTES = {
@@ -54,7 +55,7 @@ def _ipv6_route(row: list[str]) -> Route:
     return Route(
         network=ipaddress.IPv6Network((destination, length)),
         interface="".join(row[9:]),
-        gateway=str(ipaddress.IPv6Address(gateway)) if gateway else "",
+        gateway=canonical_addresses(str(ipaddress.IPv6Address(gateway))) if gateway else "",
     )
 
 
@@ -75,6 +76,7 @@ def list_neighbours(family: Family) -> list[str]:
         entries = sock.get_neighbours(
             family=socket.AF_INET if family is Family.V4 else socket.AF_INET6
         )
-        return sorted(entry.get("dst") for entry in entries if entry["state"] & _ANSWERED)
+        answered = (entry for entry in entries if entry["state"] & _ANSWERED)
+        return sorted(canonical_addresses(entry.get("dst")) for entry in answered)
 
     return query("listing neighbours", IPRoute, read)

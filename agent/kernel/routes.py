@@ -11,6 +11,7 @@ from pyroute2 import NetlinkError as PyrouteError
 
 from agent.errors import KernelError, NetlinkError
 from agent.kernel.pyroute2_query import query
+from agent.state.addresses import canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -35,7 +36,7 @@ def source_towards(address: str) -> str | None:
 
     def read(sock: IPRoute) -> str | None:
         source: str | None = _route_attribute(sock, address, "RTA_PREFSRC")
-        return source
+        return source and canonical_addresses(source)
 
     return query(f"route to {address}", IPRoute, read)
 

@@ -2,6 +2,9 @@
 
 Old objects may contain leading zeros, blanks, or host bits in a range. Kubernetes reads
 ``010.8.9.10`` as decimal. Some iptables versions read it as octal or reject it.
+
+Canonical text is that of RFC 5952, without its notation for embedded IPv4 addresses. Equal
+addresses have equal canonical text, so all other modules can compare text.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ _BYTE = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 IPV4 = rf"{_BYTE}(?:\.{_BYTE}){{3}}"
 _CANONICAL_V4 = re.compile(IPV4)
 _V6 = re.compile(r"[0-9A-Fa-f:.]{2,}")
+#: The IPv6 addresses that inet_ntop(3) prints with dots: ``::1.2.3.4`` and ``::ffff:1.2.3.4``.
+_DOTTED_V6 = re.compile(rf"::(?<![\w:]::)(ffff:)?({IPV4})(?!\.?\d)")
 #: Zeros in front of another digit of the same part.
 _LEADING_ZEROS = re.compile(r"(?<![0-9A-Fa-f])0+(?=[0-9A-Fa-f])")
 _PREFIX = re.compile(r"0*([0-9]{1,3})")
@@ -79,6 +84,20 @@ def parse_cidr(text: str) -> tuple[Family, str] | None:
         bits = bits - _MAPPED
     network = ipaddress.ip_network(f"{address}/{bits}", strict=False)
     return _FAMILIES[network.version], str(network)
+
+
+def canonical_addresses(printed: str) -> str:
+    """Return text with its addresses in canonical form: ``::102:304`` for ``::1.2.3.4``.
+
+    Call it where text of inet_ntop(3) enters, which iptables, nft and pyroute2 use. Since Python
+    3.13, ``ipaddress`` also prints IPv4-mapped addresses with dots.
+    """
+    return _DOTTED_V6.sub(_without_dots, printed)
+
+
+def _without_dots(match: re.Match[str]) -> str:
+    high, low = divmod(int(ipaddress.IPv4Address(match[2])), 1 << 16)
+    return f"::ffff:{high:x}:{low:x}" if match[1] else str(ipaddress.IPv6Address(high << 16 | low))
 
 
 def prefix_length(cidr: str) -> int:

@@ -6,7 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.state.addresses import can_be_endpoint, contains, parse_cidr, parse_ip, prefix_length
+from agent.state.addresses import (
+    can_be_endpoint,
+    canonical_addresses,
+    contains,
+    parse_cidr,
+    parse_ip,
+    prefix_length,
+)
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -177,3 +184,18 @@ def test_loopback_link_local_and_unspecified_addresses_cannot_be_endpoints(
 ) -> None:
     """127.0.0.0/8, ::1, 169.254.0.0/16, fe80::/10, link-local multicast and "any" lead nowhere."""
     assert can_be_endpoint(ip) is possible
+
+
+@pytest.mark.parametrize(
+    ("printed", "expected"),
+    [
+        ("-d ::1.2.3.4/128 --to [::0.1.0.0]:80", "-d ::102:304/128 --to [::1:0]:80"),
+        ("{ ::1.2.1.0-::1.2.2.255, ::0.0.0.2 . 80 }", "{ ::102:100-::102:2ff, ::2 . 80 }"),
+        ('"::ffff:0.0.0.255"', '"::ffff:0:ff"'),
+        ("1.2.3.4 fd00::1 64:ff9b::1.2.3.4", "1.2.3.4 fd00::1 64:ff9b::1.2.3.4"),
+        ("::1.2.3.256 ::1.2.3.4.5", "::1.2.3.256 ::1.2.3.4.5"),
+    ],
+)
+def test_only_addresses_that_inet_ntop_prints_with_dots_change(printed: str, expected: str) -> None:
+    """Ports, prefixes and invalid addresses stay."""
+    assert canonical_addresses(printed) == expected

@@ -32,6 +32,7 @@ from agent.modes.iptables.syntax.rule import (
     SetMark,
     Source,
 )
+from agent.state.addresses import canonical_addresses
 from agent.state.model import DetectLocal, Endpoint, Family, NodeConfig, ServicePort
 from agent.state.services import PROTOCOLS
 from agent.state.topology import Selection
@@ -357,7 +358,7 @@ class _PortReader:
 
     def _endpoint_address(self, chain: str, text: str) -> str:
         """Return the ``ip:port`` in an endpoint's rules that fits the hash in the chain's name."""
-        addresses: list[str] = _DESTINATION.findall(text)
+        addresses: list[str] = _DESTINATION.findall(canonical_addresses(text))
         commented = self._comments[chain]
         if commented and commented not in addresses:
             addresses.append(commented)

@@ -15,6 +15,7 @@ from agent.inspect.service_index import destination_text
 from agent.modes.iptables.inspect.tables import comment_of, find_match, target_name
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.syntax.rule import Destination, DestinationPort, Protocol
+from agent.state.addresses import canonical_addresses
 from agent.state.model import Algorithm
 
 if TYPE_CHECKING:
@@ -227,7 +228,7 @@ def _is_shared_jump(target: str) -> bool:
 def dnat_destination(entry: Entry) -> str:
     """Return the ``ip:port`` of a DNAT rule; empty for another rule."""
     _, option, rest = entry.text.partition("--to-destination ")
-    return rest.partition(" ")[0] if option else ""
+    return canonical_addresses(rest.partition(" ")[0]) if option else ""
 
 
 def is_balancing_chain(chain: str) -> bool:

@@ -17,6 +17,7 @@ from agent.modes.iptables.rules.dispatch import ChainId
 from agent.modes.iptables.sync.reject_rules import DISPATCH_CHAINS, rules_below
 from agent.modes.iptables.syntax.rule_parser import canonical, equal, parse_canonical
 from agent.modes.iptables.syntax.save_parser import Saved, stream_save
+from agent.state.addresses import canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -60,7 +61,7 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
                 view.chains[table, name] = texts if is_desired else None
     for name, texts in tables["nat"].items():
         if _is_dispatch_chain(name) and view.chains["nat", name] is None:
-            matches = filter(None, map(_UDP_DISPATCH.match, texts))
+            matches = filter(None, map(_UDP_DISPATCH.match, map(canonical_addresses, texts)))
             view.udp_destinations.update((match[1] or "", int(match[2])) for match in matches)
     if read_chain(kernel, "mangle", chain_names.CANARY) == []:
         view.chains["mangle", chain_names.CANARY] = ()

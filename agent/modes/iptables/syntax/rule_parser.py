@@ -9,7 +9,6 @@ match extension, word for word. Text that no tool prints is a ``ParseError``.
 from __future__ import annotations
 
 import functools
-import ipaddress
 import itertools
 import re
 from typing import TYPE_CHECKING
@@ -42,7 +41,7 @@ from agent.modes.iptables.syntax.rule import (
     UnknownTarget,
 )
 from agent.modes.iptables.syntax.tokenizer import integer, is_number, join, shorten, tokens
-from agent.state.addresses import IPV4
+from agent.state.addresses import IPV4, canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -221,16 +220,7 @@ def _host(cidr: str) -> str:
         if not _V4.fullmatch(cidr):
             raise ParseError(f"{shorten(cidr)!r} is not an address")
         return cidr.removesuffix("/32").removesuffix("/255.255.255.255")
-    return (_without_dots(cidr) if "." in cidr else cidr).removesuffix("/128")
-
-
-def _without_dots(cidr: str) -> str:
-    """Return ``::102:304`` for ``::1.2.3.4``, as some tools print it."""
-    address, slash, prefix = cidr.partition("/")
-    try:
-        return f"{ipaddress.IPv6Address(address)}{slash}{prefix}"
-    except ValueError:
-        return cidr
+    return canonical_addresses(cidr).removesuffix("/128")
 
 
 def _extension(words: list[str]) -> Match:

@@ -30,6 +30,7 @@ from agent.modes.nftables.rules.chains import (
 )
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.kernel_interface import ExistingTable
+from agent.state.addresses import canonical_addresses
 from agent.state.model import Family, NodeConfig
 
 if TYPE_CHECKING:
@@ -166,7 +167,7 @@ class Nft:
         for name in (SERVICES, NODE_PORTS):
             argv = [self._program, "list", "map", ip_keyword(self._family), TABLE, name]
             with as_read_error():
-                listed = self._runner.run(argv, timeout=TIMEOUT).out
+                listed = canonical_addresses(self._runner.run(argv, timeout=TIMEOUT).out)
             destinations.update((ip, int(port)) for ip, port in _UDP_ELEMENT.findall(listed))
         return destinations
 

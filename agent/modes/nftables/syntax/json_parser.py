@@ -43,6 +43,7 @@ from agent.modes.nftables.syntax.rule import (
     Verdict,
     VerdictMap,
 )
+from agent.state.addresses import canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -107,7 +108,7 @@ class _Output(msgspec.Struct):
 
 
 def parse_tables(listing: str, text: str = "") -> list[ListedTable]:
-    """Return the tables in the output of nft.
+    """Return the tables in the output of nft, with canonical addresses.
 
     Args:
         listing: output of ``nft -j list ruleset`` or ``nft -j list table``.
@@ -117,7 +118,7 @@ def parse_tables(listing: str, text: str = "") -> list[ListedTable]:
         ParseError: the listing is not nft's JSON, or it contains an invalid value.
     """
     try:
-        items = msgspec.json.decode(listing, type=_Output).nftables
+        items = msgspec.json.decode(canonical_addresses(listing), type=_Output).nftables
     except (msgspec.DecodeError, RecursionError) as error:
         raise ParseError(f"it is not the complete output of nft ({error})") from error
     texts, dormant = _read_text(text)

@@ -10,6 +10,8 @@ import ipaddress
 import re
 from typing import TYPE_CHECKING
 
+from agent.state.addresses import canonical_addresses
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -57,7 +59,7 @@ def _in_seconds(duration: str) -> int:
 
 
 class Listing:
-    """The content of a table.
+    """The content of a table, with canonical addresses.
 
     Attributes:
         chains: rules of each chain. A base chain begins with its hook.
@@ -73,7 +75,7 @@ class Listing:
         self.chains: dict[str, list[str]] = {}
         self.elements: dict[str, dict[str, str]] = {}
         self.packets: dict[str, dict[str, int]] = {}
-        for block in text.split("\n\t}"):
+        for block in canonical_addresses(text).split("\n\t}"):
             head, _, body = f"{block}\n".partition(" {\n\t\t" if " {\n\t\t" in block else " {\n")
             kind, _, name = head.rpartition("\t")[2].partition(" ")
             if kind == "chain":

@@ -1,0 +1,171 @@
+"""Addresses and ranges that iptables, nft or the C library print in another form than onenth."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from tests.support.commands import onenth
+from tests.support.fakes.apiserver import write_kubeconfig
+from tests.support.netns.running import BACKENDS, NFTABLES, flows, iptables
+from tests.support.objects import NODE, endpoint, endpoint_slice, node, port, service
+from tests.support.wait import until
+
+if TYPE_CHECKING:
+    from tests.support.netns.running import Host
+
+pytestmark = pytest.mark.parametrize("backend", [*BACKENDS, NFTABLES])
+
+#: The programs print these as ::1.2.3.4, ::5.6.7.8, ::5.6.7.9 and ::9.9.9.9.
+CLUSTER_IP = "::102:304"
+PODS = ("::506:708", "::506:709")
+NODE_IP = "::909:909"
+#: Source ranges by the name of their Service.
+RANGES = {
+    "host-bits": ["10.1.2.3/8", "2001:DB8:0::0001/32"],
+    "hosts": ["10.0.0.1/32", "010.0.0.003/32", "fd00::1/128", "::1.2.3.4/128"],
+    "adjacent": ["10.0.1.0/24", "10.0.2.0/24", "::1.2.1.0/120", "::1.2.2.0/120"],
+    "adjacent-hosts": ["10.0.0.1/32", "10.0.0.2/32", "9.0.0.0/8", "::1/128", "::2/128"],
+    "overlapping": ["10.0.0.0/8", "10.1.0.0/16", "10.0.0.0/8", "::1.2.0.0/112", "::1.2.3.0/120"],
+    "halves": ["0.0.0.0/1", "128.0.0.0/1", "::/1", "8000::/1"],
+    "zeros": ["0.0.0.0/32", "0.0.0.0/8", "::/128", "::/96"],
+    "ends": ["255.255.255.255/32", "0.0.0.0/2", "64.0.0.0/3", "ffff::/16", "::/2", "4000::/3"],
+    "everyone": ["0.0.0.0/0", "::/0"],
+    "mapped": ["::ffff:10.0.0.0/104", "::fffe:0:0/95", "::fffd:0:0/96"],
+}
+
+
+def put_objects(host: Host) -> None:
+    host.namespace.run(["ip", "address", "add", NODE_IP, "dev", "lo"])
+    for route in ("10.64.0.0/16", "::/96", "fd00::/16"):
+        host.namespace.run(["ip", "route", "add", route, "dev", "lo"])
+    host.api.put(
+        node("192.0.2.10", NODE_IP),
+        service(
+            "web",
+            "::1.2.3.4",
+            type="NodePort",
+            ports=[port(node_port=30080)],
+            externalIPs=["::0.1.0.0", "::ffff", "2001:DB8:0:0:1:0:0:01", "1:0:2:3:4:5:6:7"],
+        ),
+        endpoint_slice("web", *map(endpoint, PODS)),
+        service("sticky", "::102:305", sessionAffinity="ClientIP"),
+        endpoint_slice("sticky", *map(endpoint, PODS)),
+        service("empty", "::102:306"),
+    )
+    for number, (name, ranges) in enumerate(RANGES.items(), 1):
+        host.api.put(
+            service(
+                name,
+                f"10.96.1.{number}",
+                f"fd00:96::{number}",
+                type="LoadBalancer",
+                ingress=[f"::ffff:198.51.100.{number}", f"::198.51.100.{number}"],
+                loadBalancerSourceRanges=ranges,
+            ),
+            endpoint_slice(name, "10.64.0.1"),
+            endpoint_slice(name, PODS[0], suffix="2"),
+        )
+
+
+def as_json(host: Host, *arguments: str) -> Any:
+    result = host.namespace.call(lambda: onenth(*arguments, "-ojson"))
+    assert result.stdout, result.stderr
+    return json.loads(result.stdout)
+
+
+def failover_table(host: Host, family: str) -> str:
+    return host.namespace.run(["nft", f"list table {family} onenth-failover"], check=False).stdout
+
+
+def add_flow(host: Host, pod: str, client_port: int) -> None:
+    """Add the conntrack entry of a UDP client of the cluster IP."""
+    entry = (
+        f"-I -t 3000 -u SEEN_REPLY -p udp -s fd00::1 -d {CLUSTER_IP} --sport {client_port}"
+        f" --dport 53 --reply-src {pod} --reply-dst fd00::1 --reply-port-src 8080"
+        f" --reply-port-dst {client_port}"
+    )
+    host.namespace.run(["conntrack", *entry.split()])
+
+
+def test_audits_find_no_drift(host: Host, backend: str) -> None:
+    """The test damages an IPv4 set, whose repair shows that audits run."""
+    put_objects(host)
+    agent = host.agent("--iptables-sync-period", "200ms", backend=backend).start()
+
+    def handles() -> list[str]:
+        tables = json.loads(host.namespace.run(["nft", "-j", "list tables"]).stdout)["nftables"]
+        return [t["table"]["handle"] for t in tables[1:] if t["table"]["family"] == "ip6"]
+
+    until(lambda: "192.0.2.10" in failover_table(host, "ip") and failover_table(host, "ip6"))
+    before = handles()
+    for _ in range(2):  # an audit of both families lies between the two repairs
+        host.namespace.run(["nft", "flush set ip onenth-failover node-ips"])
+        until(lambda: "192.0.2.10" in failover_table(host, "ip"))
+
+    assert handles() == before
+    warnings = [line for line in agent.logs() if line["level"] != "info"]
+    assert [line for line in warnings if line.get("family") == "IPv6"] == []
+    assert [line for line in warnings if "drift" in line["event"]] == []
+
+
+def test_commands_find_no_drift_and_show_one_form(
+    host: Host, backend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The commands read the kernel, and verify also reads saved rules."""
+    monkeypatch.setattr("agent.operations.verify.lasting", lambda check, _: check())
+    put_objects(host)
+    host.agent(backend=backend).start()
+    until(lambda: "::1.2.3.4" in failover_table(host, "ip6"))
+    kubeconfig = write_kubeconfig(host.folder / "kubeconfig", host.api)
+    source = ("--kubeconfig", str(kubeconfig), "--node-name", NODE)
+    if backend == NFTABLES:
+        dumps = [host.namespace.run(["nft", *j, "list ruleset"]).stdout for j in ([], ["-j"])]
+    else:
+        dumps = [iptables(host.namespace, backend, "save", family="IPv6")]
+
+    def differences(*flags: str) -> list[dict[str, Any]]:
+        findings = as_json(host, "verify", *flags)["findings"]
+        return [finding for finding in findings if finding["table"] or finding["chain"]]
+
+    assert differences(*source) == []
+    assert differences() == []
+    for dump in dumps:
+        (host.folder / "dump").write_text(dump, "utf-8")
+        assert differences("-6", "--from-file", str(host.folder / "dump"), *source) == []
+        assert differences("-6", "--from-file", str(host.folder / "dump")) == []
+    mode = NFTABLES if backend == NFTABLES else "iptables"
+    assert not as_json(host, "plan", *source, "--proxy-mode", mode)["changes"]
+    for target in ("default/web", "[::1.2.3.4]:80", f"[{NODE_IP}]:30080"):
+        (explanation,) = as_json(host, "explain", target)
+        assert explanation["failover"]["level"] == "retry"
+        assert all(f'"[{pod}]:8080"' in json.dumps(explanation) for pod in PODS)
+    rows = as_json(host, "top", "-6", "--once", "--interval=0")["rows"]
+    shown = {each["endpoint"] for row in rows for each in row["endpoints"]}
+    assert shown == {f"[{pod}]:8080" for pod in PODS}
+
+
+def test_udp_flows_end_with_their_endpoint_and_their_service(host: Host, backend: str) -> None:
+    """The Service is deleted while no agent runs, so the next agent reads it from the rules."""
+    ports = [port(8080, protocol="UDP")]
+    host.api.put(
+        service("dns", CLUSTER_IP, ports=[port(53, protocol="UDP")]),
+        endpoint_slice("dns", *PODS, ports=ports),
+    )
+    agent = host.agent(backend=backend).start()
+    for client_port, pod in enumerate(PODS, 5000):
+        add_flow(host, pod, client_port)
+
+    def remaining() -> str:
+        return str(flows(host.namespace, "-p", "udp", family="ipv6"))
+
+    host.api.put(endpoint_slice("dns", PODS[1], ports=ports))
+    until(lambda: "sport=5000" not in remaining(), what=agent.recent_log)
+    assert "sport=5001" in remaining()
+
+    agent.stop()
+    host.api.delete("Service", "dns")
+    agent = host.agent(backend=backend).start()
+    until(lambda: "sport=5001" not in remaining(), what=agent.recent_log)
