@@ -45,6 +45,11 @@ def service_hash(port_name: str, protocol: str, endpoint: str = "") -> str:
     return base64.b32encode(digest[:10]).decode()
 
 
+def endpoint_chain(port_name: str, protocol: str, endpoint: str) -> str:
+    """Return the name of the chain of an endpoint, which is given as ``ip:port``."""
+    return SEP + service_hash(port_name, protocol, endpoint)
+
+
 def tree_chain(root: str, path: str) -> str:
     """Return the name of a branch below a dispatch chain. It is the same on every node."""
     return TREE + service_hash(root, path)[:_TREE_HASH]

@@ -16,8 +16,7 @@ So n connections in a row go to n different endpoints, wherever the counters beg
 from __future__ import annotations
 
 import enum
-import functools
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -53,16 +52,13 @@ from agent.state.model import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Sequence
 
     from agent.state.topology import Selection
 
 _TO_MARK = Jump(chain_names.MARK_MASQ)
 #: A chain and its rules.
 NamedRules = tuple[str, tuple[str, ...]]
-_IP = "\x01"
-_ADDRESS = "\x02"
-_CHAIN = "\x03"
 
 
 class DispatchChain(enum.Enum):
@@ -107,26 +103,30 @@ def compile_port(
 
     In large clusters, rules of endpoints have no comments.
     """
-    rules = EndpointRules(port.name, port.protocol, port.affinity_seconds, comments)
-    return _Compiler(port=port, selection=selection, node=node, rules=rules).run()
+    return _Compiler(port, selection, node, comments=comments).run()
 
 
 class _Compiler:
     """Compiles one service port."""
 
     def __init__(
-        self, port: ServicePort, selection: Selection, node: NodeConfig, rules: EndpointRules
+        self, port: ServicePort, selection: Selection, node: NodeConfig, *, comments: bool
     ) -> None:
         self.port = port
         self.selection = selection
         self.node = node
-        self.rules = rules
+        self.comments = comments
         self.name = port.name
         digest = chain_names.service_hash(self.name, port.protocol)
         self.svc = chain_names.SVC + digest
         self.svl = chain_names.SVL + digest
         self.ext = chain_names.EXT + digest
         self.fw = chain_names.FW + digest
+        #: The chain of each endpoint, by its address.
+        self.sep = {
+            endpoint.address: chain_names.endpoint_chain(self.name, port.protocol, endpoint.address)
+            for endpoint in selection.reachable
+        }
         usable = selection.usable
         self.internal = usable and (bool(selection.local) or not port.internal_local)
         self.external = usable and (bool(selection.local) or not port.external_local)
@@ -142,7 +142,7 @@ class _Compiler:
         own = self._own_chains() if usable else {}
         self._add_dispatch_rules()
         return CompiledServicePort(
-            chains=(*own.items(), *self.rules.chains(self.selection.reachable)),
+            chains=(*own.items(), *map(self._endpoint_chain, self.selection.reachable)),
             dispatch_rules=tuple(self.dispatch),
             round_robins=tuple([(chain, own[chain]) for chain in self.round_robins]),
             no_local_internal=usable and not self.internal,
@@ -261,12 +261,6 @@ class _Compiler:
             chains.setdefault(self.svl, []).extend(self._balance(self.svl, selection.local))
         return {chain: tuple(rules) for chain, rules in chains.items()}
 
-    def _balance(self, chain: str, endpoints: Sequence[Endpoint]) -> list[str]:
-        if self.port.algorithm is Algorithm.ROUND_ROBIN and len(endpoints) > 1:
-            self.round_robins.append(chain)
-            return self.rules.balance(endpoints, round_robin_rule)
-        return self.rules.balance(endpoints, balancing_rule)
-
     def _masquerade_internal(self) -> list[str]:
         """Masquerade external clients, because responses must return through this node."""
         outsiders = self._local_match(negated=True)
@@ -321,70 +315,47 @@ class _Compiler:
         rules = [rule(comment, Source(cidr), to=Jump(self.ext)).text() for cidr in allowed]
         return [*rules, rule(Comment(rest), to=None).text()]
 
+    # Endpoints ---------------------------------------------------------------------------
 
-@functools.lru_cache(maxsize=4096)
-def balancing_rule(one_in: int) -> str:
-    """Return a rule without the name of its chain that takes one in so many connections."""
-    share = (Statistic(one_in),) if one_in > 1 else ()
-    return rule(*share, to=Jump("")).text()
+    def _balance(self, chain: str, endpoints: Sequence[Endpoint]) -> list[str]:
+        """Return the rules that select an endpoint: first for known clients, then for others."""
+        share: type[Statistic | Nth] = Statistic
+        if self.port.algorithm is Algorithm.ROUND_ROBIN and len(endpoints) > 1:
+            self.round_robins.append(chain)
+            share = Nth
+        return self._affinity(endpoints) + self._cascade(endpoints, share)
 
+    def _cascade(self, endpoints: Sequence[Endpoint], share: type[Statistic | Nth]) -> list[str]:
+        """Return the rules that give each of n endpoints 1/n of the connections."""
+        rules = []
+        for index, endpoint in enumerate(endpoints):
+            remaining = len(endpoints) - index
+            # The last rule always matches.
+            matches = [share(one_in=remaining)] if remaining > 1 else []
+            to_endpoint = Jump(self.sep[endpoint.address])
+            rules.append(rule(*self._comment(endpoint), *matches, to=to_endpoint).text())
+        return rules
 
-@functools.lru_cache(maxsize=4096)
-def round_robin_rule(one_in: int) -> str:
-    """Return a rule like ``balancing_rule`` that counts connections."""
-    share = (Nth(one_in),) if one_in > 1 else ()
-    return rule(*share, to=Jump("")).text()
+    def _affinity(self, endpoints: Sequence[Endpoint]) -> list[str]:
+        """Return the rules that send a recent client to its endpoint; none without affinity."""
+        if not self.port.affinity_seconds:
+            return []
+        rules = []
+        for endpoint in endpoints:
+            chain = self.sep[endpoint.address]
+            is_known = Recent(chain, self.port.affinity_seconds)
+            rules.append(rule(*self._comment(endpoint), is_known, to=Jump(chain)).text())
+        return rules
 
+    def _comment(self, endpoint: Endpoint) -> list[Comment]:
+        return [Comment(f"{self.name} -> {endpoint.address}")] if self.comments else []
 
-@functools.lru_cache(maxsize=1024)
-class EndpointRules:
-    """Makes the rules for the endpoints of a service port. 0 seconds is no session affinity.
-
-    Rules of endpoints differ only in an address and a chain. So each kind of rule becomes text once
-    per service port, with placeholders that no validated text contains.
-    """
-
-    def __init__(self, name: str, protocol: str, affinity_seconds: int, comments: bool) -> None:  # noqa: FBT001  for the cache
-        self.name = name
-        self.protocol = protocol
-        comment: tuple[Match, ...] = (Comment(name),) if comments else ()
-        chosen: tuple[Match, ...] = (Comment(f"{name} -> {_ADDRESS}"),) if comments else ()
-        remember = (Recent(_CHAIN),) if affinity_seconds else ()
-        known = rule(*chosen, Recent(_CHAIN, affinity_seconds), to=Jump(_CHAIN))
-        self.masquerade = rule(*comment, Source(_IP), to=Jump(chain_names.MARK_MASQ)).text()
-        self.translate = rule(*comment, *remember, Protocol(protocol), to=Dnat(_ADDRESS)).text()
-        self.affinity = known.text() if affinity_seconds else ""
-        self.comment = f"{chosen[0].text()} " if chosen else ""
-
-    def chains(self, endpoints: Iterable[Endpoint]) -> list[NamedRules]:
-        """Return the chain of each endpoint."""
-        return [_texts(self, endpoint.address).chain for endpoint in endpoints]
-
-    def balance(self, endpoints: Sequence[Endpoint], share_rule: Callable[[int], str]) -> list[str]:
-        """Return the rules that give each endpoint the same share of the connections."""
-        texts = [_texts(self, endpoint.address) for endpoint in endpoints]
-        shares = map(share_rule, range(len(texts), 0, -1))
-        rules = [
-            f"{parts.comment}{share}{parts.name}"
-            for parts, share in zip(texts, shares, strict=True)
-        ]
-        return [parts.affinity for parts in texts] + rules if self.affinity else rules
-
-
-class _Texts(NamedTuple):
-    """An endpoint's chain, and parts of the rules that lead to it."""
-
-    chain: NamedRules
-    name: str
-    comment: str
-    affinity: str
-
-
-@functools.lru_cache(maxsize=8192)  # more than the endpoints of a large Service
-def _texts(rules: EndpointRules, address: str) -> _Texts:
-    name = chain_names.SEP + chain_names.service_hash(rules.name, rules.protocol, address)
-    ip = address.rpartition(":")[0].strip("[]")
-    translate = rules.translate.replace(_ADDRESS, address).replace(_CHAIN, name)
-    chain = (name, (rules.masquerade.replace(_IP, ip), translate))
-    affinity = rules.affinity.replace(_ADDRESS, address).replace(_CHAIN, name)
-    return _Texts(chain, name, rules.comment.replace(_ADDRESS, address), affinity)
+    def _endpoint_chain(self, endpoint: Endpoint) -> NamedRules:
+        """Return the chain that rewrites the destination to an endpoint."""
+        chain = self.sep[endpoint.address]
+        comment = [Comment(self.name)] if self.comments else []
+        remember = [Recent(chain)] if self.port.affinity_seconds else []
+        # An endpoint that reaches itself would answer itself, and bypass the translation.
+        hairpin = rule(*comment, Source(endpoint.ip), to=_TO_MARK)
+        translate = rule(*comment, *remember, self.protocol, to=Dnat(endpoint.address))
+        return chain, (hairpin.text(), translate.text())

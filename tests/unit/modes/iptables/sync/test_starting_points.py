@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.modes.iptables.rules.ruleset import RuleSet
-from agent.modes.iptables.rules.service_chains import round_robin_rule
 from agent.modes.iptables.sync import starting_points
 from agent.modes.iptables.sync.kernel_interface import TableUpdate
 from agent.modes.iptables.sync.planner import render
 from agent.modes.iptables.sync.starting_points import StartingPoints, begin_at
 from agent.state.model import Algorithm, Family, NodeConfig
+from tests.support.cascade import cascade
 from tests.support.fakes.dumps import rules_for, sample_store
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def test_source_hash_has_the_rules_of_random() -> None:
 
 @pytest.mark.parametrize("count", [2, 3, 10])
 def test_connections_go_round_from_any_starting_point(count: int) -> None:
-    rules = [round_robin_rule(one_in) for one_in in range(count, 0, -1)]
+    rules = cascade(count, Algorithm.ROUND_ROBIN)
 
     for first in range(count):
         expected = [(first + step) % count for step in range(2 * count)]

@@ -1,0 +1,17 @@
+"""The rules that select an endpoint in iptables mode."""
+
+from __future__ import annotations
+
+from agent.cluster.objects import Key
+from agent.modes.iptables.rules.service_chains import compile_port
+from agent.state.model import Algorithm, Endpoint, Family, NodeConfig, ServicePort
+from agent.state.topology import select
+
+
+def cascade(count: int, algorithm: Algorithm = Algorithm.RANDOM) -> list[str]:
+    """Return the rules of KUBE-SVC for a Service with so many endpoints, without comments."""
+    port = ServicePort(Key("shop", "web"), "http", "tcp", "10.96.0.1", 80, algorithm=algorithm)
+    endpoints = [Endpoint("10.64.0.1", 1 + number) for number in range(count)]
+    selection = select(port, endpoints, node_name="node-a", zone="")
+    compiled = compile_port(port, selection, NodeConfig(Family.V4, "node-a"), comments=False)
+    return [text for name, rules in compiled.chains if "-SVC-" in name for text in rules]
