@@ -163,6 +163,9 @@ def localnet_guard() -> Rule:
 
 def _forward(node: NodeConfig, mark: int) -> list[Rule]:
     rules: list[Rule] = []
+    # Conntrack does not translate an INVALID packet, such as one outside of the TCP window. Its
+    # receiver would answer with an RST that ends the connection (kubernetes/kubernetes#74839).
+    # With nf_conntrack_tcp_be_liberal, such packets are valid, and the rule is left out.
     if node.drop_invalid:
         count = (Nfacct(COUNTER_INVALID),) if node.count_invalid else ()
         rules.append(rule(ConntrackState("INVALID"), *count, to=DROP))

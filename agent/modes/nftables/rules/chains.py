@@ -293,6 +293,9 @@ def _filter_chains(node: NodeConfig) -> dict[str, NftChain]:
     to_node = (f"{_NEW} unavailable-on-node", f"{_NEW} unavailable")
     unavailable = (f"{_NEW} unavailable", f"{_NEW} unavailable-cluster-ips")
     forwarded: tuple[str, ...] = unavailable
+    # Conntrack does not translate an invalid packet, such as one outside of the TCP window. Its
+    # receiver would answer with an RST that ends the connection (kubernetes/kubernetes#74839).
+    # With nf_conntrack_tcp_be_liberal, such packets are valid, and the rule is left out.
     if node.drop_invalid:
         forwarded = (f'ct state invalid counter name "{COUNTER_INVALID}" drop', *unavailable)
     return {
