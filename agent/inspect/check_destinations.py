@@ -1,7 +1,7 @@
 """Check a proxy's rules by their effect: trace connections to each address and port of a Service.
 
 This works for layouts that onenth cannot compile and compare: kube-proxy's nftables mode, which
-changes with each version, and its iptables mode before 1.26. Rules of other programs are left out.
+changes with each version. Rules of other programs are left out.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from agent.trace.result import Condition, End
 from agent.trace.tracer import trace
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from agent.state.model import NodeConfig, ServicePort
     from agent.state.store import DesiredState
@@ -45,15 +45,10 @@ class ProxyRules(NamedTuple):
     Attributes:
         services: the destinations in the rules.
         base_chains: the chains through which packets reach the rules.
-        drops_packets: False if the proxy leaves it to other rules to drop what it cannot translate.
-        is_traceable: returns whether the treatment of a destination is defined, for a pod
-            (True) or another client.
     """
 
     services: ServiceIndex
     base_chains: Sequence[BaseChain]
-    drops_packets: bool = True
-    is_traceable: Callable[[ServiceDestination, bool], bool] = lambda _destination, _is_pod: True
 
 
 class _Client(NamedTuple):
@@ -136,8 +131,7 @@ class _DestinationChecker:
     def _compare(self, destination: ServiceDestination, desired: _DesiredPort) -> Iterator[Finding]:
         port, selection, node = desired
         if not self._entries.pop((destination.address, destination.port, port.protocol), None):
-            if selection.usable or not self._rules.services.lacks_refusals:
-                yield self._finding(destination, FindingKind.SERVICE_MISSING, "has no rule")
+            yield self._finding(destination, FindingKind.SERVICE_MISSING, "has no rule")
             return
         ranges = port.source_ranges if destination.address in port.load_balancer_ips else ()
         sources = [str(ipaddress.ip_network(cidr)[-1]) for cidr in ranges]
@@ -182,8 +176,6 @@ class _DestinationChecker:
         self._traced += 1
         host = Host(frozenset({self._node_ip}))
         for client in clients:
-            if not self._rules.is_traceable(destination, client.is_pod):
-                continue
             packet = Packet(
                 family=self._family,
                 protocol=destination.protocol,
@@ -209,7 +201,7 @@ class _DestinationChecker:
             if outcome.endpoint and outcome.end is not End.PASSED:
                 text = f"connections to endpoints are {outcome.end.value} by {outcome.by}"
                 yield FindingKind.RULE_UNEXPECTED, text
-            elif self._rules.drops_packets and not shares and outcome.end is End.PASSED:
+            elif not shares and outcome.end is End.PASSED:
                 yield FindingKind.RULE_MISSING, "connections are neither translated nor rejected"
 
     def _finding(self, destination: ServiceDestination, kind: FindingKind, text: str) -> Finding:

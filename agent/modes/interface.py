@@ -134,6 +134,7 @@ class ActualRules(Protocol):
 
         Raises:
             ReadError: the rules cannot be read.
+            InspectionError: the rules have a layout that is not supported.
             ParseError: a rule contains an invalid value.
             TooLongError: the rules have too many paths.
         """

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from agent.errors import InspectionError
 from agent.inspect.changes import PlannedChanges
 from agent.modes.interface import NO_TABLES
 from agent.modes.iptables.inspect import checks, evaluator
 from agent.modes.iptables.inspect.desired_from_rules import node_from
 from agent.modes.iptables.inspect.diff import diff
 from agent.modes.iptables.inspect.diff_summary import group_by_service
-from agent.modes.iptables.inspect.old_layout import check_old_layout
 from agent.modes.iptables.inspect.rule_index import RuleIndex
 from agent.modes.iptables.inspect.services import index_endpoints, index_services
 from agent.modes.iptables.rules import chain_names
@@ -144,15 +144,17 @@ class IptablesRules:
         )
 
     def verify(self, desired: DesiredState | None) -> list[Finding]:
-        """Compare the rules one by one if onenth can compile them, otherwise their effect."""
+        """Compare the rules one by one. Raises InspectionError for those of an old kube-proxy."""
         index = self._index
         if not index.has_proxy_rules:
             return []
         if index.has_old_layout:
-            findings = check_old_layout(index, self.services, desired)
-        else:
-            rules = self._compile(desired)[0] if desired else None
-            findings = checks.verify(index, rules, tcp_be_liberal=self._tcp_be_liberal)
+            raise InspectionError(
+                f"{self.where}: the chain KUBE-MARK-DROP indicates kube-proxy 1.25 or older, whose"
+                " layout verify does not support. 'onenth explain' can trace these rules"
+            )
+        rules = self._compile(desired)[0] if desired else None
+        findings = checks.verify(index, rules, tcp_be_liberal=self._tcp_be_liberal)
         if self._live and self._live.other_backend:
             backend, tables = self._live.other_backend
             findings += checks.check_other_backend(index, tables, backend)

@@ -9,10 +9,16 @@ import pytest
 from tests.support.commands import onenth
 from tests.support.kube_proxy_dumps import KUBE_PROXY_DUMPS, SERVICES
 
+UNSUPPORTED = ["1.18", "1.21", "1.23", "1.24", "1.25"]
 
-@pytest.fixture(name="dump", params=["1.18", "1.21", "1.23", "1.24", "1.25", "1.29"])
+
+def recorded(version: str) -> str:
+    return (KUBE_PROXY_DUMPS / f"iptables-{version}.txt").read_text()
+
+
+@pytest.fixture(name="dump", params=[*UNSUPPORTED, "1.29"])
 def _dump(request: pytest.FixtureRequest) -> str:
-    return (KUBE_PROXY_DUMPS / f"iptables-{request.param}.txt").read_text()
+    return recorded(request.param)
 
 
 def findings(dump: str, *flags: str) -> set[tuple[str, str]]:
@@ -21,18 +27,38 @@ def findings(dump: str, *flags: str) -> set[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("flags", [(), SERVICES], ids=["alone", "with Services"])
-def test_recorded_rules_have_no_findings(dump: str, flags: tuple[str, ...]) -> None:
+def test_recorded_rules_have_no_findings(flags: tuple[str, ...]) -> None:
+    dump = recorded("1.29")
     nat = "".join(dump[dump.index("*nat") :].partition("COMMIT\n")[:2])
 
     assert findings(dump, *flags) == findings(nat, *flags) == set()
 
 
-def test_a_wrong_probability_is_found(dump: str) -> None:
+@pytest.mark.parametrize("version", UNSUPPORTED)
+def test_verify_refuses_an_old_layout_instead_of_reporting_findings(version: str) -> None:
+    result = onenth("verify", "--from-file", "-", stdin=recorded(version))
+
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert "kube-proxy 1.25 or older, whose layout verify does not support" in result.stderr
+
+
+def test_the_chain_of_an_old_kubelet_may_stay_after_an_upgrade() -> None:
+    dump = recorded("1.29").replace(":KUBE-MARK-MASQ ", ":KUBE-MARK-DROP - [0:0]\n:KUBE-MARK-MASQ ")
+
+    assert "KUBE-MARK-DROP" in dump
+    assert findings(dump) == set()
+
+
+def test_a_wrong_probability_is_found() -> None:
+    dump = recorded("1.29")
+
     assert findings(dump.replace("0.33333333349", "0.25")) == {("shop/web:http", "rule-differs")}
 
 
-def test_a_wrong_endpoint_is_found(dump: str) -> None:
-    changed = dump.replace("--to-destination 10.64.2.22:", "--to-destination 10.64.2.99:")
+def test_a_wrong_endpoint_is_found() -> None:
+    changed = recorded("1.29").replace(
+        "--to-destination 10.64.2.22:", "--to-destination 10.64.2.99:"
+    )
 
     assert {service for service, _ in findings(changed, *SERVICES)} == {"shop/cart"}
 
