@@ -69,7 +69,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from agent.cluster.client import Client
-    from agent.failover.kernel.worker import Worker
+    from agent.kernel.worker import Worker
     from agent.state.model import Family
 
 log = logs.get()

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from agent.config.settings import Config
-    from agent.failover.kernel.worker import Worker
     from agent.kernel.subprocess_runner import Runner
+    from agent.kernel.worker import Worker
     from agent.serve.metrics import Metrics
     from agent.sync.events import OutliersChanged, ReportEvent
 

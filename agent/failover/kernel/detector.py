@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.errors import KernelError
 from agent.failover.kernel.prober import Prober
 from agent.failover.kernel.table import Sensor
-from agent.failover.kernel.worker import Worker
 from agent.failover.outliers import SILENCE, EndpointIndex, OutlierDetector
 from agent.kernel.netlink import Channel
+from agent.kernel.worker import Worker
 from agent.state.model import Family
 from agent.sync.events import OutliersChanged
 

@@ -26,11 +26,11 @@ from agent.failover import rules
 from agent.failover.kernel.prober import Prober
 from agent.failover.kernel.raw_sender import RawSender
 from agent.failover.kernel.table import Sensor
-from agent.failover.kernel.worker import Worker
 from agent.failover.outliers import ProbeTarget
 from agent.failover.packets import ACK, SYN
 from agent.kernel import conntrack
 from agent.kernel.netlink import Channel
+from agent.kernel.worker import Worker
 from agent.state.destinations import Destinations
 from agent.state.model import FailoverLevel
 from agent.sync.events import ConnectionsReset

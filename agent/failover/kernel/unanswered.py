@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.errors import KernelError
 from agent.failover.kernel.table import fast_open_connects
-from agent.failover.kernel.worker import Worker
 from agent.kernel import conntrack
+from agent.kernel.worker import Worker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -1,4 +1,4 @@
-"""A thread that repeats a task of failover until the agent stops."""
+"""A thread that repeats a task until the agent stops."""
 
 from __future__ import annotations
 
