@@ -321,7 +321,7 @@ class _Agent:
         self._metrics.bind_failures.read_from(
             lambda: {(server.name,): server.bind_failures for server in servers}
         )
-        threads: list[HttpThread | ConntrackCleaner | FirewallCheck | ConnectionMetrics | Worker]
+        threads: list[HttpThread | Worker]
         threads = [*servers, self._ports, self._conntrack, self._firewalls, *self._failover.threads]
         if (level := self._config.metrics.connections) != "off":
             meter = ConnectionMeter(self._mode, self._families, since_written=False)

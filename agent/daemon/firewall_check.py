@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import threading
 import time
 from typing import TYPE_CHECKING
 
@@ -19,6 +18,7 @@ import msgspec
 from agent import logs
 from agent.errors import InspectionError
 from agent.kernel.subprocess_runner import python_environment
+from agent.kernel.worker import Worker
 from agent.operations.firewalls import FirewallRequest, FirewallResponse, firewall_versions
 from agent.sync.events import FirewallsChecked, HealthPortsChanged, Synced
 from agent.trace.result import RuleLocation
@@ -38,14 +38,15 @@ _PASSED_ON = ("PATH", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE", "XTABLES_LOCKFILE
 _TIMEOUT = 600.0
 #: Seconds between two checks, at least. The first one begins within this time after the first sync.
 _SHORTEST_PERIOD = 1.0
-#: The pause after a step as a multiple of its CPU time, so that it takes 1 % of a core.
-_PAUSE = 100
 #: Seconds of CPU time that a failed child process counts as.
 _FAILURE_SECONDS = 3.0
+_FAILURE = "cannot check firewalls, retrying"
 
 
-class FirewallCheck:
+class FirewallCheck(Worker):
     """Checks the firewalls on a thread of its own, at most once per ``period`` seconds."""
+
+    cpu_share = 0.01  # for the thread, and again for its child process
 
     def __init__(
         self,
@@ -55,6 +56,7 @@ class FirewallCheck:
         *,
         period: float,
     ) -> None:
+        super().__init__("firewalls", _FAILURE)
         self._modes = modes
         self._families = families
         self._report = report
@@ -66,7 +68,7 @@ class FirewallCheck:
         self._next_trace = 0.0
         self._error = ""  # logged last
         self._process: subprocess.Popen[bytes] | None = None
-        self._stop = threading.Event()
+        self.wake()
 
     def observe(self, event: object) -> None:
         """Take an event of the main loop, which can change the ports to check."""
@@ -76,25 +78,19 @@ class FirewallCheck:
             ports = {port: str(service) for service, (port, _) in event.ports.items()}
             self._health_ports[event.family] = ports
 
-    def start(self) -> None:
-        """Start the thread."""
-        threading.Thread(target=self._run, name="firewalls", daemon=True).start()
-
-    def stop(self) -> None:
-        """Stop the thread, and kill its child process."""
-        self._stop.set()
+    def interrupt(self) -> None:
+        """Kill the child process."""
         if process := self._process:
             process.kill()
 
-    def _run(self) -> None:
-        pause = _SHORTEST_PERIOD
-        while not self._stop.wait(pause):
-            if any(self._syncs.values()):
-                started = time.thread_time()
-                self._step()
-                pause = max(self._period, _PAUSE * (time.thread_time() - started))
+    def step(self) -> float:
+        """Check the firewalls, once there are rules of Services."""
+        if not any(self._syncs.values()):
+            return _SHORTEST_PERIOD
+        self._check()
+        return self._period
 
-    def _step(self) -> None:
+    def _check(self) -> None:
         """Trace connections if there is a firewall, something changed, and the pause is over."""
         versions = firewall_versions(self._modes, self._families)
         if versions is None:
@@ -107,14 +103,14 @@ class FirewallCheck:
         try:
             response = self._trace()
         except InspectionError as error:
-            self._next_trace = time.monotonic() + _PAUSE * _FAILURE_SECONDS
-            if str(error) != self._error and not self._stop.is_set():
-                logs.get().warning("cannot check firewalls, retrying", error=str(error))
+            self._next_trace = time.monotonic() + _FAILURE_SECONDS / self.cpu_share
+            if str(error) != self._error and not self.is_stopping:
+                logs.get().warning(_FAILURE, error=str(error))
             self._error = str(error)
             return
         self._checked = state
         self._error = ""
-        self._next_trace = time.monotonic() + _PAUSE * response.cpu_seconds
+        self._next_trace = time.monotonic() + response.cpu_seconds / self.cpu_share
         self._publish(response.findings)
 
     def _trace(self) -> FirewallResponse:
@@ -127,6 +123,8 @@ class FirewallCheck:
             with subprocess.Popen(
                 _PROGRAM, stdin=pipe, stdout=pipe, stderr=pipe, env=environment, cwd="/"
             ) as self._process:
+                if self.is_stopping:  # ``interrupt`` came before the process
+                    self._process.kill()
                 try:
                     output, errors = self._process.communicate(request, _TIMEOUT)
                 finally:

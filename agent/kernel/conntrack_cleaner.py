@@ -3,8 +3,6 @@
 The sync thread submits the present endpoints and continues at once. The newest endpoints decide
 about each entry, also in a pass over the table that began before. So a pass always reaches the end
 of the table, however often endpoints change, and another one follows for what it read too early.
-Between two passes the thread sleeps for as long as the last one used the processor, because a sync
-needs the interpreter, too.
 """
 
 from __future__ import annotations
@@ -18,6 +16,7 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.errors import KernelError
 from agent.kernel import conntrack
+from agent.kernel.worker import Worker
 from agent.state.udp_flows import FormerEndpoints
 
 if TYPE_CHECKING:
@@ -30,12 +29,16 @@ if TYPE_CHECKING:
 _BATCH = 128
 _FIRST_RETRY = 1.0
 _LONGEST_RETRY = 60.0
+_FAILURE = "cannot delete stale conntrack entries, retrying"
 
 
-class ConntrackCleaner:
+class ConntrackCleaner(Worker):
     """Cleans the table of the network namespace in which it was started."""
 
+    cpu_share = 0.5
+
     def __init__(self, measure: Callable[[Family, float, int], None]) -> None:
+        super().__init__("conntrack", _FAILURE)
         self._measure = measure  # takes the seconds of a pass, and its number of deleted entries
         self._lock = threading.Lock()
         self._endpoints: dict[Family, UdpTable] = {}
@@ -43,20 +46,7 @@ class ConntrackCleaner:
         self._former: defaultdict[Family, FormerEndpoints] = defaultdict(FormerEndpoints)
         self._udp_changed: set[Family] = set()  # since the last pass over UDP entries
         self._pending: set[Family] = set()
-        self._wake = threading.Event()
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="conntrack", daemon=True)
-
-    def start(self) -> None:
-        """Start the thread, in the caller's network namespace."""
-        self._thread.start()
-
-    def stop(self) -> None:
-        """Stop the thread after the request that it is sending."""
-        self._stopping.set()
-        self._wake.set()
-        if self._thread.is_alive():
-            self._thread.join()
+        self._retry = _FIRST_RETRY
 
     def submit(self, family: Family, endpoints: UdpTable) -> None:
         """Set the present endpoints; entries that lead elsewhere are deleted soon."""
@@ -71,22 +61,19 @@ class ConntrackCleaner:
             self._endpoints[family] = endpoints
             self._new_targets[family] |= endpoints.new_targets
             self._pending.add(family)
-            self._wake.set()
+            self._retry = _FIRST_RETRY
+        self.wake()
 
-    def _run(self) -> None:
-        retry = _FIRST_RETRY
-        while not self._stopping.is_set():
-            # Without new endpoints, a family is pending only after a failure.
-            is_new = self._wake.wait(retry if self._pending else None)
-            retry = _FIRST_RETRY if is_new else min(2 * retry, _LONGEST_RETRY)
-            with self._lock:
-                self._wake.clear()
-                families = self._pending
-                self._pending = set()
-            for family in families:
-                started = time.thread_time()
-                self._clean(family, retry)
-                self._stopping.wait(time.thread_time() - started)
+    def step(self) -> float | None:
+        """Clean each pending family. A failure delays neither the other one nor new endpoints."""
+        with self._lock:
+            families = self._pending
+            self._pending = set()
+            retry = self._retry
+            self._retry = min(2 * retry, _LONGEST_RETRY)
+        for family in families:
+            self._clean(family, retry)
+        return retry if self._pending else None
 
     def _clean(self, family: Family, retry: float) -> None:
         started = time.monotonic()
@@ -98,8 +85,7 @@ class ConntrackCleaner:
             with self._lock:
                 self._udp_changed.add(family)
                 self._pending.add(family)
-            text = "cannot delete stale conntrack entries, retrying"
-            logs.get().warning(text, family=family.value, error=str(error), retry_seconds=retry)
+            logs.get().warning(_FAILURE, family=family.value, error=str(error), retry_seconds=retry)
         self._measure(family, time.monotonic() - started, deleted)
         if deleted:
             logs.get().info("stale conntrack entries deleted", family=family.value, number=deleted)
@@ -145,7 +131,7 @@ class ConntrackCleaner:
     def _pass_over_udp(self, family: Family, former: FormerEndpoints) -> Iterator[int]:
         """Delete UDP entries in one pass over the table, and yield their numbers."""
         entries = conntrack.connections(family, "udp")
-        while not self._stopping.is_set():
+        while not self.is_stopping:
             batch = list(islice(entries, _BATCH))
             if not batch:
                 break

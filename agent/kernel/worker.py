@@ -1,8 +1,13 @@
-"""A thread that repeats a task until the agent stops."""
+"""A thread that repeats a task in the background until the agent stops.
+
+A sync needs the same interpreter lock. So a worker pauses after each step, in proportion to the CPU
+time of that step, however often it is woken.
+"""
 
 from __future__ import annotations
 
 import threading
+import time
 from abc import ABC, abstractmethod
 
 from agent import logs
@@ -21,6 +26,11 @@ class Worker(ABC):
         failure: the log event for a KernelError in ``step``, which is then retried.
     """
 
+    #: The largest share of one core that the steps take, above 0 and up to 1.
+    cpu_share: float
+    #: Seconds between two steps, at least.
+    shortest_pause = 0.0
+
     def __init__(self, name: str, failure: str) -> None:
         self._failure = failure
         self._woken = threading.Event()
@@ -35,6 +45,7 @@ class Worker(ABC):
         """Stop the thread, and wait for it."""
         self._stopping.set()
         self._woken.set()
+        self.interrupt()
         if self._thread.is_alive():
             self._thread.join()
 
@@ -46,6 +57,18 @@ class Worker(ABC):
     def step(self) -> float | None:
         """Do the work. Return the seconds until the next step; None to wait until it is woken."""
 
+    def interrupt(self) -> None:  # noqa: B027  optional
+        """End a step that could otherwise delay ``stop`` for long. The default does nothing."""
+
+    def cpu_time(self) -> float:
+        """Return the seconds on the clock that measures the cost of a step."""
+        return time.thread_time()
+
+    @property
+    def is_stopping(self) -> bool:
+        """True once ``stop`` was called."""
+        return self._stopping.is_set()
+
     def pause(self, seconds: float) -> bool:
         """Sleep, also if the thread is woken. Return False at once if it must stop."""
         return not self._stopping.wait(seconds)
@@ -56,13 +79,18 @@ class Worker(ABC):
         while True:
             self._woken.wait(delay)
             self._woken.clear()
-            if self._stopping.is_set():
+            if self.is_stopping:
                 return
+            started = self.cpu_time()
+            shortest = self.shortest_pause
             try:
                 delay = self.step()
                 retry = _FIRST_RETRY
             except KernelError as error:
                 logs.get().warning(self._failure, error=str(error), retry_seconds=retry)
-                self.pause(retry)
-                delay = 0.0
+                delay = shortest = retry
                 retry = min(2 * retry, _LONGEST_RETRY)
+            pause = max(shortest, (self.cpu_time() - started) * (1 / self.cpu_share - 1))
+            self.pause(pause)
+            if delay is not None:
+                delay = max(delay - pause, 0.0)

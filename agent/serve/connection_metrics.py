@@ -6,7 +6,6 @@ fiftieth of a core, however many rules there are.
 
 from __future__ import annotations
 
-import threading
 import time
 from typing import TYPE_CHECKING, Literal
 
@@ -14,6 +13,7 @@ import msgspec
 
 from agent import logs
 from agent.errors import HostError, ReadError
+from agent.kernel.worker import Worker
 
 if TYPE_CHECKING:
     from agent.operations.connection_meter import ConnectionMeter, Reading
@@ -21,8 +21,7 @@ if TYPE_CHECKING:
 
 #: Seconds between two readings.
 _PERIOD = 30.0
-#: Shortest pause, as a multiple of the duration of a reading.
-_PAUSE = 50
+_FAILURE = "connection metrics unavailable"
 
 
 #: Values of a metric by the values of its labels.
@@ -39,18 +38,20 @@ class _Values(msgspec.Struct):
     endpoint_established: _Series = {}
 
 
-class ConnectionMetrics:
+class ConnectionMetrics(Worker):
     """Reads in a thread. A scrape gets the values of the last reading."""
+
+    cpu_share = 0.02
 
     def __init__(
         self, metrics: Metrics, meter: ConnectionMeter, level: Literal["service", "endpoint"]
     ) -> None:
+        super().__init__("connections", _FAILURE)
         self._meter = meter
         self._log = logs.get(component="connections")
         self._values = _Values()
         self._logged = ""
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="connections", daemon=True)
+        self.wake()
         metrics.service_new_connections.read_from(lambda: self._values.service_new or None)
         metrics.service_established_connections.read_from(
             lambda: self._values.service_established or None
@@ -62,24 +63,11 @@ class ConnectionMetrics:
                 lambda: self._values.endpoint_established or None
             )
 
-    def start(self) -> None:
-        """Start the thread, in the caller's network namespace."""
-        self._thread.start()
+    def cpu_time(self) -> float:
+        """Return the elapsed time, because a child process does most of the work of a reading."""
+        return time.monotonic()
 
-    def stop(self) -> None:
-        """Stop the thread at the end of its reading."""
-        self._stopping.set()
-        if self._thread.is_alive():
-            self._thread.join()
-
-    def _run(self) -> None:
-        pause = 0.0
-        while not self._stopping.wait(pause):
-            started = time.monotonic()
-            self.update()
-            pause = max(_PERIOD, _PAUSE * (time.monotonic() - started))
-
-    def update(self) -> None:
+    def step(self) -> float:
         """Read once."""
         try:
             reading = self._meter.read()
@@ -89,8 +77,9 @@ class ConnectionMetrics:
             reason = reading.not_counted
             self._add(reading)
         if reason and reason != self._logged:  # once for each reason
-            self._log.warning("connection metrics unavailable", reason=reason)
+            self._log.warning(_FAILURE, reason=reason)
         self._logged = reason
+        return _PERIOD
 
     def _add(self, reading: Reading) -> None:
         """Add the new connections to the counters. Deleted Services and endpoints disappear."""

@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 #: Seconds between two readings of the sensor: while there are suspects or outliers, and otherwise.
 _PERIOD = 0.1
 _CALM_PERIOD = 0.2
-#: The pause after a step is at least this multiple of its processor time.
-_PAUSE_FACTOR = 3
 #: Probes per second, for all Services and both families.
 PROBE_RATE = 40
 
@@ -41,6 +39,8 @@ class DetectorThread(Worker):
         submit: puts an event on the queue of the main loop.
         count_probe: is called for each probe, with its address.
     """
+
+    cpu_share = 0.25
 
     def __init__(
         self, submit: Callable[[OutliersChanged], None], count_probe: Callable[[str], None]
@@ -75,7 +75,6 @@ class DetectorThread(Worker):
 
     def step(self) -> float:
         """Read the sensor, decide, and begin the probes that are due."""
-        started = time.thread_time()
         results = self._prober.poll()
         self._direction = -self._direction  # the family that is first can use up the rate limit
         period = _CALM_PERIOD
@@ -88,7 +87,7 @@ class DetectorThread(Worker):
         except KernelError:
             self._close_channel()  # it may hold the rest of an answer
             raise
-        return max(period, _PAUSE_FACTOR * (time.thread_time() - started))
+        return period
 
     def _step(
         self, family: Family, detector: OutlierDetector, results: Iterable[ProbeResult]

@@ -57,8 +57,6 @@ _SAMPLE = 3
 _MOST_CONNECTIONS = 20_000
 _BATCH = 128
 _POLL_PERIOD = 0.1
-#: The pause after a pass is at least this multiple of its processor time.
-_PAUSE_FACTOR = 5
 
 
 class _Orphan(NamedTuple):
@@ -81,6 +79,9 @@ class Resetter(Worker):
         count_probe: is called for each probe, with its address.
         has_table: returns whether the rules that record answers are in the kernel.
     """
+
+    cpu_share = 1 / 6
+    shortest_pause = ROUND_PAUSE
 
     def __init__(
         self,
@@ -119,7 +120,6 @@ class Resetter(Worker):
 
     def step(self) -> float | None:
         """Check the removed endpoints. While they answer probes, no connections are listed."""
-        started = time.thread_time()
         with self._lock:
             pending = self._pending
             self._pending = set()
@@ -133,7 +133,6 @@ class Resetter(Worker):
                 with self._lock:
                     self._pending = None
                 raise
-        self.pause(max(ROUND_PAUSE, _PAUSE_FACTOR * (time.thread_time() - started)))
         return RECHECK_PERIOD if self._removed else None
 
     def _check(self, ips: Collection[str] | None) -> None:

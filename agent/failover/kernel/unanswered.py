@@ -35,14 +35,13 @@ _GRACE = 0.2
 _MOST_WAITING = 10_000
 #: Most entries in one request.
 _BATCH = 32
-#: Seconds between two passes. Clients retransmit at most once per second.
-_LEAST_PAUSE = 0.9
-#: The pause is at least this multiple of the processor time of a pass.
-_PAUSE_FACTOR = 20
 
 
 class UnansweredCleaner(Worker):
     """The thread. ``measure`` takes the seconds of a pass, and its number of deleted entries."""
+
+    cpu_share = 0.05
+    shortest_pause = 0.9  # clients retransmit at most once per second
 
     def __init__(self, measure: Callable[[Family, float, int], None]) -> None:
         super().__init__("unanswered", "cannot delete unanswered conntrack entries, retrying")
@@ -58,7 +57,6 @@ class UnansweredCleaner(Worker):
 
     def step(self) -> None:
         """Make one pass over the entries of each family with removed endpoints."""
-        started = time.thread_time()
         for family in list(self._pending):
             destinations = self._pending.pop(family)
             try:
@@ -66,7 +64,6 @@ class UnansweredCleaner(Worker):
             except KernelError:
                 self._pending[family] = destinations
                 raise
-        self.pause(max(_LEAST_PAUSE, _PAUSE_FACTOR * (time.thread_time() - started)))
 
     def _clean(self, family: Family, destinations: Destinations) -> None:
         def is_stale(entry: conntrack.Connection) -> bool:

@@ -62,7 +62,7 @@ def test_services_are_counted_from_the_start_of_the_agent() -> None:
     texts = [counted(WEB, n) for n in ([50, 50, 50], [60, 50, 55], [60, 51, 55])]
     metrics, connections = export("service", *texts)
     for _ in texts:
-        connections.update()
+        connections.step()
     value = metrics.registry.get_sample_value
 
     assert value("onenth_service_new_connections_total", LABELS) == 16
@@ -76,8 +76,8 @@ def test_services_are_counted_from_the_start_of_the_agent() -> None:
 def test_endpoints_are_counted_on_request() -> None:
     """Each has a series of its own."""
     metrics, connections = export("endpoint", counted(WEB, [0, 0, 0]), counted(WEB, [7, 0, 5]))
-    connections.update()
-    connections.update()
+    connections.step()
+    connections.step()
     value = metrics.registry.get_sample_value
     first = {**LABELS, "endpoint": ENDPOINTS[0]}
 
@@ -92,9 +92,9 @@ def test_a_deleted_service_has_no_series() -> None:
         "endpoint", counted(WEB, [0, 0, 0]), counted(WEB, [1, 1, 1]), gone
     )
     for _ in range(2):
-        connections.update()
+        connections.step()
     before = generate_latest(metrics.registry)
-    connections.update()
+    connections.step()
 
     assert b'service="shop/web:http"' in before
     assert b'service="shop/web:http"' not in generate_latest(metrics.registry)
@@ -109,7 +109,7 @@ def test_a_failure_is_logged_once_and_keeps_the_last_values() -> None:
     metrics, connections = export("service", *[counted(WEB, [1, 1, 1])] * 2, connections=fail)
     with structlog.testing.capture_logs() as logged:
         for _ in range(4):
-            connections.update()
+            connections.step()
 
     assert [line["event"] for line in logged] == ["connection metrics unavailable"] * 2
     assert "no table" in logged[0]["reason"]

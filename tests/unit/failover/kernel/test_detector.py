@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING
 
 from agent.failover.kernel.detector import DetectorThread
@@ -27,10 +26,3 @@ def test_families_take_turns_at_the_rate_limit(monkeypatch: pytest.MonkeyPatch) 
     thread.step()
     thread.step()
     assert set(order[::2]) == set(Family)
-
-
-def test_pause_grows_with_the_work_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    thread = DetectorThread(lambda _event: None, lambda _ip: None)
-    with monkeypatch.context() as patch:
-        patch.setattr(time, "thread_time", iter([0.0, 1.0]).__next__)
-        assert thread.step() >= 3

@@ -1,0 +1,79 @@
+"""The pauses and retries of a background thread."""
+
+from __future__ import annotations
+
+import threading
+
+from agent.errors import KernelError
+from agent.kernel.worker import Worker
+from tests.support.wait import until
+
+
+class Scripted(Worker):
+    """Each step takes the next CPU seconds, or fails for None. Pauses are noted, not slept."""
+
+    cpu_share = 0.25
+    shortest_pause = 0.5
+
+    def __init__(self, *costs: float | None) -> None:
+        super().__init__("scripted", "step failed")
+        self.costs = list(costs)
+        self.pauses: list[float] = []
+        self._used = 0.0
+
+    def step(self) -> float | None:
+        cost = self.costs.pop(0)
+        if cost is None:
+            raise KernelError("no answer")
+        self._used += cost
+        return 0.0 if self.costs else None
+
+    def cpu_time(self) -> float:
+        return self._used
+
+    def pause(self, seconds: float) -> bool:
+        self.pauses.append(seconds)
+        return True
+
+
+def pauses_after(*costs: float | None) -> list[float]:
+    worker = Scripted(*costs)
+    worker.wake()
+    worker.start()
+    try:
+        until(lambda: len(worker.pauses) == len(costs))
+    finally:
+        worker.stop()
+    return worker.pauses
+
+
+def test_pause_keeps_the_steps_within_their_share() -> None:
+    """For a quarter of a core, the pause is three times the step, and at least the shortest one."""
+    assert pauses_after(2.0, 0.125, 1.0) == [6.0, 0.5, 3.0]
+
+
+def test_failed_step_is_retried_after_a_growing_pause() -> None:
+    """The pause doubles up to a minute, and a success resets it."""
+    failures = [None] * 8
+    assert pauses_after(*failures, 0.0, None, 0.0) == [1, 2, 4, 8, 16, 32, 60, 60, 0.5, 1, 0.5]
+
+
+def test_stop_interrupts_a_long_step() -> None:
+    """``stop`` returns although the step would wait for much longer."""
+    began, interrupted = threading.Event(), threading.Event()
+    results = []
+
+    class Blocked(Scripted):
+        def step(self) -> None:
+            began.set()
+            results.append(interrupted.wait(30))
+
+        def interrupt(self) -> None:
+            interrupted.set()
+
+    worker = Blocked()
+    worker.wake()
+    worker.start()
+    assert began.wait(5)
+    worker.stop()
+    assert results == [True]
