@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.resetter import Resetter
-from agent.failover.kernel.table import FailoverTable
-from agent.failover.kernel.unanswered import UnansweredCleaner
+from agent.failover.kernel.table import FailoverTable, fast_open_connects
 from agent.failover.table_syncer import TableSyncer
+from agent.kernel.unanswered_cleaner import UnansweredCleaner
 from agent.state.model import FailoverLevel, Family
 from agent.sync.events import DestinationsChanged
 
@@ -52,7 +52,7 @@ class Failover:
         }
         self._synced: set[Family] = set()
         self._ejects = level is FailoverLevel.EJECT
-        self._cleaner = UnansweredCleaner(metrics.measure_conntrack_pass)
+        self._cleaner = UnansweredCleaner(metrics.measure_conntrack_pass, fast_open_connects)
         self._detector = DetectorThread(submit, self._count_probe)
         self._resetters = {
             family: Resetter(

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.failover.kernel.unanswered import UnansweredCleaner
+from agent.failover.kernel.table import fast_open_connects
 from agent.kernel import conntrack
+from agent.kernel.unanswered_cleaner import UnansweredCleaner
 from tests.support.destinations import IndexedStore
 from tests.support.netns.failover_cluster import FailoverCluster
 from tests.support.netns.running import NFTABLES
@@ -33,7 +34,7 @@ def test_connection_that_is_answered_during_the_pass_stays(monkeypatch: pytest.M
                 return entries
 
             monkeypatch.setattr(conntrack, "unanswered_tcp", list_and_answer)
-            cleaner = UnansweredCleaner(lambda *_: None)
+            cleaner = UnansweredCleaner(lambda *_: None, fast_open_connects)
             cleaner.update(IndexedStore().put(successor.ip, ip=service.address()[0]), is_first=True)
             cluster.node.call(cleaner.step)
             clients.expect(clients.sockets, ask=True)

@@ -19,12 +19,11 @@ from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.errors import KernelError
-from agent.failover.kernel.table import fast_open_connects
 from agent.kernel import conntrack
 from agent.kernel.worker import Worker
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Container, Iterable
 
     from agent.state.destinations import Destination, Destinations
     from agent.state.model import Family
@@ -38,14 +37,24 @@ _BATCH = 32
 
 
 class UnansweredCleaner(Worker):
-    """The thread. ``measure`` takes the seconds of a pass, and its number of deleted entries."""
+    """The thread.
+
+    Args:
+        measure: takes the seconds of a pass, and its number of deleted entries.
+        fast_open_connects: returns client and destination of the unanswered SYNs with data.
+    """
 
     cpu_share = 0.05
     shortest_pause = 0.9  # clients retransmit at most once per second
 
-    def __init__(self, measure: Callable[[Family, float, int], None]) -> None:
+    def __init__(
+        self,
+        measure: Callable[[Family, float, int], None],
+        fast_open_connects: Callable[[Family], Container[tuple[str | int, ...]]],
+    ) -> None:
         super().__init__("unanswered", "cannot delete unanswered conntrack entries, retrying")
         self._measure = measure
+        self._fast_open_connects = fast_open_connects
         self._pending: dict[Family, Destinations] = {}
 
     def update(self, event: DestinationsChanged, *, is_first: bool) -> None:
@@ -75,7 +84,7 @@ class UnansweredCleaner(Worker):
         entries = filter(is_stale, conntrack.unanswered_tcp(family))
         while (waiting := list(islice(entries, _MOST_WAITING))) and self.pause(_GRACE):
             started += _GRACE  # the metric is about work
-            movable = _without_data(family, waiting)
+            movable = self._without_data(family, waiting)
             for first in range(0, len(movable), _BATCH):
                 present = conntrack.still_unanswered(family, movable[first : first + _BATCH])
                 if stale := list(filter(is_stale, present)):
@@ -85,16 +94,15 @@ class UnansweredCleaner(Worker):
             text = "unanswered conntrack entries deleted"
             logs.get().info(text, family=family.value, number=deleted)
 
-
-def _without_data(
-    family: Family, entries: Iterable[conntrack.Connection]
-) -> list[conntrack.Connection]:
-    with_data = fast_open_connects(family)
-    return [
-        entry
-        for entry in entries
-        if (*conntrack.client_of(family, entry), *entry.destination) not in with_data
-    ]
+    def _without_data(
+        self, family: Family, entries: Iterable[conntrack.Connection]
+    ) -> list[conntrack.Connection]:
+        with_data = self._fast_open_connects(family)
+        return [
+            entry
+            for entry in entries
+            if (*conntrack.client_of(family, entry), *entry.destination) not in with_data
+        ]
 
 
 def _selected(destinations: Iterable[Destination]) -> set[tuple[str, str]]:
