@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from agent.cluster.client import Client
     from agent.kernel.worker import Worker
     from agent.state.model import Family
+    from agent.sync.events import Observer, SyncEvent
 
 log = logs.get()
 
@@ -169,17 +170,9 @@ class _Agent:
         self._source = self._make_source(client, watch_metrics)
         timeout = config.sync_period * _LATE
         self._health = HealthState(timeout, families, api_failure=watch_metrics.api_failure)
-        self._ports = HealthCheckServer(
-            lambda: self._health.healthy,
-            lambda port, reason: self._reporter.port_failed(port, reason),  # noqa: PLW0108  created later
-            most_sockets=most_listeners(raise_open_files_limit()),
-        )
-        self._conntrack = ConntrackCleaner(self._metrics.measure_conntrack_pass)
         self._reporter = Reporter(
             metrics=self._metrics,
             health=self._health,
-            ports=self._ports,
-            flows=self._conntrack.submit,
             create_event=EventRecorder(client, settings.name).record,
             facts=self._describe(),
             node=settings.name,
@@ -187,10 +180,23 @@ class _Agent:
             failover=config.failover_level,
             unavailable={} if config.ip_families else missing,
         )
+        self._ports = HealthCheckServer(
+            lambda: self._health.healthy,
+            self._reporter.port_failed,
+            most_sockets=most_listeners(raise_open_files_limit()),
+        )
+        self._conntrack = ConntrackCleaner(self._metrics.measure_conntrack_pass)
         modes = all_modes(config, SubprocessRunner())
-        self._firewalls = FirewallCheck(modes, families, self._reporter, period=config.sync_period)
+        self._firewalls = FirewallCheck(modes, families, self._publish, period=config.sync_period)
         self._failover = self._make_failover()
-        self._controller, self._kernel_check = self._make_workers()
+        self._observers: list[Observer] = [
+            self._reporter,  # logs, metrics, health, status and Kubernetes Events
+            self._ports,  # opens health check node ports
+            self._conntrack,  # deletes stale conntrack entries
+            self._firewalls,  # checks the firewalls again
+            self._failover,  # writes its table, and watches endpoints
+        ]
+        self._controller, self._kernel_check = self._make_loop_parts()
 
     def _make_failover(self) -> Failover:
         return Failover(
@@ -198,11 +204,11 @@ class _Agent:
             self._families,
             runner=CancellableRunner(self._signals),
             metrics=self._metrics,
-            report=self._reporter,
+            report=self._publish,
             submit=self._events.put,
         )
 
-    def _make_workers(self) -> tuple[Controller, KernelCheck]:
+    def _make_loop_parts(self) -> tuple[Controller, KernelCheck]:
         """Return the two parts that the main loop runs. They share the store."""
         settings = self._settings
         store = Store(settings.name, address_policy(self._config), algorithm_policy(self._config))
@@ -212,23 +218,22 @@ class _Agent:
             families=family_syncs,
             settings=settings,
             facts=self._facts,
-            report=self._report,
+            report=self._publish,
             clock=time.monotonic,
         )
         syncers = {family.name: family.syncer for family in family_syncs}
         check = KernelCheck(
             store,
             syncers,
-            self._reporter,
+            self._publish,
             masquerade_all=settings.masquerade_all,
             pod_ranges=settings.cluster_cidrs,
         )
         return controller, check
 
-    def _report(self, event: object) -> None:
-        self._reporter(event)
-        self._firewalls.observe(event)
-        self._failover.observe(event)
+    def _publish(self, event: SyncEvent) -> None:
+        for observer in self._observers:
+            observer.observe(event)
 
     def _facts(self, family: Family) -> KernelFacts:
         return self._mode.kernel_facts(family, self._facts_reader.read())

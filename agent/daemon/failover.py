@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from agent.kernel.subprocess_runner import Runner
     from agent.kernel.worker import Worker
     from agent.serve.metrics import Metrics
-    from agent.sync.events import OutliersChanged, ReportEvent
+    from agent.sync.events import OutliersChanged, ReportEvent, SyncEvent
 
 
 class Failover:
@@ -69,7 +69,7 @@ class Failover:
         if level is not FailoverLevel.NONE:
             metrics.failover_retries.read_from(self._read_retries)
 
-    def observe(self, event: object) -> None:
+    def observe(self, event: SyncEvent) -> None:
         """Follow an event of the controller."""
         if not isinstance(event, DestinationsChanged):
             return

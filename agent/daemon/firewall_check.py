@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from agent.inspect.findings import Finding
     from agent.modes.interface import ProxyMode
     from agent.state.model import Family
-    from agent.sync.events import ReportEvent
+    from agent.sync.events import ReportEvent, SyncEvent
 
 _PROGRAM = ("/usr/bin/nice", "-n19", sys.executable, "-P", "-m", "agent.operations.firewalls")
 #: The only variables that it receives. Others can contain settings or secrets.
@@ -70,7 +70,7 @@ class FirewallCheck(Worker):
         self._process: subprocess.Popen[bytes] | None = None
         self.wake()
 
-    def observe(self, event: object) -> None:
+    def observe(self, event: SyncEvent) -> None:
         """Take an event of the main loop, which can change the ports to check."""
         if isinstance(event, Synced):
             self._syncs[event.family] += 1

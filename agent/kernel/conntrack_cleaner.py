@@ -1,6 +1,6 @@
 """Delete stale connection tracking entries after each sync, in a thread.
 
-The sync thread submits the present endpoints and continues at once. The newest endpoints decide
+The main loop passes on the present endpoints and continues at once. The newest endpoints decide
 about each entry, also in a pass over the table that began before. So a pass always reaches the end
 of the table, however often endpoints change, and another one follows for what it read too early.
 """
@@ -18,12 +18,14 @@ from agent.errors import KernelError
 from agent.kernel import conntrack
 from agent.kernel.worker import Worker
 from agent.state.udp_flows import FormerEndpoints
+from agent.sync.events import FlowsChanged
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from agent.state.model import Family, SocketAddress
     from agent.state.udp_flows import UdpTable
+    from agent.sync.events import SyncEvent
 
 #: Entries in memory at a time, and most deletions in one request.
 _BATCH = 128
@@ -48,8 +50,11 @@ class ConntrackCleaner(Worker):
         self._pending: set[Family] = set()
         self._retry = _FIRST_RETRY
 
-    def submit(self, family: Family, endpoints: UdpTable) -> None:
-        """Set the present endpoints; entries that lead elsewhere are deleted soon."""
+    def observe(self, event: SyncEvent) -> None:
+        """Follow the present endpoints. Entries that lead elsewhere are deleted soon."""
+        if not isinstance(event, FlowsChanged):
+            return
+        family, endpoints = event
         with self._lock:
             before = self._endpoints.get(family)
             if before is None or endpoints.is_restored:

@@ -22,6 +22,7 @@ from aiohttp import web
 from agent.serve.agent_status import rfc3339
 from agent.serve.http_server import HttpThread, Limits, Listener
 from agent.serve.responses import JSON
+from agent.sync.events import HealthPortsChanged, NodeConfigChanged
 
 if TYPE_CHECKING:
     import concurrent.futures
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from agent.cluster.source import ApiFailure
     from agent.serve.metrics import Metrics
     from agent.state.model import Family
+    from agent.sync.events import SyncEvent
 
 
 class Answer(NamedTuple):
@@ -186,6 +188,16 @@ class HealthCheckServer(HttpThread):
         self._addresses: tuple[str, ...] = ("",)
         self._services: dict[Family, dict[Key, tuple[int, int]]] = {}
         self._ready: dict[Key, int] = {}
+        self._node_port_ips: dict[Family, tuple[str, ...] | None] = {}
+
+    def observe(self, event: SyncEvent) -> None:
+        """Follow the ports of Services, and the addresses on which this node has node ports."""
+        if isinstance(event, HealthPortsChanged):
+            self.set_services(event.family, event.ports)
+        elif isinstance(event, NodeConfigChanged):
+            self._node_port_ips[event.view.family] = event.view.node_port_ips
+            limited = [ips for ips in self._node_port_ips.values() if ips is not None]
+            self.set_addresses([ip for ips in limited for ip in ips] if limited else None)
 
     def set_addresses(self, addresses: Iterable[str] | None) -> concurrent.futures.Future[None]:
         """Listen on these addresses only; None means all addresses of the node."""

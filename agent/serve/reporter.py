@@ -35,11 +35,10 @@ from agent.sync import events
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from agent.serve.health import HealthCheckServer, HealthState
+    from agent.serve.health import HealthState
     from agent.serve.http_server import Listener
     from agent.serve.metrics import Metrics
     from agent.state.store import Oversized
-    from agent.state.udp_flows import UdpTable
     from agent.sync.family_syncer import RuleStatistics, SyncResult
 
 log = logs.get()
@@ -56,7 +55,6 @@ class _Family:
 
     status: FamilyStatus
     why: Counter[str] = field(default_factory=Counter)
-    node_port_ips: tuple[str, ...] | None = None
     rejected: frozenset[Key] = frozenset()  # Services whose rules the kernel rejects
     takeover_error: str = ""  # logged last
     has_size_limit: bool = False  # it has been logged
@@ -68,8 +66,6 @@ class Reporter:
 
     metrics: Metrics
     health: HealthState
-    ports: HealthCheckServer
-    flows: Callable[[Family, UdpTable], None]  # takes the valid UDP flows when they change
     create_event: Callable[[NodeEvent], None]  # in Kubernetes, for problems that need an operator
     facts: dict[str, str]  # for the status
     node: str
@@ -102,14 +98,18 @@ class Reporter:
             self.metrics.last_sync.labels(family.value).set(self._started)
             self.metrics.last_sync_request.labels(family.value).set(self._started)
 
-    def __call__(self, event: object) -> None:
+    def observe(self, event: events.SyncEvent) -> None:
         """Report an event."""
         with self._lock:
             self._report(event)
 
     @functools.singledispatchmethod
-    def _report(self, event: object) -> None:
+    def _report(self, event: events.SyncEvent) -> None:
         raise TypeError(event)
+
+    @_report.register
+    def _not_reported(self, event: events.HealthPortsChanged | events.FlowsChanged) -> None:
+        """Ignore the events that are only for other observers."""
 
     def _record(self, write: Callable[..., None], event: str, **fields: Any) -> None:
         """Log an event, and keep it for the status."""
@@ -235,11 +235,7 @@ class Reporter:
         family = self._families[view.family]
         family.why["node settings changed"] += 1
         family.status.set_node(view)
-        family.node_port_ips = view.node_port_ips
         self._record(log.info, "node settings", **msgspec.to_builtins(view))
-        limited = [known.node_port_ips for known in self._families.values() if known.node_port_ips]
-        is_limited = any(known.node_port_ips is not None for known in self._families.values())
-        self.ports.set_addresses([ip for ips in limited for ip in ips] if is_limited else None)
 
     # Syncs -------------------------------------------------------------------------------
 
@@ -338,11 +334,7 @@ class Reporter:
         reasons = self._families[family].why.most_common() or [(default, 1)]
         return [f"{reason} ({count})" if count > 1 else reason for reason, count in reasons]
 
-    # Health check node ports and flows ---------------------------------------------------
-
-    @_report.register
-    def _health_ports_changed(self, event: events.HealthPortsChanged) -> None:
-        self.ports.set_services(event.family, event.ports)
+    # Health check node ports -------------------------------------------------------------
 
     def port_failed(self, port: Listener, reason: str) -> None:
         """Report a health check node port that cannot be bound. Called by the serving thread."""
@@ -355,10 +347,6 @@ class Reporter:
             address=port.address or "all",
             error=reason,
         )
-
-    @_report.register
-    def _flows_changed(self, event: events.FlowsChanged) -> None:
-        self.flows(event.family, event.table)
 
     # Failover ----------------------------------------------------------------------------
 

@@ -1,9 +1,11 @@
-"""Events of the sync thread, in their order. ``agent.serve.reporter`` reports them."""
+"""Events of the main loop and its workers. ``agent.daemon.agent`` lists their observers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from agent.cluster.source import ObjectRejected
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -17,9 +19,6 @@ if TYPE_CHECKING:
     from agent.state.store import Oversized
     from agent.state.udp_flows import UdpTable
     from agent.sync.family_syncer import Drift, FamilySyncer, SyncResult
-
-#: Takes an event of this module, or an object that the source rejected. It must not block.
-ReportEvent = Callable[[object], None]
 
 
 class ObjectsChanged(NamedTuple):
@@ -184,3 +183,43 @@ class ConnectionsReset(NamedTuple):
     service: Key
     endpoint: str
     number: int
+
+
+SyncEvent = (
+    ObjectRejected
+    | ObjectsChanged
+    | ObjectChecked
+    | ListChecked
+    | OversizedChanged
+    | NodeChanged
+    | NodeConfigChanged
+    | SyncRequested
+    | Synced
+    | SyncFailed
+    | Audited
+    | AuditFailed
+    | ConflictChanged
+    | LeftoversRemoved
+    | TakeoverFailed
+    | KernelChecked
+    | FirewallsChecked
+    | HealthPortsChanged
+    | FlowsChanged
+    | DestinationsChanged
+    | OutliersChanged
+    | FailoverChecked
+    | ConnectionsReset
+)
+#: Passes an event to its observers. It must not block.
+ReportEvent = Callable[[SyncEvent], None]
+
+
+class Observer(Protocol):
+    """A part of the agent that reacts to events."""
+
+    def observe(self, event: SyncEvent) -> None:
+        """Handle the events that concern this part, and ignore the others. It must not block.
+
+        ``FirewallsChecked`` and ``ConnectionsReset`` arrive in the thread of their worker, and all
+        other events in the main loop.
+        """

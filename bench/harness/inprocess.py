@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from agent.modes.iptables.kernel.backend_choice import Backend
     from agent.modes.iptables.sync.kernel_interface import Kernel
     from agent.state.model import FailoverLevel
+    from agent.sync.events import SyncEvent
     from agent.sync.family_syncer import FamilySyncer
     from bench.harness.empty_testbed import Layout
 
@@ -83,8 +84,6 @@ class InProcessController:
         self._reporter = Reporter(
             metrics=metrics,
             health=HealthState(60.0, families),
-            ports=self._ports,
-            flows=lambda _family, _table: None,
             create_event=EventRecorder(None, "node-1").record,
             facts={},
             node=objects.NODE,
@@ -95,7 +94,7 @@ class InProcessController:
             families,
             runner=failover.runner,
             metrics=metrics,
-            report=self._reporter,
+            report=self._report,
             submit=lambda _event: None,
         )
         # An audit would delay the measured change. bench.cases.audit measures audits separately.
@@ -112,8 +111,9 @@ class InProcessController:
             clock=time.monotonic,
         )
 
-    def _report(self, event: object) -> None:
-        self._reporter(event)
+    def _report(self, event: SyncEvent) -> None:
+        self._reporter.observe(event)
+        self._ports.observe(event)
         if self._failover:
             self._failover.observe(event)
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.serve.health import HealthCheckServer, HealthState
+from agent.serve.health import HealthState
 from agent.serve.metrics import Metrics
 from agent.serve.reporter import Reporter
 from agent.state.model import Family
 from tests.support.fakes.controller_harness import ControllerHarness
 
 if TYPE_CHECKING:
-    from typing import Self
-
     from agent.cluster.event_recorder import NodeEvent
     from agent.serve.agent_status import Status
 
@@ -30,7 +28,6 @@ class ReportingHarness(ControllerHarness):
         super().__init__()
         self.notices: list[NodeEvent] = []
         self._metrics = Metrics(Family)
-        self._ports = HealthCheckServer(lambda: True, lambda _port, _reason: None)
         self.reporter = Reporter(
             metrics=self._metrics,
             health=HealthState(
@@ -39,21 +36,12 @@ class ReportingHarness(ControllerHarness):
                 monotonic=lambda: self.now,
                 wall=lambda: 1_700_000_000 + self.now,
             ),
-            ports=self._ports,
-            flows=lambda _family, _table: None,
             create_event=self.record,
             facts=FACTS,
             node="node-a",
             watches_node=False,
         )
-        self.controller.report = self.reporter
-
-    def __enter__(self) -> Self:
-        self._ports.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._ports.stop()
+        self.controller.report = self.reporter.observe
 
     def record(self, notice: NodeEvent) -> None:
         """Keep a requested Event."""

@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(name="harness")
-def _harness() -> Iterator[ReportingHarness]:
-    with ReportingHarness() as harness:
-        harness.list_all(dual(), cluster.endpoint_slice("10.64.0.1", "10.64.0.2"))
-        yield harness
+def _harness() -> ReportingHarness:
+    harness = ReportingHarness()
+    harness.list_all(dual(), cluster.endpoint_slice("10.64.0.1", "10.64.0.2"))
+    return harness
 
 
 # Over HTTP -----------------------------------------------------------------------------------
@@ -42,7 +42,7 @@ def _harness() -> Iterator[ReportingHarness]:
 @pytest.fixture(name="server")
 def _server(harness: ReportingHarness) -> Iterator[str]:
     """An agent's server, with an invalid object in its status; gives the URL."""
-    harness.reporter(ObjectRejected(Kind.SERVICE, cluster.key("bad"), "no good"))
+    harness.reporter.observe(ObjectRejected(Kind.SERVICE, cluster.key("bad"), "no good"))
     # What the server logs is not to be mixed with what a command prints.
     with structlog.testing.capture_logs():
         server = HttpServer("status", "127.0.0.1:0", status_routes(harness.reporter.status))
@@ -152,7 +152,7 @@ def test_a_probe_without_an_agent_fails() -> None:
 
 def test_long_list_of_problems_is_truncated(harness: ReportingHarness) -> None:
     for number in range(50):
-        harness.reporter(ObjectRejected(Kind.SERVICE, cluster.key(f"s{number}"), "no good"))
+        harness.reporter.observe(ObjectRejected(Kind.SERVICE, cluster.key(f"s{number}"), "no good"))
     lines = list(as_text(harness.status))
 
     assert "  ... and 45 more" in lines

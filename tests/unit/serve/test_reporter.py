@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 import pytest
 import structlog.testing
@@ -16,17 +14,14 @@ from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual, upsert
 from tests.support.fakes.reporting_harness import ReportingHarness
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 SYNC = "kubeproxy_sync_proxy_rules"
 
 
 @pytest.fixture(name="harness")
-def _harness() -> Iterator[ReportingHarness]:
-    with ReportingHarness() as harness:
-        harness.list_all(dual(), cluster.endpoint_slice("10.64.0.1", "10.64.0.2"))
-        yield harness
+def _harness() -> ReportingHarness:
+    harness = ReportingHarness()
+    harness.list_all(dual(), cluster.endpoint_slice("10.64.0.1", "10.64.0.2"))
+    return harness
 
 
 def test_the_first_sync_is_reported_with_its_reason(harness: ReportingHarness) -> None:
@@ -164,7 +159,7 @@ def test_audit_differences_are_reported_as_the_reason_of_a_sync(harness: Reporti
 
 def test_invalid_objects_are_reported_until_they_are_valid(harness: ReportingHarness) -> None:
     """In the status for as long as the problem lasts, and in the log once."""
-    report = harness.reporter
+    report = harness.reporter.observe
     with structlog.testing.capture_logs() as logged:
         for _ in range(2):
             report(ObjectRejected(Kind.SERVICE, cluster.key("bad"), "no good"))
@@ -204,7 +199,9 @@ def test_only_present_problems_are_in_the_status(harness: ReportingHarness) -> N
 def test_the_size_of_the_status_is_bounded(harness: ReportingHarness) -> None:
     """A thousand syncs and invalid objects do not fill the memory."""
     for number in range(1000):
-        harness.reporter(ObjectRejected(Kind.SERVICE, cluster.key(f"s{number}"), "x" * 5000))
+        harness.reporter.observe(
+            ObjectRejected(Kind.SERVICE, cluster.key(f"s{number}"), "x" * 5000)
+        )
         harness.controller.handle(upsert(cluster.endpoint_slice(f"10.64.1.{number % 250}")))
         harness.wait()
 
@@ -235,7 +232,7 @@ def test_another_program_that_keeps_changing_rules_is_reported(harness: Reportin
 def test_a_blocking_firewall_rule_causes_one_event(harness: ReportingHarness) -> None:
     """Also if later checks find the rule with other ports."""
     for ports in ("80/tcp", "443/tcp"):
-        harness.reporter(FirewallsChecked(V4, {"filter FORWARD policy": ports}))
+        harness.reporter.observe(FirewallsChecked(V4, {"filter FORWARD policy": ports}))
 
     (notice,) = [each for each in harness.notices if each.reason == "FirewallBlocksServices"]
     assert "filter FORWARD policy" in notice.note

@@ -33,8 +33,7 @@ def answer(path: str, client: str, **headers: str) -> web.Response:
 
     async def respond() -> web.StreamResponse:
         request = make_mocked_request("GET", path, headers).clone(remote=client)
-        with ReportingHarness() as harness:
-            return await status_routes(harness.reporter.status)[path](request)
+        return await status_routes(ReportingHarness().reporter.status)[path](request)
 
     response = asyncio.run(respond())
     assert isinstance(response, web.Response)
@@ -96,8 +95,9 @@ def _page() -> Iterator[Page]:
     """The page with 5,000 Services, one of them with HTML in its name."""
     rows = [*map(row, range(4999)), row(5000, f"shop/{HTML}", (60, 30, 10)) | {"fair": False}]
     rows[7]["endpoints"][0]["ejected"] = rows[7]["endpoints"][1]["silent"] = True
-    with ReportingHarness() as harness, contextlib.ExitStack() as stack:
-        harness.reporter(ObjectRejected(Kind.SERVICE, cluster.key("bad"), HTML))
+    harness = ReportingHarness()
+    with contextlib.ExitStack() as stack:
+        harness.reporter.observe(ObjectRejected(Kind.SERVICE, cluster.key("bad"), HTML))
         connections = constant(json.dumps({"rows": rows}))
         routes = status_routes(harness.reporter.status) | {"/statusz/connections": connections}
         server = HttpServer("status", "127.0.0.1:0", routes)
