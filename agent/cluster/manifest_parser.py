@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import yaml
 
+from agent.cluster.deep_json import decode_json
 from agent.cluster.file_kinds import looks_like_rules
 from agent.cluster.objects import Key, Kind, Object, UnusableObjectError, decode, identify, key_of
 from agent.cluster.source import SourceError
@@ -101,11 +102,12 @@ def _documents(data: bytes) -> Iterable[object]:
     text = data.decode("utf-8-sig")
     if text.lstrip()[:1] in {"{", "["}:
         with contextlib.suppress(json.JSONDecodeError):  # YAML in braces
-            return list(_json_documents(text))
+            return decode_json(lambda whole: list(_json_documents(whole)), data)
     return (value for value in yaml.load_all(text, _Loader) if value is not None)
 
 
-def _json_documents(text: str) -> Iterator[object]:
+def _json_documents(data: bytes) -> Iterator[object]:
+    text = data.decode("utf-8-sig")
     decoder = json.JSONDecoder()
     position = 0
     while position < len(text):

@@ -14,6 +14,8 @@ from typing import Annotated, Any
 
 import msgspec
 
+from agent.cluster.deep_json import decode_json
+
 #: The label by which a slice names its Service.
 LABEL_SERVICE_NAME = "kubernetes.io/service-name"
 #: Objects with one of these labels are not for this proxy.
@@ -209,6 +211,18 @@ KIND_TYPES: dict[Kind, type[Any]] = {
 _DECODERS = {kind: msgspec.json.Decoder(cls) for kind, cls in KIND_TYPES.items()}
 
 
+class _Name(Struct, frozen=True):
+    name: str
+    namespace: str | None = None
+
+
+class _Named(Struct, frozen=True):
+    metadata: _Name
+
+
+_NAMED = msgspec.json.Decoder(_Named)
+
+
 class UnusableObjectError(ValueError):
     """An object whose fields do not have the API's types; ``key`` is None if it has no name."""
 
@@ -228,9 +242,9 @@ def decode(kind: Kind, source: bytes | msgspec.Raw | dict[str, Any]) -> Object:
         obj: Object = (
             msgspec.convert(source, KIND_TYPES[kind])
             if isinstance(source, dict)
-            else _DECODERS[kind].decode(source)
+            else decode_json(_DECODERS[kind].decode, source)
         )
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise UnusableObjectError(kind, identify(source), str(error)) from error
     if not obj.metadata.name:
         raise UnusableObjectError(kind, None, "metadata.name is empty")
@@ -252,9 +266,11 @@ def is_proxied(obj: Object) -> bool:
 def identify(source: bytes | msgspec.Raw | dict[str, Any]) -> Key | None:
     """Return namespace and name of an object that cannot be decoded, if they are readable."""
     try:
-        values = source if isinstance(source, dict) else msgspec.json.decode(source)
-        name = values["metadata"]["name"]
-        namespace = values["metadata"].get("namespace") or ""
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        named = (
+            msgspec.convert(source, _Named)
+            if isinstance(source, dict)
+            else decode_json(_NAMED.decode, source)
+        )
+    except ValueError:
         return None
-    return Key(namespace, name) if isinstance(name, str) and isinstance(namespace, str) else None
+    return Key(named.metadata.namespace or "", named.metadata.name)

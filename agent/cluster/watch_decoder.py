@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from agent.cluster.api_errors import MalformedResponseError, StatusError
+from agent.cluster.deep_json import decode_json
 from agent.cluster.objects import Kind, Object, UnusableObjectError, decode, key_of
 from agent.cluster.source import Deleted, Event, ObjectRejected, Upserted
 
@@ -175,6 +176,6 @@ def _event(kind: Kind, line: _WatchLine) -> Event:
 
 def _decode(decoder: msgspec.json.Decoder[T], raw: bytes | bytearray | msgspec.Raw) -> T:
     try:
-        return decoder.decode(raw)
-    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        return decode_json(decoder.decode, raw)
+    except ValueError as error:
         raise MalformedResponseError(f"{error}: {bytes(raw)[:120]!r}") from error

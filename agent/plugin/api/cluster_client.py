@@ -12,6 +12,7 @@ from kubernetes.client import CoreV1Api, DiscoveryV1Api
 
 from agent.cluster.api_errors import ReadTimeoutError, StatusError
 from agent.cluster.client import Client
+from agent.cluster.deep_json import decode_json
 from agent.cluster.objects import LABEL_SERVICE_NAME, Service
 from agent.cluster.source import ApiError, SourceError
 from agent.errors import InspectionError
@@ -43,8 +44,10 @@ class _List(msgspec.Struct):
     items: list[msgspec.Raw] | None
 
 
-def _items(body: bytes) -> list[msgspec.Raw]:
-    return msgspec.json.decode(body, type=_List).items or []
+def _items(body: bytes, kind: type[T]) -> list[T]:
+    items = decode_json(msgspec.json.Decoder(_List).decode, body).items or []
+    decoder = msgspec.json.Decoder(kind)
+    return [decode_json(decoder.decode, item) for item in items]
 
 
 def without_validation(method: Any) -> Callable[..., Any]:
@@ -123,10 +126,10 @@ class ClusterClient(Client):
         try:
             with self._request(call) as response:
                 body = response.read(_MAX_BYTES)
-            return [msgspec.json.decode(item, type=kind) for item in _items(body)]
+            return _items(body, kind)
         except ApiError as error:
             raise InspectionError(f"cannot list {what}: {self._explain(error)}") from error
-        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        except ValueError as error:
             problem = f"the answer of {self.url} is invalid: {error}"
             raise InspectionError(f"cannot list {what}: {problem}") from error
 

@@ -146,7 +146,7 @@ def test_aliases_are_not_expanded() -> None:
         (b"a: 1\nb: \x00\n", "control characters"),
         (b"a: 1\n? [1]\n: 2\n", "line 2: "),
         (b'{"a": 1,\n"b": 2,\n"c" 3}\n', "line 3: "),
-        (b"[" * 100_000, "nested too deeply"),
+        (b"[" * 100_000, "nesting depth"),
         (b"a: *missing\n", "line 1: "),
         (b"&l {kind: List, items: [*l]}", "nested too deeply"),
         (b'a: !!bool "1"', "1"),

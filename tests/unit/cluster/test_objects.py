@@ -163,7 +163,7 @@ def test_hints_and_node_fields_are_decoded() -> None:
         (b"[]", None, "object"),
         (b"nonsense", None, "malformed"),
         (b"", None, "truncated"),
-        (b'{"metadata":{"name":"s"},"later":' + b"[" * 100_000, None, "recursion"),
+        (b'{"metadata":{"name":"s"},"later":' + b"[" * 100_000, None, "truncated"),
         (b'{"metadata":{"name":"\xff"}}', None, "utf-8"),
     ],
 )

@@ -1,7 +1,9 @@
 from __future__ import annotations
 
+import sys
 import tracemalloc
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -166,3 +168,39 @@ def test_arbitrary_bytes_give_a_line_or_a_malformed_response_error(raw: bytes) -
     except MalformedResponseError:
         return
     assert line.unknown or line.event
+
+
+def _nested(levels: int, rest: bytes = b"") -> bytes:
+    """Return the Service ``n/deep``. Brackets and quotes in its keys are no part of the nesting."""
+    fields = b'{"f:]}\\"\\\\":' * levels + b"{}" + b"}" * levels
+    return (
+        b'{"metadata":{"managedFields":[{"fieldsV1":%b}],"name":"deep","namespace":"n",'
+        b'"resourceVersion":"42"}%b}' % (fields, rest)
+    )
+
+
+@pytest.mark.parametrize("size", [1000, 256 * 1024])
+def test_nesting_in_an_unused_field_has_no_effect_on_a_list(size: int) -> None:
+    """All three Services are read, whether or not the deep one arrives in one chunk."""
+    body = _list(_OBJECT, _nested(20_000, b',"spec":{"clusterIP":"10.96.0.66"}'), _OBJECT)
+
+    listed = read_list(Kind.SERVICE, _chunks(body, size))
+
+    assert [obj.metadata.name for obj in listed.objects] == ["s", "deep", "s"]
+    assert b'"clusterIP":"10.96.0.66"' in msgspec.json.encode(listed.objects[1])
+
+
+def test_no_depth_of_nesting_fails_a_watch_event() -> None:
+    """Near the recursion limit, the line can be decoded while its object cannot."""
+    limit = sys.getrecursionlimit()
+    for levels in (*range(limit - 100, limit), 9_993):
+        line = read_line(Kind.SERVICE, _line(b"ADDED", _nested(levels)))
+
+        assert (type(line.event), line.version) == (Upserted, "42")
+
+
+def test_an_invalid_nested_object_is_reported_by_name() -> None:
+    """The name follows the deep field."""
+    listed = read_list(Kind.SERVICE, [_list(_nested(20_000, b',"spec":7'))])
+
+    assert [rejected.key for rejected in listed.rejected] == [Key("n", "deep")]
