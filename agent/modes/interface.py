@@ -66,10 +66,12 @@ class KernelTables(NamedTuple):
     Attributes:
         names: in the family ``ip`` or ``ip6``. Base chains with the names of hooks were read.
         incomplete: those of them that have further base chains.
+        has_unreadable_rules: they have rules that the mode's program cannot print.
     """
 
     names: frozenset[str]
     incomplete: frozenset[str] = frozenset()
+    has_unreadable_rules: bool = False
 
 
 NO_TABLES = KernelTables(frozenset())
@@ -99,12 +101,8 @@ class ActualRules(Protocol):
         """The Services in the rules. Its ``proxy`` is None if no proxy uses this mode."""
 
     @property
-    def unreadable(self) -> str:
-        """A warning about rules that could not be read; empty for none."""
-
-    @property
-    def unchecked(self) -> str:
-        """A warning about rules of another backend; empty for none."""
+    def warnings(self) -> Sequence[str]:
+        """A sentence for each group of rules that packets can pass, but that these rules lack."""
 
     @property
     def unused_chains(self) -> int:

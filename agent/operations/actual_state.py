@@ -77,6 +77,11 @@ class FamilyRules(msgspec.Struct, frozen=True):
         """The Services of the proxy that serves this node."""
         return self.in_use.services
 
+    @property
+    def warnings(self) -> list[str]:
+        """The warnings of all modes about rules that were not read."""
+        return [warning for rules in self.by_mode for warning in rules.warnings]
+
     def base_chains(self) -> list[BaseChain]:
         """Return the chains of all programs at the hooks."""
         return [chain for rules in self.by_mode for chain in rules.base_chains()]

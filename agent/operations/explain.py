@@ -131,7 +131,7 @@ def _read(
         notify(f"warning: {error}")
         actual = read_actual(options, config)
         objects = None
-    warnings = [of_mode.unreadable for rules in actual for of_mode in rules.by_mode]
+    warnings = [warning for rules in actual for warning in rules.warnings]
     if objects is not None:
         warnings.append(node_warning(config, objects))
     for warning in filter(None, warnings):

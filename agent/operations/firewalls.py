@@ -91,7 +91,7 @@ def find_blocking_rules(
     """
     if rules.services.proxy is None:
         return FirewallReport()
-    incomplete = (of_mode for of_mode in rules.by_mode if of_mode.unreadable)
+    tables = (of_mode.kernel_tables for of_mode in rules.by_mode)
     node_rules = NodeRules(
         services=rules.services,
         chains=rules.base_chains(),
@@ -100,7 +100,7 @@ def find_blocking_rules(
         endpoints=[endpoint.ip for endpoint in rules.in_use.endpoints()],
         health_ports=health_ports,
         incomplete_tables={
-            table for of_mode in incomplete for table in of_mode.kernel_tables.names
+            name for known in tables if known.has_unreadable_rules for name in known.names
         },
     )
     end = time.process_time() + seconds

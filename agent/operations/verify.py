@@ -175,8 +175,7 @@ def _check(
         findings += _check_loopback(rules, node)
         if node.kernel:
             findings += _check_kernel(node.kernel, rules.in_use, config, notes)
-        for of_mode in rules.by_mode:
-            notes.not_checked += [of_mode.unchecked, of_mode.unreadable]
+        notes.not_checked += rules.warnings
     if not options.file:
         findings += _check_leftovers(options, config, actual, notes)
     return Verification(

@@ -160,12 +160,12 @@ class NftablesMode:
             except ReadError as error:
                 raise InspectionError(str(error)) from error
             list_own_table = functools.partial(program.list_table, family, self._runner)
-            warning = "; ".join(f"{family.value}: rules are not checked: {text}" for text in errors)
+            warnings = [f"{family.value}: rules are not checked: {text}" for text in errors]
             results.append(
                 NftablesRules(
                     family,
                     tables,
-                    unreadable=warning,
+                    warnings=warnings,
                     list_own_table=list_own_table,
                     kube_proxy_runs=kube_proxy_is_running(),
                 )
@@ -248,10 +248,10 @@ def _from_dump(dump: Dump, family: Family, tables: Sequence[ListedTable]) -> Nft
     skipped = ", ".join(
         table.name for table in own if table.family == ip and table.name in iptables
     )
-    warning = ""
+    warnings = []
     if skipped:
-        warning = (
+        warnings.append(
             f"{family.value}, {dump.name}: tables of iptables ({skipped}) are not checked, because"
             " nft prints them incompletely; 'iptables-save' prints them"
         )
-    return NftablesRules(family, own, file=dump.name, unreadable=warning)
+    return NftablesRules(family, own, file=dump.name, warnings=warnings)

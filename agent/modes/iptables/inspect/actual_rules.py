@@ -22,7 +22,7 @@ from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from agent.inspect.findings import Finding
     from agent.inspect.service_index import IndexedEndpoint, ServiceIndex
@@ -44,7 +44,6 @@ class LiveNode(NamedTuple):
         kernel_tables: the tables of nftables that iptables-save has printed.
         table_numbers: the kernel's number of each of these tables.
         other_backend: name and tables of the other backend, if it has chains of Kubernetes.
-        unchecked: a warning that the other backend has rules; empty if it has none.
         legacy_firewall: the tables of iptables-legacy except nat, if that is the other backend.
         dormant: the tables that another program has turned off with nft.
     """
@@ -55,7 +54,6 @@ class LiveNode(NamedTuple):
     kernel_tables: KernelTables
     table_numbers: Mapping[str, int]
     other_backend: tuple[str, Tables] | None
-    unchecked: str
     legacy_firewall: Tables | None = None
     dormant: tuple[str, ...] = ()
 
@@ -71,7 +69,7 @@ class IptablesRules:
         where: str,
         *,
         layout: Layout = "auto",
-        unreadable: str = "",
+        warnings: Sequence[str] = (),
         live: LiveNode | None = None,
     ) -> None:
         """Index the rules.
@@ -80,14 +78,13 @@ class IptablesRules:
             tables: the rules.
             where: IP family, and backend or file.
             layout: the setting ``dispatch``.
-            unreadable: a warning about rules that the tables lack.
+            warnings: sentences about rules that the tables lack.
             live: None for a file.
         """
         self.family = tables.family
         self.where = where
-        self.unreadable = unreadable
+        self.warnings = warnings
         self.backend = live.backend if live else ""
-        self.unchecked = live.unchecked if live else ""
         self.kernel_tables = live.kernel_tables if live else NO_TABLES
         self._tables = tables
         self._index = RuleIndex(tables)

@@ -38,7 +38,6 @@ class NftablesRules:
 
     mode = "nftables"
     backend = ""
-    unchecked = ""
     unused_chains = 0
     kernel_tables = NO_TABLES
 
@@ -48,7 +47,7 @@ class NftablesRules:
         tables: Sequence[ListedTable],
         *,
         file: str = "",
-        unreadable: str = "",
+        warnings: Sequence[str] = (),
         list_own_table: Callable[[], str] | None = None,
         kube_proxy_runs: bool = False,
     ) -> None:
@@ -58,13 +57,13 @@ class NftablesRules:
             family: the IP family.
             tables: those for this family that are not dormant.
             file: name of the file that they are from; empty for the kernel.
-            unreadable: a warning about rules that the tables lack.
+            warnings: sentences about rules that the tables lack.
             list_own_table: returns the output of ``nft list table`` for onenth's table; None for
                 a file.
             kube_proxy_runs: kube-proxy runs on the node, and the agent does not.
         """
         self.family = family
-        self.unreadable = unreadable
+        self.warnings = warnings
         self._table = service_table(tables, kube_proxy_runs=kube_proxy_runs)
         self._list_own_table = list_own_table
         self._chains = [chain for table in tables for chain in evaluator.base_chains(table)]
