@@ -19,7 +19,7 @@ from agent import logs
 from agent.errors import InspectionError
 from agent.kernel.subprocess_runner import python_environment
 from agent.kernel.worker import Worker
-from agent.operations.firewalls import FirewallRequest, FirewallResponse, firewall_versions
+from agent.operations.firewall_query import FirewallRequest, FirewallResponse, firewall_versions
 from agent.sync.events import FirewallsChecked, HealthPortsChanged, Synced
 from agent.trace.result import RuleLocation
 

@@ -13,8 +13,8 @@ from agent.inspect.kernel_settings import (
     check_kernel_settings,
 )
 from agent.inspect.pod_routes import check_pod_routes
-from agent.inspect.sender import OUTSIDE
 from agent.operations.kernel_queries import THIS_KERNEL
+from agent.state.addresses import OUTSIDE
 from agent.sync.events import KernelChecked
 
 if TYPE_CHECKING:

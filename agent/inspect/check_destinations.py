@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.inspect.explain_target import ServiceDestination
 from agent.inspect.findings import Finding, FindingKind
-from agent.inspect.sender import OUTSIDE, node_address, pod_sender
+from agent.inspect.sender import node_address, pod_sender
 from agent.inspect.service_index import DispatchEntry, PodDetection, ServiceIndex, Treatment
+from agent.state.addresses import OUTSIDE
 from agent.state.maglev import SLOTS
 from agent.state.model import DetectLocal
 from agent.state.topology import select

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from agent.inspect.findings import Finding, FindingKind
-from agent.inspect.sender import OUTSIDE, node_address
+from agent.inspect.sender import node_address
 from agent.inspect.service_index import Treatment, destination_text
-from agent.state.addresses import is_loopback
+from agent.state.addresses import OUTSIDE, is_loopback
 from agent.state.model import DetectLocal, Family
 from agent.trace.packet import Packet, contains, split_endpoint
 from agent.trace.result import End, Step

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.inspect.findings import Finding, FindingKind
-from agent.inspect.sender import OUTSIDE
+from agent.state.addresses import OUTSIDE
 from agent.state.model import Family
 from agent.trace.packet import Packet
 from agent.trace.result import End

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.inspect.sender import OUTSIDE, Pod, example_address
+from agent.inspect.sender import Pod, example_address
+from agent.state.addresses import OUTSIDE
 from agent.state.model import DetectLocal
 from agent.trace.packet import contains
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.state.addresses import parse_ip
+from agent.state.addresses import OUTSIDE, parse_ip
 from agent.state.model import DetectLocal, Family
 from agent.trace.packet import Packet
 
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from agent.trace.packet import Host
 
 #: Addresses for documentation (RFC 5737, RFC 3849), which no host has.
-OUTSIDE = {Family.V4: "203.0.113.7", Family.V6: "2001:db8:ffff::7"}
 NODE = {Family.V4: "192.0.2.1", Family.V6: "2001:db8::1"}
 _POD = {Family.V4: "10.255.255.254", Family.V6: "fdff:ffff::fffe"}
 #: Position in the pod range of an address that is probably not an endpoint.

@@ -79,7 +79,8 @@ _DROPS = re.compile(
     re.DOTALL,
 )
 _IPTABLES_TABLES = ("raw", "mangle", "filter", "security")
-_HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
+#: The hooks of IP packets, after which iptables names its base chains.
+HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 
 
 class _CounterMessage(nfgen_msg):
@@ -237,7 +238,7 @@ def _chains(family: int, table: str) -> Iterator[dict[int, bytes]]:
                 if wanted in part:
                     yield from (values(chain) for chain in messages(part) if wanted in chain)
             return
-        for name in (*_HOOKS, *map(str.lower, _HOOKS)):
+        for name in (*HOOKS, *map(str.lower, HOOKS)):
             body = string(_CHAIN_TABLE, table) + string(_CHAIN_NAME, name)
             try:
                 yield from map(values, channel.request(action, family, _GET_CHAIN, body))

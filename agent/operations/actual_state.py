@@ -17,7 +17,7 @@ from agent.inspect.pasted_text import without_surroundings
 from agent.kernel.kube_proxy_mode import running_kube_proxy_mode
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
-from agent.modes.interface import ActualRules, Dump
+from agent.modes.reader_interface import ActualRules, Dump
 from agent.state.model import Family, Proxy
 
 if TYPE_CHECKING:

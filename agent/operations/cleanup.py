@@ -9,7 +9,8 @@ from agent.config.click_options import default_config
 from agent.errors import ToolMissingError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
-from agent.operations.leftovers import list_failover_table, list_unused, unused_proxies
+from agent.operations.leftovers import list_failover_table, list_unused
+from agent.operations.unused_rules import unused_proxies
 from agent.state.model import Family, Proxy
 from agent.sync.takeover import LeftoverList, Removed
 

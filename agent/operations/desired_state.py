@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from agent.config.settings import Config
     from agent.inspect.service_index import ServiceIndex
-    from agent.modes.interface import ActualRules
+    from agent.modes.reader_interface import ActualRules
     from agent.operations.actual_state import FamilyRules, TableSelection
     from agent.operations.node_facts import NodeFacts
     from agent.operations.objects import Notify, Objects

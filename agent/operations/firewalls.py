@@ -15,59 +15,24 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.config.click_options import default_config
-from agent.errors import HostError, InspectionError, KernelError, ParseError, ReadError
+from agent.errors import HostError, InspectionError, KernelError, ParseError
 from agent.inspect.check_firewalls import FirewallReport, NodeRules, check_firewalls
-from agent.inspect.findings import Finding
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.modes.registry import all_modes
 from agent.operations.actual_state import TableSelection, read_actual
+from agent.operations.firewall_query import FirewallRequest, FirewallResponse
 from agent.operations.node_facts import this_node
-from agent.state.model import Family
 from agent.trace.tracer import TooLongError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
-    from agent.modes.interface import ProxyMode
+    from agent.inspect.findings import Finding
     from agent.operations.actual_state import FamilyRules
     from agent.operations.node_facts import NodeFacts
+    from agent.state.model import Family
     from agent.state.store import Store
 
 #: Seconds of CPU time in which the program traces the destinations of one family.
 _TRACE_SECONDS = 10.0
-
-
-class FirewallRequest(msgspec.Struct, frozen=True):
-    """The IP families to check, each with the Service of each health check node port."""
-
-    health_ports: dict[Family, dict[int, str]]
-
-
-class FirewallResponse(msgspec.Struct, frozen=True):
-    """The blocking rules, and the CPU time in seconds that the check took."""
-
-    findings: list[Finding]
-    cpu_seconds: float
-
-
-def firewall_versions(
-    modes: Sequence[ProxyMode], families: Sequence[Family]
-) -> tuple[int | None, ...] | None:
-    """Return a value that changes with the firewalls; None if no other program can drop packets.
-
-    It is empty if the kernel cannot be read, or changes meanwhile. A firewall is possible then.
-    """
-    try:
-        versions = tuple(mode.firewall_version(families) for mode in modes)
-    except (HostError, KernelError, ReadError):
-        return ()
-    return None if all(version is None for version in versions) else versions
-
-
-def has_firewall(family: Family) -> bool:
-    """Return whether another program on this node can drop packets of a family."""
-    modes = all_modes(default_config(), SubprocessRunner())
-    return firewall_versions(modes, [family]) is not None
 
 
 def health_ports(store: Store, family: Family) -> dict[int, str]:

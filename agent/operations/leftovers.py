@@ -9,24 +9,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.errors import LeftoverError
 from agent.failover.kernel.table import FailoverTable
 from agent.failover.rules import table_name
 from agent.kernel import ipvs
 from agent.kernel.agent_socket import kube_proxy_is_running
-from agent.kernel.kube_proxy_mode import running_kube_proxy_mode
-from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
 from agent.state.model import Family, Proxy
 from agent.sync.takeover import Leftover, LeftoverList
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Iterator
 
     from agent.config.settings import Config
     from agent.kernel.subprocess_runner import Runner
-    from agent.modes.interface import ActualRules, ProxyMode
-    from agent.operations.actual_state import TableSelection
 
 
 def list_leftovers(config: Config, family: Family, runner: Runner) -> LeftoverList:
@@ -40,41 +35,6 @@ def list_leftovers(config: Config, family: Family, runner: Runner) -> LeftoverLi
         yield from ipvs.leftovers(family, keep_connections=True)
 
     return LeftoverList(read)
-
-
-def unused_proxies(config: Config, runner: Runner, known: Sequence[ActualRules] = ()) -> set[Proxy]:
-    """Return the proxies whose rules ``cleanup --leftovers`` removes.
-
-    Rules that onenth can have written are among them only if another proxy certainly serves.
-    ``known`` are rules that were just read; they save reading large tables again.
-
-    Raises:
-        HostError: a privilege is missing.
-    """
-    kube_proxy_mode = running_kube_proxy_mode()
-    modes = {
-        proxy: mode.name
-        for mode in registry.all_modes(config, runner)
-        for proxy in _proxies(mode, known)
-    }
-    in_use = min(
-        modes, key=lambda p: registry.proxy_rank(p, modes[p], kube_proxy_mode), default=None
-    )
-    if in_use is None or (in_use is Proxy.KUBE_PROXY and kube_proxy_mode is None):
-        return {Proxy.KUBE_PROXY}
-    unused = set(Proxy) - {in_use}
-    if kube_proxy_mode is None and in_use is Proxy.ONENTH:
-        return unused - (modes.keys() & {Proxy.EITHER})  # an agent can run in either mode
-    if kube_proxy_mode is not None and kube_proxy_mode != modes[in_use]:
-        return unused - (modes.keys() - {Proxy.ONENTH})  # kube-proxy can run in either mode
-    return unused
-
-
-def _proxies(mode: ProxyMode, known: Sequence[ActualRules]) -> set[Proxy]:
-    for services in (rules.services for rules in known if rules.mode == mode.name):
-        if services.proxy is Proxy.EITHER and services.is_attached and services.entries:
-            return {Proxy.EITHER}  # the programs share these rules, so the mode has no others
-    return mode.proxies(tuple(Family))
 
 
 def list_unused(
@@ -106,21 +66,3 @@ def list_failover_table(family: Family, runner: Runner, *, only_unused: bool) ->
             yield Leftover(f"nftables table {table_name(family)}", table.delete)
 
     return LeftoverList(read)
-
-
-def find_leftovers(options: TableSelection, config: Config) -> tuple[list[tuple[Family, str]], str]:
-    """Return the names of the leftovers in the selected families; none for a file.
-
-    Returns:
-        Family and name of each leftover, and a warning if the list is incomplete.
-    """
-    if options.file:
-        return [], ""
-    names: list[tuple[Family, str]] = []
-    try:
-        for family in options.families:
-            leftovers = list_leftovers(config, family, SubprocessRunner())
-            names += ((family, name) for name in sorted(leftovers.find()))
-    except LeftoverError as error:
-        return names, str(error)
-    return names, ""

@@ -29,7 +29,7 @@ from agent.trace.packet import Host
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.modes.interface import ActualRules
+    from agent.modes.reader_interface import ActualRules
     from agent.operations.actual_state import TableSelection
     from agent.operations.objects import Objects
 

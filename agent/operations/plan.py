@@ -16,9 +16,9 @@ from agent.kernel.subprocess_runner import find
 from agent.operations.actual_state import read_actual
 from agent.operations.desired_state import desired_for, families_in_use
 from agent.operations.failover import destinations_of, read_failover_table
-from agent.operations.leftovers import find_leftovers
 from agent.operations.node_facts import this_node
 from agent.operations.objects import node_name, node_warning, read_objects
+from agent.operations.unused_rules import find_leftovers
 from agent.state.model import FailoverLevel, Family, Proxy
 from agent.text import counted
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from agent.config.settings import Config
-    from agent.modes.interface import ActualRules
+    from agent.modes.reader_interface import ActualRules
     from agent.operations.actual_state import FamilyRules, TableSelection
     from agent.operations.objects import Notify, Objects
     from agent.state.destinations import Destinations

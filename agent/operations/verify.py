@@ -16,7 +16,7 @@ from agent.inspect.findings import Finding, FindingKind
 from agent.inspect.kernel_settings import check_bridges, check_client_lists, check_kernel_settings
 from agent.inspect.pod_routes import check_pod_routes
 from agent.inspect.reachability import Reachability, reachability
-from agent.inspect.sender import OUTSIDE, find_sender
+from agent.inspect.sender import find_sender
 from agent.inspect.shown_settings import differing_settings
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.operations.actual_state import rules_in_use
@@ -27,15 +27,13 @@ from agent.operations.failover import (
     destinations_of,
     failover_table_of,
 )
-from agent.operations.firewalls import find_blocking_rules, has_firewall, health_ports
-from agent.operations.leftovers import (
-    find_leftovers,
-    list_failover_table,
-    list_unused,
-    unused_proxies,
-)
+from agent.operations.firewall_query import has_firewall
+from agent.operations.firewalls import find_blocking_rules, health_ports
+from agent.operations.leftovers import list_failover_table, list_unused
 from agent.operations.node_facts import pods_of_node, this_node
 from agent.operations.objects import node_name, node_warning
+from agent.operations.unused_rules import find_leftovers, unused_proxies
+from agent.state.addresses import OUTSIDE
 from agent.state.model import FAILOVER_TABLE, Family
 from agent.state.store import DesiredState
 from agent.trace.tracer import TooLongError, trace
@@ -46,7 +44,7 @@ if TYPE_CHECKING:
     from agent.config.settings import Config
     from agent.failover.actual_table import ActualTable
     from agent.inspect.kernel_settings import KernelQueries
-    from agent.modes.interface import ActualRules
+    from agent.modes.reader_interface import ActualRules
     from agent.operations.actual_state import FamilyRules, TableSelection
     from agent.operations.node_facts import NodeFacts
     from agent.operations.objects import Notify, Objects

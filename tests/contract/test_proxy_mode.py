@@ -32,7 +32,7 @@ from tests.support.fakes.dumps import IPS, sample_store
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from agent.modes.interface import ActualRules
+    from agent.modes.reader_interface import ActualRules
     from agent.state.store import Store
     from agent.testbed.namespaces import Namespace
 

@@ -9,7 +9,7 @@ import pytest
 
 from agent.config.click_options import SETTINGS, default_config
 from agent.errors import InspectionError
-from agent.modes.interface import Dump
+from agent.modes.reader_interface import Dump
 from agent.modes.registry import MODES
 from agent.state.model import Family, NodeConfig
 from agent.state.store import DesiredState

@@ -27,7 +27,7 @@ from tests.support.decoded import NODE, endpoint_slice, key, service
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from agent.modes.interface import ActualRules
+    from agent.modes.reader_interface import ActualRules
     from agent.sync.family_syncer import FamilySyncer, SyncResult
     from agent.testbed.namespaces import Namespace
 

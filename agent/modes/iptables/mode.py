@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from agent.inspect.connection_stats import TableCounters
     from agent.kernel.subprocess_runner import Runner
     from agent.kernel.sysctl import SysctlResult
-    from agent.modes.interface import ActualRules, Dump
     from agent.modes.iptables.inspect.actual_rules import IptablesRules
     from agent.modes.iptables.kernel.backend_choice import Tool
+    from agent.modes.reader_interface import ActualRules, Dump
     from agent.state.model import NodeConfig
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState

@@ -22,16 +22,18 @@ from agent.kernel.nftables_netlink import (
 from agent.kernel.subprocess_runner import find
 from agent.kernel.sysctl import enable_route_localnet, routes_localnet
 from agent.kernel.table_monitor import TableMonitor
-from agent.modes.interface import NO_TABLES, Capabilities
+from agent.modes.interface import Capabilities
 from agent.modes.nftables.inspect.actual_rules import NftablesRules
 from agent.modes.nftables.inspect.counters import MovedSlots, TrackedConnections, read_table
-from agent.modes.nftables.inspect.services import PROXIES, service_table
+from agent.modes.nftables.inspect.services import service_table
 from agent.modes.nftables.kernel import calico, program, reader
 from agent.modes.nftables.kernel.guard_table import write_guard_table
 from agent.modes.nftables.rules.chains import GUARD_TABLE, KUBE_PROXY_TABLE, TABLE, ip_keyword
+from agent.modes.nftables.rules.proxy_tables import PROXIES
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
 from agent.modes.nftables.syntax.listing import Listing
+from agent.modes.reader_interface import NO_TABLES
 from agent.state.model import COUNTER_INVALID, FAILOVER_TABLE, Family, Proxy
 from agent.state.node import needs_route_localnet
 from agent.sync.takeover import Leftover, LeftoverList
@@ -43,8 +45,8 @@ if TYPE_CHECKING:
     from agent.inspect.connection_stats import TableCounters
     from agent.kernel.subprocess_runner import Runner
     from agent.kernel.sysctl import SysctlResult
-    from agent.modes.interface import ActualRules, Dump
     from agent.modes.nftables.syntax.rule import ListedTable
+    from agent.modes.reader_interface import ActualRules, Dump
     from agent.state.model import NodeConfig
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.operations.firewalls import has_firewall
+from agent.operations.firewall_query import has_firewall
 from agent.state.model import Family
 from tests.support import objects
 from tests.support.commands import onenth as invoke

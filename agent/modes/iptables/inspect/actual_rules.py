@@ -9,7 +9,6 @@ import msgspec
 
 from agent.errors import InspectionError
 from agent.inspect.changes import PlannedChanges
-from agent.modes.interface import NO_TABLES
 from agent.modes.iptables.inspect import checks, evaluator
 from agent.modes.iptables.inspect.desired_from_rules import node_from
 from agent.modes.iptables.inspect.diff import diff
@@ -19,6 +18,7 @@ from agent.modes.iptables.inspect.services import index_endpoints, index_service
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS
 from agent.modes.iptables.rules.ruleset import RuleSet
+from agent.modes.reader_interface import NO_TABLES
 from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
 
 if TYPE_CHECKING:
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
     from agent.inspect.findings import Finding
     from agent.inspect.service_index import IndexedEndpoint, ServiceIndex
-    from agent.modes.interface import KernelTables
     from agent.modes.iptables.inspect.tables import Tables
     from agent.modes.iptables.rules.ruleset import Layout
+    from agent.modes.reader_interface import KernelTables
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState
     from agent.trace.path import BaseChain

@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING
 
 from agent.errors import ParseError
 from agent.inspect.findings import Finding, FindingKind
-from agent.inspect.sender import OUTSIDE, node_address
+from agent.inspect.sender import node_address
 from agent.modes.iptables.inspect.evaluator import base_chains
 from agent.modes.iptables.inspect.tables import is_goto, is_unconditional, target_name
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import JUMPS, PROXY_CHAINS, localnet_guard
 from agent.modes.iptables.syntax.rule_parser import canonical
+from agent.state.addresses import OUTSIDE
 from agent.trace.actions import NOT_TRACKED
 from agent.trace.packet import Host, Packet
 from agent.trace.result import Effect, End, Step

@@ -26,6 +26,7 @@ from agent.errors import (
     as_read_error,
 )
 from agent.kernel import nftables_netlink
+from agent.kernel.nftables_netlink import HOOKS
 from agent.kernel.subprocess_runner import shorten
 from agent.kernel.table_monitor import TableMonitor
 from agent.modes.iptables.kernel import legacy_hashes, restore_errors
@@ -34,7 +35,6 @@ from agent.modes.iptables.kernel.legacy_monitor import LegacyMonitor, read_size
 from agent.modes.iptables.kernel.save_by_chain import is_refused, read_refused_chain
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.state.model import Family
-from agent.trace.path import HOOKS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable

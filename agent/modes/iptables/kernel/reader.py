@@ -11,13 +11,13 @@ from agent.errors import HostError, InspectionError, ParseError, ReadError
 from agent.kernel import nfacct
 from agent.kernel.nftables_netlink import active_tables, base_chain_names, is_dormant
 from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int
-from agent.modes.interface import NO_TABLES, KernelTables
 from agent.modes.iptables.inspect.actual_rules import IptablesRules, LiveNode
 from agent.modes.iptables.inspect.tables import read_tables
 from agent.modes.iptables.kernel.backend_choice import Backend, choose, installed
 from agent.modes.iptables.kernel.save_by_chain import UNREADABLE
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.syntax.dump_formats import read_attached
+from agent.modes.reader_interface import NO_TABLES, KernelTables
 from agent.text import counted
 from agent.trace.path import HOOKS
 
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from agent.kernel.subprocess_runner import Runner
-    from agent.modes.interface import Dump
     from agent.modes.iptables.inspect.tables import Tables
     from agent.modes.iptables.kernel.backend_choice import Tool
     from agent.modes.iptables.rules.ruleset import Layout
+    from agent.modes.reader_interface import Dump
     from agent.state.model import Family
 
 _NAT_TABLE = re.compile(r"^\*nat$.*?^COMMIT$", re.MULTILINE | re.DOTALL)

@@ -8,7 +8,6 @@ from agent.errors import InspectionError
 from agent.inspect.changes import PlannedChanges
 from agent.inspect.check_destinations import ProxyRules, check_destinations
 from agent.inspect.service_index import IndexedEndpoint, ServiceIndex
-from agent.modes.interface import NO_TABLES
 from agent.modes.nftables.inspect import evaluator
 from agent.modes.nftables.inspect.diff import diff_table, table_finding, table_groups
 from agent.modes.nftables.inspect.services import (
@@ -20,6 +19,7 @@ from agent.modes.nftables.inspect.services import (
 from agent.modes.nftables.rules.chains import declarations
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.syntax.listing import Listing
+from agent.modes.reader_interface import NO_TABLES
 from agent.state.model import Proxy
 
 if TYPE_CHECKING:

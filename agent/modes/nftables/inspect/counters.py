@@ -16,8 +16,8 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.inspect.connection_stats import ChainCounters, TableCounters
-from agent.modes.nftables.inspect.services import KUBE_PROXY_MAPS, service_of_chain
 from agent.modes.nftables.rules import chains
+from agent.modes.nftables.rules.proxy_tables import KUBE_PROXY_MAPS, service_of_chain
 from agent.modes.nftables.syntax.keys import ServiceKey, parse_endpoint_key, parse_service_key
 from agent.state.addresses import bracketed
 from agent.state.model import Algorithm

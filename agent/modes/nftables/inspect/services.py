@@ -6,13 +6,13 @@ an element, or part of the chain's name.
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING
 
 from agent.inspect.findings import Finding, FindingKind
 from agent.inspect.service_index import DispatchEntry, PodDetection, ServiceIndex, Treatment
 from agent.modes.nftables.inspect.expression import random_size
 from agent.modes.nftables.rules import chains
+from agent.modes.nftables.rules.proxy_tables import KUBE_PROXY_MAPS, PROXIES, service_of_chain
 from agent.modes.nftables.syntax.keys import service_key
 from agent.modes.nftables.syntax.rule import (
     AnonymousSet,
@@ -30,7 +30,7 @@ from agent.modes.nftables.syntax.rule import (
     Verdict,
     VerdictMap,
 )
-from agent.state.model import Algorithm, DetectLocal, Proxy
+from agent.state.model import Algorithm, DetectLocal
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -38,10 +38,6 @@ if TYPE_CHECKING:
     from agent.modes.nftables.syntax.rule import ListedTable, SetElement
     from agent.state.model import Family
 
-#: The proxy that writes each table.
-PROXIES = {chains.TABLE: Proxy.ONENTH, chains.KUBE_PROXY_TABLE: Proxy.KUBE_PROXY}
-#: kube-proxy's maps that translate destinations (pkg/proxy/nftables/proxier.go).
-KUBE_PROXY_MAPS = ("service-ips", "service-nodeports")
 #: Maps of destinations. Those that translate come before those that reject.
 _MAPS = (
     *KUBE_PROXY_MAPS,
@@ -57,8 +53,6 @@ _NODE_PORT_HINT = (
 _LOCALHOST_HINT = (
     "in nftables mode, nodePortAddresses (--nodeport-addresses) must include localhost"
 )
-#: A chain of kube-proxy, such as ``service-ULMVA6XW-shop/web/tcp/http``.
-_CHAIN = re.compile(r"(?:service|local|external)-[A-Z0-9]{8}-(.+)/(?:tcp|udp|sctp)/(.*)")
 
 
 def service_table(
@@ -106,12 +100,6 @@ def index_services(family: Family, table: ListedTable) -> ServiceIndex:
         masquerade_bit=_masquerade_bit(table),
         is_attached=_is_attached(table),
     )
-
-
-def service_of_chain(chain: str) -> str:
-    """Return the Service port in the name of a chain of kube-proxy; empty for another chain."""
-    match = _CHAIN.fullmatch(chain)
-    return f"{match[1]}:{match[2]}".removesuffix(":") if match else ""
 
 
 def endpoint_addresses(table: ListedTable) -> set[str]:

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from agent.kernel.subprocess_runner import Runner
-    from agent.modes.interface import KernelTables
     from agent.modes.nftables.syntax.rule import ListedTable
+    from agent.modes.reader_interface import KernelTables
     from agent.state.model import Family
 
 _PROGRAM = f"import sys; sys.path = sys.argv[1:]; from {__name__} import relist; relist()"
