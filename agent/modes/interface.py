@@ -1,6 +1,7 @@
-"""The interface of a proxy mode. The daemon and the commands use nothing else of a mode.
+"""The interface of a proxy mode for the daemon, which uses nothing else of a mode.
 
-``tests/contract`` checks these promises for every mode in ``agent.modes.registry``.
+The commands also use ``agent.modes.reader_interface``. ``tests/contract`` checks the promises of
+both interfaces for every mode in ``agent.modes.registry``.
 """
 
 from __future__ import annotations
@@ -13,12 +14,10 @@ if TYPE_CHECKING:
     from agent.inspect.connection_stats import TableCounters
     from agent.kernel.subprocess_runner import Runner
     from agent.kernel.sysctl import SysctlResult
-    from agent.modes.reader_interface import ActualRules, Dump
     from agent.state.model import Family, NodeConfig, Proxy
     from agent.state.node import KernelFacts
-    from agent.state.store import DesiredState
     from agent.sync.family_syncer import FamilySyncer, Measure
-    from agent.sync.takeover import Leftover, Removed
+    from agent.sync.takeover import Leftover
 
 
 class Capabilities(NamedTuple):
@@ -38,8 +37,8 @@ class Capabilities(NamedTuple):
 class ProxyMode(Protocol):
     """One way to implement Services in the kernel. Its construction performs no I/O.
 
-    Commands and the removal of leftovers ask every mode, also one whose programs are absent. Such
-    a mode answers with an empty result, except where a method says that it raises an error.
+    The daemon calls ``probe`` first, and only for the configured mode. It asks every mode for
+    ``leftovers`` and ``firewall_version``; a mode without its programs has an empty result.
     """
 
     @property
@@ -54,24 +53,11 @@ class ProxyMode(Protocol):
     def uses_service_cidrs(self) -> bool:
         """True if the rules depend on ServiceCIDRs. Only then the agent watches them."""
 
-    def render(self, desired: DesiredState) -> str:
-        """Return the input that gives an empty kernel the desired rules, without I/O.
-
-        The first line is a comment with the IP family and the program that reads the text.
-        """
-
-    # Programs ----------------------------------------------------------------------------
-
-    def versions(self) -> Mapping[str, str | None]:
-        """Return the version of each program of this mode by its name; None if it is absent."""
-
     def require_programs(self) -> None:
         """Raise ToolMissingError, with the package to install, if the programs are absent."""
 
     def backend(self) -> str:
         """Return the backend in use, or the mode's name if it has only one. Raises HostError."""
-
-    # The agent: ``probe`` comes first ------------------------------------------------------
 
     def probe(self) -> Capabilities:
         """Detect and log what works on this node.
@@ -101,15 +87,6 @@ class ProxyMode(Protocol):
     def close(self) -> None:
         """Close what the syncers have opened. The rules stay."""
 
-    # Inspection --------------------------------------------------------------------------
-
-    def proxies(self, families: Sequence[Family]) -> set[Proxy]:
-        """Return the proxies whose rules packets pass in this mode, without parsing rules.
-
-        Raises:
-            HostError: a privilege is missing.
-        """
-
     def firewall_version(self, families: Sequence[Family]) -> int | None:
         """Return a number that changes with the rules of other programs; None if none can drop.
 
@@ -121,32 +98,6 @@ class ProxyMode(Protocol):
             HostError: a privilege is missing.
         """
 
-    def read(
-        self, families: Sequence[Family], known: Sequence[ActualRules] = (), /
-    ) -> Sequence[ActualRules]:
-        """Read the rules in the kernel, for each of the families that it supports.
-
-        Args:
-            families: the IP families.
-            known: what the modes before this one in the registry have read.
-
-        Returns:
-            Nothing if the programs are absent and so cannot have written a rule.
-
-        Raises:
-            InspectionError: the rules cannot be read or parsed.
-            HostError: a program or a privilege is missing.
-        """
-
-    def parse(self, dump: Dump) -> Sequence[ActualRules]:
-        """Return the rules in a file, for each family; nothing for the format of another mode.
-
-        The first mode of the registry is asked last. It takes any text for its own format.
-
-        Raises:
-            InspectionError: the text is invalid.
-        """
-
     def counters(self, family: Family) -> TableCounters:
         """Read how many connections each endpoint has received.
 
@@ -155,18 +106,9 @@ class ProxyMode(Protocol):
             HostError: a program or a privilege is missing.
         """
 
-    # Removal -----------------------------------------------------------------------------
-
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterable[Leftover]:
         """Return what these proxies have in the kernel in this mode, in the order of removal.
 
         Raises:
             KernelError: the kernel cannot be read.
-        """
-
-    def cleanup(self, *, backend: str | None, dry_run: bool) -> list[Removed]:
-        """Remove all rules that onenth writes in this mode, or only those in one backend.
-
-        Raises:
-            HostError: a privilege is missing.
         """

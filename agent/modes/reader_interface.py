@@ -7,14 +7,16 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from agent.errors import InspectionError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from agent.inspect.changes import PlannedChanges
     from agent.inspect.findings import Finding
     from agent.inspect.service_index import IndexedEndpoint, ServiceIndex
-    from agent.state.model import Family
+    from agent.modes.interface import ProxyMode
+    from agent.state.model import Family, Proxy
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState
+    from agent.sync.takeover import Removed
     from agent.trace.path import BaseChain
 
 
@@ -121,4 +123,65 @@ class ActualRules(Protocol):
         Raises:
             ReadError: the rules cannot be read.
             InspectionError: this mode cannot plan for a file.
+        """
+
+
+class ModeReader(Protocol):
+    """The part of a mode that only the commands need. Only ``cleanup`` changes the kernel.
+
+    Its construction performs no I/O. Commands ask every mode, also one whose programs are absent.
+    Such a mode answers with an empty result, except where a method says that it raises an error.
+    """
+
+    @property
+    def mode(self) -> ProxyMode:
+        """The mode. After ``proxies`` or ``read``, it uses the backend that has the Services."""
+
+    def versions(self) -> Mapping[str, str | None]:
+        """Return the version of each program of this mode by its name; None if it is absent."""
+
+    def render(self, desired: DesiredState) -> str:
+        """Return the input that gives an empty kernel the desired rules, without I/O.
+
+        The first line is a comment with the IP family and the program that reads the text.
+        """
+
+    def proxies(self, families: Sequence[Family]) -> set[Proxy]:
+        """Return the proxies whose rules packets pass in this mode, without parsing rules.
+
+        Raises:
+            HostError: a privilege is missing.
+        """
+
+    def read(
+        self, families: Sequence[Family], known: Sequence[ActualRules] = (), /
+    ) -> Sequence[ActualRules]:
+        """Read the rules in the kernel, for each of the families that it supports.
+
+        Args:
+            families: the IP families.
+            known: what the modes before this one in the registry have read.
+
+        Returns:
+            Nothing if the programs are absent and so cannot have written a rule.
+
+        Raises:
+            InspectionError: the rules cannot be read or parsed.
+            HostError: a program or a privilege is missing.
+        """
+
+    def parse(self, dump: Dump) -> Sequence[ActualRules]:
+        """Return the rules in a file, for each family; nothing for the format of another mode.
+
+        The first mode of the registry is asked last. It takes any text for its own format.
+
+        Raises:
+            InspectionError: the text is invalid.
+        """
+
+    def cleanup(self, *, backend: str | None, dry_run: bool) -> list[Removed]:
+        """Remove all rules that onenth writes in this mode, or only those in one backend.
+
+        Raises:
+            HostError: a privilege is missing.
         """

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from agent.config.settings import Config
     from agent.inspect.service_index import ServiceIndex
-    from agent.modes.interface import ProxyMode
+    from agent.modes.reader_interface import ModeReader
     from agent.trace.path import BaseChain
 
 _USE_MANIFESTS = (
@@ -113,23 +113,23 @@ def read_actual(options: TableSelection, config: Config) -> list[FamilyRules]:
     """
     config = config.with_backend(options.backend)
     runner = SubprocessRunner()
-    modes = registry.all_modes(config, runner)
+    readers = registry.all_readers(config, runner)
     if options.file:
         dump = _read_dump(options)
         return [
             FamilyRules((rules,), saved_failover=parse_table(dump.text, rules.family))
-            for rules in _parse(modes, dump)
+            for rules in _parse(readers, dump)
         ]
-    actual = _read_kernel(modes, options.families)
+    actual = _read_kernel(readers, options.families)
     if not any(rules.services.proxy for rules in actual):
         registry.configured_mode(config, runner).require_programs()
     return actual
 
 
-def _read_kernel(modes: Sequence[ProxyMode], families: Sequence[Family]) -> list[FamilyRules]:
+def _read_kernel(readers: Sequence[ModeReader], families: Sequence[Family]) -> list[FamilyRules]:
     known: list[ActualRules] = []
-    for mode in modes:
-        if results := mode.read(families, known):
+    for reader in readers:
+        if results := reader.read(families, known):
             known += results
             families = [rules.family for rules in results]  # the kernel lacks the others
     kube_proxy_mode = running_kube_proxy_mode()
@@ -139,9 +139,9 @@ def _read_kernel(modes: Sequence[ProxyMode], families: Sequence[Family]) -> list
     ]
 
 
-def _parse(modes: Sequence[ProxyMode], dump: Dump) -> Sequence[ActualRules]:
-    for mode in reversed(modes):
-        if results := mode.parse(dump):
+def _parse(readers: Sequence[ModeReader], dump: Dump) -> Sequence[ActualRules]:
+    for reader in reversed(readers):
+        if results := reader.parse(dump):
             return results
     raise InspectionError(f"{dump.name} has no rules in a known format")
 

@@ -37,12 +37,12 @@ def clean(backend: str | None, *, dry_run: bool, only_leftovers: bool = False) -
     """
     config = default_config()
     runner = SubprocessRunner()
-    modes = registry.all_modes(config, runner)
-    _require_any_programs(modes)
+    readers = registry.all_readers(config, runner)
+    _require_any_programs([reader.mode for reader in readers])
     results: list[Removed] = []
     if not only_leftovers:
-        for mode in modes:
-            results += mode.cleanup(backend=backend, dry_run=dry_run)
+        for reader in readers:
+            results += reader.cleanup(backend=backend, dry_run=dry_run)
     if backend is None:
         proxies = unused_proxies(config, runner) if only_leftovers else {Proxy.KUBE_PROXY}
         for family in Family:
@@ -59,16 +59,16 @@ def clean_beside_kube_proxy(*, dry_run: bool) -> list[Removed]:
         NoKubeProxyError: kube-proxy has not finished its first sync.
         HostError: a privilege is missing.
     """
-    modes = registry.all_modes(default_config(), SubprocessRunner())
-    if not any(mode.proxies(tuple(Family)) - {Proxy.ONENTH} for mode in modes):
+    readers = registry.all_readers(default_config(), SubprocessRunner())
+    if not any(reader.proxies(tuple(Family)) - {Proxy.ONENTH} for reader in readers):
         raise NoKubeProxyError(
             "kube-proxy has not written its rules yet, so Services need onenth's: start kube-proxy"
             " first, or run the command without --keep-kube-proxy"
         )
     results = []
-    for mode in modes:
+    for reader in readers:
         for family in Family:
-            own = LeftoverList(functools.partial(mode.leftovers, family, {Proxy.ONENTH}))
+            own = LeftoverList(functools.partial(reader.mode.leftovers, family, {Proxy.ONENTH}))
             results.append(own.clean(family.value, dry_run=dry_run))
     results += _clean_failover(dry_run=dry_run, only_unused=False)
     return _by_place(results)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from agent.config.settings import address_policy, algorithm_policy
 from agent.failover import elements
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.modes.registry import configured_mode
+from agent.modes.registry import configured_reader
 from agent.operations.desired_state import desired_state
 from agent.operations.failover import destinations_of
 from agent.operations.objects import read_manifests
@@ -51,12 +51,12 @@ def render_manifests(
         objects = replace(objects, node=replace(objects.node, zone=zone))
     if not facts.addresses:
         facts = replace(facts, addresses=(*config.node_ips, *objects.node.ips, "127.0.0.1"))
-    mode = configured_mode(config, SubprocessRunner())
+    reader = configured_reader(config, SubprocessRunner())
     texts = []
     for family in families:
         desired = desired_state(config=config, objects=objects, family=family, facts=facts)
         texts.append(
-            _render_failover(config, desired, facts) if failover_table else mode.render(desired)
+            _render_failover(config, desired, facts) if failover_table else reader.render(desired)
         )
     return "".join(texts), objects
 

@@ -16,8 +16,7 @@ if TYPE_CHECKING:
 
     from agent.config.settings import Config
     from agent.kernel.subprocess_runner import Runner
-    from agent.modes.interface import ProxyMode
-    from agent.modes.reader_interface import ActualRules
+    from agent.modes.reader_interface import ActualRules, ModeReader
     from agent.operations.actual_state import TableSelection
 
 
@@ -32,9 +31,9 @@ def unused_proxies(config: Config, runner: Runner, known: Sequence[ActualRules] 
     """
     kube_proxy_mode = running_kube_proxy_mode()
     modes = {
-        proxy: mode.name
-        for mode in registry.all_modes(config, runner)
-        for proxy in _proxies(mode, known)
+        proxy: reader.mode.name
+        for reader in registry.all_readers(config, runner)
+        for proxy in _proxies(reader, known)
     }
     in_use = min(
         modes, key=lambda p: registry.proxy_rank(p, modes[p], kube_proxy_mode), default=None
@@ -49,11 +48,11 @@ def unused_proxies(config: Config, runner: Runner, known: Sequence[ActualRules] 
     return unused
 
 
-def _proxies(mode: ProxyMode, known: Sequence[ActualRules]) -> set[Proxy]:
-    for services in (rules.services for rules in known if rules.mode == mode.name):
+def _proxies(reader: ModeReader, known: Sequence[ActualRules]) -> set[Proxy]:
+    for services in (rules.services for rules in known if rules.mode == reader.mode.name):
         if services.proxy is Proxy.EITHER and services.is_attached and services.entries:
             return {Proxy.EITHER}  # the programs share these rules, so the mode has no others
-    return mode.proxies(tuple(Family))
+    return reader.proxies(tuple(Family))
 
 
 def find_leftovers(options: TableSelection, config: Config) -> tuple[list[tuple[Family, str]], str]:

@@ -1,4 +1,4 @@
-"""The promises of ``ProxyMode`` and ``ActualRules``, for every mode of the registry.
+"""The promises of ``ProxyMode``, ``ModeReader`` and ``ActualRules``, for every mode.
 
 The tests run with the real programs and kernel, in a network namespace.
 """
@@ -18,7 +18,7 @@ from agent.config.settings import node_settings
 from agent.inspect.changes import ChangeType
 from agent.inspect.service_index import PodDetection, Treatment
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.modes.registry import MODES, configured_mode, detect_mode
+from agent.modes.registry import MODES, configured_reader, detect_mode
 from agent.operations.actual_state import TableSelection, read_actual
 from agent.operations.leftovers import list_leftovers
 from agent.state.model import DetectLocal, Family
@@ -52,7 +52,8 @@ class Node:
             hostname_override=self.store.node_name,
             cluster_cidr=("10.64.0.0/16",),
         )
-        self.mode = configured_mode(self.config, SubprocessRunner())
+        self.reader = configured_reader(self.config, SubprocessRunner())
+        self.mode = self.reader.mode
         self.capabilities = self.call(self.mode.probe)
         facts = KernelFacts(addresses=(f"{NODE_IP}/24",))
         facts = self.call(lambda: self.mode.kernel_facts(V4, facts))
@@ -68,7 +69,7 @@ class Node:
         return DesiredState(self.settings, store or self.store)
 
     def read(self) -> ActualRules:
-        (rules,) = self.call(lambda: self.mode.read([V4]))
+        (rules,) = self.call(lambda: self.reader.read([V4]))
         return rules
 
     def outcomes(self, address: str) -> dict[tuple[End, str], Fraction]:
@@ -96,13 +97,13 @@ def node(empty: Node) -> Node:
 
 def test_probe_reports_the_version_of_an_installed_program(empty: Node) -> None:
     assert empty.capabilities.missing == {}
-    assert empty.capabilities.version in empty.mode.versions().values()
+    assert empty.capabilities.version in empty.reader.versions().values()
 
 
 def test_a_node_without_rules_has_no_proxy(empty: Node) -> None:
     rules = empty.read()
 
-    assert empty.call(lambda: empty.mode.proxies([V4])) == set()
+    assert empty.call(lambda: empty.reader.proxies([V4])) == set()
     assert rules.services.proxy is None
     assert rules.verify(None) == []
 
@@ -116,7 +117,7 @@ def test_the_plan_for_an_empty_node_creates_every_service(empty: Node) -> None:
 
 def test_rendered_rules_need_no_change(empty: Node) -> None:
     """The first line of the text names the program that loads it."""
-    text = empty.mode.render(empty.desired())
+    text = empty.reader.render(empty.desired())
     program = text.splitlines()[0].removeprefix("# IPv4: for ").split()
     empty.namespace.run([*program, "/dev/stdin"], stdin=text)
 
@@ -153,7 +154,7 @@ def test_an_audit_of_unchanged_rules_finds_no_drift(node: Node) -> None:
 
 
 def test_an_audit_finds_removed_rules_and_a_full_sync_restores_them(node: Node) -> None:
-    node.call(lambda: node.mode.cleanup(backend=None, dry_run=False))
+    node.call(lambda: node.reader.cleanup(backend=None, dry_run=False))
 
     assert node.call(node.syncer.audit) != []
     node.call(lambda: node.syncer.sync(node.store, full=True))
@@ -256,8 +257,8 @@ def test_packet_counters_start_at_zero(node: Node) -> None:
 
 
 def test_a_dry_run_of_cleanup_reports_what_cleanup_removes(node: Node) -> None:
-    planned = node.call(lambda: node.mode.cleanup(backend=None, dry_run=True))
-    removed = node.call(lambda: node.mode.cleanup(backend=None, dry_run=False))
+    planned = node.call(lambda: node.reader.cleanup(backend=None, dry_run=True))
+    removed = node.call(lambda: node.reader.cleanup(backend=None, dry_run=False))
 
     assert any(result.items for result in removed)
     assert planned == removed

@@ -10,7 +10,7 @@ import pytest
 from agent.config.click_options import SETTINGS, default_config
 from agent.errors import InspectionError
 from agent.modes.reader_interface import Dump
-from agent.modes.registry import MODES
+from agent.modes.registry import MODES, all_readers, configured_reader
 from agent.state.model import Family, NodeConfig
 from agent.state.store import DesiredState
 from tests.support.fakes.dumps import sample_store
@@ -19,7 +19,7 @@ from tests.support.paths import ROOT
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.modes.interface import ProxyMode
+    from agent.modes.reader_interface import ModeReader
 
 
 class NoPrograms:
@@ -29,17 +29,23 @@ class NoPrograms:
         pytest.fail(f"ran {argv} with {stdin!r} for at most {timeout} s")
 
 
-def create(name: str) -> ProxyMode:
-    return MODES[name](default_config().with_mode(name), NoPrograms())
+def create(name: str) -> ModeReader:
+    return configured_reader(default_config().with_mode(name), NoPrograms())
 
 
 def test_the_setting_offers_the_modes_of_the_registry() -> None:
     assert list(getattr(SETTINGS["mode"].type, "choices", ())) == list(MODES)
 
 
+def test_every_mode_has_a_reader_in_the_same_order() -> None:
+    readers = all_readers(default_config(), NoPrograms())
+
+    assert [type(reader.mode) for reader in readers] == list(MODES.values())
+
+
 @pytest.mark.parametrize("name", MODES)
 def test_a_mode_has_the_name_of_its_directory(name: str) -> None:
-    mode = create(name)
+    mode = create(name).mode
 
     assert mode.name == name
     assert type(mode).__module__ == f"agent.modes.{name}.mode"

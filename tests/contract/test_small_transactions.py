@@ -16,7 +16,7 @@ from agent.cluster.objects import ANNOTATION_ALGORITHM
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
 from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
-from agent.modes.registry import MODES, configured_mode
+from agent.modes.registry import MODES, configured_reader
 from agent.state.model import Algorithm, Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from agent.state.store import DesiredState, Store
@@ -65,7 +65,8 @@ class SmallBufferNode:
     def __init__(self, name: str) -> None:
         config = dataclasses.replace(default_config().with_mode(name), hostname_override=NODE)
         self.runner = SmallBufferRunner()
-        self.mode = configured_mode(config, self.runner)
+        self.reader = configured_reader(config, self.runner)
+        self.mode = self.reader.mode
         self.mode.probe()
         facts = self.mode.kernel_facts(V4, KernelFacts(addresses=(f"{NODE_IP}/24",)))
         self.settings = node_config(V4, node_settings(config), NodeInfo(ips=(NODE_IP,)), facts)
@@ -94,7 +95,7 @@ class SmallBufferNode:
         return self.syncer.sync(self.store)
 
     def read(self) -> ActualRules:
-        return self.mode.read([V4])[0]
+        return self.reader.read([V4])[0]
 
     def has_desired_rules(self) -> bool:
         return not self.read().plan(DesiredState(self.settings, self.store)).groups
@@ -158,10 +159,10 @@ def test_a_restart_interrupts_no_service(node: SmallBufferNode, namespace: Names
 def test_cleanup_removes_all_rules(node: SmallBufferNode, namespace: Namespace) -> None:
     """Its transactions are within the limit, too."""
     namespace.call(node.sync)
-    removed = namespace.call(node.mode.cleanup, backend=None, dry_run=False)
+    removed = namespace.call(node.reader.cleanup, backend=None, dry_run=False)
 
     assert [problem for result in removed for problem in result.problems] == []
-    assert namespace.call(node.mode.proxies, [V4]) == set()
+    assert namespace.call(node.reader.proxies, [V4]) == set()
 
 
 @pytest.mark.parametrize("affinity", ["None", "ClientIP"])

@@ -17,7 +17,7 @@ from agent.failover import elements
 from agent.failover import rules as failover_rules
 from agent.kernel.facts import FactsReader
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
-from agent.modes.registry import configured_mode
+from agent.modes.registry import configured_reader
 from agent.state.destinations import Destinations
 from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 from agent.state.node import (
@@ -106,15 +106,15 @@ class Oracle:
         store, info = _read_cluster(settings, api)
         clean(self._scratch)
         by_family = {}
-        mode = configured_mode(settings.config(), NamespaceRunner(self._scratch))
+        reader = configured_reader(settings.config(), NamespaceRunner(self._scratch))
         with logs.silenced():
-            self._scratch.call(mode.probe)  # creates the nfacct counters that rules can name
+            self._scratch.call(reader.mode.probe)  # creates the nfacct counters that rules can name
         for family in settings.families:
             facts = self._node.call(_read_facts)
             if counters:
-                facts = self._scratch.call(mode.kernel_facts, family, facts)
+                facts = self._scratch.call(reader.mode.kernel_facts, family, facts)
             node = node_config(family, settings.node, info, facts)
-            self._restore(settings.backend, family, mode.render(DesiredState(node, store)))
+            self._restore(settings.backend, family, reader.render(DesiredState(node, store)))
             by_family[family] = own_rules(tables(self._scratch, settings.backend, family.value))
         return by_family
 

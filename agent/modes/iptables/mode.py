@@ -12,12 +12,12 @@ import msgspec
 
 from agent import logs
 from agent.config.settings import node_settings
-from agent.errors import InspectionError, NetlinkError, ParseError, PrivilegeError, ReadError
+from agent.errors import NetlinkError, ParseError, PrivilegeError, ReadError
 from agent.kernel import ipvs, nfacct
 from agent.kernel.sysctl import enable_route_localnet
 from agent.modes.interface import Capabilities
 from agent.modes.iptables.inspect.counters import read_counters
-from agent.modes.iptables.kernel import leftovers, reader
+from agent.modes.iptables.kernel import leftovers
 from agent.modes.iptables.kernel.backend_choice import (
     Backend,
     available_tools,
@@ -27,9 +27,7 @@ from agent.modes.iptables.kernel.backend_choice import (
 )
 from agent.modes.iptables.kernel.iptables import Iptables, probe, table_monitor
 from agent.modes.iptables.kernel.localnet import write_guard
-from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.ruleset import RuleSet
-from agent.modes.iptables.sync import planner
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST, Family, Proxy
 from agent.state.node import needs_route_localnet
@@ -42,14 +40,10 @@ if TYPE_CHECKING:
     from agent.inspect.connection_stats import TableCounters
     from agent.kernel.subprocess_runner import Runner
     from agent.kernel.sysctl import SysctlResult
-    from agent.modes.iptables.inspect.actual_rules import IptablesRules
     from agent.modes.iptables.kernel.backend_choice import Tool
-    from agent.modes.reader_interface import ActualRules, Dump
     from agent.state.model import NodeConfig
     from agent.state.node import KernelFacts
-    from agent.state.store import DesiredState
     from agent.sync.family_syncer import Measure
-    from agent.sync.takeover import Removed
 
 #: Number of chains in one transaction. The time of iptables-nft-restore grows with the cube of it,
 #: and the kernel checks all other chains at each commit. On legacy each commit copies the table.
@@ -77,21 +71,6 @@ class IptablesMode:
         #: The nfacct counters that the rules of each family can name.
         self._counters: frozenset[tuple[Family, str]] = frozenset()
 
-    def render(self, desired: DesiredState) -> str:
-        """Return the input for ``iptables-restore --noflush``, or for ``ip6tables-restore``."""
-        family = desired.node.family
-        rules = RuleSet(desired.node, self._config.dispatch)
-        rules.update(desired.store.snapshot(0).records, desired.store)
-        program = "iptables-restore" if family is Family.V4 else "ip6tables-restore"
-        return f"# {family.value}: for {program} --noflush\n{planner.render(rules)}"
-
-    # Programs ----------------------------------------------------------------------------
-
-    def versions(self) -> dict[str, str | None]:
-        """Return the versions of iptables-legacy and iptables-nft."""
-        versions = {tool.backend: tool.version for tool in self._tools}
-        return {f"iptables-{backend.value}": versions.get(backend) for backend in Backend}
-
     def require_programs(self) -> None:
         """Raise ToolMissingError if neither backend is installed."""
         installed(self._runner)
@@ -101,16 +80,19 @@ class IptablesMode:
         return self._tool().backend.value
 
     @functools.cached_property
-    def _tools(self) -> list[Tool]:
+    def tools(self) -> list[Tool]:
+        """The programs of the installed backends."""
         return available_tools(self._runner)
+
+    def use_tool(self, tool: Tool) -> None:
+        """Use this backend from now on, because it has the rules of the Services."""
+        self._known_tool = tool
 
     def _tool(self) -> Tool:
         """Return the program of the backend that was probed or inspected, or else the kubelet's."""
         if self._known_tool is None:
             self._known_tool = choose(self._config.iptables.backend, self._runner).tool
         return self._known_tool
-
-    # The agent ---------------------------------------------------------------------------
 
     def probe(self) -> Capabilities:
         """Select the backend, create the nfacct counters, and detect what works.
@@ -191,54 +173,17 @@ class IptablesMode:
         """Stop following the changes of other programs."""
         self._monitor.close()
 
-    # Inspection --------------------------------------------------------------------------
-
-    def proxies(self, families: Sequence[Family]) -> set[Proxy]:
-        """Return ``Proxy.EITHER`` if packets reach KUBE-SERVICES, and it has a rule.
-
-        A first sync writes that chain last.
-        """
-        if not self._tools:
-            return set()
-        try:
-            saved = self._save(families)
-        except InspectionError:
-            return set()  # reading the rules reports it
-        texts = (
-            text for (backend, _), text in saved.texts.items() if backend is saved.tool.backend
-        )
-        rule = f"\n-A {chain_names.SERVICES} "
-        serves = any(rule in text and reader.SERVICES_JUMP.search(text) for text in texts)
-        return {Proxy.EITHER} if serves else set()
-
     def firewall_version(self, families: Sequence[Family]) -> int | None:
         """Return a hash of the rules of iptables-legacy. Those of iptables-nft are in nftables."""
         rules: list[str] = []
         for family in families:
             tables = sorted(leftovers.legacy_tables(family) - {"nat"})
             tools = (
-                [tool for tool in self._tools if tool.backend is Backend.LEGACY] if tables else []
+                [tool for tool in self.tools if tool.backend is Backend.LEGACY] if tables else []
             )
             for tool, table in itertools.product(tools, tables):
                 rules += _FOREIGN_LINE.findall(tool.save(family, self._runner, table=table))
         return hash(tuple(rules)) if any(map(_DROPS.search, rules)) else None
-
-    def read(
-        self, families: Sequence[Family], _known: Sequence[ActualRules] = ()
-    ) -> list[IptablesRules]:
-        """Read the configured backend; for ``auto``, the one that has the rules of Services."""
-        if not self._tools:
-            return []
-        saved = self._save(families)
-        return [
-            reader.from_kernel(saved, family, self._config.dispatch)
-            for family in families
-            if (saved.tool.backend, family) in saved.texts
-        ]
-
-    def parse(self, dump: Dump) -> list[IptablesRules]:
-        """Parse the text as output of iptables, which has no mark of its own."""
-        return [reader.from_dump(dump, self._config.dispatch)]
 
     def counters(self, family: Family) -> TableCounters:
         """Read the counters of the rules with ``iptables-save -c``."""
@@ -249,34 +194,18 @@ class IptablesMode:
         except ParseError as error:
             raise ReadError(str(error)) from error
 
-    def _save(self, families: Sequence[Family]) -> reader.SavedBackends:
-        saved = reader.save_backends(self._config.iptables.backend, families, self._runner)
-        self._known_tool = saved.tool
-        return saved
-
-    # Removal -----------------------------------------------------------------------------
-
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
         """Yield the rules in each backend, and the chains of kube-proxy's ipvs mode."""
         has_ipvs = Proxy.KUBE_PROXY in proxies and bool(ipvs.ip_sets(family))
         if not has_ipvs and Proxy.EITHER not in proxies:
             return
-        for tool in self._tools:
+        for tool in self.tools:
             iptables = Iptables(tool, family, runner=self._runner)
             if Proxy.EITHER in proxies and leftovers.has_rules(tool, family, self._runner):
                 remove = functools.partial(leftovers.remove_replaced_rules, iptables)
                 yield Leftover(f"iptables rules ({tool.backend.value})", remove)
             elif has_ipvs:  # the kernel keeps an IP set while a rule matches it
                 yield Leftover("", functools.partial(leftovers.remove_ipvs_chains, iptables))
-
-    def cleanup(self, *, backend: str | None, dry_run: bool) -> list[Removed]:
-        """Remove the chains and jumps from one backend, or from both."""
-        tools = [tool for tool in self._tools if backend in {None, tool.backend.value}]
-        return [
-            leftovers.clean_tables(tool, family, self._runner, dry_run=dry_run)
-            for tool in tools
-            for family in Family
-        ]
 
 
 def _create_counters() -> list[str]:

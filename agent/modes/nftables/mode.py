@@ -9,34 +9,23 @@ from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.config.settings import node_settings
-from agent.errors import InspectionError, LeftoverError, ParseError, ReadError, ToolMissingError
-from agent.kernel.agent_socket import kube_proxy_is_running
+from agent.errors import LeftoverError, ToolMissingError
 from agent.kernel.conntrack import all_translated
-from agent.kernel.nftables_netlink import (
-    active_tables,
-    can_drop,
-    generation,
-    has_table,
-    read_counter,
-)
-from agent.kernel.subprocess_runner import find
+from agent.kernel.nftables_netlink import can_drop, generation, has_table, read_counter
 from agent.kernel.sysctl import enable_route_localnet, routes_localnet
 from agent.kernel.table_monitor import TableMonitor
 from agent.modes.interface import Capabilities
-from agent.modes.nftables.inspect.actual_rules import NftablesRules
 from agent.modes.nftables.inspect.counters import MovedSlots, TrackedConnections, read_table
-from agent.modes.nftables.inspect.services import service_table
-from agent.modes.nftables.kernel import calico, program, reader
+from agent.modes.nftables.kernel import calico, program
 from agent.modes.nftables.kernel.guard_table import write_guard_table
 from agent.modes.nftables.rules.chains import GUARD_TABLE, KUBE_PROXY_TABLE, TABLE, ip_keyword
 from agent.modes.nftables.rules.proxy_tables import PROXIES
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
 from agent.modes.nftables.syntax.listing import Listing
-from agent.modes.reader_interface import NO_TABLES
 from agent.state.model import COUNTER_INVALID, FAILOVER_TABLE, Family, Proxy
 from agent.state.node import needs_route_localnet
-from agent.sync.takeover import Leftover, LeftoverList
+from agent.sync.takeover import Leftover
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
@@ -45,13 +34,9 @@ if TYPE_CHECKING:
     from agent.inspect.connection_stats import TableCounters
     from agent.kernel.subprocess_runner import Runner
     from agent.kernel.sysctl import SysctlResult
-    from agent.modes.nftables.syntax.rule import ListedTable
-    from agent.modes.reader_interface import ActualRules, Dump
     from agent.state.model import NodeConfig
     from agent.state.node import KernelFacts
-    from agent.state.store import DesiredState
     from agent.sync.family_syncer import Measure
-    from agent.sync.takeover import Removed
 
 
 class NftablesMode:
@@ -71,18 +56,6 @@ class NftablesMode:
         self._tracked: dict[Family, TrackedConnections] = defaultdict(TrackedConnections)
         self._moved: dict[Family, MovedSlots] = defaultdict(MovedSlots)
 
-    def render(self, desired: DesiredState) -> str:
-        """Return the input for ``nft --file``."""
-        table = DesiredTable(desired.node)
-        table.update(desired.store)
-        return f"# {desired.node.family.value}: for nft --file\n{table.everything()}"
-
-    # Programs ----------------------------------------------------------------------------
-
-    def versions(self) -> dict[str, str | None]:
-        """Return the version of nft."""
-        return {"nft": program.nft_version(self._runner) if find("nft") else None}
-
     def require_programs(self) -> None:
         """Raise ToolMissingError if nft is not installed."""
         program.find_program()
@@ -90,8 +63,6 @@ class NftablesMode:
     def backend(self) -> str:
         """Return the mode's name, because it has only one backend."""
         return self.name
-
-    # The agent ---------------------------------------------------------------------------
 
     def probe(self) -> Capabilities:
         """Let the kernel check a small table of each family. Raises HostError if none works."""
@@ -131,63 +102,11 @@ class NftablesMode:
         if self._monitor:
             self._monitor.close()
 
-    # Inspection --------------------------------------------------------------------------
-
-    def proxies(self, families: Sequence[Family]) -> set[Proxy]:
-        """Return the proxies whose table exists. A dormant table of onenth does not count."""
-        proxies = set()
-        if any((False, TABLE) in active_tables(family) for family in families):
-            proxies.add(Proxy.ONENTH)
-        if any(map(calico.has_kube_proxy_table, families)):
-            proxies.add(Proxy.KUBE_PROXY)
-        return proxies
-
     def firewall_version(self, families: Sequence[Family]) -> int | None:
         """Return the generation of the ruleset, which includes the tables of iptables-nft."""
         version = generation() or 0
         own = {*PROXIES, GUARD_TABLE, FAILOVER_TABLE}
         return version if any(can_drop(family, ignored=own) for family in families) else None
-
-    def read(
-        self, families: Sequence[Family], known: Sequence[ActualRules] = ()
-    ) -> list[NftablesRules]:
-        """Read all tables with nft, except those that iptables-save has printed."""
-        results = []
-        for family in families:
-            of_family = (rules.kernel_tables for rules in known if rules.family is family)
-            try:
-                tables, errors = reader.read_tables(
-                    family, next(of_family, NO_TABLES), self._runner
-                )
-            except ReadError as error:
-                raise InspectionError(str(error)) from error
-            list_own_table = functools.partial(program.list_table, family, self._runner)
-            warnings = [f"{family.value}: rules are not checked: {text}" for text in errors]
-            results.append(
-                NftablesRules(
-                    family,
-                    tables,
-                    warnings=warnings,
-                    list_own_table=list_own_table,
-                    kube_proxy_runs=kube_proxy_is_running(),
-                )
-            )
-        return results
-
-    def parse(self, dump: Dump) -> list[NftablesRules]:
-        """Parse the output of ``nft list ruleset``, with or without ``-j``."""
-        if not reader.is_ruleset(dump.text):
-            return []
-        try:
-            tables = reader.parse_ruleset(dump.text, self._runner)
-        except (ParseError, ReadError) as error:
-            raise dump.error(str(error), command="nft -j list ruleset") from error
-        families = [dump.family] if dump.family else Family
-        results = [_from_dump(dump, family, tables) for family in families]
-        if "KUBE-SERVICES" in dump.text and service_table(tables) is None:
-            reason = "the Services are in tables of iptables, which nft prints incompletely"
-            raise dump.error(reason, command="iptables-save")
-        return results
 
     def counters(self, family: Family) -> TableCounters:
         """Read the counters of onenth's table, or count conntrack entries for kube-proxy's."""
@@ -197,8 +116,6 @@ class NftablesMode:
         entries = all_translated(family) if text else ()
         return self._tracked[family].read(Listing(text), entries)
 
-    # Removal -----------------------------------------------------------------------------
-
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
         """Yield the tables of these proxies. The marker for Calico is onenth's."""
         owners = dict(PROXIES)
@@ -206,10 +123,10 @@ class NftablesMode:
             owners[KUBE_PROXY_TABLE] = Proxy.ONENTH
         for name, proxy in owners.items():
             if proxy in proxies and has_table(family, name):
-                remove = functools.partial(self._delete_table, family, name)
+                remove = functools.partial(self.delete_table, family, name)
                 yield Leftover(f"nftables table {ip_keyword(family)} {name}", remove)
 
-    def _delete_table(self, family: Family, name: str) -> None:
+    def delete_table(self, family: Family, name: str) -> None:
         """Delete a table. If it protects 127.0.0.1, another table takes over first."""
         if name == KUBE_PROXY_TABLE and calico.needs_marker(family):
             calico.warn_of_deletion(family)
@@ -219,41 +136,3 @@ class NftablesMode:
             except ToolMissingError as error:
                 raise LeftoverError(f"cannot delete the table ip {TABLE}: {error}") from error
         program.delete_table(family, name, self._runner)
-
-    def cleanup(self, *, backend: str | None, dry_run: bool) -> list[Removed]:
-        """Delete onenth's tables, unless only a backend of iptables is meant."""
-        if backend is not None:
-            return []
-        results = []
-        for family in Family:
-            tables = LeftoverList(functools.partial(self._removable_tables, family))
-            removed = tables.clean(family.value, dry_run=dry_run)
-            writes_guard = dry_run and family is Family.V4 and has_table(family, TABLE)
-            has_guard = writes_guard or has_table(family, GUARD_TABLE)
-            if not removed.problems and has_guard and routes_localnet():
-                removed = removed._replace(kept_guard=f"nftables table ip {GUARD_TABLE}")
-            results.append(removed)
-        return results
-
-    def _removable_tables(self, family: Family) -> Iterator[Leftover]:
-        yield from self.leftovers(family, {Proxy.ONENTH})
-        if has_table(family, GUARD_TABLE) and not routes_localnet():
-            remove = functools.partial(self._delete_table, family, GUARD_TABLE)
-            yield Leftover(f"nftables table ip {GUARD_TABLE}", remove)
-
-
-def _from_dump(dump: Dump, family: Family, tables: Sequence[ListedTable]) -> NftablesRules:
-    """Return the rules for one family of all tables in a file."""
-    ip = ip_keyword(family)
-    own = [table for table in tables if table.family in {ip, "inet"}]
-    iptables = reader.iptables_tables(dump.text)
-    skipped = ", ".join(
-        table.name for table in own if table.family == ip and table.name in iptables
-    )
-    warnings = []
-    if skipped:
-        warnings.append(
-            f"{family.value}, {dump.name}: tables of iptables ({skipped}) are not checked, because"
-            " nft prints them incompletely; 'iptables-save' prints them"
-        )
-    return NftablesRules(family, own, file=dump.name, warnings=warnings)
