@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from pyroute2 import netns
 
 from agent.cli.main import COMMANDS, main
+from agent.modes.registry import MODES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -28,7 +29,12 @@ if TYPE_CHECKING:
 
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
-    [__name__, "agent.cluster.client", *(f"agent.cli.{command}" for command in COMMANDS)]
+    [
+        __name__,
+        "agent.cluster.client",
+        *(f"agent.cli.{command}" for command in COMMANDS),
+        *(f"agent.modes.{mode}.mode_reader" for mode in MODES),
+    ]
 )
 
 
