@@ -1,12 +1,11 @@
 """HTTP servers that stay available and cheap, however many connections there are.
 
 Anyone who reaches the node can connect, and the responses decide whether the node receives traffic
-or is restarted. So each server has one thread, and a ``ConnectionPool`` that limits its connections
-and decides which client is next.
+or is restarted. So each server has one thread, and a ``ConnectionPool`` with limits.
 
-The thread that writes rules needs the same interpreter lock. So a server works in rounds: it polls
-its connections, responds to some requests, and pauses in proportion to the CPU time of the round.
-The pause has a short upper limit, because a probe must not wait for the work of other clients.
+The thread that writes rules needs the same interpreter lock. So a server accepts connections in
+rounds, with a pause in proportion to its CPU time. The pause has a short upper limit, because a
+probe must not wait for the work of other clients.
 """
 
 from __future__ import annotations
@@ -15,8 +14,6 @@ import asyncio
 import concurrent.futures
 import contextlib
 import errno
-import functools
-import itertools
 import socket
 import threading
 import time
@@ -41,13 +38,9 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.serve.connection_pool import HttpConnection
 
-#: Requests of one round that are taken in turn. With a full pool, each is in one of eight rounds.
-ROUND_REQUESTS = 32
-#: Requests of the quietest clients, with which each round begins.
-_QUIET_REQUESTS = 4
 #: Pause after a round as a multiple of its CPU time.
 _PAUSE = 9
-_LONGEST_PAUSE = 0.1  # seconds
+_LONGEST_PAUSE = 0.25  # seconds
 _STOP_SECONDS = 5.0
 _NO_DESCRIPTOR = (
     "the limit of open files allows no more ports for this namespace; raise the agent's hard limit"
@@ -63,6 +56,7 @@ class Limits(msgspec.Struct, frozen=True):
     """Limits of one server."""
 
     connections: int = 256  # open at the same time
+    per_address: int = 64  # of these, from one address to one port
     seconds: float = 5.0  # for each connection
     retry_seconds: float = 5.0  # between two attempts to bind an address
     listeners: int | None = None  # listening sockets; None for any number
@@ -95,7 +89,7 @@ class HttpThread:
         self.failed: dict[Listener, str] = {}  # reasons of ports that cannot be bound at present
         self.bind_failures = 0  # number of attempts
         self._limits = limits or Limits()
-        self._responder = Responder(name)
+        self._responder = Responder(name, self._limits.seconds)
         self._handlers: dict[socket.socket, Handler] = {}
         self._retry: asyncio.TimerHandle | None = None
         self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
@@ -103,7 +97,9 @@ class HttpThread:
 
     def start(self) -> None:
         """Start the thread."""
-        self._pool = ConnectionPool(self._limits.connections, self._limits.seconds)
+        self._pool = ConnectionPool(
+            self._limits.connections, self._limits.per_address, self._respond
+        )
         self._loop = self._runner.get_loop()
         self._loop.set_default_executor(
             concurrent.futures.ThreadPoolExecutor(1, f"{self._thread.name}-worker")
@@ -196,43 +192,19 @@ class HttpThread:
         await self._responder.start()
         cpu_time = time.thread_time()
         while True:
-            await self._wait_for_work()
-            await self._run_round()
+            await self._pool.wait_for_client()
+            try:
+                await self._pool.accept()
+            except OSError as error:  # such as too many open files
+                self.log.error("cannot accept connection", error=error.strerror)  # noqa: TRY400
+                await asyncio.sleep(1.0)
             before = cpu_time
             cpu_time = time.thread_time()
             await asyncio.sleep(min(_PAUSE * (cpu_time - before), _LONGEST_PAUSE))
 
-    async def _wait_for_work(self) -> None:
-        has_input = asyncio.Event()
-        self._loop.add_reader(self._pool, has_input.set)
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._pool.idle_seconds()):
-                    await has_input.wait()
-        finally:
-            self._loop.remove_reader(self._pool)
-
-    async def _run_round(self) -> None:
-        try:
-            self._pool.poll()
-        except OSError as error:  # such as too many open files
-            self.log.error("cannot accept connection", error=error.strerror)  # noqa: TRY400
-            await asyncio.sleep(1.0)
-        quietest = itertools.islice(iter(self._pool.take_quietest, None), _QUIET_REQUESTS)
-        in_turn = itertools.islice(iter(self._pool.take, None), ROUND_REQUESTS)
-        for connection in itertools.chain(quietest, in_turn):
-            handler = self._handlers[connection.client.port]
-            task = self._loop.create_task(self._responder.respond(connection, handler))
-            task.add_done_callback(functools.partial(self._finish, connection))
-            connection.abort = task.cancel
-
-    def _finish(self, connection: HttpConnection, task: asyncio.Task[None]) -> None:
-        self._pool.remove(connection)
-        connection.sock.close()  # still open if the task was cancelled before it began
-        if task.cancelled():
-            return
-        if error := task.exception():
-            self.log.error("request failed", exc_info=error)
+    def _respond(self, connection: HttpConnection) -> asyncio.Task[None]:
+        handler = self._handlers[connection.port]
+        return self._loop.create_task(self._responder.respond(connection.sock, handler))
 
 
 class HttpServer(HttpThread):

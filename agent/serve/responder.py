@@ -1,8 +1,9 @@
-"""Lets aiohttp respond to the one request of a connection. Requests are GET or HEAD."""
+"""Lets aiohttp read and answer the one request of a connection. Requests are GET or HEAD."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
@@ -11,18 +12,20 @@ from aiohttp import hdrs, web
 from aiohttp.http import HttpProcessingError
 
 from agent import logs
-from agent.serve.connection_pool import MAX_HEAD_BYTES
 from agent.serve.responses import text
 
 if TYPE_CHECKING:
-    from aiohttp.typedefs import Handler
+    import socket
 
-    from agent.serve.connection_pool import HttpConnection
+    from aiohttp.typedefs import Handler
 
 #: The handler of a connection's port. aiohttp's tasks inherit it from ``Responder.respond``.
 _HANDLER: ContextVar[Handler] = ContextVar("handler")
-#: aiohttp's router takes time for each slash of a path: 18 ms for 8,000.
-_MAX_TARGET_BYTES = 1024
+#: aiohttp decodes a host in the URL in quadratic time: 20 ms for 1 KB of punycode.
+_MAX_TARGET_BYTES = 256
+#: A connection is read so often, and so many bytes each time. A probe needs one read.
+_MOST_READS = 32
+_READ_BYTES = 512
 #: Errors of malformed requests. aiohttp fails to quote an Expect header that is not UTF-8.
 _CLIENT_ERRORS = (HttpProcessingError, UnicodeError)
 
@@ -33,9 +36,10 @@ def _is_server_error(record: logging.LogRecord) -> bool:
 
 
 class Responder:
-    """An aiohttp server without sockets of its own. All methods run in one event loop."""
+    """An aiohttp server without sockets of its own. Each connection gets ``seconds``."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, seconds: float) -> None:
+        self._seconds = seconds
         self._logger = logs.get(component=name)
         aiohttp_log = logging.getLogger(__name__)
         aiohttp_log.addFilter(_is_server_error)
@@ -49,29 +53,28 @@ class Responder:
             handler_cancellation=True,
             keepalive_timeout=0,
             max_line_size=_MAX_TARGET_BYTES,
-            max_field_size=MAX_HEAD_BYTES,
+            max_field_size=_MOST_READS * _READ_BYTES,
             auto_decompress=False,
-            lingering_time=0,  # a body is never read
+            lingering_time=0,  # do not wait for the end of a body
         )
 
     async def start(self) -> None:
         """Prepare the server."""
         await self._runner.setup()
 
-    async def respond(self, connection: HttpConnection, handler: Handler) -> None:
+    async def respond(self, sock: socket.socket, handler: Handler) -> None:
         """Respond and close the connection. Cancellation closes it at once."""
         if self._runner.server is None:
             raise RuntimeError("the responder is not started")
         _HANDLER.set(handler)
-        protocol = self._runner.server()
-        output = _OutputOnly(protocol)
+        protocol = _LimitedInput(self._runner.server())
         loop = asyncio.get_running_loop()
-        transport, _ = await loop.connect_accepted_socket(lambda: output, connection.sock)
+        transport, _ = await loop.connect_accepted_socket(lambda: protocol, sock)
         try:
-            protocol.data_received(connection.head)
-            await output.closed.wait()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(protocol.closed.wait(), self._seconds)
         finally:
-            if not output.closed.is_set():
+            if not protocol.closed.is_set():
                 transport.abort()
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
@@ -96,27 +99,35 @@ async def _set_headers(_: web.Request, response: web.StreamResponse) -> None:
     del response.headers[hdrs.SERVER]  # the versions of Python and aiohttp
 
 
-class _OutputOnly(asyncio.Protocol):
-    """Connects a protocol to a transport, but gives it no input.
+class _LimitedInput(asyncio.BufferedProtocol):
+    """Passes input to a protocol in small pieces, and closes a connection that sends too many.
 
-    Otherwise aiohttp would read bodies and further requests for as long as a client sends them.
+    Otherwise aiohttp would parse 256 KB of a body or of further requests at once, while all other
+    connections wait.
     """
 
     def __init__(self, protocol: asyncio.Protocol) -> None:
         self.closed = asyncio.Event()
         self._protocol = protocol
-        self._transport: asyncio.BaseTransport | None = None
+        self._buffer = bytearray(_READ_BYTES)
+        self._reads = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
         self._protocol.connection_made(transport)
 
-    def data_received(self, _: bytes) -> None:
-        if isinstance(self._transport, asyncio.ReadTransport):
-            self._transport.pause_reading()
+    def get_buffer(self, _: int) -> bytearray:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._reads += 1
+        if self._reads > _MOST_READS:
+            self._transport.close()
+        else:
+            self._protocol.data_received(bytes(self._buffer[:nbytes]))
 
     def eof_received(self) -> bool:
-        return True  # the client can still receive the response
+        return self._reads > 0  # a client that has sent a request can still receive the response
 
     def pause_writing(self) -> None:
         self._protocol.pause_writing()

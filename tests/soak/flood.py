@@ -43,11 +43,13 @@ FLOODS = (
     ("idle", 600, 1),
     ("idle", 600, 600),
     ("headers", 64, 1),
+    ("punycode", 64, 1),
     ("slow", 300, 1),
     ("body", 64, 1),
     ("pipelined", 64, 1),
 )
-#: Limits for the delay of a change, relative to a quiet agent, and for a probe in seconds.
+#: Limits for the delay of a change, relative to a quiet agent, and for a probe in seconds. The
+#: limit of probes applies only to floods from one address.
 MOST, PROBE_SECONDS = 2.0, 1.0
 _SYNCS = 12
 _ROUNDS = 2
@@ -165,7 +167,7 @@ def compare(host: Host, agent: RunningAgent) -> bool:
     )
     return (
         max(ratios.values()) <= MOST
-        and max(probes.values()) <= PROBE_SECONDS
+        and max(probes[flood] for flood in FLOODS if flood[2] == 1) <= PROBE_SECONDS
         and worst.threads <= before.threads
         and worst.descriptors <= before.descriptors + _DESCRIPTORS
         and grown <= _MEGABYTES

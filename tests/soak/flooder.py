@@ -37,6 +37,7 @@ KINDS = {
     "idle": Kind(),
     "requests": Kind(f"{_REQUEST}\r\n"),
     "headers": Kind(_REQUEST + "a:b\r\n" * 3200 + "\r\n"),
+    "punycode": Kind(_REQUEST.replace("{path}", f"http://xn--{'a' * 230}/") + "\r\n"),
     "slow": Kind(f"{_REQUEST}Endless: ", "x"),
     "body": Kind(f"{_REQUEST}Transfer-Encoding: chunked\r\n\r\n", "1\r\nx\r\n" * 10_000),
     "pipelined": Kind(f"{_REQUEST}\r\n", f"{_REQUEST}\r\n" * 1000),

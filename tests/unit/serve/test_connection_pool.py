@@ -1,54 +1,65 @@
-"""Which connection is next, and which one is closed at the limit. Real sockets, no threads."""
+"""Which connection is closed at a limit. Real sockets, no threads."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-import select
 import socket
 from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.serve.connection_pool import BACKLOG, ConnectionPool, network_of
+from agent.serve.connection_pool import BACKLOG, ConnectionPool
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-SIZE = 8
+    from agent.serve.connection_pool import HttpConnection
+
 PROBER, FLOODER = "127.0.0.1", "127.0.0.2"
 
 
-def request(path: str) -> bytes:
-    return f"GET {path} HTTP/1.1\r\n\r\n".encode()
-
-
 class Server:
-    """A pool of eight connections with two ports."""
+    """A pool with six ports, for five connections, of which three from one address to one port."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
         self._stack = stack
-        self.pool = stack.enter_context(contextlib.closing(ConnectionPool(SIZE, seconds=60)))
-        self._ports = [socket.create_server(("127.0.0.1", 0), backlog=BACKLOG) for _ in range(2)]
+        self._runner = stack.enter_context(asyncio.Runner())
+        self._pool = stack.enter_context(contextlib.closing(ConnectionPool(5, 3, self._serve)))
+        self._ports = [socket.create_server(("127.0.0.1", 0), backlog=BACKLOG) for _ in range(6)]
+        self._clients: list[socket.socket] = []
+        self.tasks: list[asyncio.Task[None]] = []
         for port in self._ports:
             port.settimeout(0)
-            self.pool.add_port(port)
-            stack.callback(self.pool.close_port, port)
+            self._pool.add_port(port)
+            stack.callback(self._pool.close_port, port)
 
-    def connect(self, source: str, data: bytes = b"", port: int = 0) -> socket.socket:
-        """Open a connection, which waits in the kernel until the next poll."""
-        address = self._ports[port].getsockname()
-        client = self._stack.enter_context(socket.create_connection(address, 5, (source, 0)))
-        client.sendall(data)
-        return client
+    def _serve(self, _: HttpConnection) -> asyncio.Task[None]:
+        self.tasks.append(self._runner.get_loop().create_task(asyncio.sleep(60)))
+        return self.tasks[-1]
 
-    def poll(self) -> None:
-        """Wait for input, and process all of it."""
-        assert select.select([self.pool], [], [], 5)[0]
-        self.pool.poll()
+    def connect(self, source: str, port: int = 0) -> None:
+        """Open a connection, which waits in the kernel until the next round."""
+        client = socket.create_connection(self._ports[port].getsockname(), 5, (source, 0))
+        client.settimeout(0)
+        self._clients.append(self._stack.enter_context(client))
 
-    def served(self) -> list[str]:
-        """Take all pending requests, and return their paths."""
-        return [connection.head.split()[1].decode() for connection in iter(self.pool.take, None)]
+    def finish(self, number: int) -> None:
+        """End the task of a connection."""
+        self.tasks[number].cancel()
+        self._runner.run(asyncio.wait([self.tasks[number]]))
+
+    def run_round(self) -> list[int]:
+        """Accept all connections. Return the numbers of the clients that are still connected."""
+        self._runner.run(self._pool.accept())
+        return [number for number, client in enumerate(self._clients) if is_open(client)]
+
+
+def is_open(client: socket.socket) -> bool:
+    try:
+        return bool(client.recv(1))
+    except BlockingIOError:
+        return True
 
 
 @pytest.fixture(name="server")
@@ -57,122 +68,49 @@ def _server() -> Iterator[Server]:
         yield Server(stack)
 
 
-def test_clients_take_turns(server: Server) -> None:
-    """A probe that arrives after four requests of another address is the second one."""
-    for number in range(4):
-        server.connect(FLOODER, request(f"/{number}"))
-    server.connect(PROBER, request("/probe"))
-    server.poll()
+def test_one_round_reaches_a_probe_behind_a_flood(server: Server) -> None:
+    """Of 200 connections in the kernel's queue, only the last three are served beside the probe."""
+    for source in [FLOODER] * 200 + [PROBER]:
+        server.connect(source)
 
-    assert server.served() == ["/0", "/probe", "/1", "/2", "/3"]
-
-
-def test_one_poll_reaches_a_probe_behind_a_flood(server: Server) -> None:
-    """Of 200 requests in the kernel's queue, the last seven stay beside the probe."""
-    for number in range(200):
-        server.connect(FLOODER, request(f"/{number}"))
-    server.connect(PROBER, request("/probe"))
-    server.poll()
-
-    assert server.served() == ["/193", "/probe", "/194", "/195", "/196", "/197", "/198", "/199"]
+    assert server.run_round() == [197, 198, 199, 200]
+    assert len(server.tasks) == 4
 
 
-@pytest.mark.parametrize("flood", [b"", b"GET /", request("/")], ids=["idle", "slow", "requests"])
-@pytest.mark.parametrize(
-    "source", [FLOODER, "127.0.1.{}", "127.1.{}.1"], ids=["address", "network", "networks"]
-)
-def test_a_flood_does_not_displace_a_slow_probe(server: Server, source: str, flood: bytes) -> None:
-    """The probe is the oldest connection, and silent, while 20 sources connect five times each."""
-    sources = [source.format(number) for number in range(1, 21)]
-    for address in sources * 2:
-        server.connect(address, flood)
-    probe = server.connect(PROBER)
-    for address in sources * 3:
-        server.connect(address, flood)
-    server.poll()
-    probe.sendall(request("/probe"))
-    server.poll()
-
-    assert "/probe" in server.served()
-
-
-def test_new_addresses_of_one_network_do_not_displace_a_frequent_probe(server: Server) -> None:
-    """The prober connects more often than any address of the flood."""
+def test_a_new_connection_displaces_the_oldest_of_its_address(server: Server) -> None:
+    """Clients can share an address, for example behind NAT. Idle ones must not keep a probe out."""
     for _ in range(3):
-        server.connect(PROBER).close()
-    server.connect(PROBER, request("/probe"))
-    for number in range(1, 50):
-        server.connect(f"127.0.1.{number}", request("/"))
-    server.poll()
-
-    assert "/probe" in server.served()
-
-
-def test_idle_connections_do_not_displace_a_request_of_their_address(server: Server) -> None:
-    """Clients can share an address, for example behind NAT."""
-    server.connect(PROBER, request("/probe"))
-    for _ in range(50):
         server.connect(PROBER)
-    server.poll()
+    server.run_round()
+    server.connect(PROBER)
 
-    assert server.served() == ["/probe"]
-
-
-def test_a_flood_of_one_port_does_not_displace_a_request_to_another(server: Server) -> None:
-    """Both come from one address."""
-    server.connect(PROBER, request("/probe"), port=1)
-    server.poll()
-    for _ in range(50):
-        server.connect(PROBER, request("/"))
-    server.poll()
-
-    assert server.served() == ["/probe", *["/"] * 7]
+    assert server.run_round() == [1, 2, 3]
 
 
-def test_an_unread_response_is_closed_to_admit_a_probe(server: Server) -> None:
-    """With eight responses under way, the oldest one is closed."""
-    readers = [server.connect(FLOODER, request("/")) for _ in range(SIZE)]
-    server.poll()
-    assert len(server.served()) == SIZE
-    server.connect(PROBER, request("/probe"))
-    server.poll()
+def test_one_address_may_probe_many_ports(server: Server) -> None:
+    """The limit of an address applies to each port."""
+    for port in range(5):
+        server.connect(PROBER, port)
 
-    assert server.served() == ["/probe"]
-    assert select.select(readers, [], [], 5)[0] == readers[:1]
+    assert server.run_round() == [0, 1, 2, 3, 4]
 
 
-def test_only_the_first_request_is_read(server: Server) -> None:
-    """Pipelined requests and later bytes cause no work."""
-    client = server.connect(FLOODER, request("/1") + request("/2"))
-    server.poll()
-    connection = server.pool.take()
-    client.sendall(request("/3"))
+def test_a_flood_of_many_ports_does_not_displace_a_probe(server: Server) -> None:
+    """At the limit of the pool, the address with most connections loses its oldest one."""
+    server.connect(PROBER)
+    for port in range(6):
+        server.connect(FLOODER, port)
+        still_open = server.run_round()
 
-    assert connection is not None
-    assert connection.head == request("/1")
-    assert server.pool.take() is None
-    assert select.select([server.pool], [], [], 0)[0] == []
+    assert still_open == [0, 3, 4, 5, 6]
 
 
-def test_a_client_that_closes_frees_its_place(server: Server) -> None:
-    """The pool has no deadline to wait for afterwards."""
-    client = server.connect(FLOODER, b"GET /")
-    server.poll()
-    assert server.pool.idle_seconds() == pytest.approx(60, abs=30)
-    client.close()
-    server.poll()
+def test_a_finished_connection_frees_its_place(server: Server) -> None:
+    """The older connections stay, although this is the fourth one of their address."""
+    for _ in range(3):
+        server.connect(PROBER)
+    server.run_round()
+    server.finish(2)
+    server.connect(PROBER)
 
-    assert server.pool.idle_seconds() is None
-
-
-@pytest.mark.parametrize(
-    ("address", "neighbor", "outsider"),
-    [
-        ("192.0.2.1", "192.0.2.254", "192.0.3.1"),
-        ("::ffff:192.0.2.1", "::ffff:192.0.2.254", "::ffff:192.0.3.1"),
-        ("2001:db8::1", "2001:db8::ffff:0:0:1", "2001:db8:0:1::1"),
-    ],
-)
-def test_a_network_has_24_or_64_bits(address: str, neighbor: str, outsider: str) -> None:
-    """A dual-stack socket shows IPv4 clients as IPv4-mapped addresses."""
-    assert network_of(address) == network_of(neighbor) != network_of(outsider)
+    assert server.run_round() == [0, 1, 3]

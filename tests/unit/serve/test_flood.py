@@ -14,7 +14,7 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 from prometheus_client.registry import Collector
 
-from agent.serve.http_server import ROUND_REQUESTS, HttpServer, Limits
+from agent.serve.http_server import HttpServer, Limits
 from agent.serve.metrics_route import metrics_route
 from agent.serve.responses import constant
 from tests.soak import flooder
@@ -54,9 +54,8 @@ def test_probes_are_answered_during_a_flood(kind: str) -> None:
         assert [ask(port, "/probe")[1] for _ in range(5)] == [b"ok"] * 5
 
 
-@pytest.mark.parametrize("source", ["127.0.0.2", "127.0.1.{}"], ids=["address", "network"])
-def test_a_probe_overtakes_the_requests_of_a_flood(source: str) -> None:
-    """Behind 200 requests of other addresses, it is in the first round."""
+def test_a_probe_overtakes_the_requests_of_a_flood() -> None:
+    """Of 200 earlier requests from another address, at most 64 are answered."""
     paths: list[str] = []
     is_blocked, proceed = threading.Event(), threading.Event()
 
@@ -73,13 +72,13 @@ def test_a_probe_overtakes_the_requests_of_a_flood(source: str) -> None:
     with serving(server) as port, contextlib.ExitStack() as stack:
         stack.enter_context(send(port, "/block", "127.0.0.2"))
         assert is_blocked.wait(10)
-        for number in range(1, 201):
-            stack.enter_context(send(port, "/flood", source.format(number)))
+        for _ in range(200):
+            stack.enter_context(send(port, "/flood", "127.0.0.2"))
         probe = stack.enter_context(send(port, "/probe", "127.0.0.1"))
         proceed.set()
         assert probe.recv(100).startswith(b"HTTP/1.1 200 ")
 
-    assert paths.index("/probe") < ROUND_REQUESTS
+    assert paths.index("/probe") <= 64
 
 
 @pytest.mark.parametrize("kind", ["requests", "body"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import gzip
 import json
 import socket
@@ -34,10 +35,14 @@ async def broken(_: web.Request) -> web.Response:
 
 
 def exchange(port: int, request: bytes) -> bytes:
-    """Return all bytes of the response to these bytes."""
+    """Return the bytes of the response to these bytes, until the server closes or resets."""
+    response = b""
     with socket.create_connection(("127.0.0.1", port), timeout=5) as client:
         client.sendall(request)
-        return client.makefile("rb").read()
+        with contextlib.suppress(ConnectionResetError):  # it has not read the whole request
+            while data := client.recv(4096):
+                response += data
+    return response
 
 
 @pytest.mark.parametrize(
@@ -89,14 +94,12 @@ def test_a_405_lists_the_allowed_methods() -> None:
     [
         b"\x16\x03\x01\x02\x00",
         b"GET /a b HTTP/1.1\r\nHost: a",
-        b"GET " + b"/" * 2000 + b" HTTP/1.1\r\nHost: a",
+        b"GET " + b"/" * 300 + b" HTTP/1.1\r\nHost: a",
         b"GET http://[ HTTP/1.1\r\nHost: a",
-        b"CONNECT xn--a:80 HTTP/1.1\r\nHost: a",
-        b"",
         b"GET /hello HTTP/1.1\r\nno colon",
         b"GET /hello HTTP/1.1\r\nHost: a" + b"\r\na:b" * 3000,
     ],
-    ids=["TLS", "space", "long path", "host", "CONNECT", "empty", "header", "3000 headers"],
+    ids=["TLS", "space", "long path", "host", "header", "3000 headers"],
 )
 def test_a_malformed_request_is_rejected_without_a_log_line(
     head: bytes, caplog: pytest.LogCaptureFixture
@@ -112,12 +115,17 @@ def test_a_malformed_request_is_rejected_without_a_log_line(
     assert (logged, caplog.records) == ([], [])
 
 
-def test_host_in_the_url_is_not_decoded() -> None:
-    """Decoding punycode takes quadratic time, and would fail for this invalid host."""
-    with serving(HttpServer("test", ANY_PORT, {"/hello": hello})) as port:
-        response = exchange(port, b"GET http://xn--a/hello HTTP/1.1\r\nHost: a\r\n\r\n")
+@pytest.mark.parametrize("start", [b"GET http://xn--a/hello", b"CONNECT xn--a:80"])
+def test_an_invalid_host_in_the_url_is_not_logged(
+    start: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    """aiohttp fails to decode it, outside of its handling of errors. The deadline closes it."""
+    server = HttpServer("test", ANY_PORT, {"/hello": hello}, limits=Limits(seconds=0.1))
+    with serving(server) as port:
+        assert b"hello" not in exchange(port, start + b" HTTP/1.1\r\nHost: a\r\n\r\n")
+    gc.collect()  # asyncio logs the error of a task when it is freed
 
-    assert response.split()[1] == b"200"
+    assert caplog.records == []
 
 
 def test_an_invalid_expectation_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -181,14 +189,22 @@ def test_a_request_may_come_in_pieces() -> None:
         assert client.makefile("rb").read().endswith(b"\r\n\r\nhello\n")
 
 
-def test_endless_headers_are_rejected() -> None:
-    """Headers that do not end are refused before they fill the memory."""
+def test_endless_headers_end_the_connection() -> None:
+    """The server reads 16 KB, and does not wait for the deadline."""
+    server = HttpServer("test", ANY_PORT, {"/hello": hello}, limits=Limits(seconds=60))
+    with serving(server) as port:
+        headers = (b"X: " + b"a" * 1000 + b"\r\n") * 17
+        assert exchange(port, b"GET /hello HTTP/1.1\r\n" + headers) == b""
+
+
+def test_a_client_that_closes_without_a_request_is_closed() -> None:
+    """A TCP probe does not keep its place until the deadline."""
     with (
-        serving(HttpServer("test", ANY_PORT, {"/hello": hello})) as port,
+        serving(HttpServer("test", ANY_PORT, {"/hello": hello}, limits=Limits(seconds=60))) as port,
         socket.create_connection(("127.0.0.1", port), timeout=5) as client,
     ):
-        client.sendall(b"GET /hello HTTP/1.1\r\nX: " + b"a" * 40000)
-        assert client.recv(100).startswith(b"HTTP/1.1 431 ")
+        client.shutdown(socket.SHUT_WR)
+        assert client.recv(1) == b""
 
 
 def test_idle_connections_do_not_block_a_request() -> None:
