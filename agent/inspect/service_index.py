@@ -89,7 +89,6 @@ class ServiceIndex(msgspec.Struct, frozen=True, kw_only=True):
         masquerade_bit: of the packet mark; None if it is unknown.
         is_attached: a chain at a hook leads packets to the rules that translate.
         masquerade_all: all traffic to cluster IPs is masqueraded; None if that is unknown.
-        shared_chains: the proxy's chains in tables that other programs use, too.
         lacks_refusals: the rules are from a file without those of Services without endpoints.
     """
 
@@ -105,7 +104,6 @@ class ServiceIndex(msgspec.Struct, frozen=True, kw_only=True):
     masquerade_bit: int | None = None
     is_attached: bool = False
     masquerade_all: bool | None = None
-    shared_chains: frozenset[str] = frozenset()
     lacks_refusals: bool = False
 
     @property

@@ -16,7 +16,6 @@ from agent.modes.iptables.inspect.rule_index import name_hash, port_algorithm
 from agent.modes.iptables.inspect.tables import find_match, target_name
 from agent.modes.iptables.inspect.target_effects import INERT
 from agent.modes.iptables.rules import chain_names
-from agent.modes.iptables.rules.base_chains import PROXY_CHAINS
 from agent.modes.iptables.syntax.rule import Source
 from agent.state.model import Proxy
 from agent.trace.packet import split_endpoint
@@ -57,7 +56,6 @@ def index_services(index: RuleIndex) -> ServiceIndex:
         masquerade_bit=node.masquerade_bit,
         is_attached=_is_attached(tables),
         masquerade_all=node.masquerade_all,
-        shared_chains=PROXY_CHAINS,
         lacks_refusals=tables.is_partial and "filter" not in tables.tables,
     )
 
