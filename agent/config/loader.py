@@ -34,6 +34,7 @@ from agent.config.config_file import ONENTH, read_file
 from agent.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslation, IpvsValue
 from agent.config.settings import IPVS, MODE_ALGORITHMS
 from agent.config.value_types import as_text, split_host_port
+from agent.state.model import Family
 from agent.text import normalize_flag
 
 if TYPE_CHECKING:
@@ -167,7 +168,7 @@ def _resolve(context: click.Context, instead_of_ipvs: str = PREFERRED_MODE) -> L
         key: _SOURCES[context.get_parameter_source(setting.name)]
         for key, setting in SETTINGS.items()
     }
-    if ":" in values["bindAddress"]:
+    if Family.of(values["bindAddress"]) is Family.V6:
         values |= {key: ip for key, ip in _IPV6_DEFAULTS.items() if sources[key] == "default"}
     file_values, ignored_in_file = context.meta[_FILE_CONTENT]
     ignored = [

@@ -90,7 +90,7 @@ class Failover:
         return self._syncers[family].is_intact
 
     def _count_probe(self, ip: str) -> None:
-        family = Family.V6 if ":" in ip else Family.V4
+        family = Family.of(ip)
         self._metrics.failover_probes.labels(family.value).inc()
 
     def _read_retries(self) -> dict[tuple[str, ...], float]:

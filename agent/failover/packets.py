@@ -5,6 +5,8 @@ from __future__ import annotations
 import ipaddress
 import struct
 
+from agent.state.model import Family
+
 SYN = 0x02
 ACK = 0x10
 
@@ -31,7 +33,7 @@ def tcp_segment(
     fields = source[1], destination[1], sequence, 0, _TCP_OFFSET, flags, _WINDOW
     pseudo_header = addresses + struct.pack("!HH", _TCP, _TCP_HEADER.size)
     checksum = _checksum(pseudo_header + _TCP_HEADER.pack(*fields, 0, 0))
-    if ":" in source[0]:
+    if Family.of(source[0]) is Family.V6:
         header = _IPV6_HEADER.pack(_IPV6_VERSION, _TCP_HEADER.size, _TCP, _HOP_LIMIT)
     else:
         header = _IPV4_HEADER.pack(_IPV4_VERSION_AND_SIZE, _HOP_LIMIT, _TCP)

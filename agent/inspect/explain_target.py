@@ -51,7 +51,7 @@ class ExplainTarget(msgspec.Struct, frozen=True):
         """The family of the address, if there is one."""
         if not self.address:
             return None
-        return Family.V6 if ":" in self.address else Family.V4
+        return Family.of(self.address)
 
 
 class ServiceDestination(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from pyroute2 import IPRoute
 
+from agent.kernel.netlink import FAMILIES
 from agent.kernel.pyroute2_query import as_text, query
 from agent.state.addresses import canonical_addresses
 from agent.state.model import Family, Route
@@ -73,9 +74,7 @@ def list_neighbours(family: Family) -> list[str]:
     """Return the addresses of the neighbours that have answered. Raises NetlinkError."""
 
     def read(sock: IPRoute) -> list[str]:
-        entries = sock.get_neighbours(
-            family=socket.AF_INET if family is Family.V4 else socket.AF_INET6
-        )
+        entries = sock.get_neighbours(family=FAMILIES[family])
         answered = (entry for entry in entries if entry["state"] & _ANSWERED)
         return sorted(canonical_addresses(entry.get("dst")) for entry in answered)
 

@@ -221,7 +221,7 @@ class Reporter:
 
     def _check_primary_family(self, ips: Sequence[str]) -> None:
         """Report if the family of the Node's first address does not work. kube-proxy exits then."""
-        primary = [Family.V6 if ":" in ip else Family.V4 for ip in ips[:1]]
+        primary = [Family.of(ip) for ip in ips[:1]]
         self.health.unserved = ""
         for family in self.unavailable.keys() & primary:
             self.health.unserved = family.value

@@ -96,7 +96,7 @@ def _health_check_targets(port: ServicePort) -> list[ClaimedAddress]:
 
 def _node(ip: str) -> str:
     """Return the name for the node's addresses of the same family."""
-    return _NODES[Family.V6 if ":" in ip else Family.V4]
+    return _NODES[Family.of(ip)]
 
 
 class AddressClaims:

@@ -30,6 +30,16 @@ class Family(enum.Enum):
     V4 = "IPv4"
     V6 = "IPv6"
 
+    @classmethod
+    def of(cls, ip: str) -> Family:
+        """Return the family of a valid address or CIDR, which has no port."""
+        return cls.V6 if ":" in ip else cls.V4
+
+    @property
+    def nft_name(self) -> str:
+        """The word of nft(8) for the family of a table, and for its header: ``ip`` or ``ip6``."""
+        return "ip" if self is Family.V4 else "ip6"
+
     @property
     def host_bits(self) -> int:
         """Number of bits of an address."""

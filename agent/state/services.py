@@ -245,7 +245,7 @@ class _ServiceReader:
             return
         if any(map(_includes_everyone, self._ranges.values())):
             return
-        family = "IPv6" if ":" in port.cluster_ip else "IPv4"
+        family = Family.of(port.cluster_ip).value
         if port.load_balancer_ips and not port.source_ranges:
             yield (
                 f"none of its load balancer source ranges can be used for {family}, so there its"

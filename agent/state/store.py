@@ -295,8 +295,7 @@ class Store:
         record = self._records.get(key)
         if record is None:
             return False
-        is_v6 = family is Family.V6
-        of_other_family = (ip for ip in record.outliers if (":" in ip) != is_v6)
+        of_other_family = (ip for ip in record.outliers if Family.of(ip) is not family)
         outliers = frozenset((*ips, *of_other_family))
         if outliers == record.outliers:
             return False

@@ -282,8 +282,7 @@ class Controller:
         for family in self.families:
             facts = self.facts(family.name)
             ips = [cidr.partition("/")[0] for cidr in facts.addresses]
-            is_v6 = family.name is Family.V6
-            family.node_ips = [ip for ip in ips if (":" in ip) == is_v6]
+            family.node_ips = [ip for ip in ips if Family.of(ip) is family.name]
             config = node_config(
                 family=family.name,
                 settings=self.settings,

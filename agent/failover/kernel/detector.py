@@ -80,8 +80,7 @@ class DetectorThread(Worker):
         period = _CALM_PERIOD
         try:
             for family, (endpoints, detector) in list(self._families.items())[:: self._direction]:
-                is_v6 = family is Family.V6
-                own = [result for result in results if (":" in result.ip) == is_v6]
+                own = [result for result in results if Family.of(result.ip) is family]
                 if endpoints or detector.has_outliers:
                     period = min(period, self._step(family, detector, own))
         except KernelError:

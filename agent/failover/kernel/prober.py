@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING
 
 from agent.failover.outliers import ProbeResult, ProbeTarget
 from agent.failover.packets import echo_request
+from agent.kernel.netlink import FAMILIES
+from agent.state.model import Family
 from agent.sync.rate_limit import RateLimit
 
 if TYPE_CHECKING:
@@ -38,7 +40,7 @@ class _Probe:
         self.target = target
         self.started_at = time.monotonic()
         self._ping = ping
-        self._family = socket.AF_INET6 if ":" in target.ip else socket.AF_INET
+        self._family = FAMILIES[Family.of(target.ip)]
         self._attempts = 0
         self._attempt_at = self.started_at
         self._sockets: dict[int, socket.socket] = {}

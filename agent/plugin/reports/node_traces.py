@@ -79,7 +79,7 @@ class NodeTrace(msgspec.Struct, frozen=True, dict=True):
     @property
     def family(self) -> Family:
         """The IP family of the packet."""
-        return Family.V6 if ":" in self.sender.source else Family.V4
+        return Family.of(self.sender.source)
 
     @property
     def kernel_faults(self) -> dict[str, str]:

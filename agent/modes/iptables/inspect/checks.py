@@ -14,7 +14,6 @@ from agent.modes.iptables.inspect.rule_index import RuleIndex
 from agent.modes.iptables.inspect.services import index_services
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS, masquerade_mark
-from agent.state.model import Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
     from agent.modes.iptables.inspect.rule_index import IndexedRule
     from agent.modes.iptables.inspect.tables import Tables
     from agent.modes.iptables.rules.ruleset import RuleSet
+    from agent.state.model import Family
 
 
 def verify(
@@ -114,14 +114,13 @@ def check_other_backend(index: RuleIndex, other: Tables, backend: str) -> list[F
 
 def check_dormant(family: Family, dormant: Iterable[str]) -> list[Finding]:
     """Report those of the dormant tables that have rules of a proxy."""
-    ip = "ip" if family is Family.V4 else "ip6"
     return [
         Finding(
             kind=FindingKind.JUMP_SHADOWED,
             family=family,
             table=table,
             text="the table is dormant, so no packet passes its rules",
-            expected=f"active again, with 'nft add table {ip} {table}'",
+            expected=f"active again, with 'nft add table {family.nft_name} {table}'",
         )
         for table in dormant
         if table in BASE_CHAINS

@@ -70,7 +70,7 @@ def _detect_family(saved: Saved) -> Family:
             for entry in chain.entries:
                 for match in entry.rule.matches:
                     if cidr := getattr(match, "cidr", ""):
-                        return Family.V6 if ":" in cidr else Family.V4
+                        return Family.of(cidr)
     return Family.V4
 
 
