@@ -1,17 +1,23 @@
-"""Ask the kernel where it sends packets, and if it accepts them."""
+"""Ask the kernel where it sends packets, and if it accepts them.
+
+``onenth verify`` looks up thousands of endpoints, for which pyroute2 takes seconds; see
+docs/contributing/decisions/005. Messages and attributes: ``linux/rtnetlink.h``.
+"""
 
 from __future__ import annotations
 
 import errno
 import socket
-from typing import TYPE_CHECKING, Any
+import sys
+from typing import TYPE_CHECKING
 
 from pyroute2 import IPRoute
-from pyroute2 import NetlinkError as PyrouteError
 
 from agent.errors import KernelError, NetlinkError
+from agent.kernel.netlink import ATTRIBUTES, FAMILIES, Channel, attribute, values
 from agent.kernel.pyroute2_query import query
 from agent.state.addresses import canonical_addresses
+from agent.state.model import Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -19,26 +25,30 @@ if TYPE_CHECKING:
 #: The kernel's answers for a source address that arrives on the wrong interface, before and since
 #: Linux 6.14.
 _WRONG_INTERFACE = {errno.EXDEV, errno.EINVAL}
+_GET_ROUTE = 26
+#: The rest of ``struct rtmsg`` behind family and prefix lengths: any table and type.
+_ANY_ROUTE = bytes(8)
+#: RTA_DST, RTA_OIF and RTA_PREFSRC.
+_DESTINATION = 1
+_OUTPUT = 4
+_SOURCE = 7
 
 
 def interfaces_towards(addresses: Iterable[str]) -> dict[str, str | None]:
     """Return the interface that sends packets to each address; None if there is no route."""
     names = dict(socket.if_nameindex())
-
-    def read(sock: IPRoute) -> dict[str, str | None]:
-        return {ip: names.get(_route_attribute(sock, ip, "RTA_OIF")) for ip in addresses}
-
-    return query("looking up routes", IPRoute, read)
+    with Channel(socket.NETLINK_ROUTE) as channel:
+        indexes = {ip: _route_to(channel, ip).get(_OUTPUT, b"") for ip in addresses}
+    return {ip: names.get(int.from_bytes(index, sys.byteorder)) for ip, index in indexes.items()}
 
 
 def source_towards(address: str) -> str | None:
     """Return the node's source address for packets to an address; None if there is no route."""
-
-    def read(sock: IPRoute) -> str | None:
-        source: str | None = _route_attribute(sock, address, "RTA_PREFSRC")
-        return source and canonical_addresses(source)
-
-    return query(f"route to {address}", IPRoute, read)
+    with Channel(socket.NETLINK_ROUTE) as channel:
+        source = _route_to(channel, address).get(_SOURCE)
+    if source is None:
+        return None
+    return canonical_addresses(socket.inet_ntop(FAMILIES[Family.of(address)], source))
 
 
 def is_source_accepted(source: str, interface: str, destination: str) -> bool:
@@ -53,10 +63,12 @@ def is_source_accepted(source: str, interface: str, destination: str) -> bool:
     return True
 
 
-def _route_attribute(sock: IPRoute, destination: str, name: str) -> Any:
-    """Return an attribute of the route to an address; None if there is no route."""
+def _route_to(channel: Channel, address: str) -> dict[int, bytes]:
+    """Return the attributes of the route to an address; none if there is no route."""
+    family = FAMILIES[Family.of(address)]
+    body = _ANY_ROUTE + attribute(_DESTINATION, socket.inet_pton(family, address))
     try:
-        (route,) = sock.route("get", dst=destination)
-    except PyrouteError:
-        return None
-    return route.get_attr(name)
+        (answer,) = channel.request(f"route to {address}", family, _GET_ROUTE, body)
+    except KernelError:
+        return {}
+    return values(answer, ATTRIBUTES + len(_ANY_ROUTE))

@@ -10,7 +10,6 @@ from agent.errors import InspectionError, KernelError
 from agent.inspect.kernel_settings import KernelQueries
 from agent.inspect.local_pods import Links, local_pods
 from agent.inspect.sender import Pod, example_address
-from agent.kernel.bulk_routes import interfaces_towards_many
 from agent.kernel.interface_addresses import list_addresses, list_node_addresses
 from agent.kernel.route_table import list_neighbours, virtual_interfaces
 from agent.kernel.routes import source_towards
@@ -62,7 +61,6 @@ def this_node(options: TableSelection) -> NodeFacts:
         node_cidrs = (*list_node_addresses(), *options.addresses)
     except KernelError as error:
         raise InspectionError(str(error)) from error
-    kernel = msgspec.structs.replace(THIS_KERNEL, routes=interfaces_towards_many)
     facts = KernelFacts(
         tcp_liberal=bool(read_int(TCP_BE_LIBERAL)),
         # A container without privileges cannot set it, and its agent writes rules without it.
@@ -70,7 +68,8 @@ def this_node(options: TableSelection) -> NodeFacts:
         route_localnet=routes_localnet(),
         addresses=node_cidrs,
     )
-    return NodeFacts(Host(_without_prefixes(cidrs), kernel.route, source_towards), facts, kernel)
+    host = Host(_without_prefixes(cidrs), THIS_KERNEL.route, source_towards)
+    return NodeFacts(host, facts, THIS_KERNEL)
 
 
 def pods_of_node(node: NodeFacts, rules: ActualRules, objects: Objects | None) -> list[Pod]:

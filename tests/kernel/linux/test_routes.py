@@ -6,12 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.kernel.bulk_routes import interfaces_towards_many
 from agent.kernel.routes import interfaces_towards, is_source_accepted, source_towards
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
     from agent.testbed.namespaces import Namespace
 
 
@@ -30,10 +27,7 @@ def _node(namespace: Namespace) -> Namespace:
     return namespace
 
 
-@pytest.mark.parametrize("look_up", [interfaces_towards, interfaces_towards_many])
-def test_each_address_has_its_interface(
-    node: Namespace, look_up: Callable[[Iterable[str]], dict[str, str | None]]
-) -> None:
+def test_each_address_has_its_interface(node: Namespace) -> None:
     """An address without a route has none."""
     expected = {
         "192.0.2.9": "left",
@@ -43,7 +37,7 @@ def test_each_address_has_its_interface(
         "2001:db8:1::9": None,
     }
 
-    assert node.call(look_up, expected) == expected
+    assert node.call(interfaces_towards, expected) == expected
 
 
 def test_the_source_is_the_address_of_the_interface(node: Namespace) -> None:
