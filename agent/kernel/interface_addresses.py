@@ -18,7 +18,9 @@ from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
 from agent.errors import KernelError
 from agent.kernel.pyroute2_query import query
+from agent.kernel.route_table import read_routes
 from agent.state.addresses import canonical_addresses
+from agent.state.model import Family, Route
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -80,15 +82,15 @@ def _open_filtering_socket() -> NetlinkSocket:
 def _read_pod_networks(sock: NetlinkSocket, bridge: int) -> set[str]:
     cidrs: set[str] = set()
     pods = _namespaces_on(sock, bridge)
-    read_routes = partial(_direct_routes, pods=pods)
-    routes = query("looking up namespaces", IPRoute, read_routes) if pods else {}
+    read_direct = partial(_direct_routes, pods=pods)
+    routes = query("looking up namespaces", IPRoute, read_direct) if pods else {}
     for pod in pods:
         request = _NamespaceAddresses()
         request["attrs"] = [("IFA_TARGET_NETNSID", pod)]
         for cidr in _cidrs(sock.nlm_request(request, RTM_GETADDR)):
             ip = ipaddress.ip_interface(cidr).ip
-            direct = (route for route in routes.get(pod, ()) if ip in route)
-            cidrs |= {cidr, *(f"{ip}/{route.prefixlen}" for route in direct)}
+            direct = (route.network for route in routes.get(pod, ()) if ip in route.network)
+            cidrs |= {cidr, *(f"{ip}/{network.prefixlen}" for network in direct)}
     return cidrs
 
 
@@ -100,20 +102,16 @@ def _namespaces_on(sock: NetlinkSocket, bridge: int) -> set[int]:
     return {port.get_attr("IFLA_LINK_NETNSID") for port in ports} - {None}
 
 
-def _direct_routes(sock: IPRoute, pods: set[int]) -> dict[int, list[ipaddress.IPv4Network]]:
+def _direct_routes(sock: IPRoute, pods: set[int]) -> dict[int, list[Route]]:
     """Return IPv4 routes without a gateway, for those of these namespaces that have a process."""
-    routes: dict[int, list[ipaddress.IPv4Network]] = {}
+    routes: dict[int, list[Route]] = {}
     for process in _one_process_per_namespace():
         with contextlib.suppress(NetlinkError, OSError):  # the process has exited
             namespace = sock.get_netnsid(pid=int(process.name))["nsid"]
             if namespace not in pods:
                 continue  # any user can create a namespace with millions of routes
-            rows = map(bytes.split, (process / "net/route").read_bytes().splitlines()[1:])
-            routes[namespace] = [
-                ipaddress.IPv4Network((socket.ntohl(int(to, 16)), int(mask, 16).bit_count()))
-                for _, to, gateway, _, _, _, _, mask, *_ in rows
-                if not int(gateway, 16)
-            ]
+            of_pod = read_routes(process, Family.V4)
+            routes[namespace] = [route for route in of_pod if not route.gateway]
     return routes
 
 

@@ -17,10 +17,7 @@ from agent.kernel.pyroute2_query import as_text, query
 from agent.state.addresses import canonical_addresses
 from agent.state.model import Family, Route
 
-_ROUTES = {
-    Family.V4: Path("/proc/thread-self/net/route"),
-    Family.V6: Path("/proc/thread-self/net/ipv6_route"),
-}
+_ROUTES = {Family.V4: "net/route", Family.V6: "net/ipv6_route"}
 #: Flags of IPv6 routes that forward nothing: RTF_LOCAL, RTF_ANYCAST and RTF_REJECT.
 _NOT_FORWARDING = 0x80000000 | 0x100000 | 0x200
 #: The kinds of interfaces with which network plugins connect pods.
@@ -32,11 +29,15 @@ _ANSWERED = 0x02 | 0x04 | 0x08 | 0x10 | 0x80
 def list_routes(family: Family) -> list[Route]:
     """Return the routes, for IPv4 those of the main table; none if the kernel lacks the family."""
     try:
-        rows = [
-            list(map(as_text, line.split())) for line in _ROUTES[family].read_bytes().splitlines()
-        ]
+        return read_routes(Path("/proc/thread-self"), family)
     except FileNotFoundError:
         return []
+
+
+def read_routes(process: Path, family: Family) -> list[Route]:
+    """Return the routes in the network namespace of a folder in /proc. Raises OSError."""
+    lines = (process / _ROUTES[family]).read_bytes().splitlines()
+    rows = [list(map(as_text, line.split())) for line in lines]
     if family is Family.V4:
         return [_ipv4_route(row) for row in rows[1:]]
     return [_ipv6_route(row) for row in rows if not int(row[8], 16) & _NOT_FORWARDING]
