@@ -19,10 +19,10 @@ import yaml
 from rich.console import Console
 
 from agent.cli.common import HOST, RUNTIME, Failure
-from agent.cli.status import NoStatusError, fetch
 from agent.cluster.objects import ANNOTATION_FAILOVER
 from agent.config.click_options import ENV_PREFIX
 from agent.inspect.connection_stats import p_value
+from agent.kernel.local_http import NoAnswerError, fetch
 from agent.kernel.subprocess_runner import PYTHON_MODULE, python_environment
 from agent.testbed import testbed
 from agent.testbed.namespaces import Child, NamespaceError, Tally
@@ -174,7 +174,7 @@ class _Demo:
     def _is_ready(self) -> bool:
         try:
             code, _ = self._bed.node.call(fetch, "http://127.0.0.1:10256", "/readyz", 2.0)
-        except NoStatusError:
+        except NoAnswerError:
             return False
         return code == 200
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
-import http.client
-import os
+import http
 import sys
 from typing import TYPE_CHECKING
-from urllib.parse import urlsplit
 
 import click
 import msgspec
@@ -21,8 +18,7 @@ from agent.cli.common import (
     print_result,
 )
 from agent.config.loader import settings_options
-from agent.config.value_types import split_host_port
-from agent.kernel.agent_socket import listening_users
+from agent.kernel.local_http import NoAnswerError, fetch, local_url
 from agent.serve.agent_status import FamilyStatus, LoggedEvent, Status
 from agent.text import counted, indented
 
@@ -39,49 +35,18 @@ _DISPATCH = {
     "tree": "tree (rules grouped by destination prefix)",
     "map": "map (one lookup, however many Services there are)",
 }
-_LARGEST = 16 * 1024 * 1024
 
 
-class NoStatusError(Exception):
-    """The agent's address is disabled or invalid, or its answer is missing or not a status."""
-
-
-def local_url(address: str, setting: str) -> str:
-    """Return the local URL of the server that listens on the address of a setting."""
+def agent_url(address: str, setting: str) -> str:
+    """Return the URL of the server that listens on the address of a setting."""
     if not address:
-        raise NoStatusError(f"{setting} is empty, so this agent does not answer; give --url")
-    _, port = split_host_port(address)
-    # Any user can bind the port while no agent has it, and then answer in the agent's place.
-    if others := listening_users(port) - {0, os.geteuid()}:
-        raise NoStatusError(
-            f"user {min(others)} listens on port {port}, so the answer may not be the agent's; find"
-            " the program with ss -ltnp, or give --url to read the answer anyway"
-        )
-    address = address.replace("0.0.0.0:", "127.0.0.1:").replace("[::]:", "[::1]:")
-    return f"http://{address}"
-
-
-def fetch(url: str, path: str, timeout: float) -> tuple[int, bytes]:
-    """Return HTTP status and body of an agent's answer. A path in the URL replaces ``path``.
-
-    Raises:
-        NoStatusError: the URL is invalid, or there is no answer within ``timeout`` seconds.
-    """
-    if not url.startswith("http://"):
-        raise NoStatusError(f"{url!r} is not a URL such as http://127.0.0.1:10249")
+        raise NoAnswerError(f"{setting} is empty, so this agent does not answer; give --url")
     try:
-        parts = urlsplit(url)
-        host = parts.hostname or ""
-        connection = http.client.HTTPConnection(host, parts.port, timeout=timeout)
-        with contextlib.closing(connection):
-            headers = {"Accept": "application/json"}
-            connection.request("GET", parts.path.rstrip("/") or path, headers=headers)
-            response = connection.getresponse()
-            return response.status, response.read(_LARGEST)
-    except (OSError, ValueError, http.client.HTTPException) as error:
-        reason = getattr(error, "strerror", "") or str(error) or repr(error)
-        raise NoStatusError(
-            f"no answer from {url}{path}: {reason}. Check that the agent runs and listens there"
+        return local_url(address)
+    except NoAnswerError as error:
+        raise NoAnswerError(
+            f"{error}, so the answer may not be the agent's; find the program with ss -ltnp, or"
+            " give --url to read the answer anyway"
         ) from error
 
 
@@ -89,15 +54,15 @@ def decode(code: int, body: bytes) -> Status:
     """Return the status in the JSON body of ``/statusz``.
 
     Raises:
-        NoStatusError: the HTTP status is not 200, or the body is not a status.
+        NoAnswerError: the HTTP status is not 200, or the body is not a status.
     """
     if code != http.HTTPStatus.OK:
         text = body.decode(errors="replace").strip()[:200]
-        raise NoStatusError(f"the agent answered {code}: {text}")
+        raise NoAnswerError(f"the agent answered {code}: {text}")
     try:
         return msgspec.json.decode(body, type=Status)
     except (msgspec.DecodeError, ValueError) as error:
-        raise NoStatusError(f"the answer is not an agent's status: {error}") from error
+        raise NoAnswerError(f"the answer is not an agent's status: {error}") from error
 
 
 def as_text(status: Status) -> Iterator[str]:
@@ -218,13 +183,13 @@ def status(
     config = loaded.config
     try:
         if probe:
-            url = url or local_url(config.healthz_bind_address, "healthzBindAddress")
+            url = url or agent_url(config.healthz_bind_address, "healthzBindAddress")
             code, body = fetch(url, f"/{probe}", timeout)
             click.echo(body.decode(errors="replace").rstrip())
             sys.exit(0 if code == http.HTTPStatus.OK else RUNTIME)
-        url = url or local_url(config.metrics_bind_address, "metricsBindAddress")
+        url = url or agent_url(config.metrics_bind_address, "metricsBindAddress")
         code, body = fetch(url, "/statusz", timeout)
         lines = as_text(decode(code, body))
-    except NoStatusError as error:
+    except NoAnswerError as error:
         raise Failure(str(error), RUNTIME if probe else UNREADABLE_RULES) from error
     print_result(output, msgspec.json.decode(body), lines)

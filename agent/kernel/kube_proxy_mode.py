@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import http.client
+from agent.kernel.agent_socket import kube_proxy_is_running
+from agent.kernel.local_http import NoAnswerError, fetch, local_url
 
-from agent.kernel.agent_socket import kube_proxy_is_running, listening_users
-
-_METRICS_PORT = 10249
+_METRICS_ADDRESS = "127.0.0.1:10249"
 _TIMEOUT_SECONDS = 1.0
 _LONGEST_NAME = 32
 
@@ -16,12 +14,8 @@ def running_kube_proxy_mode() -> str | None:
     """Return kube-proxy's answer to ``/proxyMode``; empty without one, None if it does not run."""
     if not kube_proxy_is_running():
         return None
-    if listening_users(_METRICS_PORT) != {0}:  # any user can listen on a free port
-        return ""
-    connection = http.client.HTTPConnection("127.0.0.1", _METRICS_PORT, timeout=_TIMEOUT_SECONDS)
     try:
-        with contextlib.closing(connection):
-            connection.request("GET", "/proxyMode")
-            return connection.getresponse().read(_LONGEST_NAME).decode(errors="replace").strip()
-    except (OSError, http.client.HTTPException):
+        _, body = fetch(local_url(_METRICS_ADDRESS), "/proxyMode", _TIMEOUT_SECONDS)
+    except NoAnswerError:
         return ""
+    return body[:_LONGEST_NAME].decode(errors="replace").strip()

@@ -6,14 +6,10 @@ or if the kernel lacks a feature. Only the agent can tell these cases from drift
 
 from __future__ import annotations
 
-import contextlib
-import http.client
-import os
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.config.value_types import split_host_port
 from agent.failover.actual_table import (
     adopt_ejections,
     compare_elements,
@@ -21,7 +17,8 @@ from agent.failover.actual_table import (
     table_finding,
 )
 from agent.failover.kernel.table import FailoverTable
-from agent.kernel.agent_socket import agent_is_running, listening_users
+from agent.kernel.agent_socket import agent_is_running
+from agent.kernel.local_http import NoAnswerError, fetch, local_url
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.destinations import Destinations
 from agent.state.model import FAILOVER_TABLE, FailoverLevel
@@ -38,8 +35,6 @@ if TYPE_CHECKING:
     from agent.state.store import DesiredState
 
 _TIMEOUT_SECONDS = 3.0
-_LARGEST_STATUS = 16 * 1024 * 1024
-_LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  not listened on
 
 
 class _AgentFamily(msgspec.Struct, rename="camel"):
@@ -140,15 +135,8 @@ def _ask_agent(address: str) -> _AgentStatus | None:
     """Return the status from the agent's address for metrics; None without a valid answer."""
     if not address:
         return None
-    host, port = split_host_port(address)
-    if listening_users(port) - {0, os.geteuid()}:  # any user can listen on a free port
-        return None
-    host = _LOOPBACK_OF_WILDCARD.get(host, host)
-    connection = http.client.HTTPConnection(host, port, timeout=_TIMEOUT_SECONDS)
     try:
-        with contextlib.closing(connection):
-            connection.request("GET", "/statusz")
-            body = connection.getresponse().read(_LARGEST_STATUS)
+        _, body = fetch(local_url(address), "/statusz", _TIMEOUT_SECONDS)
         return msgspec.json.decode(body, type=_AgentStatus)
-    except (OSError, ValueError, http.client.HTTPException):
+    except (NoAnswerError, ValueError):
         return None

@@ -12,9 +12,10 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from agent.cli.main import cli
-from agent.cli.status import NoStatusError, as_text, decode, fetch, local_url
+from agent.cli.status import agent_url, as_text, decode
 from agent.cluster.objects import Kind
 from agent.cluster.source import ObjectRejected
+from agent.kernel.local_http import NoAnswerError, fetch
 from agent.serve.agent_status import FamilyStatus
 from agent.serve.http_server import HttpServer
 from agent.serve.responses import constant, text
@@ -91,14 +92,14 @@ def test_unreachable_agent_is_an_error_with_the_url() -> None:
 
 @pytest.mark.parametrize("url", ["127.0.0.1:9", "ftp://x", "http://x:notaport", "http://[x/"])
 def test_an_invalid_url_is_an_error(url: str) -> None:
-    with pytest.raises(NoStatusError, match=r"not a URL|port|Invalid IPv6"):
+    with pytest.raises(NoAnswerError, match=r"not a URL|port|Invalid IPv6"):
         fetch(url, "/statusz", 0.1)
 
 
 def test_response_of_another_server_is_an_error(server: str) -> None:
-    with pytest.raises(NoStatusError, match="answered 404"):
+    with pytest.raises(NoAnswerError, match="answered 404"):
         decode(*fetch(f"{server}/other", "/statusz", 2))
-    with pytest.raises(NoStatusError, match="not an agent's status"):
+    with pytest.raises(NoAnswerError, match="not an agent's status"):
         decode(200, b'{"kind": "Pod"}')
 
 
@@ -106,14 +107,14 @@ def test_the_url_comes_from_the_configuration() -> None:
     """The agent's own address; the loopback, where it is every address."""
     addresses = ["192.0.2.1:10249", "0.0.0.0:9999", "[::]:9999", "[2001:db8::]:1"]
 
-    assert [local_url(address, "metricsBindAddress") for address in addresses] == [
+    assert [agent_url(address, "metricsBindAddress") for address in addresses] == [
         "http://192.0.2.1:10249",
         "http://127.0.0.1:9999",
         "http://[::1]:9999",
         "http://[2001:db8::]:1",
     ]
-    with pytest.raises(NoStatusError, match="metricsBindAddress is empty"):
-        local_url("", "metricsBindAddress")
+    with pytest.raises(NoAnswerError, match="metricsBindAddress is empty"):
+        agent_url("", "metricsBindAddress")
 
 
 @pytest.fixture(name="probes")
