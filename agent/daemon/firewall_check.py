@@ -8,16 +8,15 @@ reads all rules and traces connections. So the check delays no sync, and its mem
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 import time
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent import logs
-from agent.errors import InspectionError
-from agent.kernel.subprocess_runner import python_environment
+from agent.errors import InspectionError, KernelError
+from agent.kernel.child_process import ChildProcess
+from agent.kernel.subprocess_runner import PYTHON_MODULE
 from agent.kernel.worker import Worker
 from agent.operations.firewall_query import FirewallRequest, FirewallResponse, firewall_versions
 from agent.sync.events import FirewallsChecked, HealthPortsChanged, Synced
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
     from agent.state.model import Family
     from agent.sync.events import ReportEvent, SyncEvent
 
-_PROGRAM = ("/usr/bin/nice", "-n19", sys.executable, "-P", "-m", "agent.operations.firewalls")
+_PROGRAM = (*PYTHON_MODULE, "agent.operations.firewalls")
 #: The only variables that it receives. Others can contain settings or secrets.
 _PASSED_ON = ("PATH", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE", "XTABLES_LOCKFILE", "XTABLES_LIBDIR")
 #: Seconds after which the child process is killed.
@@ -67,7 +66,7 @@ class FirewallCheck(Worker):
         self._checked: object = None  # firewalls and syncs at the last successful trace
         self._next_trace = 0.0
         self._error = ""  # logged last
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: ChildProcess | None = None
         self.wake()
 
     def observe(self, event: SyncEvent) -> None:
@@ -117,23 +116,16 @@ class FirewallCheck(Worker):
         """Run the child process. Raises InspectionError if it fails."""
         request = msgspec.json.encode(FirewallRequest(dict(self._health_ports)))
         passed_on = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
-        environment = python_environment(passed_on)
-        pipe = subprocess.PIPE
         try:
-            with subprocess.Popen(
-                _PROGRAM, stdin=pipe, stdout=pipe, stderr=pipe, env=environment, cwd="/"
-            ) as self._process:
-                if self.is_stopping:  # ``interrupt`` came before the process
-                    self._process.kill()
-                try:
-                    output, errors = self._process.communicate(request, _TIMEOUT)
-                finally:
-                    self._process.kill()
-            return msgspec.json.decode(output, type=FirewallResponse)
-        except (OSError, subprocess.TimeoutExpired) as error:
+            self._process = ChildProcess(_PROGRAM, passed_on, niceness=19)
+            if self.is_stopping:  # ``interrupt`` came before the process
+                self._process.kill()
+            result = self._process.wait(request.decode(), timeout=_TIMEOUT)
+            return msgspec.json.decode(result.out, type=FirewallResponse)
+        except KernelError as error:
             raise InspectionError(str(error)) from error
         except msgspec.DecodeError as error:
-            reason = errors.decode(errors="replace").strip().rpartition("\n")[2]
+            reason = result.err.strip().rpartition("\n")[2]
             raise InspectionError(reason or "the check was killed") from error
 
     def _publish(self, findings: Sequence[Finding]) -> None:

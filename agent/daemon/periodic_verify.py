@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -18,7 +17,9 @@ from typing import TYPE_CHECKING, Any
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from agent import __version__, logs
-from agent.kernel.subprocess_runner import PYTHON_MODULE, python_environment
+from agent.errors import KernelError
+from agent.kernel.child_process import ChildProcess
+from agent.kernel.subprocess_runner import PYTHON_MODULE
 from agent.serve.http_server import HttpServer
 from agent.serve.metrics_route import metrics_route
 from agent.serve.responses import text
@@ -47,18 +48,11 @@ def check(argv: Sequence[str], timeout: float = CHECK_SECONDS) -> dict[str, Any]
         RuntimeError: there is no report; the message says why.
     """
     try:
-        done = subprocess.run(
-            argv,
-            capture_output=True,
-            text=True,
-            timeout=timeout,
-            check=False,
-            env=python_environment(os.environ),
-        )
-        report = json.loads(done.stdout)
+        result = ChildProcess(argv, os.environ).wait(timeout=timeout)
+        report = json.loads(result.out)
     except ValueError as error:
-        raise RuntimeError(done.stderr.strip()[-1000:] or "verify printed no report") from error
-    except (OSError, subprocess.TimeoutExpired) as error:
+        raise RuntimeError(result.err.strip()[-1000:] or "verify printed no report") from error
+    except KernelError as error:
         raise RuntimeError(str(error)) from error
     if not isinstance(report, dict):
         raise RuntimeError("verify printed no report")  # noqa: TRY004  as above

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import concurrent.futures
 import functools
 import hashlib
 import ipaddress
@@ -22,7 +23,8 @@ from urllib.parse import unquote
 import msgspec
 from aiohttp import hdrs, web
 
-from agent.kernel.subprocess_runner import PYTHON_MODULE, python_environment
+from agent.kernel.child_process import ChildProcess
+from agent.kernel.subprocess_runner import PYTHON_MODULE
 from agent.serve.responses import JSON, TEXT, Document, header, text
 
 if TYPE_CHECKING:
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
 
     from agent.serve.agent_status import Status
 
-_ONENTH = ("/usr/bin/nice", *PYTHON_MODULE, "agent")
+_ONENTH = (*PYTHON_MODULE, "agent")
 _TOP = ("top", "--once", "--interval=0", "--sort=name", "--output=json")
 #: Least seconds between two readings of the counters.
 _PERIOD = 1.0
@@ -85,6 +87,8 @@ class _CommandRunner:
 
     def __init__(self) -> None:
         self._free = asyncio.Lock()
+        # Not the event loop's executor, whose one thread collects the metrics.
+        self._waiter = concurrent.futures.ThreadPoolExecutor(1, "statusz")
         self._connections = Document(b"no reading\n", TEXT, 503)
         self._expires = 0.0
 
@@ -93,7 +97,7 @@ class _CommandRunner:
         async with self._free:
             started = time.monotonic()
             if started >= self._expires:
-                self._connections = await _run(*_TOP)
+                self._connections = await self._run(*_TOP)
                 now = time.monotonic()
                 self._expires = now + max(_PERIOD, _PAUSE * (now - started))
         return self._connections.response(request)
@@ -101,23 +105,20 @@ class _CommandRunner:
     async def explain(self, request: web.Request) -> web.Response:
         """Return the trace of a packet to the target in the query, as text."""
         async with self._free:
-            trace = await _run("explain", "--", unquote(request.rel_url.raw_query_string))
+            trace = await self._run("explain", "--", unquote(request.rel_url.raw_query_string))
         return trace.response(request)
 
-
-async def _run(*command: str) -> Document:
-    """Return the output of an ``onenth`` command, or its error message."""
-    # The agent's settings could make the command list all objects of the API server.
-    environment = {name: value for name, value in os.environ.items() if "ONENTH_" not in name}
-    process = await asyncio.create_subprocess_exec(
-        *_ONENTH, *command, env=python_environment(environment), stdout=-1, stderr=-1
-    )
-    try:
-        output, errors = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-    kind = JSON if output.startswith(b"{") else TEXT
-    # explain exits with 1 for connections that fail, and its output is the answer then, too.
-    has_answer = process.returncode == 0 or (process.returncode == 1 and bool(output))
-    return Document(output or errors, kind, 200 if has_answer else 503)
+    async def _run(self, *command: str) -> Document:
+        """Return the output of an ``onenth`` command, or its error message."""
+        # The agent's settings could make the command list all objects of the API server.
+        environment = {name: value for name, value in os.environ.items() if "ONENTH_" not in name}
+        process = ChildProcess([*_ONENTH, *command], environment, niceness=10)
+        waiting = asyncio.wrap_future(self._waiter.submit(process.wait))
+        try:
+            status, output, errors = await asyncio.shield(waiting)
+        finally:
+            process.kill()  # if the request was cancelled
+        kind = JSON if output.startswith("{") else TEXT
+        # explain exits with 1 for connections that fail, and its output is the answer then, too.
+        has_answer = status == 0 or (status == 1 and bool(output))
+        return Document((output or errors).encode(), kind, 200 if has_answer else 503)

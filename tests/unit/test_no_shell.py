@@ -15,12 +15,11 @@ if TYPE_CHECKING:
 
 AGENT = ROOT / "agent"
 FILES = sorted(AGENT.rglob("*.py"))
-#: The only places that start programs, besides the test testbed: the daemon's runner, the checks of
-#: ``verify --watch`` and of firewalls, credential plugins of a kubeconfig, and the demo.
+#: The only places that start programs, besides the test testbed: the daemon's runner, its own
+#: child processes, credential plugins of a kubeconfig, and the demo.
 STARTERS = {
     "kernel/subprocess_runner.py",
-    "daemon/periodic_verify.py",
-    "daemon/firewall_check.py",
+    "kernel/child_process.py",
     "cluster/exec_plugin.py",
     "cli/demo.py",
 }
