@@ -11,6 +11,7 @@ import contextlib
 import math
 from typing import TYPE_CHECKING, Protocol
 
+from agent.backoff import backoff_delay
 from agent.errors import KernelError
 from agent.failover import rules
 from agent.failover.elements import Element, all_elements, node_elements, service_elements
@@ -87,7 +88,7 @@ class TableSyncer:
         self._audited_generation: int | None = None  # at the last check of the elements
         self.is_intact = False  # the last write succeeded, and no drift was found since
         self._drift = ""
-        self._delay = _FIRST_DELAY
+        self._writes = 0  # of the whole table, in a row
         self._written_at = self._write_at = self._check_at = self._audit_at = -math.inf
 
     def update(self, event: DestinationsChanged) -> None:
@@ -154,7 +155,7 @@ class TableSyncer:
         self.is_intact = False
         self._drift = drift
         if self._clock() - self._written_at >= _QUIET:
-            self._delay = _FIRST_DELAY
+            self._writes = 0
             self._write_at = self._clock()
 
     def _write_all(self, destinations: Destinations) -> None:
@@ -170,8 +171,9 @@ class TableSyncer:
                 self._kernel.delete()
         self.is_intact = not error
         self._written_at = self._clock()
-        self._write_at = self._written_at + self._delay
-        self._delay = min(2 * self._delay, _LONGEST_DELAY)
+        delay = backoff_delay(self._writes, first=_FIRST_DELAY, longest=_LONGEST_DELAY)
+        self._write_at = self._written_at + delay
+        self._writes += 1
         self._audit_at = self._written_at + self._audit_period
         self._report(FailoverChecked(self._kernel.family, error=error, drift=self._drift))
         self._drift = ""

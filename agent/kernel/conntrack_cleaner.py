@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.errors import KernelError
 from agent.kernel import conntrack
-from agent.kernel.worker import Worker
+from agent.kernel.worker import Worker, retry_seconds
 from agent.state.udp_flows import FormerEndpoints
 from agent.sync.events import FlowsChanged
 
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 #: Entries in memory at a time, and most deletions in one request.
 _BATCH = 128
-_FIRST_RETRY = 1.0
-_LONGEST_RETRY = 60.0
 _FAILURE = "cannot delete stale conntrack entries, retrying"
 
 
@@ -48,7 +46,7 @@ class ConntrackCleaner(Worker):
         self._former: defaultdict[Family, FormerEndpoints] = defaultdict(FormerEndpoints)
         self._udp_changed: set[Family] = set()  # since the last pass over UDP entries
         self._pending: set[Family] = set()
-        self._retry = _FIRST_RETRY
+        self._retries = 0
 
     def observe(self, event: SyncEvent) -> None:
         """Follow the present endpoints. Entries that lead elsewhere are deleted soon."""
@@ -66,7 +64,7 @@ class ConntrackCleaner(Worker):
             self._endpoints[family] = endpoints
             self._new_targets[family] |= endpoints.new_targets
             self._pending.add(family)
-            self._retry = _FIRST_RETRY
+            self._retries = 0
         self.wake()
 
     def step(self) -> float | None:
@@ -74,8 +72,8 @@ class ConntrackCleaner(Worker):
         with self._lock:
             families = self._pending
             self._pending = set()
-            retry = self._retry
-            self._retry = min(2 * retry, _LONGEST_RETRY)
+            retry = retry_seconds(self._retries)
+            self._retries += 1
         for family in families:
             self._clean(family, retry)
         return retry if self._pending else None

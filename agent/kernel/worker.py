@@ -11,11 +11,13 @@ import time
 from abc import ABC, abstractmethod
 
 from agent import logs
+from agent.backoff import backoff_delay
 from agent.errors import KernelError
 
-#: Seconds until the next step after a failure. Each further failure doubles them.
-_FIRST_RETRY = 1.0
-_LONGEST_RETRY = 60.0
+
+def retry_seconds(retries: int) -> float:
+    """Return the delay after a failed step: one second, doubled for each retry, up to a minute."""
+    return backoff_delay(retries, first=1.0, longest=60.0)
 
 
 class Worker(ABC):
@@ -75,7 +77,7 @@ class Worker(ABC):
 
     def _run(self) -> None:
         delay: float | None = None
-        retry = _FIRST_RETRY
+        retries = 0
         while True:
             self._woken.wait(delay)
             self._woken.clear()
@@ -85,11 +87,11 @@ class Worker(ABC):
             shortest = self.shortest_pause
             try:
                 delay = self.step()
-                retry = _FIRST_RETRY
+                retries = 0
             except KernelError as error:
-                logs.get().warning(self._failure, error=str(error), retry_seconds=retry)
-                delay = shortest = retry
-                retry = min(2 * retry, _LONGEST_RETRY)
+                delay = shortest = retry_seconds(retries)
+                retries += 1
+                logs.get().warning(self._failure, error=str(error), retry_seconds=delay)
             pause = max(shortest, (self.cpu_time() - started) * (1 / self.cpu_share - 1))
             self.pause(pause)
             if delay is not None:

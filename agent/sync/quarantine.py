@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from agent.backoff import backoff_delay
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from collections.abc import Set as AbstractSet
@@ -26,7 +28,7 @@ LONGEST_DELAY = 3600.0
 
 def retry_delay(failures: int) -> float:
     """Return the seconds until the retry after this number of failures in a row."""
-    return min(FIRST_DELAY * 2.0 ** min(failures - 1, 32), LONGEST_DELAY)
+    return backoff_delay(failures - 1, first=FIRST_DELAY, longest=LONGEST_DELAY)
 
 
 class QuarantineEntry(msgspec.Struct, frozen=True):

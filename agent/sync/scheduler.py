@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.backoff import backoff_delay
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 #: Seconds until the retry after the first failure. Each further failure doubles them.
@@ -80,10 +82,10 @@ class SyncScheduler:
         """Request a sync because of drift. The minimum period does not apply to it."""
         if self._clock() - self._repaired_at >= _QUIET:
             self._repairs = 0
-        doublings = self._repairs - _PROMPT_REPAIRS
-        delay = 0.0 if doublings < 0 else _FIRST_RETRY * 2.0 ** min(doublings, 32)
-        self._repair_at = self._repaired_at + min(delay, self._periods.audit_period)
-        self._repair_at = max(self._repair_at, self._clock())
+        delay = 0.0
+        if (retries := self._repairs - _PROMPT_REPAIRS) >= 0:
+            delay = backoff_delay(retries, first=_FIRST_RETRY, longest=self._periods.audit_period)
+        self._repair_at = max(self._repaired_at + delay, self._clock())
         self._repairs += 1
         self.is_repair_pending = True
 
@@ -133,7 +135,7 @@ class SyncScheduler:
         that they do not retry at the same time.
         """
         longest = max(self._periods.audit_period, _FIRST_RETRY)
-        delay = min(_FIRST_RETRY * 2.0 ** min(self.failures, 32), longest)
+        delay = backoff_delay(self.failures, first=_FIRST_RETRY, longest=longest)
         delay *= 1 - self._jitter() / 2
         self.failures += 1
         self._retry_at = self._clock() + delay
