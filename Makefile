@@ -92,7 +92,7 @@ fuzz: ## decode arbitrary bytes with atheris for TIME seconds (default 60)
 	@hack/setup.sh fuzz
 	@$(BIN)/python -m tests.grammar.fuzz -max_total_time=$(TIME) $(FUZZ_ARGS)
 
-mutants: ## list changes of state/ and both modes' rules/ and syntax/ that no test detects (MUTANTS="agent.modes.nftables.*")
+mutants: ## list changes of state/, nft/ and both modes' rules/ and syntax/ that no test detects (MUTANTS="agent.modes.nftables.*")
 	@hack/setup.sh mutants
 	@$(BIN)/mutmut run --max-children $(CHILDREN) \
 	  $(if $(AGAIN),$$($(BIN)/python -m tests.mutants --names $(MUTANTS)),$(MUTANTS))

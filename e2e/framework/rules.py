@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from agent.modes.iptables.rules import chain_names
 from agent.modes.nftables.inspect.counters import read_table
-from agent.modes.nftables.syntax.listing import Listing
+from agent.nft.listing import Listing
 from e2e.framework.shell import run, wait_for
 
 if TYPE_CHECKING:

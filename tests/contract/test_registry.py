@@ -76,8 +76,8 @@ def test_no_code_outside_of_the_modes_and_the_configuration_names_a_mode() -> No
     """Neither as a string nor as an attribute. Texts for the user may mention a mode."""
     places = []
     for path in sorted((ROOT / "agent").rglob("*.py")):
-        if path.relative_to(ROOT / "agent").parts[0] in {"modes", "config"}:
-            continue
+        if path.relative_to(ROOT / "agent").parts[0] in {"modes", "config", "nft"}:
+            continue  # "nftables" is also the key of nft's JSON
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             match node:
                 case ast.Constant(str(word)) | ast.Attribute(attr=word) if word in MODES:

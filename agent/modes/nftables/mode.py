@@ -22,7 +22,7 @@ from agent.modes.nftables.rules.chains import GUARD_TABLE, KUBE_PROXY_TABLE, TAB
 from agent.modes.nftables.rules.proxy_tables import PROXIES
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
-from agent.modes.nftables.syntax.listing import Listing
+from agent.nft.listing import Listing
 from agent.state.model import COUNTER_INVALID, FAILOVER_TABLE, Family, Proxy
 from agent.state.node import needs_route_localnet
 from agent.sync.takeover import Leftover

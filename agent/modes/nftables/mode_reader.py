@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
     from agent.config.settings import Config
     from agent.kernel.subprocess_runner import Runner
-    from agent.modes.nftables.syntax.rule import ListedTable
     from agent.modes.reader_interface import ActualRules, Dump
+    from agent.nft.rule import ListedTable
     from agent.state.store import DesiredState
     from agent.sync.takeover import Removed
 

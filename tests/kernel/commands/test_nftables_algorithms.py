@@ -15,7 +15,7 @@ from agent.inspect.sender import find_sender
 from agent.modes.nftables.inspect.counters import MovedSlots, read_table
 from agent.modes.nftables.inspect.diff import diff_table
 from agent.modes.nftables.rules.table_content import DesiredTable
-from agent.modes.nftables.syntax.listing import Listing
+from agent.nft.listing import Listing
 from agent.state.model import FAILOVER_TABLE, Algorithm, Family
 from agent.trace.packet import Host
 from agent.trace.tracer import trace

@@ -10,7 +10,7 @@ import pytest
 
 from agent.modes.nftables.inspect.counters import read_table
 from agent.modes.nftables.inspect.diff import diff_table, table_finding, table_groups
-from agent.modes.nftables.syntax.listing import Listing, canonical
+from agent.nft.listing import Listing, canonical
 from agent.state.model import Family
 from tests.support.netns.nftables_cases import compile_case
 from tests.support.objects import endpoint_slice, service

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from agent.modes.nftables.inspect.actual_rules import NftablesRules
 from agent.modes.nftables.rules.table_content import DesiredTable
-from agent.modes.nftables.syntax.json_parser import parse_tables
+from agent.nft.json_parser import parse_tables
 from agent.state.node import PRIMARY
 from tests.support.parity_cases import (
     build,

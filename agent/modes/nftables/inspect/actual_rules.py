@@ -18,15 +18,15 @@ from agent.modes.nftables.inspect.services import (
 )
 from agent.modes.nftables.rules.chains import declarations
 from agent.modes.nftables.rules.table_content import DesiredTable
-from agent.modes.nftables.syntax.listing import Listing
 from agent.modes.reader_interface import NO_TABLES
+from agent.nft.listing import Listing
 from agent.state.model import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from agent.inspect.findings import Finding
-    from agent.modes.nftables.syntax.rule import ListedTable
+    from agent.nft.rule import ListedTable
     from agent.state.model import Family
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState

@@ -25,7 +25,7 @@ from agent.state.model import Algorithm
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from agent.modes.nftables.syntax.listing import Listing
+    from agent.nft.listing import Listing
     from agent.state.model import SocketAddress
 
 #: Connections by endpoint and by whether it was selected at random.

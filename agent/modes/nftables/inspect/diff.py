@@ -23,14 +23,14 @@ from agent.modes.nftables.rules.chains import (
     parse_entry_chain,
 )
 from agent.modes.nftables.syntax.keys import parse_endpoint_key, parse_service_key
-from agent.modes.nftables.syntax.listing import canonical
+from agent.nft.listing import canonical
 from agent.state.maglev import SLOTS
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping
 
     from agent.modes.nftables.rules.table_content import DesiredTable
-    from agent.modes.nftables.syntax.listing import Listing
+    from agent.nft.listing import Listing
     from agent.state.model import Family
 
 _OWN_CHAIN = re.compile(r"(?:source-ranges|[a-z]+)-([^/]+/[^/]+)/")

@@ -12,7 +12,7 @@ import operator
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.modes.nftables.syntax.keys import PROTOCOL_NUMBERS
-from agent.modes.nftables.syntax.rule import (
+from agent.nft.rule import (
     AnonymousSet,
     BinaryOperation,
     Concatenation,
@@ -25,7 +25,7 @@ from agent.modes.nftables.syntax.rule import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from agent.modes.nftables.syntax.rule import Expression, ListedTable, SetElement
+    from agent.nft.rule import Expression, ListedTable, SetElement
 
 #: A field of a packet, or a constant. None: unknown.
 Value = int | str | None

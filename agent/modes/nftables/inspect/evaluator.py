@@ -24,7 +24,7 @@ from agent.modes.nftables.inspect.expression import (
     values,
 )
 from agent.modes.nftables.rules.chains import ip_keyword
-from agent.modes.nftables.syntax.rule import (
+from agent.nft.rule import (
     ANONYMOUS_CHAIN,
     AnonymousSet,
     Comparison,
@@ -56,7 +56,7 @@ from agent.trace.result import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from agent.modes.nftables.syntax.rule import Expression, ListedRule, ListedTable, Statement
+    from agent.nft.rule import Expression, ListedRule, ListedTable, Statement
     from agent.trace.packet import PacketState
 
 #: Statements without an effect on later rules and on the outcome.

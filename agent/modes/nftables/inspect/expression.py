@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.modes.nftables.inspect.elements import FLAGS, Value, fields_of, interval, is_in, number
 from agent.modes.nftables.inspect.jhash import hash_slot
 from agent.modes.nftables.rules.chains import ip_keyword
-from agent.modes.nftables.syntax.rule import (
+from agent.nft.rule import (
     AnonymousSet,
     BinaryOperation,
     Concatenation,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from agent.modes.nftables.inspect.elements import Interval, Sets
-    from agent.modes.nftables.syntax.rule import Comparison, Expression
+    from agent.nft.rule import Comparison, Expression
     from agent.trace.packet import PacketAtHook
 
 #: The status after a translation: its flag, and the flag that it is complete

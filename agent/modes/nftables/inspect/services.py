@@ -14,7 +14,7 @@ from agent.modes.nftables.inspect.expression import random_size
 from agent.modes.nftables.rules import chains
 from agent.modes.nftables.rules.proxy_tables import KUBE_PROXY_MAPS, PROXIES, service_of_chain
 from agent.modes.nftables.syntax.keys import service_key
-from agent.modes.nftables.syntax.rule import (
+from agent.nft.rule import (
     AnonymousSet,
     BinaryOperation,
     Comparison,
@@ -35,7 +35,7 @@ from agent.state.model import Algorithm, DetectLocal
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from agent.modes.nftables.syntax.rule import ListedTable, SetElement
+    from agent.nft.rule import ListedTable, SetElement
     from agent.state.model import Family
 
 #: Maps of destinations. Those that translate come before those that reject.

@@ -21,7 +21,7 @@ from agent.kernel.nftables_netlink import active_tables
 from agent.kernel.subprocess_runner import SubprocessRunner, find
 from agent.modes.nftables.kernel.program import TIMEOUT, find_program
 from agent.modes.nftables.rules.chains import KUBE_PROXY_TABLE, TABLE, ip_keyword
-from agent.modes.nftables.syntax.json_parser import parse_tables
+from agent.nft.json_parser import parse_tables
 from agent.state.model import FAILOVER_TABLE
 from agent.trace.path import HOOKS
 
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from agent.kernel.subprocess_runner import Runner
-    from agent.modes.nftables.syntax.rule import ListedTable
     from agent.modes.reader_interface import KernelTables
+    from agent.nft.rule import ListedTable
     from agent.state.model import Family
 
 _PROGRAM = f"import sys; sys.path = sys.argv[1:]; from {__name__} import relist; relist()"

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.modes.nftables.rules import chains
 from agent.modes.nftables.rules.chains import EntryChain, NftChain
 from agent.modes.nftables.rules.table_content import Commands, TableContent
-from agent.modes.nftables.syntax.listing import Listing, canonical
+from agent.nft.listing import Listing, canonical
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

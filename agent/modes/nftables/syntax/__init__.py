@@ -1,1 +1,1 @@
-"""Parses what nft prints, as text and as JSON."""
+"""Parses the keys of the maps of onenth and kube-proxy. ``agent.nft`` parses whole tables."""

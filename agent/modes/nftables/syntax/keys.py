@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from agent.modes.nftables.syntax.rule import Concatenation, Expression
+from agent.nft.rule import Concatenation, Expression
 
 #: nft prints protocols as numbers in ranges, and without ``/etc/protocols`` (IANA).
 PROTOCOL_NUMBERS = {"icmp": 1, "tcp": 6, "udp": 17, "sctp": 132}

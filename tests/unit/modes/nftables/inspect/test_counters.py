@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from agent.modes.nftables.inspect.counters import TrackedConnections, read_table
-from agent.modes.nftables.syntax.listing import Listing
+from agent.nft.listing import Listing
 
 ONENTH = """table ip onenth {
 \tmap services {

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from agent.modes.nftables.inspect.elements import Elements, Value, number
-from agent.modes.nftables.syntax.rule import (
+from agent.nft.rule import (
     BinaryOperation,
     Concatenation,
     Expression,

@@ -6,7 +6,7 @@ import pytest
 
 from agent.inspect.service_index import PodDetection, Treatment
 from agent.modes.nftables.inspect.services import check_table, index_services
-from agent.modes.nftables.syntax.rule import (
+from agent.nft.rule import (
     AnonymousSet,
     Comparison,
     Concatenation,

@@ -9,7 +9,7 @@ from agent.modes.nftables.syntax.keys import (
     parse_service_key,
     service_key,
 )
-from agent.modes.nftables.syntax.rule import Concatenation, Expression, Range
+from agent.nft.rule import Concatenation, Expression, Range
 
 
 @pytest.mark.parametrize(

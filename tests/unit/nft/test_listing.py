@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.modes.nftables.syntax.listing import Listing, canonical
+from agent.nft.listing import Listing, canonical
 
 TABLE = """table ip onenth {
 \tmap tcp-endpoints {

@@ -1,4 +1,4 @@
-"""Parse the output of ``nft -j list`` into the types of ``agent.modes.nftables.syntax.rule``.
+"""Parse the output of ``nft -j list`` into the types of ``agent.nft.rule``.
 
 No other module of a mode reads nft's JSON (libnftables-json(5)). The text that people know comes
 from ``nft -a list``, which prints each rule with the same number (handle) as the JSON has.
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.errors import ParseError
-from agent.modes.nftables.syntax.rule import (
+from agent.nft.rule import (
     ANONYMOUS_CHAIN,
     AnonymousSet,
     BinaryOperation,

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from agent.errors import ParseError
-from agent.modes.nftables.syntax.json_parser import parse_tables
-from agent.modes.nftables.syntax.rule import (
+from agent.nft.json_parser import parse_tables
+from agent.nft.rule import (
     ANONYMOUS_CHAIN,
     AnonymousSet,
     BinaryOperation,

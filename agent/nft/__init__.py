@@ -1,0 +1,1 @@
+"""The program nft, for nftables mode and failover: runs it, and parses what it prints."""
