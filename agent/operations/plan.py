@@ -12,7 +12,7 @@ from agent.failover.elements import all_elements
 from agent.failover.rules import table_name
 from agent.inspect.changes import ChangeType, Group
 from agent.inspect.findings import FindingKind
-from agent.kernel.subprocess_runner import find
+from agent.nft import runner as nft_runner
 from agent.operations.actual_state import read_actual
 from agent.operations.desired_state import desired_for, families_in_use
 from agent.operations.failover import destinations_of, read_failover_table
@@ -102,7 +102,9 @@ def plan_changes(options: TableSelection, config: Config, notify: Notify) -> Pla
     objects = read_objects(config, notify)
     node = this_node(options)
     level = config.failover_level
-    lacks_nft = not options.file and level is not FailoverLevel.NONE and find("nft") is None
+    lacks_nft = (
+        not options.file and level is not FailoverLevel.NONE and not nft_runner.is_installed()
+    )
     plans = []
     for actual in _rules_to_change(saved or read_actual(options, config), options, config, objects):
         table = None if options.file else read_failover_table(actual.family, objects)

@@ -17,7 +17,7 @@ from agent.cluster import api_source
 from agent.failover import outliers, table_syncer
 from agent.failover.kernel import table as failover_table
 from agent.modes.iptables.kernel import iptables, legacy_hashes
-from agent.modes.nftables.kernel import program as nft_program
+from agent.nft import runner as nft_runner
 from agent.sync import quarantine
 from tests.faults import broken
 
@@ -41,7 +41,7 @@ def shorten_timeouts() -> None:
     for module, name, value in (
         (agent.daemon.agent, "WatchSettings", quick),
         (agent.modes.iptables.mode, "Iptables", impatient),
-        (nft_program, "TIMEOUT", TOOL_TIMEOUT),
+        (nft_runner, "TIMEOUT", TOOL_TIMEOUT),
         (legacy_hashes, "_TIMEOUT", TOOL_TIMEOUT),
         (quarantine, "FIRST_DELAY", 1.0),
         (failover_table, "TIMEOUT", TOOL_TIMEOUT),

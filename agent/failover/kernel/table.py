@@ -13,8 +13,8 @@ from agent.failover.elements import by_set
 from agent.kernel import nftables_netlink, sysctl
 from agent.kernel.netlink import Channel
 from agent.kernel.nftables_sets import NftSet, SetKey
-from agent.kernel.subprocess_runner import find
 from agent.kernel.tool_failures import find_cause
+from agent.nft.runner import NftRunner, is_installed
 from agent.state.model import FAILOVER_TABLE, FailoverLevel
 
 if TYPE_CHECKING:
@@ -41,12 +41,11 @@ class FailoverTable:
 
     def replace(self, commands: str) -> None:
         """Apply the input of ``nft --file`` in one transaction. Raises KernelError."""
-        program = find("nft")
-        if program is None:
+        if not is_installed():
             raise ToolMissingError(
                 "nft is not installed: install the package nftables, or set failover to none"
             )
-        finished = self._runner.run([str(program), "--file", "-"], stdin=commands, timeout=TIMEOUT)
+        finished = NftRunner(self._runner).run("--file", "-", stdin=commands, timeout=TIMEOUT)
         if finished.status != 0:
             cause = find_cause(finished.status, finished.err)
             reason = finished.err.strip().partition("\n")[0][:200] or "no error message"

@@ -23,6 +23,7 @@ from agent.modes.nftables.rules.proxy_tables import PROXIES
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
 from agent.nft.listing import Listing
+from agent.nft.runner import find_program
 from agent.state.model import COUNTER_INVALID, FAILOVER_TABLE, Family, Proxy
 from agent.state.node import needs_route_localnet
 from agent.sync.takeover import Leftover
@@ -58,7 +59,7 @@ class NftablesMode:
 
     def require_programs(self) -> None:
         """Raise ToolMissingError if nft is not installed."""
-        program.find_program()
+        find_program()
 
     def backend(self) -> str:
         """Return the mode's name, because it has only one backend."""
@@ -85,7 +86,7 @@ class NftablesMode:
     def syncer(self, node: NodeConfig, runner: Runner, measure: Measure) -> NftablesSyncer:
         """Return the writer of onenth's table in the node's family."""
         self._monitor = self._monitor or TableMonitor([TABLE])
-        kernel = program.Nft(program.find_program(), node.family, runner, monitor=self._monitor)
+        kernel = program.Nft(find_program(), node.family, runner, monitor=self._monitor)
         keeps_marker = calico.needs_marker(node.family)
         if keeps_marker:
             calico.warn_of_reboot(node.family)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from agent.errors import InspectionError, ParseError, ReadError
 from agent.kernel.agent_socket import kube_proxy_is_running
 from agent.kernel.nftables_netlink import active_tables, has_table
-from agent.kernel.subprocess_runner import find
 from agent.kernel.sysctl import routes_localnet
 from agent.modes.nftables.inspect.actual_rules import NftablesRules
 from agent.modes.nftables.inspect.services import service_table
@@ -17,6 +16,7 @@ from agent.modes.nftables.mode import NftablesMode
 from agent.modes.nftables.rules.chains import GUARD_TABLE, TABLE, ip_keyword
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.reader_interface import NO_TABLES
+from agent.nft.runner import NftRunner, is_installed
 from agent.state.model import Family, Proxy
 from agent.sync.takeover import Leftover, LeftoverList
 
@@ -40,7 +40,7 @@ class NftablesReader:
 
     def versions(self) -> dict[str, str | None]:
         """Return the version of nft."""
-        return {"nft": program.nft_version(self._runner) if find("nft") else None}
+        return {"nft": NftRunner(self._runner).version() if is_installed() else None}
 
     def render(self, desired: DesiredState) -> str:
         """Return the input for ``nft --file``."""

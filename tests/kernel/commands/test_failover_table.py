@@ -153,7 +153,7 @@ def test_plan_compares_with_the_rendered_table(namespace: Namespace, tmp_path: P
     assert planned("--failover", "eject") == ["", f"~table {TABLE}: level retry becomes eject"]
     assert planned("--failover", "none") == ["", f"-table {TABLE}, because failover is none"]
     assert "and the table of failover." in output(namespace, "plan", *flags, "--failover", "eject")
-    with mock.patch("agent.operations.plan.find", return_value=None):
+    with mock.patch("agent.nft.runner.is_installed", return_value=False):
         assert planned() == ["", f"-table {TABLE}, because nft is not installed"]
         assert "failover would be unavailable" in str(as_json(namespace, "plan", *flags))
     namespace.run(["nft", f"flush set {TABLE} retry-tcp"])

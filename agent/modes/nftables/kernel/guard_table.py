@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.modes.nftables.kernel.program import Nft, find_program
+from agent.modes.nftables.kernel.program import Nft
 from agent.modes.nftables.rules.chains import GUARD_TABLE, loopback_guard
+from agent.nft.runner import find_program
 from agent.state.model import Family
 
 if TYPE_CHECKING:

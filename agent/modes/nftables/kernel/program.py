@@ -7,19 +7,13 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.errors import (
-    REMEDY,
     HostError,
-    KernelError,
     LeftoverError,
     ReadError,
     RestoreError,
-    RestoreErrorKind,
-    ToolMissingError,
     as_read_error,
 )
 from agent.kernel import nftables_netlink
-from agent.kernel.subprocess_runner import TRANSIENT, Runner, find, shorten
-from agent.kernel.tool_failures import MISSING_MODULE, OWNED_TABLE, Cause, find_cause
 from agent.modes.nftables.kernel import calico
 from agent.modes.nftables.rules.chains import (
     NODE_PORTS,
@@ -30,24 +24,17 @@ from agent.modes.nftables.rules.chains import (
 )
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.kernel_interface import ExistingTable
+from agent.nft.runner import NftRunner, is_installed
 from agent.state.addresses import canonical_addresses
 from agent.state.model import Family, NodeConfig
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from agent.kernel.subprocess_runner import Runner
     from agent.kernel.table_monitor import TableMonitor
 
-TIMEOUT = 120.0
-_VERSION_TIMEOUT = 10.0
 _DELETE_TIMEOUT = 30.0
-_VERSION = re.compile(r"v(\d+(?:\.\d+)+)")
-_NOT_PERMITTED = "Operation not permitted"
-#: An error at a line of the input, or one of the kernel's check of all jumps, which has no line.
-_ABOUT_INPUT = re.compile(
-    r":\d+:\d+(-\d+)?: Error: |Could not process rule: (Too many links|Operation not supported)"
-)
-_NO_MODULE = re.compile(r"Could not process rule: (No such file|Operation not supported)")
 #: An element for UDP in the maps of Services and of node ports, as nft prints it.
 _UDP_ELEMENT = re.compile(r"(?:([\da-f.:]+) \. )?udp \. (\d+)")
 
@@ -61,13 +48,6 @@ class NftFeatures(NamedTuple):
     missing: dict[Family, str]  # the error of the program for each of the others
 
 
-def nft_version(runner: Runner) -> str:
-    """Return the version of nft, such as 1.0.6. Raises ToolMissingError if it is not installed."""
-    result = runner.run([str(find_program()), "--version"], timeout=_VERSION_TIMEOUT)
-    match = _VERSION.search(result.out)
-    return match[1] if match else "unknown"
-
-
 def probe(runner: Runner) -> NftFeatures:
     """Check with a table without Services what this machine can do.
 
@@ -75,8 +55,9 @@ def probe(runner: Runner) -> NftFeatures:
         ToolMissingError: nft is not installed.
         HostError: neither family works.
     """
-    program = find_program()
-    version = nft_version(runner)
+    nft = NftRunner(runner)
+    program = nft.program
+    version = nft.version()
     missing: dict[Family, str] = {}
     for family in Family:
         try:
@@ -103,47 +84,29 @@ def _example(node: NodeConfig) -> str:
     return commands.replace(f" {TABLE}", f" {TABLE}-probe")
 
 
-def find_program() -> Path:
-    """Return the path of ``nft``. Raises ToolMissingError if it is not installed."""
-    path = find("nft")
-    if path is None:
-        raise ToolMissingError(
-            "nft is neither in /usr/sbin, /sbin nor in PATH: install the package nftables, or set"
-            " mode to iptables"
-        )
-    return path
-
-
 class Nft:
     """onenth's table of one IP family in the kernel (``NftablesKernel``)."""
 
     def __init__(
         self, program: Path, family: Family, runner: Runner, monitor: TableMonitor | None = None
     ) -> None:
-        self._program = str(program)
+        self._nft = NftRunner(runner, program)
+        self._table = f"{ip_keyword(family)} {TABLE}"
         self._family = family
         self._runner = runner
         self._monitor = monitor
 
     def apply(self, commands: str) -> None:
-        """Apply commands in one transaction, with ``nft --file -``.
-
-        Args:
-            commands: nft(8) input, such as ``add table ip onenth``.
-
-        Raises:
-            RestoreError: kind INPUT if a command is rejected, TOO_LARGE if netlink refuses their
-                size, BUSY if a retry may succeed, and BROKEN for any other failure.
-        """
+        """Apply commands in one transaction. Raises the errors of ``NftRunner.write``."""
         if self._monitor is None:
-            self._run(commands)
+            self._nft.write(commands, table=self._table)
             return
         with self._monitor.writing(lines=commands.count("\n")):
-            self._run(commands)
+            self._nft.write(commands, table=self._table)
 
     def check(self, commands: str) -> None:
         """Let the kernel check commands without applying them. Raises the errors of ``apply``."""
-        self._run(commands, "--check")
+        self._nft.write(commands, table=self._table, check=True)
 
     def existing(self) -> ExistingTable:
         """Return the names in the table, read over netlink. Raises ReadError."""
@@ -165,9 +128,9 @@ class Nft:
         """Return the UDP destinations in the maps that nft can list. Raises ReadError."""
         destinations: set[tuple[str, int]] = set()
         for name in (SERVICES, NODE_PORTS):
-            argv = [self._program, "list", "map", ip_keyword(self._family), TABLE, name]
             with as_read_error():
-                listed = canonical_addresses(self._runner.run(argv, timeout=TIMEOUT).out)
+                finished = self._nft.run("list", "map", ip_keyword(self._family), TABLE, name)
+            listed = canonical_addresses(finished.out)
             destinations.update((ip, int(port)) for ip, port in _UDP_ELEMENT.findall(listed))
         return destinations
 
@@ -184,36 +147,6 @@ class Nft:
         """Return how often the kernel's announcements of changes were lost."""
         return self._monitor.missed if self._monitor else 0
 
-    def _run(self, commands: str, *options: str) -> None:
-        argv = [self._program, *options, "--file", "-"]
-        try:
-            finished = self._runner.run(argv, stdin=commands, timeout=TIMEOUT)
-        except KernelError as error:
-            raise RestoreError(str(error), RestoreErrorKind.BROKEN, line=None, stderr="") from error
-        if finished.status == 0:
-            return
-        stderr = shorten(finished.err)
-        what = f"{' '.join(argv)} ({ip_keyword(self._family)} {TABLE})"
-        reason = " ".join(stderr.split()) or "no error message"
-        text = f"{what} failed with status {finished.status}: {reason}"
-        kind, advice = _cause(finished.status, finished.err)
-        raise RestoreError(f"{text}; {advice}" if advice else text, kind, line=None, stderr=stderr)
-
-
-def _cause(status: int, stderr: str) -> Cause:
-    """Return why nft failed. Only an error about a command can quarantine a Service."""
-    # nft quotes each rejected command, which can contain the name of a Service but no such phrase.
-    if cause := find_cause(status, stderr):
-        return cause
-    if _NOT_PERMITTED in stderr:
-        has_privilege = nftables_netlink.generation() is not None  # reading needs it, too
-        return OWNED_TABLE if has_privilege else Cause(RestoreErrorKind.BROKEN, REMEDY)
-    if any(phrase in stderr for phrase in TRANSIENT):
-        return Cause(RestoreErrorKind.BUSY, "")
-    if _ABOUT_INPUT.search(stderr):
-        return Cause(RestoreErrorKind.INPUT, MISSING_MODULE if _NO_MODULE.search(stderr) else "")
-    return Cause(RestoreErrorKind.BROKEN, "")
-
 
 def list_table(family: Family, runner: Runner, name: str = TABLE) -> str:
     """Return a table as ``nft list table`` prints it. Empty if it does not exist.
@@ -224,11 +157,7 @@ def list_table(family: Family, runner: Runner, name: str = TABLE) -> str:
     """
     if not nftables_netlink.has_table(family, name):
         return ""
-    argv = [str(find_program()), "list", "table", ip_keyword(family), name]
-    finished = runner.run(argv, timeout=TIMEOUT)
-    if finished.status != 0:
-        raise ReadError(f"{' '.join(argv)} failed: {' '.join(finished.err.split())}")
-    return finished.out
+    return NftRunner(runner).output("list", "table", ip_keyword(family), name)
 
 
 def delete_table(family: Family, name: str, runner: Runner) -> None:
@@ -239,13 +168,12 @@ def delete_table(family: Family, name: str, runner: Runner) -> None:
         KernelError: nft could not be run.
     """
     table = ip_keyword(family), name
-    program = find("nft")
-    if program is None:
+    if not is_installed():
         raise LeftoverError(
             f"cannot delete the nftables table {' '.join(table)}: nft is not installed;"
             " install the package nftables"
         )
-    argv = [str(program), "delete", "table", *table]
-    result = runner.run(argv, timeout=_DELETE_TIMEOUT)
-    if result.status != 0:
-        raise LeftoverError(f"{' '.join(argv)} failed: {' '.join(result.err.split())}")
+    try:
+        NftRunner(runner).output("delete", "table", *table, timeout=_DELETE_TIMEOUT)
+    except ReadError as error:
+        raise LeftoverError(str(error)) from error

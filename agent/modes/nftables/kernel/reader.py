@@ -19,9 +19,9 @@ import msgspec
 from agent.errors import ParseError, ReadError
 from agent.kernel.nftables_netlink import active_tables
 from agent.kernel.subprocess_runner import SubprocessRunner, find
-from agent.modes.nftables.kernel.program import TIMEOUT, find_program
 from agent.modes.nftables.rules.chains import KUBE_PROXY_TABLE, TABLE, ip_keyword
 from agent.nft.json_parser import parse_tables
+from agent.nft.runner import TIMEOUT, NftRunner, error_text, is_installed
 from agent.state.model import FAILOVER_TABLE
 from agent.trace.path import HOOKS
 
@@ -94,21 +94,21 @@ def _remove_iptables_hooks(table: ListedTable) -> None:
 
 def _list_table(table: dict[str, str], runner: Runner) -> tuple[str, str]:
     """Return a table as JSON, and as text if nft can parse its name."""
-    nft = str(find_program())
+    nft = NftRunner(runner)
     command = ("list", "table", *table.values())
     text = ""
     if re.fullmatch(r"\w[\w./-]*", table["name"]):
         with contextlib.suppress(ReadError):  # a keyword, or a digit at the beginning
-            text = _run(runner, nft, "-t", "-a", *command)
+            text = nft.output("-t", "-a", *command)
     if not text:
         request = json.dumps({"nftables": [{"list": {"table": table}}]})
-        return _run(runner, nft, "-j", "-f", "-", stdin=request), ""
+        return nft.output("-j", "-f", "-", stdin=request), ""
     with contextlib.suppress(ReadError, ValueError, msgspec.DecodeError):
-        listing = _run(runner, nft, "-j", *command)
+        listing = nft.output("-j", *command)
         msgspec.json.decode(listing, type=msgspec.Raw)
         return listing, text
     # nft 1.0.6 prints invalid JSON for a table with a flag, such as firewalld's "owner".
-    return _load_and_list(_run(runner, nft, *command), (), runner)
+    return _load_and_list(nft.output(*command), (), runner)
 
 
 def is_ruleset(text: str) -> bool:
@@ -147,11 +147,14 @@ def _load_and_list(text: str, iptables: Collection[str], runner: Runner) -> tupl
     if _INCLUDE.search(text):
         raise ReadError("it includes another file")
     program = find("unshare")
-    if not (find("nft") and program):
+    if not (is_installed() and program):
         raise ReadError("the programs nft and unshare are needed to parse it")
     unshare = [str(program), "--net", *(["--map-root-user"] if os.geteuid() else [])]
     argv = *unshare, sys.executable, "-P", "-c", _PROGRAM, *map(os.path.abspath, sys.path)
-    listing, rules = _run(runner, *argv, stdin=text).split("\0")
+    finished = runner.run(argv, stdin=text, timeout=TIMEOUT)
+    if finished.status != 0:
+        raise ReadError(f"{' '.join(argv)} failed: {error_text(finished)}")
+    listing, rules = finished.out.split("\0")
     return listing, rules
 
 
@@ -177,19 +180,10 @@ def _by_interface_name(match: re.Match[str]) -> str:
 
 def relist() -> None:
     """Load the standard input into this network namespace, and print it as JSON and as text."""
-    nft = str(find_program())
-    runner = SubprocessRunner()
+    nft = NftRunner(SubprocessRunner())
     try:
-        _run(runner, nft, "-f", "-", stdin=sys.stdin.read())
-        listings = [_run(runner, nft, flags, "list", "ruleset") for flags in ("-j", "-ta")]
+        nft.output("-f", "-", stdin=sys.stdin.read())
+        listings = [nft.output(flags, "list", "ruleset") for flags in ("-j", "-ta")]
     except ReadError as error:
         sys.exit(str(error))
     sys.stdout.write("\0".join(listings))
-
-
-def _run(runner: Runner, *argv: str, stdin: str = "") -> str:
-    finished = runner.run(argv, stdin=stdin, timeout=TIMEOUT)
-    if finished.status:
-        error = " ".join(finished.err.split())[:400] or f"exit status {finished.status}"
-        raise ReadError(error if argv[0] == "unshare" else f"{' '.join(argv)} failed: {error}")
-    return finished.out

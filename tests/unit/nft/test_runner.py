@@ -7,8 +7,7 @@ import pytest
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.kernel.subprocess_runner import ToolResult
-from agent.modes.nftables.kernel.program import Nft
-from agent.state.model import Family
+from agent.nft.runner import NftRunner
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,8 +42,8 @@ def test_only_an_error_about_a_command_has_the_kind_input(
     status: int, stderr: str, kind: str, advice: str
 ) -> None:
     """Other failures quarantine no Service, and their messages name the remedy."""
-    nft = Nft(Path("nft"), Family.V4, FailingRunner(status, stderr))
+    nft = NftRunner(FailingRunner(status, stderr), Path("nft"))
     with pytest.raises(RestoreError, match=advice) as caught:
-        nft.apply("add table ip onenth\n")
+        nft.write("add table ip onenth\n", table="ip onenth")
 
     assert caught.value.refusal is RestoreErrorKind(kind)
