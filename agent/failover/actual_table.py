@@ -13,6 +13,7 @@ import msgspec
 from agent.failover import rules
 from agent.failover.elements import Element, node_elements, service_elements
 from agent.inspect.findings import Finding, FindingKind
+from agent.nft.chain import comment_of
 from agent.state.addresses import is_loopback
 from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 
@@ -78,7 +79,7 @@ def compare_rules(table: ActualTable) -> Iterator[Finding]:
             yield _finding(FindingKind.CHAIN_MISSING, family, name, "the set is missing")
     chains = rules.chains(family, table.level)
     for name, chain in chains.items():
-        desired = [rule.comment for rule in chain.rules]
+        desired = [comment_of(rule) for rule in chain.rules]
         yield from _compare_chain(
             family, name, actual=table.comments.get(name, []), desired=desired
         )

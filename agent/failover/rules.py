@@ -11,6 +11,8 @@ that needs more than a second is reachable even if no set can remember it.
 
 **Ejection.** The rules only record which addresses owe an answer, and when each one last answered.
 
+Each rule has a comment, which identifies it however nft prints the rest.
+
 All sets use ``typeof`` and name a protocol, because nft 1.0.6 crashes on other declarations of nft
 1.1.3. docs/failover.md has the design for users.
 """
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.nft.chain import NftChain, commented
 from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 
 if TYPE_CHECKING:
@@ -89,6 +92,8 @@ _EJECT_SETS = (
     DynamicSet("woken", _CONNECTION, 3),
 )
 
+#: The base chains behind DNAT, which have the same rules.
+_ENTRY_CHAINS = ("prerouting", "output")
 _SHORT_TIMEOUT = 'ct timeout set "handshake"'
 #: Retransmissions that get the short timeout. The next one is the last attempt.
 _SHORT_RETRANSMISSIONS = 4
@@ -102,20 +107,6 @@ _STATES = (
     *("syn_sent", "syn_recv", "established", "fin_wait", "close_wait", "last_ack", "time_wait"),
     *("close", *_STATE_NAMES),
 )
-
-
-class Rule(NamedTuple):
-    """A rule in the syntax of nft(8). Its comment identifies it, however nft prints the rest."""
-
-    text: str
-    comment: str
-
-
-class Chain(NamedTuple):
-    """A chain. ``hook`` is the hook and priority of a base chain."""
-
-    rules: list[Rule]
-    hook: str = ""
 
 
 def set_of(level: FailoverLevel, protocol: str, *, node_port: bool = False) -> str:
@@ -134,7 +125,7 @@ def static_sets(level: FailoverLevel) -> list[str]:
     return [name for name in STATIC_SETS if has_ejection or not name.startswith("eject")]
 
 
-def chains(family: Family, level: FailoverLevel) -> dict[str, Chain]:
+def chains(family: Family, level: FailoverLevel) -> dict[str, NftChain]:
     """Return the chains of the level ``retry`` or ``eject``, by name."""
     builder = _ChainBuilder(family)
     by_name = builder.retry_chains()
@@ -144,8 +135,8 @@ def chains(family: Family, level: FailoverLevel) -> dict[str, Chain]:
         by_name |= builder.reset_chains()
         # The sensor needs all answers, and all datagrams.
         connected = f"ct direction original meta l4proto tcp {connected}"
-    # Most packets end here. Both base chains share this list.
-    by_name["prerouting"].rules.insert(0, Rule(connected, "connected"))
+    for name in _ENTRY_CHAINS:  # most packets end at this rule
+        _prepend(by_name, name, commented(connected, "connected"))
     return by_name
 
 
@@ -166,8 +157,8 @@ def replace_table(family: Family, level: FailoverLevel, timeouts: Mapping[str, i
     for name, chain in chains(family, level).items():
         lines.append(f"chain {name} {{")
         if chain.hook:
-            lines.append(f"  type filter hook {chain.hook};")
-        lines += [f'  {rule.text} comment "{rule.comment}"' for rule in chain.rules]
+            lines.append(f"  {chain.hook};")
+        lines += [f"  {rule}" for rule in chain.rules]
         lines.append("}")
     body = "".join(f"  {line}\n" for line in lines)
     return f"add table {table}\ndelete table {table}\ntable {table} {{\n{body}}}\n"
@@ -208,6 +199,16 @@ def _first(count: int) -> str:
     return f"limit rate 1/hour burst {count} packets"
 
 
+def _prepend(by_name: dict[str, NftChain], name: str, *rules: str) -> None:
+    chain = by_name[name]
+    by_name[name] = NftChain((*rules, *chain.rules), chain.hook)
+
+
+def _append(by_name: dict[str, NftChain], name: str, *rules: str) -> None:
+    chain = by_name[name]
+    by_name[name] = NftChain((*chain.rules, *rules), chain.hook)
+
+
 class _ChainBuilder:
     """Writes the rules of one family. Most keys are fields of the conntrack entry."""
 
@@ -223,180 +224,185 @@ class _ChainBuilder:
             f" {ip} saddr . tcp sport @endpoints"
         )
 
-    def retry_chains(self) -> dict[str, Chain]:
+    def retry_chains(self) -> dict[str, NftChain]:
         """Return the chains of the level ``retry``. They run directly after DNAT."""
         source = f"{self._ip} saddr . tcp sport"
-        entry = [
-            Rule("ct status dnat goto translated", "connections to endpoints"),
-            Rule(
+        entry = (
+            commented("ct status dnat goto translated", "connections to endpoints"),
+            commented(
                 f"{self._is_late} update @slow {{ {source} }}",
                 "the endpoint answered after the entry had expired",
             ),
-        ]
-        translated = [
-            Rule("ct direction reply goto reply", "packets for the client"),
-            Rule(
+        )
+        translated = (
+            commented("ct direction reply goto reply", "packets for the client"),
+            commented(
                 "tcp flags & (syn | ack | rst) == syn ct status & confirmed == 0 goto connect",
                 "an endpoint was selected for this SYN",
             ),
-        ]
-        with_data = Rule(
+        )
+        with_data = commented(
             f"meta l4proto tcp update @{FAST_OPEN.name} {{ {self._connection} }}",
             "a SYN with data: the agent must not delete its entry",
         )
         return {
-            "prerouting": Chain(entry, hook="prerouting priority -99"),
-            "output": Chain(entry, hook="output priority -99"),
-            "translated": Chain(translated),
-            "connect": Chain(self._select(FailoverLevel.RETRY, "tcp", "goto syn")),
-            "syn": Chain([*self._without_data("goto attempt"), with_data]),
+            "prerouting": NftChain(entry, hook="type filter hook prerouting priority -99"),
+            "output": NftChain(entry, hook="type filter hook output priority -99"),
+            "translated": NftChain(translated),
+            "connect": NftChain(self._select(FailoverLevel.RETRY, "tcp", "goto syn")),
+            "syn": NftChain((*self._without_data("goto attempt"), with_data)),
             **self._attempt_chains(),
             **self._reply_chains(),
         }
 
-    def _select(self, level: FailoverLevel, protocol: str, verdict: str) -> list[Rule]:
+    def _select(self, level: FailoverLevel, protocol: str, verdict: str) -> tuple[str, ...]:
         """Return the rules that give a verdict for the destinations with a level."""
         addresses = set_of(level, protocol)
         node_ports = set_of(level, protocol, node_port=True)
         node = f"ct original {self._ip} daddr @{NODE_IPS}"
-        return [
-            Rule(
+        return (
+            commented(
                 f"meta l4proto {protocol} {self._service} @{addresses} {verdict}",
                 f"Service addresses with {level}",
             ),
-            Rule(
+            commented(
                 f"meta l4proto {protocol} ct original proto-dst @{node_ports} {node} {verdict}",
                 f"node ports with {level}",
             ),
-        ]
+        )
 
-    def _without_data(self, verdict: str) -> list[Rule]:
+    def _without_data(self, verdict: str) -> tuple[str, ...]:
         """Return the rules for SYNs without data. One of TCP Fast Open stays with its endpoint.
 
         nft 1.0.6 cannot list a set of both lengths. That of IPv4 includes the IP header.
         """
         ip_header = 20 if self._family is Family.V4 else 0
-        return [
-            Rule(
+        return tuple(
+            commented(
                 f"tcp doff {words} {self._ip} length {ip_header + 4 * words} {verdict}",
                 "a SYN without data",
             )
             for words in _TCP_HEADER_WORDS
-        ]
+        )
 
-    def _attempt_chains(self) -> dict[str, Chain]:
+    def _attempt_chains(self) -> dict[str, NftChain]:
         connection = self._connection
         endpoint = f"{self._ip} daddr . tcp dport"
         attempts = f"{self._ip} saddr . tcp sequence {_first(_SHORT_RETRANSMISSIONS)}"
         counter = f'counter name "{RETRIES_COUNTER}"'
-        attempt = [
-            Rule(
+        attempt = (
+            commented(
                 f"meta l4proto tcp {connection} != @connecting"
                 f" add @connecting {{ {connection} }} goto first",
                 "first attempt",
             ),
-            Rule(
+            commented(
                 f"meta l4proto tcp {connection} @connecting {counter}"
                 f" update @attempts {{ {attempts} }} update @connecting {{ {connection} }}"
                 " goto shorten",
                 "further attempt",
             ),
-            Rule("goto finish", "the last attempt gets the usual timeout, and any refusal"),
-        ]
-        shorten = Rule(
+            commented("goto finish", "the last attempt gets the usual timeout, and any refusal"),
+        )
+        shorten = commented(
             f"{endpoint} != @slow update @endpoints {{ {endpoint} }} {_SHORT_TIMEOUT} accept",
             "without an answer, the entry expires before the next attempt",
         )
-        timed = Rule(
+        timed = commented(
             f"meta l4proto tcp add @timed {{ {connection} }}",
             "measure whether the endpoint is still slow",
         )
-        finish = Rule(
+        finish = commented(
             f"ct protocol tcp delete @connecting {{ {connection} }}"
             f" delete @refusals {{ {connection} }}",
             "no further attempt follows",
         )
         return {
-            "attempt": Chain(attempt),
-            "first": Chain([shorten, timed]),
-            "shorten": Chain([shorten]),
-            "finish": Chain([finish]),
+            "attempt": NftChain(attempt),
+            "first": NftChain((shorten, timed)),
+            "shorten": NftChain((shorten,)),
+            "finish": NftChain((finish,)),
         }
 
-    def _reply_chains(self) -> dict[str, Chain]:
+    def _reply_chains(self) -> dict[str, NftChain]:
         is_connecting = f"{self._connection} @connecting"
         unreachable = "icmpv6 type destination-unreachable"
         if self._family is Family.V4:
             unreachable = "icmp type destination-unreachable icmp code != 4"  # not: path MTU
-        reply = [
-            Rule("tcp flags & (syn | rst) != 0 goto handshake", "answers to a SYN"),
-            Rule(f"{unreachable} goto unreachable", "errors of the network"),
-        ]
-        handshake = [
-            Rule(
+        reply = (
+            commented("tcp flags & (syn | rst) != 0 goto handshake", "answers to a SYN"),
+            commented(f"{unreachable} goto unreachable", "errors of the network"),
+        )
+        handshake = (
+            commented(
                 f"meta l4proto tcp {self._connection} != @connecting"
                 f" delete @{FAST_OPEN.name} {{ {self._connection} }} return",
                 "not retried",
             ),
-            Rule("tcp flags & rst == rst ct status dying goto refusal", "refused"),
-            Rule("tcp flags & rst == 0 jump finish", "accepted"),
-            Rule(
+            commented("tcp flags & rst == rst ct status dying goto refusal", "refused"),
+            commented("tcp flags & rst == 0 jump finish", "accepted"),
+            commented(
                 f"tcp flags & rst == 0 {self._connection} @timed"
                 f" delete @slow {{ {self._endpoint_ip} . ct reply proto-src }}",
                 "a fast answer: the late one was lost or forged",
             ),
-            Rule(f"tcp flags & rst == 0 update @accepting {{ {self._service} }}", "it works"),
-        ]
-        errors = [
-            Rule("ct status confirmed ct expiration > 1s return", "the endpoint would stay"),
-            Rule(f"ct protocol tcp {is_connecting} goto refusal", "as a refusal"),
-        ]
+            commented(f"tcp flags & rst == 0 update @accepting {{ {self._service} }}", "it works"),
+        )
+        errors = (
+            commented("ct status confirmed ct expiration > 1s return", "the endpoint would stay"),
+            commented(f"ct protocol tcp {is_connecting} goto refusal", "as a refusal"),
+        )
         refusals = f"{self._connection} {_first(_DROPPED_REFUSALS)}"
         endpoint = f"{self._endpoint_ip} . ct reply proto-src"
-        refusal = [
-            Rule(f"ct protocol tcp update @{REFUSING.name} {{ {endpoint} }}", "for onenth top"),
-            Rule(f"ct protocol tcp update @refusals {{ {refusals} }} drop", "the first refusals"),
-            Rule(f"ct protocol tcp {self._service} @accepting drop", "another endpoint accepts"),
-            Rule("goto finish", "the client gets the refusal"),
-        ]
+        refusal = (
+            commented(
+                f"ct protocol tcp update @{REFUSING.name} {{ {endpoint} }}", "for onenth top"
+            ),
+            commented(
+                f"ct protocol tcp update @refusals {{ {refusals} }} drop", "the first refusals"
+            ),
+            commented(
+                f"ct protocol tcp {self._service} @accepting drop", "another endpoint accepts"
+            ),
+            commented("goto finish", "the client gets the refusal"),
+        )
         return {
-            "reply": Chain(reply),
-            "handshake": Chain(handshake),
-            "unreachable": Chain(errors),
-            "refusal": Chain(refusal),
+            "reply": NftChain(reply),
+            "handshake": NftChain(handshake),
+            "unreachable": NftChain(errors),
+            "refusal": NftChain(refusal),
         }
 
-    def add_sensor(self, by_name: dict[str, Chain]) -> None:
+    def add_sensor(self, by_name: dict[str, NftChain]) -> None:
         """Add the rules that record silent addresses to the chains of the level ``retry``."""
         address = self._endpoint_ip
         is_answer = f"meta l4proto != {self._icmp} {address} != @heard"
-        by_name["reply"].rules.insert(0, Rule(f"{is_answer} jump answer", "the endpoint answers"))
-        by_name["connect"].rules[:0] = self._select(FailoverLevel.EJECT, "tcp", "jump expect")
-        by_name["translated"].rules.append(
-            Rule(
-                f"meta l4proto udp {address} != @heard {self._service} @replying goto datagram",
-                "UDP, unless it is one-way",
-            )
-        )
-        # An endpoint can be slower than any probe. Both base chains share this list.
+        _prepend(by_name, "reply", commented(f"{is_answer} jump answer", "the endpoint answers"))
+        _prepend(by_name, "connect", *self._select(FailoverLevel.EJECT, "tcp", "jump expect"))
+        datagram = f"meta l4proto udp {address} != @heard {self._service} @replying goto datagram"
+        _append(by_name, "translated", commented(datagram, "UDP, unless it is one-way"))
+        # An endpoint can be slower than any probe.
         late = f"{self._is_late} update @{ANSWERED.name} {{ {self._ip} saddr }}"
-        by_name["prerouting"].rules.append(Rule(late, "a late answer is an answer"))
-        by_name["datagram"] = Chain(self._select(FailoverLevel.EJECT, "udp", "goto expect"))
-        expect = Rule(f"{address} != @heard add @{SILENT.name} {{ {address} }}", "owes an answer")
-        by_name["expect"] = Chain([expect])
-        answer = [
-            Rule(f"delete @{SILENT.name} {{ {address} }}", "owes no answer"),
-            Rule(f"update @{ANSWERED.name} {{ {address} }}", "time of the last answer"),
-            Rule(f"add @heard {{ {address} }}", "skip the next answers"),
-            Rule(f"meta l4proto udp update @replying {{ {self._service} }}", "not one-way"),
-            Rule(
+        for name in _ENTRY_CHAINS:
+            _append(by_name, name, commented(late, "a late answer is an answer"))
+        by_name["datagram"] = NftChain(self._select(FailoverLevel.EJECT, "udp", "goto expect"))
+        expect = commented(
+            f"{address} != @heard add @{SILENT.name} {{ {address} }}", "owes an answer"
+        )
+        by_name["expect"] = NftChain((expect,))
+        answer = (
+            commented(f"delete @{SILENT.name} {{ {address} }}", "owes no answer"),
+            commented(f"update @{ANSWERED.name} {{ {address} }}", "time of the last answer"),
+            commented(f"add @heard {{ {address} }}", "skip the next answers"),
+            commented(f"meta l4proto udp update @replying {{ {self._service} }}", "not one-way"),
+            commented(
                 f"{address} != @probed add @{DUE.name} {{ {address} }} add @probed {{ {address} }}",
                 "the agent checks that it answers probes",
             ),
-        ]
-        by_name["answer"] = Chain(answer)
+        )
+        by_name["answer"] = NftChain(answer)
 
-    def reset_chains(self) -> dict[str, Chain]:
+    def reset_chains(self) -> dict[str, NftChain]:
         """Return the chains that answer a woken client with an RST.
 
         They run between conntrack and DNAT. The three packets belong to no tracked connection, and
@@ -404,20 +410,24 @@ class _ChainBuilder:
         """
         source = f"{self._ip} saddr . tcp sport"
         destination = f"{self._ip} daddr . tcp dport"
-        reject = Rule(
+        reject = commented(
             f"tcp flags == ack {source} . {destination} @woken reject with tcp reset",
             "the endpoint of this connection is dead",
         )
-        wake = Rule(
+        wake = commented(
             f"tcp flags == syn | ack tcp sequence {WAKE_SEQUENCE}"
             f" notrack update @woken {{ {destination} . {source} }}",
             "the agent wakes a client",
         )
-        reset = Rule(
+        reset = commented(
             f"tcp flags & rst == rst {destination} . {source} @woken notrack", "the client's RST"
         )
-        tracked = Rule("ct state established accept", "a tracked connection")
+        tracked = commented("ct state established accept", "a tracked connection")
         return {
-            "reset-prerouting": Chain([tracked, reject], hook="prerouting priority -199"),
-            "reset-output": Chain([tracked, wake, reject, reset], hook="output priority -199"),
+            "reset-prerouting": NftChain(
+                (tracked, reject), hook="type filter hook prerouting priority -199"
+            ),
+            "reset-output": NftChain(
+                (tracked, wake, reject, reset), hook="type filter hook output priority -199"
+            ),
         }

@@ -16,6 +16,7 @@ from agent.failover.actual_table import (
     compare_rules,
 )
 from agent.failover.elements import all_elements
+from agent.nft.chain import comment_of
 from agent.state.destinations import Destinations
 from agent.state.model import FailoverLevel, Family, NodeConfig
 from agent.state.store import Store
@@ -52,7 +53,9 @@ def written(level: FailoverLevel) -> ActualTable:
     return ActualTable(
         family=Family.V4,
         sets=frozenset(rules.static_sets(level)),
-        comments={name: [rule.comment for rule in chain.rules] for name, chain in chains.items()},
+        comments={
+            name: [comment_of(rule) for rule in chain.rules] for name, chain in chains.items()
+        },
         elements=frozenset(all_elements(destinations(web_store()), level)),
     )
 

@@ -24,6 +24,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.nft.chain import NftChain
 from agent.state.limits import MOST_ENDPOINTS
 from agent.state.model import COUNTER_INVALID, Algorithm, DetectLocal, Family
 
@@ -67,13 +68,6 @@ _NEW = "ct state new jump"
 _ENTRY_CHAIN = re.compile(
     rf"[a-z]+-(?:node-port-)?[a-z]+(?:-\d+)+-({'|'.join(Algorithm)})(?:-([^/]+/[^/]+)/.*)?"
 )
-
-
-class NftChain(NamedTuple):
-    """Rules in order, and what makes it a base chain, such as ``type nat hook output ...``."""
-
-    rules: tuple[str, ...]
-    hook: str = ""
 
 
 def ip_keyword(family: Family) -> str:

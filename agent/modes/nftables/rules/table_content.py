@@ -14,12 +14,12 @@ from agent.modes.nftables.rules import chains
 from agent.modes.nftables.rules.chains import (
     TABLE,
     EntryChain,
-    NftChain,
     base_chains,
     declarations,
     ip_keyword,
 )
 from agent.modes.nftables.rules.service_content import ServiceContent, Shared, compile_service
+from agent.nft.chain import NftChain
 from agent.state.addresses import is_loopback
 from agent.state.model import COUNTER_INVALID
 from agent.state.topology import select

@@ -19,8 +19,9 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.modes.nftables.rules import chains
-from agent.modes.nftables.rules.chains import EntryChain, NftChain
+from agent.modes.nftables.rules.chains import EntryChain
 from agent.modes.nftables.rules.table_content import Commands, TableContent
+from agent.nft.chain import NftChain
 from agent.nft.listing import Listing, canonical
 
 if TYPE_CHECKING:

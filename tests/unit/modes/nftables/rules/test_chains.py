@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from agent.modes.nftables.rules.chains import (
     EntryChain,
-    NftChain,
     base_chains,
     declarations,
     masquerade_internal,
 )
+from agent.nft.chain import NftChain
 from agent.state.model import DetectLocal, Family, NodeConfig
 from tests.support.table_updates import NODE
 

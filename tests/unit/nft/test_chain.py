@@ -1,0 +1,12 @@
+from __future__ import annotations
+
+from agent.nft.chain import comment_of, commented
+
+
+def test_the_comment_of_a_rule_is_its_last_part() -> None:
+    """A comment of an element within the rule is not the rule's."""
+    rule = 'ip daddr { 10.0.0.1 comment "element" } accept'
+
+    assert commented("accept", "a reason") == 'accept comment "a reason"'
+    assert comment_of(commented(rule, "a reason")) == "a reason"
+    assert comment_of(rule) == ""
