@@ -2,127 +2,79 @@
 
 from __future__ import annotations
 
-import itertools
-import re
 from typing import TYPE_CHECKING
 
-import msgspec
-
-from agent.errors import ParseError
 from agent.failover import rules
 from agent.failover.actual_table import ActualTable
-from agent.state.addresses import canonical_addresses
+from agent.nft.chain import comment_of
+from agent.nft.json_parser import parse_tables
+from agent.nft.listing import find_listing
+from agent.nft.rule import Concatenation
 from agent.state.model import FAILOVER_TABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Mapping
 
     from agent.failover.elements import Element
+    from agent.nft.listing import Listing
+    from agent.nft.rule import Expression, ListedTable
     from agent.state.model import Family
-
-_BLOCK = re.compile(r"^([ \t]+)(set|chain) (\S+) \{[^\n]*\n(.*?)^\1\}", re.MULTILINE | re.DOTALL)
-_ELEMENTS = re.compile(r"elements = \{([^}]*)\}")
-_COMMENT = re.compile(r'comment "([^"]*)"')
-
-_Keys = list[tuple[str | int, ...]]
-
-
-class _Concatenation(msgspec.Struct):
-    concat: tuple[str | int, ...]
-
-
-class _Object(msgspec.Struct):
-    """A table, a set or a rule in libnftables-json(5)."""
-
-    family: str
-    table: str = ""
-    name: str = ""
-    chain: str = ""
-    comment: str = ""
-    flags: str | list[str] = ""
-    elem: msgspec.Raw = msgspec.Raw(b"[]")
-
-
-class _Item(msgspec.Struct):
-    table: _Object | None = None
-    set: _Object | None = None
-    rule: _Object | None = None
 
 
 def parse_table(text: str, family: Family) -> ActualTable | None:
     """Return the table of a family; None if the text lacks it. Raises ParseError."""
     if FAILOVER_TABLE not in text:
         return None
-    text = canonical_addresses(text)
-    if not text.lstrip().startswith("{"):
-        return _from_text(text, family)
-    try:
-        return _from_json(text, family)
-    except msgspec.DecodeError as error:
-        raise ParseError(f"invalid table {rules.table_name(family)}: {error}") from error
+    name = rules.table_name(family)
+    if text.lstrip().startswith("{"):
+        table = next((table for table in parse_tables(text) if table.full_name == name), None)
+        return _from_json(table, family) if table else None
+    listing = find_listing(text, name)
+    return _from_text(listing, family) if listing else None
 
 
-def _from_text(text: str, family: Family) -> ActualTable | None:
-    pattern = rf"^table {rules.table_name(family)} \{{.*?^\}}"
-    table = re.search(pattern, text, re.MULTILINE | re.DOTALL)
-    if table is None:
-        return None
-    sets: dict[str, _Keys] = {}
-    comments: dict[str, list[str]] = {}
-    for _, kind, name, body in _BLOCK.findall(table[0]):
-        if kind == "set":
-            keys = (key for listed in _ELEMENTS.findall(body) for key in listed.split(","))
-            sets[name] = [tuple(map(_field, key.strip().split(" . "))) for key in keys]
-            continue
-        for line in map(str.strip, body.splitlines()):
-            if line and not line.startswith("type "):
-                comments.setdefault(name, []).append("".join(_COMMENT.findall(line)))
-    return _table(family, sets, comments, is_dormant="flags dormant" in table[0])
+def _from_text(listing: Listing, family: Family) -> ActualTable:
+    comments = {
+        name: [comment_of(rule) for rule in lines if rule and not rule.startswith("type ")]
+        for name, lines in listing.chains.items()
+    }
+    keys = {name: map(_text_fields, texts) for name, texts in listing.elements.items()}
+    return _table(family, keys, comments, is_dormant=listing.is_dormant)
 
 
-def _field(text: str) -> str | int:
-    return int(text) if text.isdecimal() else text
+def _text_fields(key: str) -> tuple[str | int, ...]:
+    return tuple(int(field) if field.isdecimal() else field for field in key.split(" . "))
 
 
-def _from_json(text: str, family: Family) -> ActualTable | None:
-    def is_own(owner: _Object) -> bool:
-        return f"{owner.family} {owner.table or owner.name}" == rules.table_name(family)
-
-    table = None
-    sets: dict[str, _Keys] = {}
-    comments: dict[str, list[str]] = {}
-    ruleset = msgspec.json.decode(text, type=dict[str, list[_Item]])  # it has one key
-    for item in itertools.chain.from_iterable(ruleset.values()):
-        if item.table and is_own(item.table):
-            table = item.table
-        elif item.set and is_own(item.set) and item.set.name in rules.STATIC_SETS:
-            sets[item.set.name] = list(_json_keys(item.set.elem))
-        elif item.rule and is_own(item.rule):
-            comments.setdefault(item.rule.chain, []).append(item.rule.comment)
-    if table is None:
-        return None
-    return _table(family, sets, comments, is_dormant="dormant" in table.flags)
+def _from_json(table: ListedTable, family: Family) -> ActualTable:
+    comments = {name: [rule.comment for rule in listed] for name, listed in table.chains.items()}
+    keys = {name: [_json_fields(each.key) for each in table.elements(name)] for name in table.sets}
+    return _table(family, keys, comments, is_dormant=table.is_dormant)
 
 
-def _json_keys(elements: msgspec.Raw) -> Iterator[tuple[str | int, ...]]:
-    for key in msgspec.json.decode(elements, type=list[str | int | _Concatenation]):
-        yield key.concat if isinstance(key, _Concatenation) else (key,)
+def _json_fields(key: Expression) -> tuple[str | int, ...]:
+    fields = key.parts if isinstance(key, Concatenation) else (key,)
+    return tuple(field for field in fields if isinstance(field, str | int))
 
 
 def _table(
-    family: Family, sets: Mapping[str, _Keys], comments: dict[str, list[str]], *, is_dormant: bool
+    family: Family,
+    keys: Mapping[str, Iterable[tuple[str | int, ...]]],
+    comments: Mapping[str, list[str]],
+    *,
+    is_dormant: bool,
 ) -> ActualTable:
     """Keep the elements of the sets that the agent fills, if they have the right types."""
     elements: frozenset[Element] = frozenset(
         (name, key)
         for name, fields in rules.STATIC_SETS.items()
-        for key in sets.get(name, ())
+        for key in keys.get(name, ())
         if tuple(map(type, key)) == fields
     )
     return ActualTable(
         family=family,
-        sets=frozenset(sets),
-        comments=comments,
+        sets=frozenset(keys),
+        comments={name: texts for name, texts in comments.items() if texts},
         elements=elements,
         is_dormant=is_dormant,
     )

@@ -1,6 +1,6 @@
 """Parse the output of ``nft -j list`` into the types of ``agent.nft.rule``.
 
-No other module of a mode reads nft's JSON (libnftables-json(5)). The text that people know comes
+No other module reads nft's JSON (libnftables-json(5)). The text that people know comes
 from ``nft -a list``, which prints each rule with the same number (handle) as the JSON has.
 """
 
@@ -65,6 +65,7 @@ class _TableObject(msgspec.Struct):
     family: str
     name: str
     handle: int
+    flags: Any = []
 
 
 class _ChainObject(msgspec.Struct):
@@ -83,6 +84,7 @@ class _RuleObject(msgspec.Struct):
     chain: str
     handle: int
     expr: list[Any]
+    comment: str = ""
 
 
 class _SetObject(msgspec.Struct):
@@ -126,7 +128,8 @@ def parse_tables(listing: str, text: str = "") -> list[ListedTable]:
     for item in items:
         if new := item.table:
             table_id = new.family, new.name
-            listed = ListedTable(*table_id, handle=new.handle, is_dormant=table_id in dormant)
+            is_dormant = table_id in dormant or "dormant" in _as_list(new.flags)
+            listed = ListedTable(*table_id, handle=new.handle, is_dormant=is_dormant)
             tables.setdefault(table_id, listed)
         elif part := item.chain or item.rule or item.set or item.map:
             table_id = part.family, part.table
@@ -147,7 +150,7 @@ def _add(table: ListedTable, item: _Item, texts: dict[tuple[str, int], str]) -> 
     elif rule := item.rule:
         rules = table.chains.setdefault(rule.chain, [])
         text = texts.get((rule.chain, rule.handle), "")
-        rules.append(ListedRule(len(rules) + 1, text, tuple(_statements(rule.expr))))
+        rules.append(ListedRule(len(rules) + 1, text, tuple(_statements(rule.expr)), rule.comment))
     elif named := item.set or item.map:
         elements = _elements(named.elem, is_map=item.map is not None)
         table.sets[named.name] = ListedSet(elements, named.timeout)

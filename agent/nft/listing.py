@@ -15,6 +15,10 @@ from agent.state.addresses import canonical_addresses
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+#: A table in the output of ``nft list``, with its family and name. The last one may be cut off.
+TABLE_TEXT = re.compile(r"^table (\w+) (\S+) \{.*?(?:^\}|\Z)", re.MULTILINE | re.DOTALL)
+_INDENTATION = re.compile(r"^[ \t]+", re.MULTILINE)
+_HANDLE = re.compile(r" # handle \d+$", re.MULTILINE)
 _BRACES = re.compile(r"\{ ([^}]*) \}")
 _DURATION = re.compile(r"(?<=timeout )(?:\d+[dhms])+\b")
 _SECONDS = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
@@ -84,6 +88,25 @@ class Listing:
                 elements = list(_read_elements(body))
                 self.elements[name] = {key: value for key, value, _ in elements}
                 self.packets[name] = {key: packets for key, _, packets in elements}
+
+
+def find_listing(ruleset: str, name: str) -> Listing | None:
+    """Return a table, such as ``ip onenth``, in saved output of ``nft list``; None without it.
+
+    The output may have handles (``nft -a``), and blanks in place of its tabs.
+    """
+    for table in TABLE_TEXT.finditer(ruleset):
+        if f"{table[1]} {table[2]}" == name:
+            return Listing(_with_tabs(_HANDLE.sub("", table[0])))
+    return None
+
+
+def _with_tabs(table: str) -> str:
+    """Indent a table as nft does. Its first indented line has one level."""
+    first = _INDENTATION.search(table)
+    if first is None:
+        return table
+    return _INDENTATION.sub(lambda match: match[0].replace(first[0], "\t"), table)
 
 
 def _read_elements(body: str) -> Iterator[tuple[str, str, int]]:

@@ -203,6 +203,7 @@ class ListedRule(msgspec.Struct, frozen=True):
     number: int
     text: str
     statements: tuple[Statement, ...]
+    comment: str = ""
 
 
 class Hook(msgspec.Struct, frozen=True):

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 import pytest
-from msgspec.structs import replace
 
 from agent.failover.saved_table import parse_table
 from agent.operations.failover import read_failover_table
@@ -74,7 +73,8 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
             node, "explain", "192.168.0.2:30080"
         )
         rows = as_json(node, "top", "--once", "--interval=0", "--filter=web")["rows"]
-        saved = [node.run(["nft", *flag, "list ruleset"]).stdout for flag in ([], ["-j"])]
+        saved = [node.run(["nft", *flag, "list ruleset"]).stdout for flag in ([], ["-a"], ["-j"])]
+        saved += [saved[0].expandtabs(), saved[0].replace("\t", "  ")]  # copied from a terminal
         in_kernel = node.call(lambda: read_failover_table(Family.V4))
 
     # The cluster has a marker Service, whose endpoint has no route.
@@ -94,9 +94,8 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
         f"{dead.ips[0]}:8080"
     ]
     assert in_kernel is not None
-    for table in (parse_table(text, Family.V4) for text in saved):
-        assert table is not None
-        assert replace(table, sets=in_kernel.sets) == in_kernel
+    for text in saved:
+        assert parse_table(text, Family.V4) == in_kernel
 
 
 def test_verify_finds_drift_and_cleanup_removes_only_an_unused_table(host: Host) -> None:

@@ -143,3 +143,14 @@ def test_a_rule_gets_the_text_with_its_handle() -> None:
 def test_an_invalid_rule_is_an_error_when_it_is_parsed(listed: object, reason: str) -> None:
     with pytest.raises(ParseError, match=reason):
         statements(listed)
+
+
+@pytest.mark.parametrize("flags", ["dormant", ["dormant", "persist"]])
+def test_json_alone_shows_a_dormant_table_and_comments(flags: object) -> None:
+    """nft prints a single flag without a list."""
+    dormant = {"table": {"family": "ip", "name": "off", "handle": 8, "flags": flags}}
+    rule = {"rule": {**IN_TABLE, "chain": "c", "handle": 2, "expr": [], "comment": "why"}}
+    active, off = parse_tables(listing(rule, dormant))
+
+    assert (active.is_dormant, off.is_dormant) == (False, True)
+    assert active.chains["c"][0].comment == "why"

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.nft.listing import Listing, canonical
+from agent.nft.listing import Listing, canonical, find_listing
 
 TABLE = """table ip onenth {
 \tmap tcp-endpoints {
@@ -90,3 +90,20 @@ def test_a_comment_can_look_like_a_list_of_elements() -> None:
     text = f"table ip t {{\n\tset s {{\n\t\telements = {{ {key} }}\n\t}}\n}}\n"
 
     assert Listing(text).elements == {"s": {key: ""}}
+
+
+@pytest.mark.parametrize("indentation", ["\t", "  "])
+def test_a_table_is_found_in_a_saved_ruleset(indentation: str) -> None:
+    """Handles are left out, and blanks count as tabs."""
+    ruleset = (
+        "table ip empty {\n}\n"
+        "table ip6 t { # handle 1\n\tchain c { # handle 2\n\t\taccept # handle 3\n\t}\n}\n"
+    ).replace("\t", indentation)
+    empty = find_listing(ruleset, "ip empty")
+    table = find_listing(ruleset, "ip6 t")
+
+    assert empty is not None
+    assert empty.chains == {}
+    assert table is not None
+    assert table.chains == {"c": ["accept"]}
+    assert find_listing(ruleset, "ip t") is None

@@ -21,6 +21,7 @@ from agent.kernel.nftables_netlink import active_tables
 from agent.kernel.subprocess_runner import SubprocessRunner, find
 from agent.modes.nftables.rules.chains import KUBE_PROXY_TABLE, TABLE, ip_keyword
 from agent.nft.json_parser import parse_tables
+from agent.nft.listing import TABLE_TEXT
 from agent.nft.runner import TIMEOUT, NftRunner, error_text, is_installed
 from agent.state.model import FAILOVER_TABLE
 from agent.trace.path import HOOKS
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
 
 _PROGRAM = f"import sys; sys.path = sys.argv[1:]; from {__name__} import relist; relist()"
 _BEGINNING = re.compile(r'^table \w+ \S+ \{|\A\s*\{\s*"nftables"', re.MULTILINE)
-_TABLE = re.compile(r"^table (\w+) (\S+) \{.*?(?:^\}|\Z)", re.MULTILINE | re.DOTALL)
 #: Tables of iptables-nft. nft prints their rules without comments and without some matches.
 _IPTABLES = ("raw", "mangle", "nat", "filter", "security")
 _IPTABLES_CHAIN = re.compile(
@@ -161,7 +161,7 @@ def _load_and_list(text: str, iptables: Collection[str], runner: Runner) -> tupl
 def _loadable(text: str, iptables: Collection[str]) -> str:
     """Return the tables for IP packets in a form that loads on any machine."""
     parts = []
-    for table in _TABLE.finditer(text):
+    for table in TABLE_TEXT.finditer(text):
         family, name = table.groups()
         if family not in {"ip", "ip6", "inet"} or "flags dormant" in table[0]:
             continue
