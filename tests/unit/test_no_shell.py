@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from typing import TYPE_CHECKING
 
 import pytest
@@ -10,7 +11,6 @@ import pytest
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from pathlib import Path
 
 AGENT = ROOT / "agent"
@@ -23,29 +23,47 @@ STARTERS = {
     "cluster/exec_plugin.py",
     "cli/demo.py",
 }
+#: Full names of what starts a program without a shell. An event loop can have any name.
+STARTS = re.compile(r"(subprocess|multiprocessing)\..*|.*(subprocess_exec|ProcessPoolExecutor)")
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "pty", "commands", "dill", "jsonpickle"}
-FORBIDDEN_CALLS = {
-    "eval", "exec", "compile", "__import__", "os.system", "os.popen", "os.execv", "os.execve",
-    "os.execvp", "os.spawnv", "os.posix_spawn", "os.fork", "subprocess.getoutput",
-    "subprocess.getstatusoutput", "asyncio.create_subprocess_shell", "yaml.unsafe_load",
-    "yaml.full_load", "tempfile.mktemp",
-}  # fmt: skip
+FORBIDDEN = re.compile(
+    r"eval|exec|compile|__import__|os\.(system|popen|(exec|spawn|posix_spawn|fork)\w*)"
+    r"|subprocess\.get(status)?output|.*subprocess_shell|yaml\.(unsafe|full)_load|tempfile\.mktemp"
+)
 
 
 def place(file: Path) -> str:
     return file.relative_to(AGENT).as_posix()
 
 
-def imported(tree: ast.Module) -> Iterator[str]:
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from (name.name.partition(".")[0] for name in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module:
-            yield node.module.partition(".")[0]
+class Module:
+    """The imports and calls in source code. ``names`` has the full names of all that it uses."""
 
+    def __init__(self, source: str) -> None:
+        nodes = list(ast.walk(ast.parse(source)))
+        self.imports: dict[str, str] = {}  # full names by their names in the module
+        for node in nodes:
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+                self.imports |= {
+                    name.asname or name.name: prefix + name.name for name in node.names
+                }
+        self.calls = [node for node in nodes if isinstance(node, ast.Call)]
+        self.names = {
+            self.full_name(node)
+            for node in nodes
+            if isinstance(node, ast.Name | ast.Attribute) and isinstance(node.ctx, ast.Load)
+        }
 
-def calls(tree: ast.Module) -> Iterator[ast.Call]:
-    return (node for node in ast.walk(tree) if isinstance(node, ast.Call))
+    def full_name(self, node: ast.expr) -> str:
+        """Return ``subprocess.run`` for ``run``, if the module imports it from there."""
+        if isinstance(node, ast.Attribute):
+            return f"{self.full_name(node.value)}.{node.attr}"
+        return self.imports.get(node.id, node.id) if isinstance(node, ast.Name) else "()"
+
+    @property
+    def starts_programs(self) -> bool:
+        return any(map(STARTS.fullmatch, self.names))
 
 
 def in_text(node: ast.expr) -> bool:
@@ -55,31 +73,45 @@ def in_text(node: ast.expr) -> bool:
     return isinstance(node, ast.Constant) and isinstance(node.value, str)
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import subprocess; subprocess.run(argv)",
+        "import subprocess as children; children.run(argv)",
+        "from subprocess import run; run(argv)",
+        "import asyncio; asyncio.create_subprocess_exec(*argv)",
+        "from asyncio import create_subprocess_exec as start; later(start, *argv)",
+        "import asyncio; asyncio.get_running_loop().subprocess_exec(protocol, *argv)",
+    ],
+)
+def test_each_way_to_start_a_program_is_seen(source: str) -> None:
+    """An alias or an event loop hides nothing from the test below."""
+    assert Module(source).starts_programs
+
+
 @pytest.mark.parametrize("file", FILES, ids=place)
 def test_no_module_uses_eval_a_shell_or_pickle(file: Path) -> None:
     """Only a few modules and the testbed start programs."""
-    tree = ast.parse(file.read_text("utf-8"))
-    names = set(imported(tree))
-    assert names & FORBIDDEN_IMPORTS == set()
-    if not place(file).startswith("testbed/") and place(file) not in STARTERS:
-        uses = {n.id for n in ast.walk(tree) if isinstance(n, ast.Name)}
-        assert "subprocess" not in names & uses
-    for call in calls(tree):
-        name = ast.unparse(call.func)
-        assert name not in FORBIDDEN_CALLS, f"line {call.lineno}"
+    module = Module(file.read_text("utf-8"))
+    assert {name.partition(".")[0] for name in module.imports.values()} & FORBIDDEN_IMPORTS == set()
+    assert list(filter(FORBIDDEN.fullmatch, module.names)) == []
+    if not place(file).startswith("testbed/"):
+        assert module.starts_programs is (place(file) in STARTERS)
+    for call in module.calls:
         given = {keyword.arg: keyword.value for keyword in call.keywords}
         assert "shell" not in given, f"line {call.lineno}"
-        if name == "yaml.load":
+        if module.full_name(call.func) == "yaml.load":
             assert "SafeLoader" in ast.unparse(given["Loader"]), f"line {call.lineno}"
 
 
 @pytest.mark.parametrize(
-    "file", [file for file in FILES if place(file).startswith("kernel/")], ids=place
+    "file", [file for file in FILES if re.search(r"\b(kernel|nft)/", place(file))], ids=place
 )
 def test_command_lines_are_lists_of_words(file: Path) -> None:
     """A runner gets a list of arguments, none of which is built by string formatting."""
-    for call in calls(ast.parse(file.read_text("utf-8"))):
-        if not ast.unparse(call.func).endswith(("runner.run", "Popen")):
+    module = Module(file.read_text("utf-8"))
+    for call in module.calls:
+        if not module.full_name(call.func).endswith(("runner.run", "Popen")):
             continue
         argv = call.args[0]
         assert not in_text(argv), f"line {call.lineno}"
