@@ -106,7 +106,8 @@ def run(scale: Scale, names: list[str]) -> list[Figure]:
         for name in sorted(names, key=list(MEASUREMENTS).index):
             if name not in IN_CLUSTERS:
                 clusters.close()  # their processes would disturb the measurement
-            for figure in MEASUREMENTS[name](scale, clusters):
+            for measured in MEASUREMENTS[name](scale, clusters):
+                figure = measured.without_time_limit() if scale.quick else measured
                 figures.show(figure, sys.stdout)
                 results.append(figure)
     return results

@@ -3,6 +3,7 @@
 Limits apply to 5,000 Services with ten endpoints each, unless the comment gives another size. A
 name that ends in ``_FIXED`` is the part of a limit that does not grow with the number of Services
 (see ``Scale.of``). Most limits are ratios of CPU times, which depend little on the machine.
+Limits for absolute times apply only to a full run. A quick run reports these times.
 """
 
 # Start
@@ -78,7 +79,6 @@ CHURN_CPU_PERCENT = 15.0
 
 #: CPU milliseconds of an audit on nft. Audits repeat on every node, also when nothing changes.
 AUDIT_MS = 150.0
-AUDIT_MS_FIXED = 50.0
 #: An audit on legacy with python-iptables, relative to iptables-save. The goal is a third of the
 #: original 1.23 s. An audit with iptables-save now takes 0.75 s, so a half is slightly stricter.
 #: A quick run skips this: loading the library would dominate.

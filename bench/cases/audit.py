@@ -33,10 +33,6 @@ _LEGACY_ENDPOINTS = 5
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
     """Measure the CPU time of an audit, with and without rule changes by other programs."""
     size = f"{scale.services} x {scale.endpoints}"
-    target, note = (
-        scale.of(limits.AUDIT_MS_FIXED, limits.AUDIT_MS),
-        scale.note(limits.AUDIT_MS_FIXED, limits.AUDIT_MS, "ms"),
-    )
     with EmptyTestbed(Backend.NFT) as testbed:
         writer = syncer(testbed.kernel, Backend.NFT)
         state = store(scale.services, scale.endpoints)
@@ -61,7 +57,7 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
         def figure(scenario: str, count: int, *, others: bool) -> Figure:
             cpu_ms = testbed.call(rounds, count, others=others)
             name = f"audit, nft, {size}, {scenario}"
-            return Figure(name, median(cpu_ms), "ms", target, note=note, details={"ms": cpu_ms})
+            return Figure(name, median(cpu_ms), "ms", limits.AUDIT_MS, details={"ms": cpu_ms})
 
         yield figure("no other writer", _ROUNDS, others=False)
         yield figure("others write, first lap", _LAP, others=True)

@@ -48,8 +48,7 @@ def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
     imports = min(_import_seconds() for _ in range(_IMPORT_SAMPLES))
     yield Figure("start: imports, CPU", imports, "s", limits.IMPORT_SECONDS)
     name = f"start: list, decode, compile {scale.services} x {scale.endpoints}, CPU"
-    limit, note = scale.of(0.0, limits.START_SECONDS), scale.note(0.0, limits.START_SECONDS, "s")
-    yield Figure(name, min(starts), "s", limit, note=note)
+    yield Figure(name, min(starts), "s", limits.START_SECONDS)
 
 
 def _import_seconds() -> float:

@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
     from bench.harness.scale import Scale
 
+#: The units of times, and of shares of a core. Such values depend on the speed of the machine.
+_TIME_UNITS = {"s", "ms", "%"}
+
 
 class Figure(msgspec.Struct, frozen=True):
     """One benchmark result.
@@ -51,6 +54,10 @@ class Figure(msgspec.Struct, frozen=True):
             return ""
         is_met = self.value >= self.target if self.least else self.value <= self.target
         return "held" if is_met else "MISSED"
+
+    def without_time_limit(self) -> Figure:
+        """Return the result without its target if it is an absolute time."""
+        return msgspec.structs.replace(self, target=None) if self.unit in _TIME_UNITS else self
 
 
 _COLUMNS = (64, 11, 12, 5, 6)

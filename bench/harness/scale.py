@@ -1,8 +1,7 @@
 """The sizes of a benchmark run.
 
 The limits apply to 5,000 Services with ten endpoints each. A quick run uses fewer Services.
-``Scale.of`` then reduces the part of an absolute target that grows with the number of Services. The
-note of the result reports this scaling.
+``Scale.of`` then reduces the part of a target that grows with the number of Services.
 """
 
 from __future__ import annotations
@@ -68,12 +67,6 @@ class Scale:
     def of(self, fixed: float, whole: float) -> float:
         """Scale a target that is ``whole`` at 5,000 Services and has a constant part ``fixed``."""
         return fixed + (whole - fixed) * self.services / SERVICES
-
-    def note(self, fixed: float, whole: float, unit: str) -> str:
-        """Describe how a target was scaled. Return an empty string at 5,000 Services."""
-        if self.services == SERVICES:
-            return ""
-        return f"{whole:g} {unit} at {SERVICES}, of which {fixed:g} does not grow"
 
 
 QUICK = Scale(

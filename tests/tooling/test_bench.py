@@ -33,6 +33,14 @@ def test_a_figure_is_judged_against_its_target(
     assert figure.ratio == (None if ratio is None else pytest.approx(ratio))
 
 
+@pytest.mark.parametrize(
+    ("unit", "verdict"), [("s", ""), ("ms", ""), ("%", ""), ("x", "MISSED"), ("MB", "MISSED")]
+)
+def test_a_quick_run_only_reports_absolute_times(unit: str, verdict: str) -> None:
+    """Ratios and memory keep their limits."""
+    assert Figure("a", 2.0, unit, 1.0).without_time_limit().verdict == verdict
+
+
 def test_the_baseline_restore_contains_all_rules() -> None:
     """The baseline input writes the whole rule set to an empty kernel."""
     state = store(7, 3)
