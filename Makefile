@@ -20,7 +20,7 @@ export PATH := $(CURDIR)/.tools/bin:$(PATH)
 export PYTHONDONTWRITEBYTECODE =
 VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' agent/__init__.py)
 
-.PHONY: help setup demo test kill fuzz mutants faults faults-check soak flood e2e conformance bench bench-quick image release install-yaml pictures lock lint audit format clean
+.PHONY: help setup demo test test-quick kill fuzz mutants faults faults-check soak flood e2e conformance bench bench-quick image release install-yaml pictures lock lint audit format clean
 
 help:
 	@sed -nE -e 's/^##@ (.*)/\n\1/p' -e 's/^([a-z0-9-]+):[^#]*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -31,6 +31,10 @@ help:
 test: ## run all tests, as root also with real packets (PYTEST_ARGS=tests/unit selects some)
 	@hack/setup.sh test
 	@$(BIN)/python -m pytest -n 3 --dist worksteal $(PYTEST_ARGS)
+
+test-quick: ## run the tests that are not slow, in under 90 s
+	@hack/setup.sh test
+	@$(BIN)/python -m pytest -n 3 --dist worksteal -m "not slow" --durations 5 --durations-min 2 $(PYTEST_ARGS)
 
 lint: ## check types, imports, style, spelling and wording
 	@hack/setup.sh test

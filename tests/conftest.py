@@ -1,15 +1,16 @@
 from __future__ import annotations
 
 import signal
-from typing import TYPE_CHECKING
 
+import pytest
 from hypothesis import HealthCheck, Phase, settings
 
 from agent import logs
 from tests.support import given
+from tests.support.paths import ROOT
 
-if TYPE_CHECKING:
-    import pytest
+#: All tests in these directories have the marker ``slow``. Most start an agent, helm or kubectl.
+SLOW_DIRECTORIES = (ROOT / "tests/kernel", ROOT / "tests/deploy")
 
 # Settings of the property tests. A slow machine is no reason to fail.
 SLOW = [HealthCheck.too_slow]
@@ -36,3 +37,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # structlog gets the agent's settings with the first word. A test that captures logs before that
     # would leave the library's own ones behind.
     logs.get().debug("the tests begin")
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if any(map(item.path.is_relative_to, SLOW_DIRECTORIES)):
+            item.add_marker(pytest.mark.slow)

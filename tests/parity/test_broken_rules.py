@@ -140,6 +140,7 @@ def missed(cases: Iterable[Case], counts: Counter[str]) -> list[str]:
     return wrong
 
 
+@pytest.mark.slow
 def test_verify_detects_every_fault_in_documented_states() -> None:
     """Each kind of fault applies to at least one state."""
     counts: Counter[str] = Counter()
@@ -149,6 +150,7 @@ def test_verify_detects_every_fault_in_documented_states() -> None:
     assert FAULTS.keys() == counts.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_verify_detects_every_fault_in_recorded_states(part: int) -> None:

@@ -103,6 +103,7 @@ def test_every_field_has_invalid_test_values() -> None:
     assert len(PLACES) > 90
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "path"), PLACES, ids=[f"{k.value}-{p}" for k, p in PLACES])
 def test_an_invalid_field_affects_no_other_service(evil: Fifty, kind: Kind, path: str) -> None:
     """Whatever stands in the field: no other rule changes, the kernel refuses nothing, every line

@@ -76,6 +76,7 @@ def test_every_shell_gets_a_script(shell: str) -> None:
     assert "onenth" in result.output
 
 
+@pytest.mark.slow
 def test_commands_options_and_choices_are_completed(program: Path) -> None:
     """Of every kind that there is."""
     assert completions("onenth ver", program) == ["verify", "version"]

@@ -30,6 +30,7 @@ print(events.get(timeout=60), signals.stop and signals.stop.name, signals.log_st
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "state"),
     [("SIGTERM", "SIGTERM False"), ("SIGINT", "SIGINT False"), ("SIGUSR1", "None True")],

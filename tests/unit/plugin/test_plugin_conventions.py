@@ -168,6 +168,7 @@ def test_completion(
     assert [each.partition("\t")[0] for each in lines] == [*candidates, ":4"]
 
 
+@pytest.mark.slow
 def test_kubectl_finds_the_program_for_completion(cluster: ExecCluster, tmp_path: Path) -> None:
     """The scripts of all shells call ``kubectl __complete``."""
     argv = [programs.require("kubectl"), "__complete", "onenth", "explain", "svc/"]
@@ -178,6 +179,7 @@ def test_kubectl_finds_the_program_for_completion(cluster: ExecCluster, tmp_path
     assert result.stdout.splitlines() == ["svc/web", ":4"]
 
 
+@pytest.mark.slow
 def test_the_plugin_runs_without_modules_that_need_linux(
     cluster: ExecCluster, tmp_path: Path
 ) -> None:
@@ -190,6 +192,7 @@ def test_the_plugin_runs_without_modules_that_need_linux(
     assert (result.stderr, result.returncode) == ("", 0)
 
 
+@pytest.mark.slow
 def test_top_in_a_terminal_shows_progress_and_updates_itself(
     cluster: ExecCluster, tmp_path: Path
 ) -> None:

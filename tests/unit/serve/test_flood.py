@@ -46,6 +46,7 @@ def send(port: int, path: str, source: str) -> socket.socket:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", flooder.KINDS)
 def test_probes_are_answered_during_a_flood(kind: str) -> None:
     """The flood has more connections than the server keeps. ``make flood`` measures the delay."""
@@ -81,6 +82,7 @@ def test_a_probe_overtakes_the_requests_of_a_flood() -> None:
     assert paths.index("/probe") <= 64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["requests", "body"])
 def test_a_flood_gets_less_than_half_a_core(kind: str) -> None:
     """The share is about a fifth. Without pauses, it is all that the flood can use."""

@@ -108,6 +108,7 @@ def _page() -> Iterator[Page]:
         yield page
 
 
+@pytest.mark.slow
 def test_names_are_shown_as_text(page: Page) -> None:
     """A Service whose name contains HTML is not random. Only one with failures comes before it."""
     failing, uneven = (page.locator("#list a").nth(n).inner_text().split("\n") for n in (0, 1))
@@ -121,6 +122,7 @@ def test_names_are_shown_as_text(page: Page) -> None:
     assert chromium.errors(page) == []
 
 
+@pytest.mark.slow
 def test_thousands_of_services_stay_usable(page: Page) -> None:
     """Only visible Services have elements. Scrolling and searching show the others."""
     services = page.locator("#list a")

@@ -296,6 +296,7 @@ def nftables_text(state: Store, node: NodeConfig) -> str:
     return table.everything()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "affinity", "external"),
     [(iptables_text, "None", 1), (nftables_text, "ClientIP", 80_000)],

@@ -14,6 +14,7 @@ STATES = ("s1-0077", "s1-0084", "s1-0278")
 CASES = [case for case in load_cases(golden_file()) if case["name"] in STATES]
 
 
+@pytest.mark.slow
 def test_changed_rules_are_detected_without_services() -> None:
     count, missed = undetected(saved(rules_for(sample_store())))
 
@@ -21,12 +22,14 @@ def test_changed_rules_are_detected_without_services() -> None:
     assert unexplained(missed) == []
 
 
+@pytest.mark.slow
 def test_all_changed_rules_are_detected_with_services() -> None:
     rules = rules_for(sample_store())
 
     assert undetected(saved(rules), rules=rules) == (427, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=STATES)
 def test_changed_rules_of_recorded_states_are_detected(case: dict[str, object]) -> None:
     """Over nine tenths of the changes are found, and the others are explained."""

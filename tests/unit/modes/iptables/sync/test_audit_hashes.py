@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.state.model import Family, NodeConfig
@@ -220,6 +222,7 @@ def branches(node: HashedNode) -> list[str]:
     return [chain for chain in node.kernel.texts("nat") if chain.startswith("KUBE-SVC-TREE-")]
 
 
+@pytest.mark.slow
 def test_a_round_includes_all_branches() -> None:
     """An audit compares 548 of 1,371 chains, so three audits compare all of them."""
     node = HashedNode(layout="tree", step=70)

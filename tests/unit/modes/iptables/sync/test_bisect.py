@@ -159,6 +159,7 @@ OWN, SHARED = " -s 10.0.19.249 ", " -d 10.96.19.249 "
 REJECTED = key("s4998")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [True, False], ids=["line", "no line"])
 @pytest.mark.parametrize("where", [OWN, SHARED], ids=["own", "shared"])
 @pytest.mark.parametrize("max_chains", [None, 100], ids=["legacy", "nft"])
@@ -184,6 +185,7 @@ def test_sync_finds_two_rejected_services(store: Store) -> None:
     assert kernel.tries <= 2 * (2 * math.log2(MANY) + 6)
 
 
+@pytest.mark.slow
 def test_one_of_two_services_that_are_rejected_together_is_quarantined(store: Store) -> None:
     kernel = Counting((), names=False)
     kernel.together = (SHARED, " -d 10.96.3.7 ")
@@ -194,6 +196,7 @@ def test_one_of_two_services_that_are_rejected_together_is_quarantined(store: St
     assert kernel.tries <= 2 * math.log2(MANY) + 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "refusal", [RestoreErrorKind.BUSY, RestoreErrorKind.LOCKED, RestoreErrorKind.BROKEN]
 )

@@ -12,6 +12,7 @@ import dataclasses
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -339,6 +340,7 @@ SETUPS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(SETUPS, ROUNDS)
 def test_any_history_gives_the_same_rules_as_one_full_sync(
