@@ -22,6 +22,7 @@ pytestmark = pytest.mark.parametrize("backend", [*BACKENDS, NFTABLES])
 CLUSTER_IP = "::102:304"
 PODS = ("::506:708", "::506:709")
 NODE_IP = "::909:909"
+TREE = ("--dispatch", "tree")
 #: Source ranges by the name of their Service.
 RANGES = {
     "host-bits": ["10.1.2.3/8", "2001:DB8:0::0001/32"],
@@ -53,7 +54,8 @@ def put_objects(host: Host) -> None:
         endpoint_slice("web", *map(endpoint, PODS)),
         service("sticky", "::102:305", sessionAffinity="ClientIP"),
         endpoint_slice("sticky", *map(endpoint, PODS)),
-        service("empty", "::102:306"),
+        # So many Services that the dispatch tree has branches for ranges such as ::1.2.4.0/124.
+        *(service(f"empty-{number}", f"::102:4{number:02x}") for number in range(40)),
     )
     for number, (name, ranges) in enumerate(RANGES.items(), 1):
         host.api.put(
@@ -80,6 +82,13 @@ def failover_table(host: Host, family: str) -> str:
     return host.namespace.run(["nft", f"list table {family} onenth-failover"], check=False).stdout
 
 
+def listed(host: Host, backend: str) -> str:
+    return "".join(
+        iptables(host.namespace, backend, "-t", table, "-L", "-n", "-v", family="IPv6")
+        for table in ("nat", "filter")
+    )
+
+
 def add_flow(host: Host, pod: str, client_port: int) -> None:
     """Add the conntrack entry of a UDP client of the cluster IP."""
     entry = (
@@ -93,7 +102,7 @@ def add_flow(host: Host, pod: str, client_port: int) -> None:
 def test_audits_find_no_drift(host: Host, backend: str) -> None:
     """The test damages an IPv4 set, whose repair shows that audits run."""
     put_objects(host)
-    agent = host.agent("--iptables-sync-period", "200ms", backend=backend).start()
+    agent = host.agent("--iptables-sync-period", "200ms", *TREE, backend=backend).start()
 
     def handles() -> list[str]:
         tables = json.loads(host.namespace.run(["nft", "-j", "list tables"]).stdout)["nftables"]
@@ -117,14 +126,15 @@ def test_commands_find_no_drift_and_show_one_form(
     """The commands read the kernel, and verify also reads saved rules."""
     monkeypatch.setattr("agent.operations.verify.lasting", lambda check, _: check())
     put_objects(host)
-    host.agent(backend=backend).start()
+    host.agent(*TREE, backend=backend).start()
     until(lambda: "::1.2.3.4" in failover_table(host, "ip6"))
     kubeconfig = write_kubeconfig(host.folder / "kubeconfig", host.api)
     source = ("--kubeconfig", str(kubeconfig), "--node-name", NODE)
     if backend == NFTABLES:
         dumps = [host.namespace.run(["nft", *j, "list ruleset"]).stdout for j in ([], ["-j"])]
     else:
-        dumps = [iptables(host.namespace, backend, "save", family="IPv6")]
+        dumps = [iptables(host.namespace, backend, "save", family="IPv6"), listed(host, backend)]
+        assert "::1.2.4.0/124" in dumps[0]
 
     def differences(*flags: str) -> list[dict[str, Any]]:
         findings = as_json(host, "verify", *flags)["findings"]
@@ -137,7 +147,7 @@ def test_commands_find_no_drift_and_show_one_form(
         assert differences("-6", "--from-file", str(host.folder / "dump"), *source) == []
         assert differences("-6", "--from-file", str(host.folder / "dump")) == []
     mode = NFTABLES if backend == NFTABLES else "iptables"
-    assert not as_json(host, "plan", *source, "--proxy-mode", mode)["changes"]
+    assert not as_json(host, "plan", *source, *TREE, "--proxy-mode", mode)["changes"]
     for target in ("default/web", "[::1.2.3.4]:80", f"[{NODE_IP}]:30080"):
         (explanation,) = as_json(host, "explain", target)
         assert explanation["failover"]["level"] == "retry"
