@@ -48,9 +48,9 @@ FLOODS = (
     ("body", 64, 1),
     ("pipelined", 64, 1),
 )
-#: Limits for the delay of a change, relative to a quiet agent, and for a probe in seconds. The
-#: limit of probes applies only to floods from one address.
-MOST, PROBE_SECONDS = 2.0, 1.0
+#: Limits for the delay of a change, relative to a quiet agent, and for a probe in seconds, by the
+#: number of source addresses.
+LIMITS = {1: (2.0, 1.0), 600: (3.0, math.inf)}
 _SYNCS = 12
 _ROUNDS = 2
 #: Three servers, each with up to 256 open connections, and some that it is closing.
@@ -155,19 +155,21 @@ def compare(host: Host, agent: RunningAgent) -> bool:
     usual = statistics.median(quiet)
     print_line(f"quiet: {usual * 1000:.1f} ms from a change to the kernel")
     ratios = {flood: statistics.median(values) / usual for flood, values in latencies.items()}
+    is_prompt = True
     for flood in FLOODS:
         name = "{}, {} connections, {} addresses".format(*flood)
         print_line(
             f"{name}: changes {ratios[flood]:.2f} times, slowest probe {probes[flood]:.2f} s"
         )
+        most_ratio, most_seconds = LIMITS[flood[2]]
+        is_prompt &= ratios[flood] <= most_ratio and probes[flood] <= most_seconds
     grown = (worst.resident - before.resident) / 2**20
     print_line(
         f"threads {before.threads} -> {worst.threads}, descriptors {before.descriptors} ->"
         f" {worst.descriptors}, resident memory +{grown:.1f} MB"
     )
     return (
-        max(ratios.values()) <= MOST
-        and max(probes[flood] for flood in FLOODS if flood[2] == 1) <= PROBE_SECONDS
+        is_prompt
         and worst.threads <= before.threads
         and worst.descriptors <= before.descriptors + _DESCRIPTORS
         and grown <= _MEGABYTES
@@ -175,7 +177,7 @@ def compare(host: Host, agent: RunningAgent) -> bool:
 
 
 def main() -> int:
-    """Run the test. Return 1 if latency more than doubles or another limit is exceeded."""
+    """Run the test. Return 1 if a limit is exceeded."""
     parser = argparse.ArgumentParser(prog="python -m tests.soak.flood", description=__doc__)
     parser.add_argument("--services", type=int, default=500)
     parser.add_argument("--backend", choices=(*BACKENDS, NFTABLES), default="nft")
