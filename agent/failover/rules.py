@@ -116,7 +116,7 @@ def set_of(level: FailoverLevel, protocol: str, *, node_port: bool = False) -> s
 
 def table_name(family: Family) -> str:
     """Return the table as nft names it, such as ``ip6 onenth-failover``."""
-    return f"{_ip(family)} {FAILOVER_TABLE}"
+    return f"{family.nft_name} {FAILOVER_TABLE}"
 
 
 def static_sets(level: FailoverLevel) -> list[str]:
@@ -164,10 +164,6 @@ def replace_table(family: Family, level: FailoverLevel, timeouts: Mapping[str, i
     return f"add table {table}\ndelete table {table}\ntable {table} {{\n{body}}}\n"
 
 
-def _ip(family: Family) -> str:
-    return "ip" if family is Family.V4 else "ip6"
-
-
 def _timeout_policy(family: Family, timeouts: Mapping[str, int]) -> str:
     seconds = {**timeouts, "syn_sent": 1}
     policy = ", ".join(
@@ -175,20 +171,19 @@ def _timeout_policy(family: Family, timeouts: Mapping[str, int]) -> str:
         for state in _STATES
         if state in seconds
     )
-    return (
-        f"ct timeout handshake {{ protocol tcp; l3proto {_ip(family)}; policy = {{ {policy} }}; }}"
-    )
+    ip = family.nft_name
+    return f"ct timeout handshake {{ protocol tcp; l3proto {ip}; policy = {{ {policy} }}; }}"
 
 
 def _declare_static(family: Family, name: str) -> str:
-    address = f"{_ip(family)} daddr"
+    address = f"{family.nft_name} daddr"
     port = "udp dport" if "udp" in name else "tcp dport"
     key = " . ".join(address if field is str else port for field in STATIC_SETS[name])
     return f"set {name} {{ typeof {key}; }}"
 
 
 def _declare_dynamic(family: Family, declaration: DynamicSet) -> str:
-    key = declaration.key.replace("ip ", f"{_ip(family)} ")
+    key = declaration.key.replace("ip ", f"{family.nft_name} ")
     timeout = f"timeout {round(declaration.seconds * 1000)}ms"
     options = f"flags dynamic, timeout; {timeout}; size {declaration.size};"
     return f"set {declaration.name} {{ typeof {key}; {options} }}"
@@ -214,7 +209,7 @@ class _ChainBuilder:
 
     def __init__(self, family: Family) -> None:
         self._family = family
-        self._ip = ip = _ip(family)
+        self._ip = ip = family.nft_name
         self._icmp = "icmp" if family is Family.V4 else "ipv6-icmp"
         self._service = f"ct original {ip} daddr . ct original proto-dst"
         self._connection = f"ct original {ip} saddr . ct original proto-src . {self._service}"

@@ -18,7 +18,7 @@ from agent.modes.interface import Capabilities
 from agent.modes.nftables.inspect.counters import MovedSlots, TrackedConnections, read_table
 from agent.modes.nftables.kernel import calico, program
 from agent.modes.nftables.kernel.guard_table import write_guard_table
-from agent.modes.nftables.rules.chains import GUARD_TABLE, KUBE_PROXY_TABLE, TABLE, ip_keyword
+from agent.modes.nftables.rules.chains import GUARD_TABLE, KUBE_PROXY_TABLE, TABLE
 from agent.modes.nftables.rules.proxy_tables import PROXIES
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
@@ -125,7 +125,7 @@ class NftablesMode:
         for name, proxy in owners.items():
             if proxy in proxies and has_table(family, name):
                 remove = functools.partial(self.delete_table, family, name)
-                yield Leftover(f"nftables table {ip_keyword(family)} {name}", remove)
+                yield Leftover(f"nftables table {family.nft_name} {name}", remove)
 
     def delete_table(self, family: Family, name: str) -> None:
         """Delete a table. If it protects 127.0.0.1, another table takes over first."""

@@ -13,7 +13,7 @@ from agent.modes.nftables.inspect.actual_rules import NftablesRules
 from agent.modes.nftables.inspect.services import service_table
 from agent.modes.nftables.kernel import calico, program, reader
 from agent.modes.nftables.mode import NftablesMode
-from agent.modes.nftables.rules.chains import GUARD_TABLE, TABLE, ip_keyword
+from agent.modes.nftables.rules.chains import GUARD_TABLE, TABLE
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.reader_interface import NO_TABLES
 from agent.nft.runner import NftRunner, is_installed
@@ -122,7 +122,7 @@ class NftablesReader:
 
 def _from_dump(dump: Dump, family: Family, tables: Sequence[ListedTable]) -> NftablesRules:
     """Return the rules for one family of all tables in a file."""
-    ip = ip_keyword(family)
+    ip = family.nft_name
     own = [table for table in tables if table.family in {ip, "inet"}]
     iptables = reader.iptables_tables(dump.text)
     skipped = ", ".join(

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.modes.iptables.sync.planner import render
-from agent.modes.nftables.rules.chains import ip_keyword
 from agent.state.model import Family
 from agent.trace.packet import Host, Packet
 from agent.trace.tracer import trace
@@ -69,7 +68,7 @@ def test_explain_has_the_same_outcomes_in_both_modes_of_kube_proxy(
     iptables, nftables = make_namespace(), make_namespace()
     tool = "iptables-nft-restore" if family is Family.V4 else "ip6tables-nft-restore"
     iptables.run([tool], stdin=render(build(case)[1]))
-    commands = kube_proxy_commands(ip_keyword(family), recorded[case["name"]])
+    commands = kube_proxy_commands(family.nft_name, recorded[case["name"]])
     nftables.run(["nft", "-f", "-"], stdin=commands)
 
     for sender in ("pod", "outside"):

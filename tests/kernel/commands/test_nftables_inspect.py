@@ -11,7 +11,6 @@ import pytest
 from agent.modes.nftables.inspect.counters import read_table
 from agent.modes.nftables.inspect.diff import diff_table, table_finding, table_groups
 from agent.nft.listing import Listing, canonical
-from agent.state.model import Family
 from tests.support.netns.nftables_cases import compile_case
 from tests.support.objects import endpoint_slice, service
 from tests.support.parity_cases import golden_file, load_cases
@@ -28,7 +27,7 @@ SHARE = 20
 
 def changes(namespace: Namespace, rules: DesiredTable) -> list[Change]:
     """Return what would make the namespace's table the desired one."""
-    family = "ip" if rules.node.family is Family.V4 else "ip6"
+    family = rules.node.family.nft_name
     listed = namespace.run(["nft", "list", "table", family, "onenth"], check=False).stdout
     return list(diff_table(rules, Listing(listed)))
 
@@ -59,7 +58,7 @@ def test_differences_name_the_service_and_both_contents(namespace: Namespace) ->
         for key, content in rules.services.items()
         for address, verdict in content.elements.get("services", {}).items()
     )
-    ip = "ip" if rules.node.family is Family.V4 else "ip6"
+    ip = rules.node.family.nft_name
     namespace.run(["nft", "-f", "-"], stdin=rules.everything())
     for command in (
         f"delete element {ip} onenth services {{ {element.partition(' : ')[0]} }}",

@@ -13,7 +13,6 @@ import pytest
 from agent.config.click_options import default_config
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.nftables.mode import NftablesMode
-from agent.modes.nftables.rules.chains import ip_keyword
 from agent.operations.connection_meter import ConnectionMeter
 from agent.state.model import Family
 from agent.state.store import DesiredState
@@ -76,7 +75,7 @@ def test_recorded_states_are_sound(namespace: Namespace, part: int) -> None:
     recorded = {case["name"]: case["expected"] for case in load_cases(RECORDED_NFTABLES)}
     for case in cases[part::PARTS]:
         node = node_of(case)
-        kube_proxy = kube_proxy_commands(ip_keyword(node.family), recorded[case["name"]])
+        kube_proxy = kube_proxy_commands(node.family.nft_name, recorded[case["name"]])
         for commands in (kube_proxy, compile_case(case).everything()):
             ruleset = load(namespace, node.family, commands)
 

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.modes.nftables.rules.chains import ip_keyword
 from agent.state.model import Family
 from agent.trace.packet import Host, Packet
 from agent.trace.result import Condition, Step
@@ -119,7 +118,7 @@ def differences(
     node_ips = {config["nodeIP"]} | {cidr.partition("/")[0] for cidr in config["nodeAddresses"]}
     node_ips = {ip for ip in node_ips if (":" in ip) == (family is Family.V6)}
     host = Host(frozenset(node_ips))
-    kube_proxy = load(namespace, family, kube_proxy_commands(ip_keyword(family), expected))
+    kube_proxy = load(namespace, family, kube_proxy_commands(family.nft_name, expected))
     onenth = load(namespace, family, compile_case(case).everything())
     different = []
     for packet in packets(case, expected, node_ips):

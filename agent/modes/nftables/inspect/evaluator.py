@@ -23,7 +23,6 @@ from agent.modes.nftables.inspect.expression import (
     source_hash,
     values,
 )
-from agent.modes.nftables.rules.chains import ip_keyword
 from agent.nft.rule import (
     ANONYMOUS_CHAIN,
     AnonymousSet,
@@ -342,7 +341,7 @@ def _translate(nat: Nat, evaluation: Evaluation) -> Action:
     """Translate the source or the destination. ``to :port`` keeps the address."""
     state = evaluation.packet.state
     family = evaluation.packet.packet.family
-    if nat.family not in {"", ip_keyword(family)}:
+    if nat.family not in {"", family.nft_name}:
         raise MissingFieldError
     address = state.destination if nat.address is None else nat.address
     if nat.name == "redirect":

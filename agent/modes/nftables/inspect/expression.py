@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.modes.nftables.inspect.elements import FLAGS, Value, fields_of, interval, is_in, number
 from agent.modes.nftables.inspect.jhash import hash_slot
-from agent.modes.nftables.rules.chains import ip_keyword
 from agent.nft.rule import (
     AnonymousSet,
     BinaryOperation,
@@ -92,7 +91,7 @@ def random_size(*expressions: Expression | None) -> int:
 def source_hash(expression: RandomNumber, at_hook: PacketAtHook) -> int | None:
     """Return the hash of the packet's source, without the offset; None if it can be any number."""
     family = at_hook.packet.family
-    source = Payload(ip_keyword(family), "saddr")
+    source = Payload(family.nft_name, "saddr")
     if at_hook.packet.is_example or expression.seed is None or expression.hashed != source:
         return None
     address = _payload(source, at_hook)
@@ -229,7 +228,7 @@ def _single_value(expression: Expression, evaluation: Evaluation) -> Value:
 def _payload(payload: Payload, at_hook: PacketAtHook) -> Value:
     packet = at_hook.packet
     state = at_hook.state
-    if payload.protocol == ip_keyword(packet.family):
+    if payload.protocol == packet.family.nft_name:
         is_source_unknown = state.masqueraded or state.source or packet.source_avoids is not None
         fields: dict[str, Value] = {
             "saddr": None if is_source_unknown else packet.source,
@@ -252,7 +251,7 @@ def _meta(key: str, at_hook: PacketAtHook) -> Value:
         "mark": at_hook.state.mark,
         "l4proto": at_hook.packet.protocol,
         "nfproto": "ipv4" if family is Family.V4 else "ipv6",
-        "protocol": ip_keyword(family),
+        "protocol": family.nft_name,
         "iif": at_hook.incoming,
         "iifname": at_hook.incoming,
         "oif": at_hook.outgoing,
@@ -278,7 +277,7 @@ def _connection(wanted: ConntrackKey, at_hook: PacketAtHook) -> Value:
         status |= _DESTINATION_TRANSLATED
     if state.masqueraded or state.source:
         status |= _SOURCE_TRANSLATED
-    ip = ip_keyword(packet.family)
+    ip = packet.family.nft_name
     fields: dict[str, Value] = {
         "status": status,
         "mark": None if state.has_connection_mark else 0,

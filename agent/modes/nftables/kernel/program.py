@@ -20,7 +20,6 @@ from agent.modes.nftables.rules.chains import (
     SERVICES,
     TABLE,
     EntryChain,
-    ip_keyword,
 )
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.kernel_interface import ExistingTable
@@ -77,7 +76,7 @@ def probe(runner: Runner) -> NftFeatures:
 def _example(node: NodeConfig) -> str:
     """Return commands for a table with each kind of map and a rule that uses one."""
     chain = EntryChain("local", "tcp", node_port=False, endpoints=2, local_endpoints=1)
-    name = f"{ip_keyword(node.family)} {TABLE} {chain.name}"
+    name = f"{node.family.nft_name} {TABLE} {chain.name}"
     rules = "".join(f"add rule {name} {rule}\n" for rule in chain.rules(node))
     commands = f"{DesiredTable(node).everything()}add chain {name}\n{rules}"
     # The existing table can have conflicting declarations, which the first sync replaces.
@@ -91,7 +90,7 @@ class Nft:
         self, program: Path, family: Family, runner: Runner, monitor: TableMonitor | None = None
     ) -> None:
         self._nft = NftRunner(runner, program)
-        self._table = f"{ip_keyword(family)} {TABLE}"
+        self._table = f"{family.nft_name} {TABLE}"
         self._family = family
         self._runner = runner
         self._monitor = monitor
@@ -129,7 +128,7 @@ class Nft:
         destinations: set[tuple[str, int]] = set()
         for name in (SERVICES, NODE_PORTS):
             with as_read_error():
-                finished = self._nft.run("list", "map", ip_keyword(self._family), TABLE, name)
+                finished = self._nft.run("list", "map", self._family.nft_name, TABLE, name)
             listed = canonical_addresses(finished.out)
             destinations.update((ip, int(port)) for ip, port in _UDP_ELEMENT.findall(listed))
         return destinations
@@ -157,7 +156,7 @@ def list_table(family: Family, runner: Runner, name: str = TABLE) -> str:
     """
     if not nftables_netlink.has_table(family, name):
         return ""
-    return NftRunner(runner).output("list", "table", ip_keyword(family), name)
+    return NftRunner(runner).output("list", "table", family.nft_name, name)
 
 
 def delete_table(family: Family, name: str, runner: Runner) -> None:
@@ -167,7 +166,7 @@ def delete_table(family: Family, name: str, runner: Runner) -> None:
         LeftoverError: nft is not installed, or it failed.
         KernelError: nft could not be run.
     """
-    table = ip_keyword(family), name
+    table = family.nft_name, name
     if not is_installed():
         raise LeftoverError(
             f"cannot delete the nftables table {' '.join(table)}: nft is not installed;"

@@ -19,7 +19,7 @@ import msgspec
 from agent.errors import ParseError, ReadError
 from agent.kernel.nftables_netlink import active_tables
 from agent.kernel.subprocess_runner import SubprocessRunner, find
-from agent.modes.nftables.rules.chains import KUBE_PROXY_TABLE, TABLE, ip_keyword
+from agent.modes.nftables.rules.chains import KUBE_PROXY_TABLE, TABLE
 from agent.nft.json_parser import parse_tables
 from agent.nft.listing import TABLE_TEXT
 from agent.nft.runner import TIMEOUT, NftRunner, error_text, is_installed
@@ -70,7 +70,7 @@ def read_tables(
             continue
         if not is_inet and name == FAILOVER_TABLE:
             continue  # it neither translates nor stops the first packet of a connection
-        table_id = {"family": "inet" if is_inet else ip_keyword(family), "name": name}
+        table_id = {"family": "inet" if is_inet else family.nft_name, "name": name}
         try:
             listed = parse_tables(*_list_table(table_id, runner))
         except (ParseError, ReadError) as error:

@@ -70,11 +70,6 @@ _ENTRY_CHAIN = re.compile(
 )
 
 
-def ip_keyword(family: Family) -> str:
-    """Return nft's word for the family: ``ip`` or ``ip6``."""
-    return "ip" if family is Family.V4 else "ip6"
-
-
 def number_expression(algorithm: Algorithm, family: Family, count: int) -> str:
     """Return the expression that gives a connection a number from 0 to ``count`` - 1."""
     match algorithm:
@@ -83,7 +78,7 @@ def number_expression(algorithm: Algorithm, family: Family, count: int) -> str:
         case Algorithm.ROUND_ROBIN:
             return f"numgen inc mod {count}"
         case Algorithm.SOURCE_HASH:
-            return f"jhash {ip_keyword(family)} saddr mod {count} seed {HASH_SEED:#x}"
+            return f"jhash {family.nft_name} saddr mod {count} seed {HASH_SEED:#x}"
 
 
 def declarations(family: Family) -> dict[str, str]:
@@ -92,7 +87,7 @@ def declarations(family: Family) -> dict[str, str]:
     All sets use ``typeof``. If nft 1.1.3 writes a set with ``type``, or an anonymous map, an older
     nft on the same node crashes, such as the host's or kube-proxy's (kubernetes/kubernetes#136786).
     """
-    ip = ip_keyword(family)
+    ip = family.nft_name
     node_port = "meta l4proto . tcp dport"  # also for UDP and SCTP
     service = f"{ip} daddr . {node_port}"
     declared = {
@@ -178,7 +173,7 @@ class EntryChain(NamedTuple):
         """Return the statement that selects one of the endpoints by its number."""
         if not endpoints:
             return ""
-        ip = ip_keyword(node.family)
+        ip = node.family.nft_name
         address = "" if self.node_port else f"{ip} daddr . "
         algorithm = self.algorithm if endpoints > 1 else Algorithm.RANDOM
         number = number_expression(algorithm, node.family, endpoints)
@@ -234,7 +229,7 @@ def _local_match(node: NodeConfig, *, negated: bool) -> str:
     is_not = "!= " if negated else ""
     match node.detect_local:
         case DetectLocal.CIDR:
-            return f"{ip_keyword(node.family)} saddr {is_not}{value}"
+            return f"{node.family.nft_name} saddr {is_not}{value}"
         case DetectLocal.BRIDGE:
             return f'iifname {is_not}"{value}"'
         case DetectLocal.PREFIX:
@@ -253,7 +248,7 @@ def _nat_chains(node: NodeConfig) -> dict[str, NftChain]:
         for suffix, priority in (("", -100), ("-retry", -99)):
             declaration = f"type nat hook {hook} priority {priority}"
             chains[f"nat-{hook}{suffix}"] = NftChain(("jump translate",), declaration)
-    ip = ip_keyword(node.family)
+    ip = node.family.nft_name
     bit = f"{1 << node.masquerade_bit:#x}"
     masquerading = (
         f"meta mark & {bit} != 0 meta mark set meta mark ^ {bit} masquerade fully-random",
@@ -307,7 +302,7 @@ def _cluster_ip_chains(node: NodeConfig) -> dict[str, NftChain]:
     Such a packet would leave by the default route, and loop if a router sends the range back.
     Another proxy may serve the address, by translating it or by adding it to an interface.
     """
-    ip = ip_keyword(node.family)
+    ip = node.family.nft_name
     reject = f"{ip} daddr @{CLUSTER_IPS} reject"
     if not node.service_cidrs:
         return {"unavailable-cluster-ips": NftChain((reject,))}
@@ -320,7 +315,7 @@ def _cluster_ip_chains(node: NodeConfig) -> dict[str, NftChain]:
 
 def base_chains(node: NodeConfig) -> dict[str, NftChain]:
     """Return the chains that exist whatever the Services are, those that others jump to first."""
-    ip = ip_keyword(node.family)
+    ip = node.family.nft_name
     service = f"{ip} daddr . meta l4proto . th dport vmap"
     port = "meta l4proto . th dport vmap"
     if node.node_port_ips is not None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.modes.nftables.rules import chains
-from agent.modes.nftables.rules.chains import EntryChain, ip_keyword
+from agent.modes.nftables.rules.chains import EntryChain
 from agent.state import maglev
 from agent.state.addresses import contains
 from agent.state.limits import needs_own_chains
@@ -263,7 +263,7 @@ class _PortCompiler:
         ranges = ipaddress.collapse_addresses(map(ipaddress.ip_network, allowed))  # type: ignore[type-var]
         sources = ", ".join(map(str, ranges))
         chain = f"source-ranges-{self.id}"
-        rule = f"{ip_keyword(self.node.family)} saddr != {{ {sources} }} drop"
+        rule = f"{self.node.family.nft_name} saddr != {{ {sources} }} drop"
         self.content.chains[chain] = (rule,)
         for address in self.port.load_balancer_ips:
             self._put(chains.RESTRICTED, self._key(address), f"goto {chain}")
@@ -272,7 +272,7 @@ class _PortCompiler:
 
     def _add_own_chains(self) -> None:
         """Add a chain for each endpoint, and one for each policy that chooses an endpoint."""
-        ip = ip_keyword(self.node.family)
+        ip = self.node.family.nft_name
         protocol = self.port.protocol
         content = self.content
         seconds = self.port.affinity_seconds

@@ -16,7 +16,6 @@ from agent.modes.nftables.rules.chains import (
     EntryChain,
     base_chains,
     declarations,
-    ip_keyword,
 )
 from agent.modes.nftables.rules.service_content import ServiceContent, Shared, compile_service
 from agent.nft.chain import NftChain
@@ -267,7 +266,7 @@ class Commands:
     """Commands for nft(8), in the order in which they must be applied."""
 
     def __init__(self, node: NodeConfig) -> None:
-        self._ip = ip_keyword(node.family)
+        self._ip = node.family.nft_name
         self.table = f"{self._ip} {TABLE}"
         self._lines: list[str] = []
 

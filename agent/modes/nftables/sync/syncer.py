@@ -18,7 +18,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from agent.errors import RestoreError, RestoreErrorKind
-from agent.modes.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE, TABLE, ip_keyword
+from agent.modes.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE, TABLE
 from agent.modes.nftables.sync.steps import Step, StepPlanner, listed_content, skeleton
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, RuleStatistics, SyncResult
 from agent.sync.quarantine import rejected_items
@@ -305,7 +305,7 @@ class NftablesSyncer(FamilySyncer):
         return f"add table {name}\ndelete table {name}\n"
 
     def _name(self, table: str) -> str:
-        return f"{ip_keyword(self.rules.node.family)} {table}"
+        return f"{self.rules.node.family.nft_name} {table}"
 
     def _quarantine_rejected(self, store: Store, error: RestoreError, outcome: SyncResult) -> None:
         """Quarantine the Services that the kernel rejects.
