@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import logs
+from agent.backoff import backoff_delay
 from agent.cluster.api_errors import StatusError
 from agent.cluster.objects import SERVICE_SELECTOR, SLICE_SELECTOR, Kind
 from agent.cluster.source import (
@@ -258,7 +259,9 @@ class _Reflector:
         """
         first = self._settings.backoff_first
         cap = self._settings.backoff_cap
-        shortest = min(first * _BACKOFF_FACTOR ** min(self._failures, 32), cap / 2)
+        shortest = backoff_delay(
+            self._failures, first=first, longest=cap / 2, factor=_BACKOFF_FACTOR
+        )
         self._failures += 1
         delay = self._source.rng.uniform(shortest, 2 * shortest)
         report = self._log.warning
