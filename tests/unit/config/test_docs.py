@@ -119,7 +119,7 @@ def test_settings_in_the_threat_model_exist() -> None:
 
 
 def test_every_kind_of_finding_is_documented() -> None:
-    section = (DOCS / "inspect.md").read_text().partition("### Kinds of findings")[2]
+    section = (DOCS / "inspect-reference.md").read_text().partition("### Kinds of findings")[2]
 
     documented = re.findall(r"^\| `([a-z-]+)` \|", section.partition("\n## ")[0], re.MULTILINE)
 
