@@ -8,7 +8,7 @@ three of them are changed:
 - An intermediate authority in ``ca.crt`` is trusted, although its own issuer is unknown.
 - An invalid certificate in ``ca.crt`` is skipped, instead of the whole file.
 
-OpenSSL still rejects a few unusual certificates that Go accepts. docs/troubleshooting.md lists
+OpenSSL still rejects a few unusual certificates that Go accepts. docs/special-cases.md lists
 them, and ``describe_failure`` names the cause and the remedy.
 
 This module needs nothing but the standard library, so that tests can run it on every Python.
