@@ -153,7 +153,7 @@ def status_page() -> bytes:
         command += ["--conntrack-max-per-core", "0"]  # the limit is shared by all namespaces
         testbed.start(testbed.node, command, stdout=subprocess.DEVNULL)
         testbed.serve()
-        while "Healthy" not in testbed.node.run([*command[:3], "status"], check=False).stdout:
+        while testbed.node.run([*command[:3], "status", "--probe=readyz"], check=False).returncode:
             time.sleep(0.5)
         for number, (_, count) in enumerate(SERVICES.values(), 1):
             testbed.connect(testbed.client, f"10.96.0.{number}", 80, count=count)

@@ -175,6 +175,7 @@ class _Agent:
             health=self._health,
             create_event=EventRecorder(client, settings.name).record,
             facts=self._describe(),
+            mode=mode.name,
             node=settings.name,
             watches_node=not config.manifests,
             failover=config.failover_level,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, TypeVar
 
-from agent.config.click_options import SETTINGS
 from agent.errors import InspectionError
 from agent.inspect.explain_target import service_argument
 from agent.plugin.reports.answers import Cause, NoAnswer, answered, decode_json
@@ -145,8 +144,7 @@ def status_of_nodes(survey: Survey, nodes: Sequence[ClusterNode]) -> StatusRepor
         **_ask(survey, observers, ["verify", _JSON], decode_findings),
     }
     _require_access(answers.values())
-    modes = getattr(SETTINGS["mode"].type, "choices", ())
-    return status_report([(node, answers[node.name]) for node in nodes], modes)
+    return status_report([(node, answers[node.name]) for node in nodes])
 
 
 def count_connections(

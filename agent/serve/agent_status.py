@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import datetime as dt
+import enum
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -32,6 +33,24 @@ _POD_DETECTION = {
     DetectLocal.BRIDGE: "detected by bridge",
     DetectLocal.PREFIX: "detected by interface name prefix",
 }
+
+
+class AgentState(enum.Enum):
+    """The state of an agent; the value is its stable name in JSON."""
+
+    #: The first sync is not complete.
+    STARTING = "starting"
+    #: The rules are up to date, apart from recent changes.
+    HEALTHY = "healthy"
+    #: A problem affects Services, or can affect them.
+    DEGRADED = "degraded"
+
+
+class Summary(NamedTuple):
+    """The state of an agent, and its most urgent reason in one phrase."""
+
+    state: AgentState
+    text: str
 
 
 class LoggedEvent(msgspec.Struct, frozen=True):
@@ -72,6 +91,7 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     last_sync: str = ""
     last_audit: str = ""
     pending_seconds: float | None = None  # age of the oldest pending change
+    overdue: bool = False  # that change is so old that the health checks fail
     failures: int = 0  # failed syncs since the last successful one
     contested: bool = False  # another program keeps changing onenth's rules
     quarantined: tuple[QuarantinedService, ...] = ()
@@ -114,7 +134,9 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
 class Status(msgspec.Struct, frozen=True, rename="camel"):
     """The whole status at one moment. Times are in RFC 3339."""
 
-    summary: str  # state of the rules in one phrase
+    state: AgentState
+    summary: str  # the reason for the state, for people
+    mode: str
     facts: dict[str, str]  # versions and settings that do not change while the agent runs
     at: str
     started: str
@@ -174,12 +196,28 @@ def summarize(
     unserved: str = "",
     *,
     missing_node: str = "",
-) -> str:
-    """Return the most urgent state of the rules in one phrase.
+) -> Summary:
+    """Return the state of an agent.
 
     ``api_failure`` is why changes do not arrive at present, and ``unserved`` the Node's primary IP
     family if it does not work. ``missing_node`` is the name of this node if it has no Node object.
     """
+    if problem := _node_problem(families, api_failure, unserved, missing_node):
+        return Summary(AgentState.DEGRADED, problem)
+    if not all(family.last_sync for family in families):
+        return Summary(AgentState.STARTING, "Starting")
+    if any(family.pending_seconds is not None for family in families):
+        return Summary(AgentState.HEALTHY, "Changes are pending")
+    return Summary(AgentState.HEALTHY, "Healthy: rules are up to date")
+
+
+def _node_problem(
+    families: Sequence[FamilyStatus],
+    api_failure: ApiFailure | None,
+    unserved: str,
+    missing_node: str,
+) -> str:
+    """Return the most urgent problem; empty if there is none."""
     if unserved:
         return f"{unserved} Services do not work: iptables or the kernel lacks {unserved}"
     if api_failure is not None:
@@ -187,35 +225,31 @@ def summarize(
         return f"No changes from the API server for {age}: {api_failure.error}"
     if missing_node and not any(family.failures for family in families):
         return f"Node {missing_node} not found: local endpoints can be unknown; check --node-name"
-    return _summarize_families(families)
+    return _family_problem(families)
 
 
-def _summarize_families(families: Sequence[FamilyStatus]) -> str:
-    """Return the most urgent of the states that also have lines of their own."""
+def _family_problem(families: Sequence[FamilyStatus]) -> str:
+    """Return the most urgent of the problems that also have lines of their own."""
     if any(family.failures for family in families):
-        summary = "Syncs fail: the kernel has old rules"
+        problem = "Syncs fail: the kernel has old rules"
     elif any(family.contested for family in families):
-        summary = "Another program keeps changing onenth's rules"
+        problem = "Another program keeps changing onenth's rules"
+    elif any(family.overdue for family in families):
+        problem = "Changes have been pending for too long: the kernel has old rules"
     elif any(family.firewall_rules for family in families):
-        summary = "A firewall blocks traffic of Services"
+        problem = "A firewall blocks traffic of Services"
     elif any(family.kernel_problems for family in families):
-        summary = "Kernel settings or missing routes affect connections"
+        problem = "Kernel settings or missing routes affect connections"
     elif any(family.quarantined for family in families):
-        summary = "The kernel rejects the rules of some Services"
+        problem = "The kernel rejects the rules of some Services"
     elif any(family.oversized for family in families):
-        summary = "Some Services are too large and served in part"
-    elif failover := _summarize_failover(families):
-        summary = failover
-    elif any(family.pending_seconds is not None for family in families):
-        summary = "Changes are pending"
-    elif all(family.last_sync for family in families):
-        summary = "Healthy: rules are up to date"
+        problem = "Some Services are too large and served in part"
     else:
-        summary = "Starting"
-    return summary
+        problem = _failover_problem(families)
+    return problem
 
 
-def _summarize_failover(families: Sequence[FamilyStatus]) -> str:
+def _failover_problem(families: Sequence[FamilyStatus]) -> str:
     if any(family.failover_error for family in families):
         return "Services work, but failover is unavailable"
     ejected = {ip for family in families for ips in family.ejected.values() for ip in ips}

@@ -93,7 +93,13 @@ class HealthState:
     @property
     def healthy(self) -> bool:
         """True unless a change has been pending for too long."""
-        return not self._late()
+        return not self.late_families()
+
+    def late_families(self) -> set[Family]:
+        """Return the families in which a change has been pending for too long."""
+        limit = self.monotonic() - self._timeout
+        pending = {family: health.pending_since for family, health in self.families.items()}
+        return {family for family, since in pending.items() if since is not None and since <= limit}
 
     def healthz(self) -> Answer:
         """Return the health of this node as a destination of traffic."""
@@ -123,7 +129,7 @@ class HealthState:
         return Answer(200 if ready else 503, body)
 
     def _answer(self, details: dict[str, Any], *, healthy: bool) -> Answer:
-        late = self._late()
+        late = self.late_families()
         now = self.wall()
         good = healthy and not late
         # As in kube-proxy, a healthy agent was updated now.
@@ -143,12 +149,6 @@ class HealthState:
             "healthy": not late,
         }
         return Answer(200 if good else 503, body | details | {"status": families})
-
-    def _late(self) -> set[Family]:
-        """Return the families in which a change has been pending for too long."""
-        limit = self.monotonic() - self._timeout
-        pending = {family: health.pending_since for family, health in self.families.items()}
-        return {family for family, since in pending.items() if since is not None and since <= limit}
 
 
 def probe_routes(state: HealthState, metrics: Metrics) -> dict[str, Handler]:

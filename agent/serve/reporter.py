@@ -68,6 +68,7 @@ class Reporter:
     health: HealthState
     create_event: Callable[[NodeEvent], None]  # in Kubernetes, for problems that need an operator
     facts: dict[str, str]  # for the status
+    mode: str
     node: str
     watches_node: bool  # so a missing Node object means that the node is deleted
     failover: FailoverLevel = FailoverLevel.NONE
@@ -470,20 +471,25 @@ class Reporter:
         """Return the present status."""
         with self._lock:
             now = self.health.monotonic()
+            late = self.health.late_families()
             families = []
             for family, health in self.health.families.items():
                 status = self._families[family].status
                 since = health.pending_since
                 status.pending_seconds = None if since is None else round(now - since, 1)
+                status.overdue = family in late
                 status.contested = health.is_contested
                 families.append(copy.copy(status))
+            summary = summarize(
+                families,
+                self.health.api_failure(),
+                self.health.unserved,
+                missing_node=self._missing_node,
+            )
             return Status(
-                summary=summarize(
-                    families,
-                    self.health.api_failure(),
-                    self.health.unserved,
-                    missing_node=self._missing_node,
-                ),
+                state=summary.state,
+                summary=summary.text,
+                mode=self.mode,
                 facts=self.facts,
                 at=rfc3339(self.health.wall()),
                 started=rfc3339(self._started),

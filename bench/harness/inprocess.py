@@ -86,6 +86,7 @@ class InProcessController:
             health=HealthState(60.0, families),
             create_event=EventRecorder(None, "node-1").record,
             facts={},
+            mode="iptables",
             node=objects.NODE,
             watches_node=True,
         )

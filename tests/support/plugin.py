@@ -94,9 +94,12 @@ def printing(result: object) -> RunCommand:
 def agent_status(*families: FamilyStatus, mode: str = "iptables", **pending: int) -> Status:
     """Return the status of an agent at 12:05:00. By default, it has synced at 12:04:48."""
     families = families or (synced_family(),)
+    summary = summarize(families)
     return Status(
-        summary=summarize(families),
-        facts={"node": "node-1", mode: "1.8.9"},
+        state=summary.state,
+        summary=summary.text,
+        mode=mode,
+        facts={"node": "node-1"},
         at="2026-01-31T12:05:00Z",
         started="2026-01-31T12:00:00Z",
         pending=pending,

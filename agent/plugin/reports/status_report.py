@@ -20,6 +20,7 @@ from agent.plugin.reports.cluster_report import (
 )
 from agent.plugin.reports.lines import Line, share_of_nodes, shortened, some_names, table
 from agent.plugin.reports.verify_report import NodeVerification
+from agent.serve.agent_status import AgentState
 from agent.text import counted
 
 if TYPE_CHECKING:
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
     from agent.serve.agent_status import Status
 
 HEALTHY = "Healthy"
-#: The beginnings of an agent's summary if nothing is wrong. Changes wait for up to a second.
-_GOOD_SUMMARIES = ("Healthy", "Changes are pending")
 _COLUMNS = ("NODE", "MODE", "VERSION", "HEALTH", "SYNCED", "PENDING", "QUARANTINED", "EJECTED")
 _WIDE_COLUMNS = ("SERVICES", "ENDPOINTS", "FAILOVER", "POD")
 #: Units of an age with their seconds. As in kubectl, a unit is used from two of it.
@@ -79,10 +78,9 @@ class StatusReport(ClusterReport, frozen=True):
 
 def status_report(
     answers: Sequence[tuple[ClusterNode, Status | NodeVerification | NoAnswer]],
-    modes: Collection[str],
 ) -> StatusReport:
-    """Return the report, with the healthy nodes last. ``modes`` are the names of all modes."""
-    rows = [_row(node, answer, modes) for node, answer in answers]
+    """Return the report, with the healthy nodes last."""
+    rows = [_row(node, answer) for node, answer in answers]
     rows.sort(key=lambda row: row.health == HEALTHY)
     unchecked = unchecked_nodes((node.name, answer) for node, answer in answers)
     healthy = [row.node for row in rows if row.health == HEALTHY]
@@ -101,9 +99,7 @@ def status_report(
     )
 
 
-def _row(
-    node: ClusterNode, answer: Status | NodeVerification | NoAnswer, modes: Collection[str]
-) -> NodeRow:
+def _row(node: ClusterNode, answer: Status | NodeVerification | NoAnswer) -> NodeRow:
     pod = node.agent.name if node.agent else ""
     if isinstance(answer, NoAnswer):
         return NodeRow(node=node.name, health=answer.cause.value, version=answer.version, pod=pod)
@@ -114,21 +110,21 @@ def _row(
         problems = (problem,) if answer.findings else ()
         row = msgspec.structs.replace(row, mode="kube-proxy", problems=problems)
     else:
-        row = _with_status(row, answer, modes)
+        row = _with_status(row, answer)
     if node.agent and not node.agent.is_ready:
         reasons = row.problems or ("the agent's pod is not ready",)
         return msgspec.structs.replace(row, health="NotReady", problems=reasons)
     return msgspec.structs.replace(row, health="Degraded") if row.problems else row
 
 
-def _with_status(row: NodeRow, status: Status, modes: Collection[str]) -> NodeRow:
+def _with_status(row: NodeRow, status: Status) -> NodeRow:
     families = status.families
     quarantined = {item.service for family in families for item in family.quarantined}
     quarantined.update(*(family.oversized for family in families))
     ages = (_seconds_between(family.last_sync, status.at) for family in families)
     return msgspec.structs.replace(
         row,
-        mode=next((mode for mode in modes if mode in status.facts), ""),
+        mode=status.mode,
         sync_age=min((age for age in ages if age is not None), default=None),
         pending=sum(status.pending.values()),
         quarantined=len(quarantined),
@@ -142,9 +138,9 @@ def _with_status(row: NodeRow, status: Status, modes: Collection[str]) -> NodeRo
 
 def _problems(status: Status, quarantined: Collection[str]) -> Iterator[str]:
     """Yield the summary of an agent that is not healthy, and the details."""
-    if status.summary.startswith(_GOOD_SUMMARIES):
+    if status.state is AgentState.HEALTHY:
         return
-    yield status.summary or "the agent reports no state"
+    yield status.summary or status.state.value
     for family in status.families:
         yield from (f"{rule}: {effect}" for rule, effect in family.firewall_rules.items())
         yield from family.kernel_problems

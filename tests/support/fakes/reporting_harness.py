@@ -38,6 +38,7 @@ class ReportingHarness(ControllerHarness):
             ),
             create_event=self.record,
             facts=FACTS,
+            mode="iptables",
             node="node-a",
             watches_node=False,
         )

@@ -145,6 +145,14 @@ def test_a_pending_change_is_healthy(cluster: ExecCluster) -> None:
     assert kubectl_onenth(cluster, "status").stdout.startswith("healthy on a\n")
 
 
+def test_an_overdue_change_is_a_problem(cluster: ExecCluster) -> None:
+    """The agent decides how long a change may be pending."""
+    status = agent_status(synced_family(pending_seconds=3600, overdue=True))
+    cluster.reset([FakeNode("a", printing(status))])
+
+    assert "  a: Changes have been pending for too long" in kubectl_onenth(cluster, "status").stdout
+
+
 def test_status_beside_kube_proxy_comes_from_its_rules(cluster: ExecCluster) -> None:
     """An agent of the overlay side-by-side has no status."""
     args = ("verify", "--watch")

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from agent.cluster.source import ApiFailure
-from agent.serve.agent_status import FamilyStatus, summarize
+from agent.serve.agent_status import AgentState, FamilyStatus, summarize
 
 
 def test_other_problems_do_not_hide_rejected_credentials() -> None:
@@ -9,16 +9,21 @@ def test_other_problems_do_not_hide_rejected_credentials() -> None:
     family = FamilyStatus("IPv4", failures=1, contested=True, kernel_problems=("no route",))
     failure = ApiFailure(is_denied=True, seconds=9, error="401")
 
-    assert summarize([family], failure) == "No changes from the API server for 9 s: 401"
+    assert summarize([family], failure).text == "No changes from the API server for 9 s: 401"
+
+
+def test_an_agent_is_starting_until_its_first_sync_is_complete() -> None:
+    """That sync is a pending change, too."""
+    assert summarize([FamilyStatus("IPv4", pending_seconds=1)]).state is AgentState.STARTING
 
 
 def test_summary_names_a_missing_node() -> None:
-    assert summarize([], missing_node="node-9").startswith("Node node-9 not found")
+    assert summarize([], missing_node="node-9").text.startswith("Node node-9 not found")
 
 
 def test_summary_is_not_healthy_with_ejections_or_without_failover() -> None:
     ejected = FamilyStatus("IPv4", ejected={"a/b": ("10.64.0.1",), "a/c": ("10.64.0.1",)})
     unavailable = FamilyStatus("IPv6", failover_error="nft is not installed")
 
-    assert summarize([ejected]) == "1 endpoint is ejected for not answering"
-    assert summarize([ejected, unavailable]) == "Services work, but failover is unavailable"
+    assert summarize([ejected]).text == "1 endpoint is ejected for not answering"
+    assert summarize([ejected, unavailable]).text == "Services work, but failover is unavailable"

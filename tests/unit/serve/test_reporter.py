@@ -8,6 +8,7 @@ import structlog.testing
 
 from agent.cluster.objects import Kind
 from agent.cluster.source import ObjectRejected
+from agent.serve.agent_status import AgentState
 from agent.state.services import Problem
 from agent.sync.events import FirewallsChecked, ListChecked, ObjectChecked
 from tests.support import decoded as cluster
@@ -75,6 +76,17 @@ def test_a_later_sync_reports_the_changed_kind(harness: ReportingHarness) -> Non
     assert harness.events("synced")[0]["why"] == ["EndpointSlice changed"]
     assert harness.status.families[0].pending_seconds is None
     assert harness.metric(f"{SYNC}_endpoint_changes_pending") == 0
+
+
+def test_a_change_that_is_pending_for_too_long_is_a_problem(harness: ReportingHarness) -> None:
+    """No sync fails, because none runs. The state changes together with the health checks."""
+    harness.controller.handle(upsert(cluster.endpoint_slice("10.64.0.3")))
+    recent = harness.status
+    harness.now += 3600
+
+    assert recent.state is AgentState.HEALTHY
+    assert harness.status.state is AgentState.DEGRADED
+    assert harness.status.summary.startswith("Changes have been pending for too long")
 
 
 def test_a_change_is_pending_until_all_its_families_have_it(harness: ReportingHarness) -> None:
