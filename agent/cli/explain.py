@@ -26,13 +26,13 @@ from agent.config.loader import settings_options
 from agent.errors import InspectionError, KernelError
 from agent.inspect.explain_target import (
     TargetError,
+    TargetWithoutRules,
     parse_target,
 )
 from agent.inspect.reachability import Reachability
 from agent.inspect.sender import SenderError
 from agent.operations.actual_state import TableSelection, read_actual
 from agent.operations.explain import Explanation, Question, explain_packet
-from agent.operations.explain_hints import UnknownTargetError
 from agent.state.model import Algorithm
 from agent.text import indented, probability_text
 from agent.trace.result import End, Trace
@@ -107,6 +107,8 @@ def _summary(explanation: Explanation) -> Iterator[str]:
         yield f"          ... and {len(ordered) - len(shown)} more"
     for hint in explanation.hints:
         yield from indented(hint, 0, 2)
+    for fault in explanation.faults:
+        yield from indented(f"But {fault.text} (should be: {fault.expected})", 0, 2)
 
 
 def _alternatives(result: Trace) -> Iterator[str]:
@@ -143,9 +145,9 @@ def complete_target(ctx: click.Context, _: click.Parameter, incomplete: str) -> 
     return sorted(name for name in known if name.startswith(incomplete))
 
 
-def _unknown_target(error: UnknownTargetError) -> str:
+def _unknown_target(error: TargetWithoutRules) -> str:
     """Return the error with its hints, in lines that fit behind click's prefix."""
-    lines = indented(str(error), len("Error: "), 2)
+    lines = indented(error.message, len("Error: "), 2)
     for hint in error.hints:
         lines += indented(hint, 0, 2)
     return "\n".join(lines).lstrip()
@@ -208,8 +210,11 @@ def explain(
         )
     except (TargetError, SenderError) as error:
         raise Failure(str(error), USAGE) from error
-    except UnknownTargetError as error:
-        raise Failure(_unknown_target(error), FINDINGS) from error
+    if isinstance(explanations, TargetWithoutRules):
+        if output == "text":
+            raise Failure(_unknown_target(explanations), FINDINGS)
+        print_result(output, [{"has_rules": False, **msgspec.to_builtins(explanations)}], ())
+        sys.exit(FINDINGS)
     print_result(output, as_json(explanations), as_text(explanations))
     passes = all(explanation.result is Reachability.PASSES for explanation in explanations)
     sys.exit(SOUND if passes else FINDINGS)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from agent.inspect.reachability import Reachability
 from agent.inspect.service_index import DispatchEntry, ServiceIndex, Treatment
 from agent.state.addresses import bracketed, is_loopback, parse_ip
 from agent.state.model import Family
@@ -72,6 +73,14 @@ class ServiceDestination(msgspec.Struct, frozen=True):
         """The destination as text."""
         host = f"{bracketed(self.address)}:" if self.address else "node port "
         return f"{host}{self.port}/{self.protocol}"
+
+
+class TargetWithoutRules(msgspec.Struct, frozen=True, tag="no-rules"):
+    """The result of ``explain`` for a target that no rule contains. ``hints`` say why."""
+
+    message: str
+    hints: tuple[str, ...] = ()
+    result: Reachability = Reachability.FAILS
 
 
 def parse_target(text: str, protocol: str = "", namespace: str = "default") -> ExplainTarget:

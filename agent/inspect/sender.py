@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import ipaddress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -33,6 +34,16 @@ class Pod(NamedTuple):
     interface: str | None = None
 
 
+class Origin(enum.Enum):
+    """The kind of a sender; the value is its stable name in JSON."""
+
+    POD = "pod"
+    NODE = "node"
+    OUTSIDE = "outside"
+    #: An address that the user has named, and that is not the node's.
+    ADDRESS = "address"
+
+
 class Sender(msgspec.Struct, frozen=True):
     """The sender of a packet. ``label`` describes it, and ``assumed`` an assumption about it.
 
@@ -49,6 +60,7 @@ class Sender(msgspec.Struct, frozen=True):
     interface_prefix: str = ""
     has_route: bool = True
     is_example: bool = True
+    origin: Origin = Origin.ADDRESS
 
     def packet(self, family: Family, protocol: str, address: str, port: int) -> Packet:
         """Return the first packet of a connection to a destination."""
@@ -120,7 +132,7 @@ def find_sender(
         raise SenderError(f"{text} is not an {family.value} address, as the target is")
     source = parsed[1]
     if host.is_local(family, source):
-        return Sender(f"this node ({source})", source, "", is_example=False)
+        return Sender(f"this node ({source})", source, "", is_example=False, origin=Origin.NODE)
     return Sender(source, source, interface or host.route(source), is_example=False)
 
 
@@ -134,6 +146,7 @@ def _pod(services: ServiceIndex, pod: Pod | None, interface: str) -> Sender:
         source=pod.ip,
         interface=interface or pod.interface or bridge,
         interface_prefix=value if method is DetectLocal.PREFIX else "",
+        origin=Origin.POD,
     )
 
 
@@ -146,7 +159,8 @@ def _outside(services: ServiceIndex, host: Host, interface: str) -> Sender:
         avoids = (f"{value}+",)
     elif not interface and method is DetectLocal.BRIDGE:
         avoids = (value,)
-    return Sender(f"outside ({source})", source, interface or host.route(source), avoids=avoids)
+    interface_or_route = interface or host.route(source)
+    return Sender(f"outside ({source})", source, interface_or_route, avoids, origin=Origin.OUTSIDE)
 
 
 def _node(services: ServiceIndex, host: Host, destination: str) -> Sender:
@@ -167,7 +181,14 @@ def _node(services: ServiceIndex, host: Host, destination: str) -> Sender:
             )
     has_route = source is not None or host.source is None or not destination
     source = source or node_address(services, host)
-    return Sender(f"this node ({source})", source, "", assumed=assumed, has_route=has_route)
+    return Sender(
+        f"this node ({source})",
+        source,
+        "",
+        assumed=assumed,
+        has_route=has_route,
+        origin=Origin.NODE,
+    )
 
 
 def pod_sender(family: Family, detection: PodDetection) -> tuple[str, str]:

@@ -11,10 +11,12 @@ from agent.failover.port_level import PortLevel, port_level, with_notes
 from agent.inspect.explain_target import (
     ExplainTarget,
     ServiceDestination,
+    TargetWithoutRules,
     destinations_of,
     find_destinations,
     is_health_check,
 )
+from agent.inspect.findings import Finding
 from agent.inspect.kernel_settings import check_bridges, check_kernel_settings
 from agent.inspect.pod_routes import check_pod_routes
 from agent.inspect.reachability import Reachability, reachability
@@ -38,7 +40,6 @@ if TYPE_CHECKING:
 
     from agent.config.settings import Config
     from agent.failover.actual_table import ActualTable
-    from agent.inspect.findings import Finding
     from agent.inspect.kernel_settings import KernelQueries
     from agent.operations.actual_state import FamilyRules, TableSelection
     from agent.operations.node_facts import NodeFacts
@@ -54,13 +55,14 @@ class Question(msgspec.Struct, frozen=True):
     interface: str = ""
 
 
-class Explanation(msgspec.Struct, frozen=True):
+class Explanation(msgspec.Struct, frozen=True, tag="trace"):
     """The trace of one packet.
 
     ``where`` is the IP family, and the backend or file. ``other_addresses`` are those of
     the same service port. ``hints`` say why the packet reaches no endpoint. ``node`` is the name
     of the node, and empty for a file. ``failover`` is None without a Service, beside kube-proxy,
-    and for a file without that table. ``algorithm`` is that of the rules.
+    and for a file without that table. ``algorithm`` is that of the rules. ``faults`` are the
+    kernel settings and missing routes that stop what the rules let pass.
     """
 
     where: str
@@ -71,6 +73,7 @@ class Explanation(msgspec.Struct, frozen=True):
     node: str = ""
     other_addresses: tuple[str, ...] = ()
     hints: tuple[str, ...] = ()
+    faults: tuple[Finding, ...] = ()
     failover: PortLevel | None = None
     algorithm: Algorithm = Algorithm.RANDOM
 
@@ -82,7 +85,7 @@ class Explanation(msgspec.Struct, frozen=True):
 
 def explain_packet(
     question: Question, options: TableSelection, config: Config, notify: Notify
-) -> list[Explanation]:
+) -> list[Explanation] | TargetWithoutRules:
     """Trace a packet to each destination of the target, in each IP family.
 
     Raises:
@@ -90,7 +93,6 @@ def explain_packet(
         HostError: a program or a privilege is missing.
         SenderError: the sender is invalid.
         TargetError: the target is ambiguous.
-        UnknownTargetError: no rule contains the target.
     """
     target = question.target
     if target.family is not None:
@@ -116,7 +118,7 @@ def explain_packet(
             destinations = find_destinations(target, rules.services, node.host.addresses)
             explanations += map(explainer.explain, destinations)
     if not explanations:
-        raise explain_hints.unknown_target(target, actual, clusters.values())
+        return explain_hints.unknown_target(target, actual, clusters.values())
     # A node port can have rules in one family only.
     return [explanation for explanation in explanations if explanation.has_rules] or explanations
 
@@ -193,12 +195,11 @@ class _Explainer:
             result=summary,
             node=self._node_name,
             other_addresses=tuple(text for text in addresses if text != destination.label),
+            faults=tuple(faults),
             failover=self._port_level(destination, of_any_client),
             algorithm=algorithm,
         )
-        hints = [*self._hints(explanation, address)]
-        hints += (f"But {fault.text} (should be: {fault.expected})" for fault in faults)
-        return msgspec.structs.replace(explanation, hints=tuple(hints))
+        return msgspec.structs.replace(explanation, hints=tuple(self._hints(explanation, address)))
 
     def _port_level(self, destination: ServiceDestination, result: Trace) -> PortLevel | None:
         can_have_table = self._kernel is not None and self._rules.kube_proxy_mode is None

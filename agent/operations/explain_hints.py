@@ -6,7 +6,7 @@ import difflib
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.cluster.objects import Key
-from agent.inspect.explain_target import matching_ports, node_port_owner
+from agent.inspect.explain_target import TargetWithoutRules, matching_ports, node_port_owner
 from agent.inspect.no_endpoints import reasons_without_endpoints
 from agent.state.addresses import is_loopback
 from agent.trace.packet import contains
@@ -40,18 +40,10 @@ class Cluster(NamedTuple):
         return f"According to {self.objects.source}, {fact}"
 
 
-class UnknownTargetError(Exception):
-    """No rule contains the target. ``hints`` are sentences that say why."""
-
-    def __init__(self, message: str, hints: Sequence[str]) -> None:
-        super().__init__(message)
-        self.hints = hints
-
-
 def unknown_target(
     target: ExplainTarget, actual: Sequence[FamilyRules], clusters: Collection[Cluster]
-) -> UnknownTargetError:
-    """Return the error for a target without rules in any IP family."""
+) -> TargetWithoutRules:
+    """Return the result for a target without rules in any IP family."""
     message = f"no rule contains {target.text}"
     known = sorted({name for rules in actual for name in rules.services.service_ports()})
     needs_no_rules = any(target.service in cluster.objects.without_address for cluster in clusters)
@@ -64,7 +56,7 @@ def unknown_target(
         hints.append("The file lacks table filter, which has the Services without endpoints")
     if target.service:
         hints += _for_service(target, clusters)
-    return UnknownTargetError(message, hints)
+    return TargetWithoutRules(message, tuple(hints))
 
 
 def for_address(

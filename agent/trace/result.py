@@ -54,7 +54,7 @@ class RuleLocation(msgspec.Struct, frozen=True):
         return f"{self.table} {self.in_table}"
 
 
-class Step(msgspec.Struct, frozen=True):
+class Step(msgspec.Struct, frozen=True, tag="step"):
     """A rule that had an effect.
 
     Attributes:
@@ -70,7 +70,7 @@ class Step(msgspec.Struct, frozen=True):
     summary: str = ""
 
 
-class Condition(msgspec.Struct, frozen=True):
+class Condition(msgspec.Struct, frozen=True, tag="condition"):
     """Something outside of the rules that the next step depends on.
 
     ``affinity_seconds``: how long the kernel remembers the client's endpoint, for session affinity.

@@ -65,7 +65,7 @@ def diagnose(node: NodeTrace, expectations: Sequence[Expectation]) -> Diagnosis:
     outdated = differences[closest] if closest else []
     if closest and not (outdated or ejected) and (caused := _caused_by_service(node, closest)):
         return caused
-    notes = [*node.kernel_faults.values(), *_conditions(node.trace), *node.other_hints]
+    notes = [*node.kernel_faults.values(), *_conditions(node.trace), *node.hints]
     if endpoints:  # otherwise a firewall may have ended the trace before the rules of the Service
         notes += outdated
     if ejected:
@@ -85,7 +85,8 @@ def _caused_by_service(node: NodeTrace, met: Expectation) -> Diagnosis | None:
     if fails and not met.endpoints and met.intent:
         return Diagnosis(node.result, "dropped: no endpoint on the node", met.intent)
     if fails and not met.endpoints:
-        return Diagnosis(node.result, "the Service has no endpoint", notes=tuple(node.other_hints))
+        notes = tuple(map(shortened, node.hints))
+        return Diagnosis(node.result, "the Service has no endpoint", notes=notes)
     if met.endpoints and met.intent and node.result is Reachability.PASSES:
         return Diagnosis(node.result, _summary(node, with_names=False), met.intent)
     return None

@@ -8,6 +8,7 @@ import msgspec
 
 from agent.inspect.explain_target import service_argument
 from agent.inspect.reachability import Reachability
+from agent.inspect.sender import Origin
 from agent.plugin.reports.answers import NoAnswer, answered
 from agent.plugin.reports.cluster_report import (
     ClusterReport,
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 
 _FAILING = (Reachability.FAILS, Reachability.PARTLY, Reachability.KERNEL)
 _MAX_TRACE_LINES = 12
+_SENDERS = {Origin.POD: "a pod", Origin.NODE: "the node itself", Origin.OUTSIDE: "outside"}
 
 
 class NodeGroup(msgspec.Struct, frozen=True):
@@ -209,7 +211,7 @@ def _title(trace: NodeTrace, client: str) -> str:
     destination = trace.destination
     name = f"{destination.service} = " if destination.service else ""
     family = "" if destination.address else f" ({trace.family.value})"
-    sender = trace.sender.label.partition(" (")[0].replace("this node", "the node itself")
+    sender = _SENDERS.get(trace.sender.origin, trace.sender.source)
     if client:
         sender = f"{client} ({trace.sender.source})"
     return shortened(f"{name}{destination.label}{family}, from {sender}")

@@ -349,6 +349,15 @@ def test_unknown_target_exits_with_status_1_and_a_suggestion(dump: str) -> None:
     assert "no rule contains shop/wab; did you mean" in result.output
 
 
+def test_a_target_without_rules_has_a_result_in_json(dump: str) -> None:
+    """A program needs no error message to tell it from a failure of the command."""
+    result = onenth("explain", "shop/wab", "--from-file", dump, "-o", "json")
+
+    (report,) = json.loads(result.stdout)
+    assert (report["type"], report["has_rules"], report["result"]) == ("no-rules", False, "fails")
+    assert result.exit_code == 1
+
+
 def test_a_service_without_its_namespace_is_suggested_with_it(dump: str) -> None:
     """``explain web`` means default/web, and shop/web exists."""
     result = onenth("explain", "web", "--from-file", dump)

@@ -134,9 +134,9 @@ def test_the_verdict_counts_uncertain_nodes_beside_failing_ones(cluster: ExecClu
 
 
 def test_a_missing_route_is_the_cause_although_the_rules_pass(cluster: ExecCluster) -> None:
-    """The hint of the node becomes a part of its line."""
-    hint = "But no route to 10.64.1.3 (should be: a route)"
-    run = with_fields(with_rules(), result="kernel", hints=[hint])
+    """The fault of the node becomes a part of its line."""
+    fault = {"kind": "route-missing", "family": "IPv4", "text": "no route to 10.64.1.3"}
+    run = with_fields(with_rules(), result="kernel", faults=[fault])
     cluster.reset([FakeNode("a", run)], *web_objects())
 
     assert texts(cluster) == [(["a"], "1/3 to each of 3 endpoints, but no route to 10.64.1.3", "")]
@@ -191,7 +191,7 @@ def test_source_hash_without_an_address_must_show_all_endpoints(cluster: ExecClu
 
 
 def test_a_node_without_the_service_fails(cluster: ExecCluster) -> None:
-    """The node prints an error instead of JSON, and that is its answer."""
+    """The node has no trace, and says why."""
     without = with_rules(saved(rules_for(sample_store("web"))))
     cluster.reset([*sound_nodes(1), FakeNode("new", without)], *web_objects())
 
