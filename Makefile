@@ -103,7 +103,7 @@ mutants: ## list changes of state/, nft/ and both modes' rules/ and syntax/ that
 	@$(BIN)/python -m tests.mutants $(MUTANTS)
 
 bench: ## measure CPU time, memory and delays with up to 10,000 Services (root)
-	@hack/setup.sh bench
+	@hack/setup.sh test
 	@$(BIN)/python -m bench $(BENCH_ARGS)
 
 bench-quick: ## measure with 1,000 Services in under a minute (root)

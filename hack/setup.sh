@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what a purpose needs, if it is missing: system packages with apt, the locked Python
 # packages in .venv, and programs for tests in .tools.
-# Usage: hack/setup.sh run|test|e2e|bench|fuzz|mutants|audit
+# Usage: hack/setup.sh run|test|e2e|fuzz|mutants|audit
 set -euo pipefail
 trap 'exit 130' INT TERM # an interrupted question is not answered with "missing"
 cd "$(dirname "$0")/.."
@@ -109,9 +109,9 @@ install_conda_packages() {
     "${conda_packages[@]}" || echo "tests that need ${missing[*]} will be skipped" >&2
 }
 
-download_prometheus() (
+download() ( # download PACKAGE
   cd "$scratch"
-  apt-get download prometheus || { apt-get update && apt-get download prometheus; }
+  apt-get download "$1" || { apt-get update && apt-get download "$1"; }
 )
 
 unpack_prometheus() { # installing Debian's package would start a service
@@ -119,7 +119,7 @@ unpack_prometheus() { # installing Debian's package would start a service
     return
   fi
   echo "installing prometheus in .tools"
-  if quietly download_prometheus; then
+  if quietly download prometheus; then
     dpkg-deb --extract "$scratch"/prometheus_*.deb "$scratch"
     install -D --target-directory "$tools/bin" "$scratch"/usr/bin/{prometheus,promtool}
   else
@@ -127,7 +127,7 @@ unpack_prometheus() { # installing Debian's package would start a service
   fi
 }
 
-download_etcd() ( # from Debian 13, through the Debian mirror of this machine
+download_etcd_of_debian_13() ( # through the Debian mirror of this machine
   cd "$scratch"
   local mirror options=(-o Dir::Etc::SourceList="$scratch/sources.list" -o Dir::Etc::SourceParts=-
     -o Dir::State::Lists="$scratch/lists" -o Dir::Cache="$scratch")
@@ -139,16 +139,17 @@ download_etcd() ( # from Debian 13, through the Debian mirror of this machine
   apt-get "${options[@]}" update && apt-get "${options[@]}" download etcd-server
 )
 
-unpack_etcd() { # that of Debian 12 and of conda-forge is too old for lists from the watch cache
+# For lists from the watch cache, the benchmark needs a newer etcd than that of Debian 12.
+unpack_etcd() {
   if [ -x "$tools/bin/etcd" ] || ! has apt-get; then
     return
   fi
   echo "installing etcd in .tools"
-  if quietly download_etcd; then
+  if download_etcd_of_debian_13 >/dev/null 2>&1 || quietly download etcd-server; then
     dpkg-deb --extract "$scratch"/etcd-server_*.deb "$scratch"
     install -D --target-directory "$tools/bin" "$scratch/usr/bin/etcd"
   else
-    echo "the comparison with kube-proxy needs etcd 3.5.13 or newer in PATH" >&2
+    echo "tests that need etcd will be skipped" >&2
   fi
 }
 
@@ -177,6 +178,7 @@ install_for_tests() { # install_for_tests [--group GROUP]...
   install_optional_packages
   install_conda_packages
   unpack_prometheus
+  unpack_etcd
   install_python_packages --group test --group lint "$@"
 }
 
@@ -192,10 +194,6 @@ case "$purpose" in
     install_for_tests
     install_docker
     ;;
-  bench)
-    install_for_tests
-    unpack_etcd
-    ;;
   fuzz | mutants)
     install_for_tests --group "$purpose"
     ;;
@@ -204,7 +202,7 @@ case "$purpose" in
     install_python_packages --group audit
     ;;
   *)
-    echo "usage: hack/setup.sh run|test|e2e|bench|fuzz|mutants|audit" >&2
+    echo "usage: hack/setup.sh run|test|e2e|fuzz|mutants|audit" >&2
     exit 2
     ;;
 esac

@@ -23,8 +23,8 @@ from bench.harness import objects
 from bench.harness.daemon import MIN_SYNC_PERIOD, TUNABLES, process_cpu_seconds
 from bench.harness.empty_testbed import EmptyTestbed
 from bench.harness.figures import Figure
-from bench.harness.real_api_server import PORT, PROXY_ADDRESS, RealApiServer, missing_program
 from tests.support import programs
+from tests.support.real_api_server import PORT, RealApiServer
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -48,8 +48,12 @@ _LISTED = {
     "onenth": re.compile(r'"event": "first list complete".*"kind": "(Service|EndpointSlice)"'),
     "kube-proxy": re.compile(r'"Caches are synced" controller="(service|endpoint slice) config"'),
 }
+#: Proxies connect to this address. The server's own clients and the benchmark use 127.0.0.1.
+_PROXY_ADDRESS = "127.0.0.2"
+#: With an older etcd, kube-apiserver serves no consistent list from its watch cache (KEP-2340).
+_MIN_ETCD = (3, 5, 13)
 #: Counts what the server sends to a proxy. iptables-legacy is apart from the proxies' rules.
-_COUNTING_RULE = f"INPUT --source {PROXY_ADDRESS} --protocol tcp --source-port {PORT}"
+_COUNTING_RULE = f"INPUT --source {_PROXY_ADDRESS} --protocol tcp --source-port {PORT}"
 
 
 class Costs(msgspec.Struct, frozen=True):
@@ -67,10 +71,16 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
 
     With 5,000 Services, the first sync of kube-proxy's iptables mode takes more than five minutes.
     """
-    if problem := missing_program():
+    if problem := _missing_program():
         sys.stdout.write(f"comparison with kube-proxy skipped: it {problem}\n")
         return
-    with EmptyTestbed(Backend.NFT) as testbed, RealApiServer(testbed) as server:
+    with (
+        EmptyTestbed(Backend.NFT) as testbed,
+        RealApiServer(testbed.namespace, testbed.folder / "api", objects.SERVICE_CIDR) as server,
+    ):
+        names = map(objects.namespace, range(objects.NAMESPACES))
+        server.create({"kind": "Namespace", "metadata": {"name": name}} for name in names)
+        server.put(objects.node())
         comparison = _Comparison(testbed, server, scale.endpoints)
         comparison.grow(_SMALL_CLUSTER)
         for mode in ("iptables", "nftables"):
@@ -96,6 +106,18 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
     )
 
 
+def _missing_program() -> str:
+    """Return which program for the server is missing, and what to do; empty if none is."""
+    if programs.find("kube-apiserver") is None:
+        return programs.how_to_install("kube-apiserver")
+    etcd = programs.find("etcd")
+    output = subprocess.check_output([etcd, "--version"], text=True) if etcd else ""
+    version = tuple(map(int, re.findall(r"\d+", output)[:3]))
+    if version < _MIN_ETCD:
+        return "needs etcd 3.5.13 or newer in PATH, such as that of Debian 13's etcd-server"
+    return ""
+
+
 def _node_figures(size: str, onenth: Costs, kube_proxy: Costs) -> Iterator[Figure]:
     rows = (
         ("start", onenth.start, kube_proxy.start, "s"),
@@ -113,6 +135,7 @@ class _Comparison:
     def __init__(self, testbed: EmptyTestbed, server: RealApiServer, endpoints: int) -> None:
         self._testbed = testbed
         self._server = server
+        self._kubeconfig = server.kubeconfig(address=f"{_PROXY_ADDRESS}:{PORT}")
         self._endpoints = endpoints
         self._services = 0
         self._unused_pods = itertools.count(1_000_000)
@@ -138,21 +161,24 @@ class _Comparison:
         """Return the share of a core that the server uses without a proxy."""
         loads = []
         for _ in range(round(_IDLE_SECONDS)):
-            before = self._server.cpu_seconds()
+            before = self._server_cpu_seconds()
             time.sleep(1.0)
-            loads.append(self._server.cpu_seconds() - before)
+            loads.append(self._server_cpu_seconds() - before)
         return statistics.median(loads)
+
+    def _server_cpu_seconds(self) -> float:
+        return sum(process_cpu_seconds(process.pid) for process in self._server.processes)
 
     def _sample(self, proxy: str, mode: str, idle_load: float) -> Costs:
         self._testbed.namespace.run(["nft", "flush", "ruleset"], timeout=_SYNC_SECONDS)
         self._testbed.namespace.run(["iptables-legacy", "--zero", "INPUT"])
         began = time.monotonic()
-        server_before = self._server.cpu_seconds()
+        server_before = self._server_cpu_seconds()
         with self._running(proxy, mode) as process:
             # During a long first sync, the server's idle load would outweigh the cost of the lists.
             self._wait_for_lines(_LISTED[proxy], 2)
             idle_cpu = idle_load * (time.monotonic() - began)
-            server_cpu = self._server.cpu_seconds() - server_before - idle_cpu
+            server_cpu = self._server_cpu_seconds() - server_before - idle_cpu
             self._wait_for_lines(_SYNCED[proxy], 1)
             return Costs(
                 start=process_cpu_seconds(process.pid),
@@ -170,7 +196,7 @@ class _Comparison:
         for number in range(_CHANGES):
             syncs = self._count_lines(_SYNCED[proxy])
             pods = [*objects.pods_of(number, self._endpoints)[1:], next(self._unused_pods)]
-            self._server.replace(objects.endpoint_slice(number, pods))
+            self._server.put(objects.endpoint_slice(number, pods))
             self._wait_for_lines(_SYNCED[proxy], syncs + 1)
         return (process_cpu_seconds(process.pid) - before) / _CHANGES
 
@@ -181,7 +207,7 @@ class _Comparison:
         else:
             argv = [programs.require("kube-proxy"), "--v=2"]
         argv += [
-            f"--kubeconfig={self._server.kubeconfig}",
+            f"--kubeconfig={self._kubeconfig}",
             f"--proxy-mode={mode}",
             f"--hostname-override={objects.NODE}",
             f"--cluster-cidr={objects.CLUSTER_CIDR}",

@@ -20,6 +20,7 @@ DEBIAN_PACKAGES = {
     "bash": "bash",
     "chromium": "chromium",
     "docker": "docker.io",
+    "etcd": "etcd-server",
     "fish": "fish",
     "ipset": "ipset",
     "ipvsadm": "ipvsadm",

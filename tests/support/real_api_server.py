@@ -1,0 +1,247 @@
+"""A real kube-apiserver with its etcd, in a network namespace."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shutil
+import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Literal, Self
+
+import urllib3
+import yaml
+
+from tests.support import programs
+from tests.support.fakes import certificates
+from tests.support.kubeconfig import single_context
+from tests.support.wait import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+    from pathlib import Path
+
+    from agent.testbed.namespaces import Namespace
+    from tests.support.objects import Object
+
+#: ``proxy`` has the role of kube-proxy. ``tenant`` has no rights until a test grants some.
+User = Literal["admin", "proxy", "tenant"]
+
+PORT = 6443
+SERVICE_CIDRS = "10.96.0.0/12,fd00:96::/108"
+_GROUPS: dict[User, str] = {"admin": "system:masters", "proxy": "proxies", "tenant": "tenants"}
+_PARALLEL_REQUESTS = 8
+_START_SECONDS = 120.0
+_RBAC = "rbac.authorization.k8s.io"
+_COLLECTIONS = {
+    "Namespace": "/api/v1/namespaces",
+    "Node": "/api/v1/nodes",
+    "Pod": "/api/v1/namespaces/{namespace}/pods",
+    "Service": "/api/v1/namespaces/{namespace}/services",
+    "EndpointSlice": "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices",
+    "ClusterRole": f"/apis/{_RBAC}/v1/clusterroles",
+    "ClusterRoleBinding": f"/apis/{_RBAC}/v1/clusterrolebindings",
+    "RoleBinding": f"/apis/{_RBAC}/v1/namespaces/{{namespace}}/rolebindings",
+}
+
+
+class RealApiServer:
+    """A context manager that runs the server at ``127.0.0.1:PORT`` of a network namespace.
+
+    No controller runs, so objects stay as they were written. Methods that write raise
+    RuntimeError if the server rejects the request.
+
+    Args:
+        namespace: its loopback interface must be up.
+        folder: a new folder for certificates, the log and the data of etcd.
+        service_cidrs: the ranges of cluster IPs, with commas between them.
+    """
+
+    def __init__(
+        self, namespace: Namespace, folder: Path, service_cidrs: str = SERVICE_CIDRS
+    ) -> None:
+        self.namespace = namespace
+        self.folder = folder
+        self.processes: list[subprocess.Popen[str]] = []  # etcd, then kube-apiserver
+        self._service_cidrs = service_cidrs
+        self._tokens = {user: secrets.token_hex() for user in _GROUPS}
+        authority = certificates.make_authority()
+        certificates.write(folder, authority, certificates.make_server(authority))
+        users = [f"{self._tokens[user]},{user},{user},{group}" for user, group in _GROUPS.items()]
+        (folder / "tokens.csv").write_text("\n".join(users), "utf-8")
+        self._pool = urllib3.HTTPSConnectionPool(
+            "127.0.0.1",
+            PORT,
+            maxsize=_PARALLEL_REQUESTS,
+            retries=False,
+            ca_certs=str(folder / "ca.pem"),
+        )
+
+    def __enter__(self) -> Self:
+        self.start()
+        self.grant("proxy", "system:node-proxier")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._pool.close()
+        self.stop()
+
+    def start(self) -> None:
+        """Start etcd and kube-apiserver, and wait until they are ready."""
+        self._spawn(
+            "etcd",
+            f"--data-dir={self.folder / 'etcd'}",
+            "--unsafe-no-fsync",
+            "--election-timeout=250",
+            "--heartbeat-interval=25",
+        )
+        self._spawn(
+            "kube-apiserver",
+            "--etcd-servers=http://127.0.0.1:2379",
+            "--advertise-address=192.0.2.1",
+            "--authorization-mode=RBAC",
+            "--disable-admission-plugins=ServiceAccount",  # no controller creates the accounts
+            f"--secure-port={PORT}",
+            f"--tls-cert-file={self.folder / 'leaf.pem'}",
+            f"--tls-private-key-file={self.folder / 'leaf.key'}",
+            f"--token-auth-file={self.folder / 'tokens.csv'}",
+            f"--service-account-key-file={self.folder / 'leaf.pem'}",
+            f"--service-account-signing-key-file={self.folder / 'leaf.key'}",
+            "--service-account-issuer=https://kubernetes.default.svc",
+            f"--service-cluster-ip-range={self._service_cidrs}",
+        )
+        until(self._is_ready, _START_SECONDS, self.log_tail)
+
+    def stop(self) -> None:
+        """Kill kube-apiserver and etcd. The data stays."""
+        while self.processes:
+            with self.processes.pop() as process:
+                process.kill()
+
+    def back_up(self) -> None:
+        """Copy the data of etcd."""
+        etcd = self.processes[0]
+        etcd.send_signal(signal.SIGSTOP)
+        shutil.rmtree(self.folder / "backup", ignore_errors=True)
+        shutil.copytree(self.folder / "etcd", self.folder / "backup")
+        etcd.send_signal(signal.SIGCONT)
+
+    def restore(self) -> None:
+        """Replace the data of the stopped server with the copy of ``back_up``."""
+        shutil.rmtree(self.folder / "etcd")
+        (self.folder / "backup").rename(self.folder / "etcd")
+
+    def kubeconfig(self, user: User = "proxy", address: str = f"127.0.0.1:{PORT}") -> Path:
+        """Write a kubeconfig of a user, who connects to ``host:port``, and return its path."""
+        cluster = {
+            "server": f"https://{address}",
+            "tls-server-name": "127.0.0.1",
+            "certificate-authority": "ca.pem",
+        }
+        config = single_context(cluster=cluster, user={"token": self._tokens[user]})
+        path = self.folder / f"kubeconfig-{user}"
+        path.write_text(yaml.safe_dump(config), "utf-8")
+        return path
+
+    def grant(self, user: User, role: str, namespace: str = "") -> None:
+        """Replace the ClusterRole that a user has in a namespace, or in all of them."""
+        binding = {
+            "kind": "RoleBinding" if namespace else "ClusterRoleBinding",
+            "metadata": {"name": user, "namespace": namespace},
+            "roleRef": {"apiGroup": _RBAC, "kind": "ClusterRole", "name": role},
+            "subjects": [{"apiGroup": _RBAC, "kind": "User", "name": user}],
+        }
+        self.request("DELETE", path_of(binding))
+        self.put(binding)
+
+    def put_role(self, name: str, verbs: Sequence[str], resources: Sequence[str]) -> None:
+        """Create or replace a ClusterRole."""
+        rule = {"apiGroups": ["*"], "resources": resources, "verbs": verbs}
+        self.put({"kind": "ClusterRole", "metadata": {"name": name}, "rules": [rule]})
+
+    def create(self, objects: Iterable[Object]) -> None:
+        """Create many objects, several at a time."""
+
+        def post(obj: Object) -> None:
+            _check(self._request("POST", collection_of(obj), _encode(obj)))
+
+        def post_all() -> None:
+            with ThreadPoolExecutor(_PARALLEL_REQUESTS) as pool:
+                list(pool.map(post, objects))
+
+        self.namespace.call(post_all)
+
+    def put(self, *objects: Object) -> None:
+        """Create or replace objects."""
+        for obj in objects:
+            response = self.request("PUT", path_of(obj), _encode(obj))
+            if response.status == 404:
+                response = self.request("POST", collection_of(obj), _encode(obj))
+            _check(response)
+
+    def delete(self, kind: str, name: str, namespace: str = "default") -> None:
+        """Delete an object."""
+        obj = {"kind": kind, "metadata": {"name": name, "namespace": namespace}}
+        _check(self.request("DELETE", path_of(obj)))
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None = None,
+        *,
+        user: User = "admin",
+        content_type: str = "application/json",
+    ) -> urllib3.BaseHTTPResponse:
+        """Send any request, and return the response, whatever its status is."""
+        return self.namespace.call(self._request, method, path, body, user, content_type)
+
+    def log_tail(self) -> str:
+        """Return the end of the log of both programs."""
+        return (self.folder / "log").read_text("utf-8", errors="replace")[-2000:]
+
+    def _request(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None,
+        user: User = "admin",
+        content_type: str = "application/json",
+    ) -> urllib3.BaseHTTPResponse:
+        headers = {"Authorization": f"Bearer {self._tokens[user]}", "Content-Type": content_type}
+        return self._pool.request(method, path, body=body, headers=headers)
+
+    def _is_ready(self) -> bool:
+        if any(process.poll() is not None for process in self.processes):
+            raise RuntimeError(f"etcd or kube-apiserver has exited: {self.log_tail()}")
+        paths = ("/readyz", "/api/v1/namespaces/default/services/kubernetes")
+        try:
+            return all(self.request("GET", path).status == 200 for path in paths)
+        except urllib3.exceptions.HTTPError:
+            return False
+
+    def _spawn(self, program: str, *arguments: str) -> None:
+        argv = [programs.require(program), *arguments]
+        with (self.folder / "log").open("a") as log:
+            self.processes.append(self.namespace.popen(argv, stdout=log, stderr=subprocess.STDOUT))
+
+
+def collection_of(obj: Object) -> str:
+    """Return the path at which objects of this kind and namespace are created."""
+    return _COLLECTIONS[obj["kind"]].format(namespace=obj["metadata"].get("namespace"))
+
+
+def path_of(obj: Object) -> str:
+    """Return the path of an object."""
+    return f"{collection_of(obj)}/{obj['metadata']['name']}"
+
+
+def _encode(obj: Object) -> bytes:
+    metadata = {key: value for key, value in obj["metadata"].items() if key != "uid"}
+    return json.dumps(obj | {"metadata": metadata}).encode()
+
+
+def _check(response: urllib3.BaseHTTPResponse) -> None:
+    if response.status not in {200, 201}:
+        raise RuntimeError(f"the API server answers {response.status}: {response.data[:1000]!r}")
