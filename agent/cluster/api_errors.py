@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import http.client
 from http import HTTPStatus
+from typing import TYPE_CHECKING
 
 from agent.cluster.source import ApiError, WatchEnd
+
+if TYPE_CHECKING:
+    from agent.cluster.objects import Kind
 
 
 class UnreachableError(ApiError):
@@ -32,17 +36,31 @@ class MalformedResponseError(ApiError):
     watch_end = WatchEnd.GARBLED
 
 
+class ClosedWatchError(ApiError):
+    """The server ended a watch long before its timeout, without an error."""
+
+    def __init__(self, kind: Kind) -> None:
+        super().__init__(f"the API server closed the watch of {kind.value}s early")
+
+
+class VersionAheadError(ApiError):
+    """The server has not reached a version that it has reported before."""
+
+    watch_end = WatchEnd.EXPIRED
+
+    def __init__(self, known: str, current: str) -> None:
+        super().__init__(
+            f"the API server went back from resource version {known} to {current}, as after a"
+            " restore from a backup"
+        )
+
+
 class StatusError(ApiError):
     """The server answered with an error."""
 
-    def __init__(
-        self, status: int, message: str, *, retry_after: float = 0.0, in_stream: bool = False
-    ) -> None:
+    def __init__(self, status: int, message: str, *, retry_after: float = 0.0) -> None:
         super().__init__(f"{status} {http.client.responses.get(status, '')}: {message}")
-        self.status = status  # HTTP status, or the code of an ERROR event in a watch (in_stream)
+        self.status = status  # HTTP status, or the code of an ERROR event in a watch
         self.retry_after = retry_after
-        self.in_stream = in_stream
         self.is_denied = status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
-        #: The server does not have the requested version any more, or not yet.
-        self.is_expired = status == HTTPStatus.GONE or "Too large resource version" in message
         self.watch_end = WatchEnd.EXPIRED if status == HTTPStatus.GONE else WatchEnd.ERROR

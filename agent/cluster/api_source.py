@@ -7,10 +7,13 @@ and until then they stay as they were:
   while no watch was open are only missing in the next list.
 - The first watch continues from the version of the list, never of an item; each later one from
   the last line that arrived, an event or a bookmark.
-- If the server no longer has that version (410), everything is listed again.
-- A dead connection looks like a quiet one, so a watch without even a bookmark within the read
-  timeout is closed.
-- Versions are never compared, so an API server that was restored from a backup is followed.
+- A dead connection looks like a quiet one, so a watch is closed after the read timeout. That is no
+  failure: while no object of a kind changes, the server may send no bookmark either.
+- A watch is only resumed if it has worked. After any other, everything is listed again. The version
+  may have expired (410), the server may be unable to encode the next event, or it may return from
+  an outage with the data of a backup.
+- A server that was restored from a backup accepts a version that it has not reached, and then sends
+  nothing. So a watch is resumed after a pause only if the server's version is not a lower one.
 
 ServiceCIDRs are optional. Without the permission or the resource, their list is empty.
 
@@ -32,9 +35,10 @@ import msgspec
 
 from agent import logs
 from agent.backoff import backoff_delay
-from agent.cluster.api_errors import StatusError
+from agent.cluster.api_errors import ClosedWatchError, StatusError, VersionAheadError
 from agent.cluster.objects import SERVICE_SELECTOR, SLICE_SELECTOR, Kind
 from agent.cluster.source import (
+    WORKING_AFTER,
     ApiError,
     Event,
     ListReplaced,
@@ -43,7 +47,7 @@ from agent.cluster.source import (
     WatchEnd,
     WatchObserver,
 )
-from agent.cluster.watch_decoder import read_line, read_list, split_lines
+from agent.cluster.watch_decoder import read_line, read_list, read_version, split_lines
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -56,6 +60,8 @@ log = logs.get(component=__name__)
 
 _CHUNK_BYTES = 256 * 1024
 _PLURALS = {Kind.SERVICE: "services", Kind.SLICE: "endpointslices", Kind.NODE: "nodes"}
+#: Ends of a watch that say nothing against its version.
+_RESUMABLE = {WatchEnd.CLOSED, WatchEnd.BROKEN, WatchEnd.SILENT}
 #: Growth of delays. With client-go's factor of 2, the end of an outage of 10 s is noticed after 8 s
 #: instead of 4 s (median), for one request less.
 _BACKOFF_FACTOR = 1.5
@@ -66,6 +72,7 @@ class WatchSettings(msgspec.Struct, frozen=True):
 
     connect_timeout: float = 10.0  # for a new connection
     read_timeout: float = 90.0  # without a byte; longer than the minute between two bookmarks
+    working_after: float = WORKING_AFTER  # duration from which a watch without a line has worked
     watch_min: float = 300.0  # shortest duration of a watch
     watch_max: float = 600.0  # durations are random, so that nodes do not reconnect together
     backoff_first: float = 0.8  # shortest delay after a failure. It grows with each failure
@@ -137,19 +144,26 @@ class _Reflector:
         self._version = ""
         #: Only a refusal of the first list is permanent.
         self._stops_if_refused = True
-        #: When the present watch was accepted.
+        #: The server may have been replaced since it reported the version.
+        self._is_version_in_doubt = False
+        #: When the present watch was accepted, and whether it has delivered a line.
         self._opened_at = math.inf
-        #: Failures, and expired versions among them, since the last healthy watch.
-        self._failures = self._expired = 0
+        self._has_line = False
+        #: Failures since the last healthy watch.
+        self._failures = 0
 
     def run(self) -> None:
         """List and watch until the source stops or the server refuses the first list."""
         try:
             while not self._source.stopping.is_set():
                 failure = None
+                self._opened_at = math.inf
+                self._has_line = False
                 try:
                     if not self._version:
                         self._list()
+                    elif self._is_version_in_doubt:
+                        self._check_version()
                     self._watch()
                 except ApiError as error:
                     failure = error
@@ -179,10 +193,18 @@ class _Reflector:
             seconds=round(seconds, 3),
         )
 
+    def _check_version(self) -> None:
+        """Raise VersionAheadError if the server has not reached the version to watch from."""
+        client = self._source.client
+        with client.list(self.kind, self._timeouts, limit=1, **self._selector) as response:
+            current = read_version(_chunks(response))
+        # Versions of one resource are comparable integers (KEP-5504).
+        if f"{current}{self._version}".isdecimal() and int(current) < int(self._version):
+            raise VersionAheadError(self._version, current)
+
     def _watch(self) -> None:
         """Read one watch to its end."""
         seconds = self._source.rng.uniform(self._settings.watch_min, self._settings.watch_max)
-        self._opened_at = math.inf
         with self._source.client.watch(
             self.kind,
             self._timeouts,
@@ -198,6 +220,7 @@ class _Reflector:
                 if self._source.stopping.is_set():
                     return
                 line = read_line(self.kind, raw)
+                self._has_line = True
                 self._observer.contact(self.kind)
                 if line.event is not None:
                     self._source.put(line.event)
@@ -219,22 +242,20 @@ class _Reflector:
             return
         end = failure.watch_end if failure else WatchEnd.CLOSED
         self._observer.watch_ended(self.kind, end)
-        if time.monotonic() - self._opened_at >= self._settings.healthy_after:
-            self._failures = self._expired = 0
-            if failure is None:
-                return
-        if isinstance(failure, StatusError):
-            # Overload, outages and refusals pass, and the version stays good.
-            is_temporary = status in {401, 403, 429} or status >= 500
-            if failure.is_expired or failure.in_stream or not is_temporary:
-                self._version = ""
-            if failure.is_expired:
-                # The server responds, so the delay is short. It grows with each expired version.
-                self._failures = self._expired
-                self._expired += 1
-        elif end is WatchEnd.GARBLED:
+        seconds = time.monotonic() - self._opened_at
+        has_worked = end in _RESUMABLE and (
+            self._has_line or seconds >= self._settings.working_after
+        )
+        is_healthy = seconds >= self._settings.healthy_after
+        if is_healthy:
+            self._failures = 0
+        self._is_version_in_doubt = not (is_healthy and end is WatchEnd.CLOSED)
+        if not has_worked and status != HTTPStatus.TOO_MANY_REQUESTS:  # a list adds to an overload
             self._version = ""
-        self._pause(f"watch {end.value}", failure)
+        if end is WatchEnd.SILENT and seconds > 0:
+            self._log.info("watch silent", seconds=round(seconds))
+        elif self._is_version_in_doubt:
+            self._pause(f"watch {end.value}", failure or ClosedWatchError(self.kind))
 
     def _refusal(self, failure: ApiError, status: int) -> SourceError:
         server = f"the API server at {self._source.client.url}"
@@ -251,7 +272,7 @@ class _Reflector:
             f" {plural}, or give the agent other credentials"
         )
 
-    def _pause(self, event: str, failure: ApiError | None) -> None:
+    def _pause(self, event: str, failure: ApiError) -> None:
         """Log and wait: as long as the server asks, and longer after each failure.
 
         Each delay has a lower bound that grows too. So a short outage has few failures, and the
@@ -263,16 +284,10 @@ class _Reflector:
             self._failures, first=first, longest=cap / 2, factor=_BACKOFF_FACTOR
         )
         self._failures += 1
-        delay = self._source.rng.uniform(shortest, 2 * shortest)
-        report = self._log.warning
-        reason = "the server closed it early"
-        if failure is not None:
-            delay += failure.retry_after
-            self._observer.retrying(self.kind, failure)
-            reason = str(failure)
-            if failure.is_denied:
-                report = self._log.error
-        report(event, error=reason, retry_in=round(delay, 3), lists_again=not self._version)
+        delay = self._source.rng.uniform(shortest, 2 * shortest) + failure.retry_after
+        self._observer.retrying(self.kind, failure)
+        report = self._log.error if failure.is_denied else self._log.warning
+        report(event, error=str(failure), retry_in=round(delay, 3), lists_again=not self._version)
         self._source.stopping.wait(delay)
 
 

@@ -18,6 +18,9 @@ from agent.cluster.objects import Key, Kind, Object
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+#: Seconds for which a watch must stay open to count as working, as in client-go's reflector.
+WORKING_AFTER = 1.0
+
 
 class ObjectRejected(msgspec.Struct, frozen=True):
     """An invalid object. It counts as absent and is reported."""
@@ -81,7 +84,7 @@ class WatchEnd(enum.Enum):
 
     CLOSED = "closed"  # the server closed it normally
     SILENT = "silent"  # no data came within the read timeout
-    EXPIRED = "expired"  # 410: the resource version is too old
+    EXPIRED = "expired"  # the resource version is too old (410), or not reached yet
     ERROR = "error"  # the server answered with an error, or sent one in the stream
     BROKEN = "broken"  # the connection failed
     GARBLED = "garbled"  # the data was not a watch event
@@ -129,4 +132,4 @@ class WatchObserver:
         """The server accepted a watch, or sent a list, an event or a bookmark."""
 
     def retrying(self, kind: Kind, error: ApiError) -> None:
-        """A list or a watch failed. Until the next contact, changes do not arrive."""
+        """A list or a watch failed. Until a watch works, changes do not arrive in time."""

@@ -90,6 +90,14 @@ def read_list(kind: Kind, chunks: Iterable[bytes]) -> ObjectList:
     return ObjectList(objects, rejected, version)
 
 
+def read_version(chunks: Iterable[bytes]) -> str:
+    """Return the ``resourceVersion`` of a list, or of its first page."""
+    version = "".join(part.metadata.resource_version for part in _list_parts(chunks))
+    if not version:
+        raise MalformedResponseError("the list has no resourceVersion")
+    return version
+
+
 def _list_parts(chunks: Iterable[bytes]) -> Iterator[_Common]:
     """Split the text of one list into shorter lists.
 
@@ -131,14 +139,16 @@ def split_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
     Raises:
         MalformedResponseError: it ends inside a line, or a line is too long.
     """
-    rest = b""
+    rest = bytearray()
     for chunk in chunks:
-        *lines, rest = (rest + chunk).split(b"\n") if b"\n" in chunk else [rest + chunk]
-        yield from (line for line in lines if line.strip())
+        rest += chunk
+        if b"\n" in chunk:
+            *lines, rest = rest.split(b"\n")
+            yield from (bytes(line) for line in lines if line.strip())
         if len(rest) > _MAX_LINE:
             raise MalformedResponseError(f"a watch event has more than {_MAX_LINE >> 20} MiB")
     if rest.strip():
-        raise MalformedResponseError(f"the stream ended inside a line: {rest[:120]!r}")
+        raise MalformedResponseError(f"the stream ended inside a line: {bytes(rest[:120])!r}")
 
 
 def read_line(kind: Kind, raw: bytes) -> WatchEvent:
@@ -152,8 +162,8 @@ def read_line(kind: Kind, raw: bytes) -> WatchEvent:
         try:
             status = _decode(_COMMON, line.object)
         except MalformedResponseError as error:
-            raise StatusError(0, str(error), in_stream=True) from error
-        raise StatusError(status.code, status.message or status.reason, in_stream=True)
+            raise StatusError(0, str(error)) from error
+        raise StatusError(status.code, status.message or status.reason)
     if line.type not in {"ADDED", "MODIFIED", "DELETED", "BOOKMARK"}:
         return WatchEvent(None, "", line.type)
     try:

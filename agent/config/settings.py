@@ -229,7 +229,7 @@ class Config:
     api_read_timeout: float = setting(
         "--api-read-timeout",
         "Time without data from the API server after which a list or watch request is restarted. "
-        "The API server sends a bookmark at least once per minute.",
+        "A watch continues where it stopped.",
         "1m30s",
         POSITIVE_DURATION,
     )

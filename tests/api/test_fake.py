@@ -156,8 +156,8 @@ def test_a_watch_ends_at_its_timeout_and_sends_bookmarks_on_request(
     assert _watch(server, query) == []
 
 
-def test_a_too_old_or_too_new_version_is_rejected() -> None:
-    """Too old is an ERROR event of 410 or that status, too new is 504, none at all is ADDED."""
+def test_a_too_old_version_is_rejected() -> None:
+    """Too old is an ERROR event of 410 or that status; none at all is ADDED."""
     with FakeAPIServer(window=3) as server:
         start = server.store.version
         server.put(*(service(f"s{i}", "10.96.0.1") for i in range(5)))
@@ -171,8 +171,6 @@ def test_a_too_old_or_too_new_version_is_rejected() -> None:
         ]  # fmt: skip
         server.gone_as_status = True
         assert _call(server, f"{_SERVICES}?watch=true&{old}")["code"] == 410
-        future = f"{_SERVICES}?watch=true&resourceVersion={start + 100}"
-        assert _call(server, future)["code"] == 504
 
 
 def test_single_objects_can_be_created_read_updated_and_deleted(server: FakeAPIServer) -> None:

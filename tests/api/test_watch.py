@@ -111,26 +111,6 @@ def test_a_broken_watch_resumes_from_the_last_event(
     assert WatchEnd.BROKEN in notes.ends()
 
 
-def test_a_watch_resumes_from_a_bookmark(server: FakeAPIServer, source: Start) -> None:
-    """A quiet kind follows the bookmarks, so that compaction does not make it list again."""
-    _, sink = source()
-    _watching(server, sink)
-    server.put(*(named_node("elsewhere", f"192.0.2.{i}") for i in range(20, 40)))
-    version = server.store.version
-    # The next bookmark after this carries the present version.
-    contact = sink.lists(Kind.SLICE)
-    time.sleep(0.3)
-    server.compact()
-    server.cut()
-    sink.wait(lambda: len(server.seen("watch", "services")) >= 2)
-    _watching(server, sink)
-    server.put(service("s", "10.96.0.1"))
-
-    sink.wait(lambda: sink.names() == {"s"})
-    assert server.seen("watch", "services")[1].query["resourceVersion"] == str(version)
-    assert sink.lists() == contact == 1
-
-
 def test_a_silent_watch_is_reconnected_after_the_read_timeout(
     server: FakeAPIServer, source: Start, notes: Notes
 ) -> None:
@@ -154,7 +134,8 @@ def test_bookmarks_keep_a_quiet_watch_alive(
 ) -> None:
     """Bookmarks every 0.1 s are enough for a read timeout of 0.4 s, and count as contact."""
     _, sink = source(read_timeout=0.4)
-    _watching(server, sink)
+    sink.wait(lambda: len(server.watches) == 3)
+    server.put(named_node("elsewhere", "192.0.2.77"))  # bookmarks follow only a newer version
     time.sleep(1.0)
 
     assert notes.ended == []
@@ -197,12 +178,12 @@ def test_an_expired_version_causes_a_new_list(
     server.gone_as_status = as_status
     server.put(service("a", "10.96.0.1"), service("b", "10.96.0.1"))
     _, sink = source()
-    _watching(server, sink)
-    server.fail(Fault(cut=True), verb="watch", plural="services", times=5)
-    server.cut()
-    server.delete("Service", "b")
-    server.put(service("c", "10.96.0.1"))
-    server.compact()
+    sink.wait(lambda: Kind.SERVICE in notes.started)
+    with server.store.condition:  # nothing is sent meanwhile
+        server.delete("Service", "b")
+        server.put(service("c", "10.96.0.1"))
+        server.compact()
+        server.cut()
 
     sink.wait(lambda: sink.lists() == 2)
     assert sink.names() == {"a", "c"}
@@ -224,27 +205,6 @@ def test_versions_that_always_expire_do_not_make_a_tight_loop(
     gaps = [late - early for early, late in itertools.pairwise(at)]
     for gap, expected in zip(gaps, [0.02, 0.03, 0.045, 0.0675, 0.1], strict=False):
         assert expected <= gap < expected + 0.15
-
-
-_AHEAD = b'{"code":504,"message":"Too large resource version: 1009, current: 3"}'
-
-
-@pytest.mark.parametrize(
-    "fault",
-    [Fault(status=410), Fault(body=b'{"type":"ERROR","object":' + _AHEAD + b"}\n")],
-    ids=["too old", "too new"],
-)
-def test_an_unusable_version_causes_a_new_list_without_the_outage_backoff(
-    server: FakeAPIServer, source: Start, fault: Fault
-) -> None:
-    """Five failures have made the next delay 0.76 s; an expired version lists within 0.05 s."""
-    server.fail(Fault(status=500), verb="watch", plural="services", times=5)
-    server.fail(fault, verb="watch", plural="services")
-    _, sink = source(backoff_first=0.05, backoff_cap=30.0)
-    sink.wait(lambda: sink.lists() == 2)
-
-    expired_at = server.seen("watch", "services")[5].at
-    assert server.seen("list", "services")[1].at - expired_at < 0.5
 
 
 def test_delays_grow_until_the_server_answers(
@@ -406,36 +366,29 @@ def test_a_watch_that_times_out_is_resumed_on_the_same_connection(
     assert sink.lists() == 1
 
 
-@pytest.mark.parametrize("status", [429, 500, 503, 403, 401])
-def test_a_rejected_watch_is_retried_without_a_new_list(
-    server: FakeAPIServer, source: Start, notes: Notes, status: int
+@pytest.mark.parametrize(("status", "lists"), [(429, 1), (500, 2), (503, 2), (403, 2)])
+def test_a_rejected_watch_causes_a_new_list_unless_the_server_is_overloaded(
+    server: FakeAPIServer, source: Start, status: int, lists: int
 ) -> None:
-    """Overload, outage and refusal after the list are waited out without a new list."""
-    server.fail(Fault(status=status), verb="watch", plural="services", times=4)
+    """The server that answers next may have other data. A list would add to an overload."""
+    server.fail(Fault(status=status), verb="watch", plural="services")
     _, sink = source()
     _watching(server, sink)
     server.put(service("s", "10.96.0.1"))
 
     sink.wait(lambda: sink.names() == {"s"})
-    assert sink.lists() == 1
-    assert sink.failures() == []
-    assert set(notes.ends()) == {WatchEnd.ERROR}
+    assert sink.lists() == lists
 
 
-def test_a_server_restored_from_a_backup_causes_a_new_list(
+def test_a_watch_that_is_closed_at_once_causes_a_new_list(
     server: FakeAPIServer, source: Start
 ) -> None:
-    """A server that has not reached the watch's version reports that, and everything is listed."""
-    server.put(service("a", "10.96.0.1"))
-    _, sink = source()
-    _watching(server, sink)
-    with server.store.condition:
-        server.store.version -= 500
-    server.cut()
+    """kube-apiserver closes each watch at an event that it cannot encode."""
+    server.fail(Fault(body=b""), verb="watch", plural="services", times=None)
+    _, sink = source(working_after=5.0)
+    server.put(service("s", "10.96.0.1"))
 
-    sink.wait(lambda: sink.lists() == 2)
-    server.put(service("b", "10.96.0.1"))
-    sink.wait(lambda: sink.names() == {"a", "b"})
+    sink.wait(lambda: sink.names() == {"s"})
 
 
 def test_an_endless_line_ends_the_watch(server: FakeAPIServer, source: Start, notes: Notes) -> None:

@@ -27,8 +27,6 @@ def _killed(run: Run, rng: random.Random) -> Iterator[None]:
     """Stop the API server, then restart it at the same address."""
     run.api.stop()
     yield
-    if rng.random() < 0.3:
-        run.api.compact()
     run.node.call(run.api.revive)
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from agent.cluster.api_source import WatchSettings
 from agent.cluster.objects import REQUIRED_KINDS, Key, Kind, Object, key_of
 from agent.cluster.source import (
+    ApiError,
     Deleted,
     Event,
     ListReplaced,
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 FAST = WatchSettings(
     connect_timeout=2.0,
     read_timeout=5.0,
+    working_after=0.0,
     backoff_first=0.01,
     backoff_cap=0.1,
     healthy_after=0.3,
@@ -102,6 +104,7 @@ class Notes(WatchObserver):
     def __init__(self) -> None:
         self.contacts: dict[Kind, float] = {}
         self.failed_lists: list[Kind] = []
+        self.errors: list[str] = []  # about Services
         self.started: list[Kind] = []
         self.ended: list[tuple[Kind, WatchEnd]] = []
         self.requests: list[tuple[str, str, str]] = []
@@ -121,6 +124,10 @@ class Notes(WatchObserver):
 
     def contact(self, kind: Kind) -> None:
         self.contacts[kind] = time.monotonic()
+
+    def retrying(self, kind: Kind, error: ApiError) -> None:
+        if kind is Kind.SERVICE:
+            self.errors.append(str(error))
 
     def silences(self) -> list[float]:
         """Seconds since the last contact about each kind."""

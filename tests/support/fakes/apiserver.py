@@ -93,8 +93,10 @@ class FakeAPIServer(State):
     def revive(self) -> None:
         """Serve again after ``stop``, at the same address, in the caller's network namespace.
 
-        All that is stored is still there, and the versions go on.
+        The objects are still there. As after a restart of kube-apiserver, a watch can begin only
+        at the latest version.
         """
+        self.compact()
         self.stopping = False
         self._listen(self._address)
         self._thread.start()

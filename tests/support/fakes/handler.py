@@ -84,7 +84,7 @@ class Watch:
 
     def __init__(self, resource: Resource, version: int) -> None:
         self.resource = resource
-        self.version = version
+        self.first_version = self.version = version
         self.slipped: list[bytes | None] = []
 
 
@@ -278,11 +278,6 @@ class Handler(BaseHTTPRequestHandler):
             message = "sendInitialEvents is forbidden for watch unless WatchList is enabled"
             self._status(HTTPStatus.UNPROCESSABLE_ENTITY, message)
             return
-        if version > fake.store.version:
-            causes = {"causes": [{"reason": "ResourceVersionTooLarge", "message": "Too large"}]}
-            message = f"Too large resource version: {version}, current: {fake.store.version}"
-            self._status(HTTPStatus.GATEWAY_TIMEOUT, message, details=causes)
-            return
         if fake.gone_as_status and version:
             fake.store.check(resource, version)
         watch = Watch(resource, version)
@@ -319,7 +314,8 @@ class Handler(BaseHTTPRequestHandler):
         while (now := time.monotonic()) < end:
             if now >= bookmark:
                 bookmark = now + every
-                self._chunk(_bookmark(watch))
+                if watch.version > watch.first_version:  # as kube-apiserver does
+                    self._chunk(_bookmark(watch))
             changes, slipped = self._await(watch, min(end, bookmark))
             lines = b"".join(_lines(watch.resource, changes, selects))
             if lines:
@@ -339,7 +335,7 @@ class Handler(BaseHTTPRequestHandler):
                 if self.fake.stopping or self.connection not in self.fake.connections:
                     raise CutError
                 changes = store.since(watch.resource, watch.version)
-                watch.version = store.version
+                watch.version = max(watch.version, store.version)
                 slipped, watch.slipped = watch.slipped, []
                 left = until - time.monotonic()
                 if changes or slipped or left <= 0:
@@ -368,8 +364,8 @@ class Handler(BaseHTTPRequestHandler):
         else:
             self._answer(HTTPStatus.OK, stored.whole(resource))
 
-    def _status(self, code: HTTPStatus, message: str, details: Any = None) -> None:
-        self._answer(code, _status_body(code, message, details))
+    def _status(self, code: HTTPStatus, message: str) -> None:
+        self._answer(code, _status_body(code, message))
 
     def _json(self, code: HTTPStatus, value: Any) -> None:
         self._answer(code, _ENCODE(value))
@@ -443,7 +439,7 @@ def _bookmark(watch: Watch) -> bytes:
     return _event(b"BOOKMARK", _ENCODE({"kind": kind, "apiVersion": version, "metadata": meta}))
 
 
-def _status_body(code: HTTPStatus, message: str, details: Any = None) -> bytes:
+def _status_body(code: HTTPStatus, message: str) -> bytes:
     reason = {
         HTTPStatus.GONE: "Expired",
         HTTPStatus.TOO_MANY_REQUESTS: "TooManyRequests",
@@ -452,5 +448,5 @@ def _status_body(code: HTTPStatus, message: str, details: Any = None) -> bytes:
     return _ENCODE({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "message": message, "reason": reason.get(code, code.phrase.replace(" ", "")),
-        "details": details or {}, "code": code.value,
+        "code": code.value,
     })  # fmt: skip

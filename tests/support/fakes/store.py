@@ -3,13 +3,15 @@
 The visible behaviour follows https://kubernetes.io/docs/reference/using-api/api-concepts/. One
 counter versions the writes of all kinds. A list is a snapshot of one version, even if it is
 paginated. A watch can resume from any version in the window of recent changes. An object that stops
-matching a watch's selector appears as deleted.
+matching a watch's selector appears as deleted. ``tests/api/test_both_servers.py`` compares this
+with a real kube-apiserver, which also accepts a watch from a version that it has not reached.
 """
 
 from __future__ import annotations
 
 import base64
 import bisect
+import copy
 import threading
 import time
 from collections import OrderedDict
@@ -159,6 +161,7 @@ class Store:
         self._collections = {resource.plural: _Collection() for resource in RESOURCES}
         self._snapshots: OrderedDict[str, list[Stored]] = OrderedDict()
         self._serial = 0
+        self.back_up()
 
     def put(self, obj: dict[str, Any]) -> Stored:
         """Create or replace an object, given with its kind; an unchanged one is not a write."""
@@ -217,6 +220,16 @@ class Store:
             for collection in self._collections.values():
                 collection.floor = self.version
             self._snapshots.clear()
+
+    def back_up(self) -> None:
+        """Remember the present objects and version."""
+        with self.condition:
+            self._backup = self.version, copy.deepcopy(self._collections)
+
+    def restore(self) -> None:
+        """Return to the state of ``back_up``."""
+        with self.condition:
+            self.version, self._collections = self._backup
 
     def page(
         self, resource: Resource, selects: Callable[[Stored], bool], limit: int, token: str

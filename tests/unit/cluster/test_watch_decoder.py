@@ -154,7 +154,7 @@ def test_error_events_have_their_code() -> None:
     gone = b'{"kind":"Status","code":410,"reason":"Expired","message":"too old"}'
     with pytest.raises(StatusError, match="too old") as caught:
         read_line(Kind.SERVICE, _line(b"ERROR", gone))
-    assert (caught.value.status, caught.value.in_stream) == (410, True)
+    assert caught.value.status == 410
     with pytest.raises(StatusError) as caught:
         read_line(Kind.SERVICE, _line(b"ERROR", b'"what"'))
     assert caught.value.status == 0
