@@ -397,6 +397,11 @@ class Metrics(MetricSet):
             "Time in seconds since the API server last sent data about a kind of object.",
             ("kind",),
         )
+        self.source_failure = self._scraped_gauge(
+            "onenth_source_failure_seconds",
+            "Time in seconds for which a kind of object could not be listed or watched.",
+            ("kind",),
+        )
         self.api_credentials_rejected = self._scraped_gauge(
             "onenth_api_credentials_rejected_seconds",
             "Time in seconds for which the API server has denied access, or had an "

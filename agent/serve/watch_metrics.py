@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import time
 from typing import TYPE_CHECKING
 
-from agent.cluster.source import ApiError, ApiFailure, WatchEnd, WatchObserver
+from agent.cluster.objects import REQUIRED_KINDS
+from agent.cluster.source import WORKING_AFTER, ApiError, ApiFailure, WatchEnd, WatchObserver
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,6 +24,8 @@ class WatchMetrics(WatchObserver):
         self._clock = clock
         self._contacts: dict[Kind, float] = {}
         self._failures: dict[Kind, tuple[float, ApiError]] = {}
+        self._open_since: dict[Kind, float] = {}  # of the watches
+        metrics.source_failure.read_from(self._failure_seconds)
         metrics.source_last_contact.read_from(self._last_contacts)
         metrics.api_credentials_rejected.read_from(self._denied_seconds)
 
@@ -46,6 +50,7 @@ class WatchMetrics(WatchObserver):
 
     def watch_started(self, kind: Kind) -> None:
         """Count a watch that the server accepted."""
+        self._open_since[kind] = self._clock()
         self._metrics.source_watches.labels(kind.value).inc()
 
     def event_received(self, kind: Kind, change: str) -> None:
@@ -54,12 +59,14 @@ class WatchMetrics(WatchObserver):
 
     def watch_ended(self, kind: Kind, end: WatchEnd) -> None:
         """Count the end of a watch."""
+        if self._is_watched(kind):
+            self._failures.pop(kind, None)
+        self._open_since.pop(kind, None)
         self._metrics.source_watch_ends.labels(kind.value, end.value).inc()
 
     def contact(self, kind: Kind) -> None:
-        """Note that changes of this kind arrive."""
+        """Note that the server has sent data about this kind."""
         self._contacts[kind] = self._clock()
-        self._failures.pop(kind, None)
 
     def retrying(self, kind: Kind, error: ApiError) -> None:
         """Note a failure. Denied access is another failure than an outage before it."""
@@ -70,12 +77,23 @@ class WatchMetrics(WatchObserver):
 
     def api_failure(self) -> ApiFailure | None:
         """Return why changes do not arrive at present. Denied access comes first."""
+        return max(self._current_failures().values(), default=None)
+
+    def _current_failures(self) -> dict[Kind, ApiFailure]:
+        """Return the failures that no working watch has ended. A list does not end one."""
         now = self._clock()
-        failures = [
-            ApiFailure(error.is_denied, now - since, str(error))
-            for since, error in self._failures.copy().values()
-        ]
-        return max(failures, default=None)
+        return {
+            kind: ApiFailure(error.is_denied, now - since, str(error))
+            for kind, (since, error) in self._failures.copy().items()
+            if not self._is_watched(kind)
+        }
+
+    def _is_watched(self, kind: Kind) -> bool:
+        return self._clock() - self._open_since.get(kind, math.inf) >= WORKING_AFTER
+
+    def _failure_seconds(self) -> dict[tuple[str, ...], float]:
+        seconds = {kind: failure.seconds for kind, failure in self._current_failures().items()}
+        return {(kind.value,): seconds.get(kind, 0.0) for kind in REQUIRED_KINDS}
 
     def _denied_seconds(self) -> float:
         failure = self.api_failure()

@@ -113,6 +113,11 @@ CASES = (
         ("0x2 0+60x10 0x20",), 15, 17, f'{NODE}, kind="Service", {WARNING}',
     ),
     Case(
+        "OnenthAPIServerSilent",
+        {f'onenth_source_failure_seconds{{{NODE}, kind="Service"}}': "0+60x40"},
+        ("0x2 0+60x6 0x20",), 7, 9, f'{NODE}, kind="Service", {WARNING}',
+    ),
+    Case(
         "OnenthUnusableObjects",
         {f'onenth_unusable_objects{{{NODE}, kind="Service"}}': "1x30"},
         ("0x30",), 14, 16, f'{NODE}, kind="Service", {WARNING}',

@@ -264,6 +264,18 @@ def test_denied_access_is_reported(host: Host, code: int) -> None:
     wait_nat_rules(agent, f"{POD_A}:8080", f"{POD_B}:8080")
 
 
+def test_watches_that_keep_failing_are_reported(host: Host) -> None:
+    """Lists work, and each watch of Services is closed at once. Only /healthz stays as it was."""
+    host.api.fail(Fault(body=b""), verb="watch", plural="services", times=None)
+    agent = host.agent("--iptables-sync-period", "1s").start()
+    until(lambda: (agent.metric("onenth_source_failure_seconds", kind="Service") or 0) > 2)
+    status = " ".join(run_onenth(host.namespace, "status", check=True).stdout.split())
+
+    assert "the API server closed the watch of Services early" in status
+    assert "Healthy" not in status
+    assert agent.get("/healthz").status == 200
+
+
 def test_agent_in_a_pod_starts_before_the_kubernetes_service_has_rules(host: Host) -> None:
     """The pod's credentials, the address by flag: then the API server's own ClusterIP answers.
 

@@ -8,6 +8,7 @@ from prometheus_client.exposition import generate_latest
 
 from agent.cluster.api_errors import StatusError, UnreachableError
 from agent.cluster.objects import Kind
+from agent.cluster.source import WatchEnd
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.modes.nftables.mode import NftablesMode
 from agent.serve.metrics import Metrics
@@ -142,14 +143,14 @@ def test_last_contact_metric_counts_seconds_since_the_last_contact(metrics: Metr
 def test_rejected_credentials_metric_counts_seconds_since_the_first_denial(
     metrics: Metrics,
 ) -> None:
-    """It begins with the first denial, not with an outage before it, and ends with an answer."""
+    """It begins with the first denial, not with an outage before it, and ends with a watch."""
     now = [50.0]
     source = WatchMetrics(metrics, lambda: now[0])
     ages = []
     for error in (UnreachableError("refused"), StatusError(403, ""), StatusError(401, ""), None):
         now[0] += 10
         if error is None:
-            source.contact(Kind.SLICE)
+            source.watch_started(Kind.SLICE)
         else:
             source.retrying(Kind.SLICE, error)
         source.contact(Kind.SERVICE)
@@ -157,6 +158,23 @@ def test_rejected_credentials_metric_counts_seconds_since_the_first_denial(
         ages.append(value(metrics, "onenth_api_credentials_rejected_seconds"))
 
     assert ages == [0, 1, 12, 0]
+
+
+def test_failure_metric_grows_until_a_watch_stays_open(metrics: Metrics) -> None:
+    """Complete lists, and watches that the server ends at once, do not end the failure."""
+    now = [50.0]
+    source = WatchMetrics(metrics, lambda: now[0])
+    ages = []
+    for watch_seconds in (0.5, 0.5, 0.5, 1.0, 0.5):
+        source.retrying(Kind.SERVICE, UnreachableError("broken"))
+        now[0] += 10
+        source.contact(Kind.SERVICE)
+        source.watch_started(Kind.SERVICE)
+        now[0] += watch_seconds
+        ages.append(value(metrics, "onenth_source_failure_seconds", kind="Service"))
+        source.watch_ended(Kind.SERVICE, WatchEnd.BROKEN)
+
+    assert ages == [10.5, 21, 31.5, 0, 10.5]
 
 
 def test_some_metrics_are_read_at_each_scrape(metrics: Metrics) -> None:
