@@ -13,6 +13,7 @@ import enum
 from typing import Annotated, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.cluster.deep_json import decode_json
 
@@ -26,6 +27,14 @@ ANNOTATION_TRIGGER_TIME = "endpoints.kubernetes.io/last-change-trigger-time"
 ANNOTATION_PREFIX = "onenth.dev/"
 ANNOTATION_ALGORITHM = f"{ANNOTATION_PREFIX}algorithm"
 ANNOTATION_FAILOVER = f"{ANNOTATION_PREFIX}failover"
+_USED_KEYS = (
+    LABEL_SERVICE_NAME,
+    LABEL_PROXY_NAME,
+    LABEL_HEADLESS,
+    LABEL_ZONE,
+    ANNOTATION_TRIGGER_TIME,
+    ANNOTATION_PREFIX,
+)
 
 #: Selectors of the watches. Controllers set the label of headless Services on their slices; on a
 #: Service it has no meaning.
@@ -248,7 +257,15 @@ def decode(kind: Kind, source: bytes | msgspec.Raw | dict[str, Any]) -> Object:
         raise UnusableObjectError(kind, identify(source), str(error)) from error
     if not obj.metadata.name:
         raise UnusableObjectError(kind, None, "metadata.name is empty")
-    return obj
+    labels, annotations = _used(obj.metadata.labels), _used(obj.metadata.annotations)
+    return replace(obj, metadata=replace(obj.metadata, labels=labels, annotations=annotations))
+
+
+def _used(entries: dict[str, str] | None) -> dict[str, str] | None:
+    """Return the labels or annotations that onenth reads. The others can take 10 MB of memory."""
+    if not entries:
+        return entries
+    return {key: text for key, text in entries.items() if key.startswith(_USED_KEYS)}
 
 
 def key_of(obj: Object) -> Key:

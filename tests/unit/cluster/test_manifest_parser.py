@@ -118,12 +118,12 @@ def test_other_kinds_are_valid_and_not_used(text: str, reason: str) -> None:
 def test_yaml_aliases_are_resolved_and_dates_stay_text() -> None:
     """A port may be written once and used twice; a date without quotes is text."""
     (obj,) = parse(
-        "kind: Service\nmetadata: {name: one, labels: {day: 2026-01-01}}\n"
+        "kind: Service\nmetadata: {name: one, labels: {onenth.dev/day: 2026-01-01}}\n"
         "spec: {ports: [&p {name: a, port: 80}, {<<: *p, name: b}]}\n"
     )
 
     assert isinstance(obj.object, Service)
-    assert obj.object.metadata.labels == {"day": "2026-01-01"}
+    assert obj.object.metadata.labels == {"onenth.dev/day": "2026-01-01"}
     assert [(port.name, port.port) for port in obj.object.spec.ports or ()] == [
         ("a", 80),
         ("b", 80),

@@ -246,3 +246,15 @@ def test_arbitrary_json_gives_an_object_or_an_unusable_object_error(
         named = str(error)
 
     assert named
+
+
+def test_labels_and_annotations_without_a_meaning_are_not_kept() -> None:
+    """A list holds all of its objects at once, and nothing limits the number of labels."""
+    labels = {"app": "web", "kubernetes.io/service-name": "web"}
+    annotations = {"note": "x", "onenth.dev/typo": "x"}
+    metadata = {"name": "s", "labels": labels, "annotations": annotations}
+
+    decoded = decode(Kind.SLICE, {"metadata": metadata}).metadata
+
+    assert decoded.labels == {"kubernetes.io/service-name": "web"}
+    assert decoded.annotations == {"onenth.dev/typo": "x"}
