@@ -82,6 +82,7 @@ def _names(
     try:
         context = load_context(given.get("kubeconfig", ""), given.get("context", ""))
         namespace = given.get("namespace") or context.namespace
-        return [obj.metadata.name for obj in request(ClusterClient(context, _TIMEOUT), namespace)]
+        client = ClusterClient(context, _TIMEOUT, warn=lambda _: None)  # a shell shows only names
+        return [obj.metadata.name for obj in request(client, namespace)]
     except InspectionError:
         return []

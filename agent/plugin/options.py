@@ -106,7 +106,13 @@ def cluster_options(command: Callable[..., None]) -> Callable[..., None]:
             from agent.plugin.api.survey import Survey
 
             selected = load_context(kubeconfig, context)
-            survey = Survey(selected, agent_namespace, timeout=timeout, progress=terminal.progress)
+            survey = Survey(
+                selected,
+                agent_namespace,
+                timeout=timeout,
+                progress=terminal.progress,
+                warn=terminal.warn,
+            )
             namespace = namespace or selected.namespace
             command(Invocation(survey, terminal, namespace, node_names, selector), **own)
 

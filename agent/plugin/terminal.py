@@ -48,6 +48,11 @@ class Terminal:
         with Progress(*columns, console=console, transient=True) as bar:
             yield from bar.track(items, total)
 
+    def warn(self, text: str) -> None:
+        """Print a warning to standard error, unless a report is being refreshed."""
+        if not self._is_live:
+            Console(stderr=True).print(_text([Line(f"Warning: {text}")]), soft_wrap=True)
+
     def show(self, report: ClusterReport) -> None:
         """Print a report."""
         if self._output in TEXT_FORMATS:

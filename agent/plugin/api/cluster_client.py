@@ -13,7 +13,7 @@ from kubernetes.client import CoreV1Api, DiscoveryV1Api
 from agent.cluster.api_errors import ReadTimeoutError, StatusError
 from agent.cluster.client import Client
 from agent.cluster.deep_json import decode_json
-from agent.cluster.objects import LABEL_SERVICE_NAME, Service
+from agent.cluster.objects import LABEL_SERVICE_NAME, Service, identify
 from agent.cluster.source import ApiError, SourceError
 from agent.errors import InspectionError
 from agent.plugin.reports.lines import shortened
@@ -21,7 +21,7 @@ from agent.plugin.reports.nodes import NodeObject, PodObject
 from agent.plugin.reports.service_facts import ServiceFacts, SliceWithPods
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from kubernetes.client import ApiClient
     from urllib3 import BaseHTTPResponse
@@ -44,10 +44,14 @@ class _List(msgspec.Struct):
     items: list[msgspec.Raw] | None
 
 
-def _items(body: bytes, kind: type[T]) -> list[T]:
-    items = decode_json(msgspec.json.Decoder(_List).decode, body).items or []
+def _items(body: bytes, kind: type[T], warn: Callable[[str], None]) -> Iterator[T]:
+    """Yield the objects of a list. An invalid one is reported, and affects no other."""
     decoder = msgspec.json.Decoder(kind)
-    return [decode_json(decoder.decode, item) for item in items]
+    for item in decode_json(msgspec.json.Decoder(_List).decode, body).items or ():
+        try:
+            yield decode_json(decoder.decode, item)
+        except ValueError as error:
+            warn(shortened(f"invalid object {identify(item) or '(no name)'} ignored: {error}"))
 
 
 def without_validation(method: Any) -> Callable[..., Any]:
@@ -59,14 +63,18 @@ def without_validation(method: Any) -> Callable[..., Any]:
 
 
 class ClusterClient(Client):
-    """The requests of the plugin. Each raises InspectionError, with the remedy."""
+    """The requests of the plugin. Each raises InspectionError, with the remedy.
 
-    def __init__(self, context: KubeContext, timeout: float) -> None:
+    ``warn`` takes a sentence about each object that a list leaves out.
+    """
+
+    def __init__(self, context: KubeContext, timeout: float, warn: Callable[[str], None]) -> None:
         try:
             super().__init__(lambda: context.credentials, api_server="", tls_server_name="")
         except SourceError as error:
             raise InspectionError(str(error)) from error
         self._timeout = timeout
+        self._warn = warn
 
     def nodes(self, selector: str = "") -> list[NodeObject]:
         """Return the Nodes that match a label selector."""
@@ -126,7 +134,7 @@ class ClusterClient(Client):
         try:
             with self._request(call) as response:
                 body = response.read(_MAX_BYTES)
-            return _items(body, kind)
+            return list(_items(body, kind, self._warn))
         except ApiError as error:
             raise InspectionError(f"cannot list {what}: {self._explain(error)}") from error
         except ValueError as error:

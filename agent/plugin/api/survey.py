@@ -45,12 +45,19 @@ class Survey:
         namespace: of the agents. Pods in other namespaces could only pretend to be agents.
         timeout: seconds for each request, and for each command.
         progress: shows how many nodes have answered.
+        warn: shows that an invalid object is ignored.
     """
 
     def __init__(
-        self, context: KubeContext, namespace: str, *, timeout: float, progress: Progress
+        self,
+        context: KubeContext,
+        namespace: str,
+        *,
+        timeout: float,
+        progress: Progress,
+        warn: Callable[[str], None],
     ) -> None:
-        self.client = ClusterClient(context, timeout)
+        self.client = ClusterClient(context, timeout, warn)
         self._exec = PodExec(context.credentials.configuration, namespace)
         self._namespace = namespace
         self._timeout = timeout

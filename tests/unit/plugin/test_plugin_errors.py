@@ -12,6 +12,7 @@ from agent import __version__
 from agent.plugin.api import pod_exec
 from agent.plugin.reports.answers import CommandOutput
 from tests.support.fakes.exec_cluster import FakeNode, pod
+from tests.support.objects import endpoint_slice
 from tests.support.plugin import (
     kubectl_onenth,
     printing,
@@ -55,6 +56,17 @@ def test_a_missing_permission_is_an_error_with_the_remedy(
 
     assert resource in error
     assert error.endswith("Ask an administrator for the roles in deploy/plugin-rbac.yaml.")
+
+
+def test_an_invalid_object_is_named_and_affects_no_other(cluster: ExecCluster) -> None:
+    """kube-apiserver accepts any number as the port of an EndpointSlice."""
+    invalid = endpoint_slice("web", namespace="shop", suffix="bad", ports=[{"port": -1}])
+    cluster.reset([FakeNode("node-1", with_rules())], *web_objects(), invalid)
+
+    result = kubectl_onenth(cluster, "explain", "svc/web")
+
+    assert result.exit_code == 0
+    assert result.stderr.startswith("Warning: invalid object shop/web-bad ignored: ")
 
 
 def test_a_cluster_without_agents_is_an_error_with_the_remedy(cluster: ExecCluster) -> None:
