@@ -1,0 +1,226 @@
+"""Extreme objects of a user with rights in one namespace, through a real kube-apiserver.
+
+``ONENTH_ALL_EXTREMES=1`` sends all values to all fields, instead of a fixed sample.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import random
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.plugin.api.cluster_client import ClusterClient
+from agent.plugin.api.kubeconfig import load_context
+from agent.testbed.namespaces import Namespace, owned_name
+from tests.support import extreme_objects, programs
+from tests.support.extreme_objects import TENANT, Extreme, ordinary
+from tests.support.netns.forked import run_onenth
+from tests.support.netns.running import HOST_IPS, NFTABLES, RunningAgent
+from tests.support.objects import FAMILIES, NODE, endpoint_slice, service
+from tests.support.real_api_server import RealApiServer, collection_of, path_of
+from tests.support.wait import DEADLINE, until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from tests.support.objects import Object
+
+#: The extremes are dealt into this many batches. The fixed sample is the first two.
+BATCHES = 30
+SAMPLE = range(BATCHES if os.environ.get("ONENTH_ALL_EXTREMES") else 2)
+KINDS = ("Service", "EndpointSlice", "Node")
+PROTOBUF = "application/vnd.kubernetes.protobuf"
+NETWORK = f"""
+link set lo up
+link add eth0 up type veth peer name peer
+link set peer up
+address add {HOST_IPS[0]} dev eth0
+route add 0.0.0.0/0 dev eth0
+route add ::/0 dev eth0
+"""
+_NUMBERS = itertools.count(1)
+
+
+class Cluster:
+    """A node with an agent and an API server, and a harmless Service."""
+
+    def __init__(self, api: RealApiServer, folder: Path) -> None:
+        self.api = api
+        self.agent: RunningAgent
+        self._folder = folder
+        self._flags = ("--kubeconfig", str(api.kubeconfig()), "--cluster-cidr", "10.0.0.0/16")
+
+    def start_agent(self, backend: str) -> None:
+        """Start an agent on a node without rules, and wait until it is ready."""
+        self.api.namespace.run(["nft", "flush", "ruleset"])
+        self.agent = RunningAgent(
+            self.api.namespace, self._folder, None, *self._flags, backend=backend
+        )
+        self.agent.start()
+
+    def send(self, obj: Object, body: bytes | None = None) -> bool:
+        """Write an object with its status, and return whether the server has accepted both."""
+        body = body or json.dumps(obj).encode()
+        if obj["kind"] == "Node":  # its kubelet may do this
+            return all(
+                self.api.request("PUT", f"/api/v1/nodes/{NODE}{part}", body).status == 200
+                for part in ("", "/status")
+            )
+        if self.api.request("POST", collection_of(obj), body, user="tenant").status != 201:
+            return False
+        if "status" not in obj:
+            return True
+        return self.api.request("PUT", f"{path_of(obj)}/status", body, user="tenant").status == 200
+
+    def send_extreme(self, extreme: Extreme) -> bool:
+        """Write an object with the extreme value. If it is valid, add the others of its Service."""
+        name = f"extreme-{next(_NUMBERS)}"
+        family = "IPv6" if ":" in str(extreme.value) else "IPv4"
+        obj = ordinary(extreme.kind, name, family)
+        extreme_objects.apply(extreme, obj)
+        if not self.send(obj):
+            return False
+        if extreme.kind == "EndpointSlice":
+            assert self.send(ordinary("Service", name))
+        elif extreme.kind == "Service":
+            assert all(self.send(ordinary("EndpointSlice", name, family)) for family in FAMILIES)
+        elif extreme.path[0] == "spec":  # some fields cannot change again
+            self.api.delete("Node", NODE)
+            self.api.put(ordinary("Node", NODE))
+        return True
+
+    def change_harmless_service(self) -> None:
+        """Give it another port and another endpoint, and wait until the kernel has both."""
+        number = next(_NUMBERS)
+        port, ip = 40_000 + number, f"10.0.{100 + number // 250}.{number % 250 + 1}"
+        self.api.put(
+            service("harmless", "10.96.0.10", ports=[{"port": port}]),
+            endpoint_slice("harmless", ip),
+        )
+
+        def is_written() -> bool:
+            rules = str(self.agent.tables())
+            return str(port) in rules and ip in rules
+
+        until(is_written, what=self.agent.recent_log)
+
+    def assert_others_are_served(self) -> None:
+        """Check the running agent, the commands, and a new agent in the other mode."""
+        self._assert_agent_works()
+        self.agent.close()
+        self.start_agent("nft" if self.agent.backend == NFTABLES else NFTABLES)
+        self._assert_agent_works()
+        self._assert_commands_work()
+
+    def _assert_agent_works(self) -> None:
+        self.change_harmless_service()
+        errors = {line["event"] for line in self.agent.logs() if line["level"] == "error"}
+        assert errors <= {"Node not found"}, self.agent.recent_log()
+        assert self.agent.metrics()
+
+    def _assert_commands_work(self) -> None:
+        source = (*self._flags, "--node-name", NODE)
+        self._onenth("status")
+        assert "default/harmless" in self._onenth("explain", "default/harmless", *source)
+        report = json.loads(self._onenth("verify", *source, "-o", "json"))
+        assert not report["findings"], report["findings"]
+        self.api.namespace.call(self._assert_plugin_reads_objects)
+
+    def _assert_plugin_reads_objects(self) -> None:
+        context = load_context(str(self.api.kubeconfig("admin")), "")
+        client = ClusterClient(context, DEADLINE, warn=lambda _: None)
+        assert [node.metadata.name for node in client.nodes()] == [NODE]
+        for listed in client.services(TENANT):
+            assert client.service_facts(f"{TENANT}/{listed.metadata.name}")
+
+    def render_saved_objects(self) -> str:
+        """Return the rules for a file with the objects, as kubectl prints them."""
+        argv = [programs.require("kubectl"), f"--kubeconfig={self.api.kubeconfig()}", "get", "-A"]
+        argv += [f"--cache-dir={self._folder}", "services,endpointslices,nodes", "-o", "json"]
+        path = self._folder / "objects.json"
+        path.write_text(self.api.namespace.run(argv).stdout, "utf-8")
+        return self._onenth("render", "--manifests", str(path))
+
+    def _onenth(self, *arguments: str) -> str:
+        done = run_onenth(self.api.namespace, *arguments)
+        assert done.stdout, done.stderr
+        assert "Traceback" not in done.stderr
+        return done.stdout
+
+
+@pytest.fixture(name="api", scope="module")
+def _api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealApiServer]:
+    with contextlib.closing(Namespace.create(owned_name("api"))) as namespace:
+        namespace.run(["ip", "-batch", "-"], stdin=NETWORK)
+        namespace.write_sysctl("net/ipv4/ip_forward", 1)
+        namespace.write_sysctl("net/ipv6/conf/all/forwarding", 1)
+        with RealApiServer(namespace, tmp_path_factory.mktemp("server") / "api") as api:
+            api.put({"kind": "Namespace", "metadata": {"name": TENANT}})
+            api.put_role("writer", ["*"], ["services", "services/status", "endpointslices", "pods"])
+            api.grant("tenant", "writer", TENANT)
+            path = f"/api/v1/namespaces/{TENANT}/services"
+            until(lambda: api.request("GET", path, user="tenant").status == 200)
+            yield api
+
+
+@pytest.fixture(name="cluster")
+def _cluster(api: RealApiServer, tmp_path: Path) -> Iterator[Cluster]:
+    cluster = Cluster(api, tmp_path)
+    api.put(ordinary("Node", NODE))
+    yield cluster
+    cluster.agent.close()
+    api.delete("Node", NODE)
+    for kind in ("Service", "EndpointSlice"):
+        api.request("DELETE", collection_of(ordinary(kind, "any")))
+
+
+@pytest.mark.parametrize("batch", SAMPLE)
+def test_extreme_values_affect_no_other_service(cluster: Cluster, batch: int) -> None:
+    """Each object has an extreme length, number, text or address in one of its fields."""
+    extremes = [
+        extreme for kind in KINDS for extreme in extreme_objects.extremes(cluster.api, kind)
+    ]
+    random.Random(0).shuffle(extremes)  # noqa: S311  the same batches in each run
+    cluster.start_agent(NFTABLES if batch % 2 else "nft")
+    accepted = [extreme for extreme in extremes[batch::BATCHES] if cluster.send_extreme(extreme)]
+
+    assert {extreme.kind for extreme in accepted} == set(KINDS)
+    cluster.assert_others_are_served()
+    assert "default/harmless" in cluster.render_saved_objects()
+
+
+def test_deeply_nested_objects_are_served(cluster: Cluster) -> None:
+    """Each kind has the most levels that the server accepts in JSON."""
+    cluster.start_agent("nft")
+    for kind in KINDS:
+        obj = ordinary(kind, "nested")
+        assert cluster.send(obj, extreme_objects.nested_json(obj, 9995))
+    cluster.assert_others_are_served()
+
+    assert "10.0.9.1" in str(cluster.agent.tables())
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        extreme_objects.nested_fields(9999),
+        extreme_objects.nested_fields(1, b"\xff\xed\xa0\x80"),
+        extreme_objects.nested_fields(1, b"<" * 1_200_000),
+    ],
+    ids=["too deep for a watch in JSON", "invalid UTF-8", "7 MB as JSON"],
+)
+def test_objects_in_protobuf_affect_no_other_service(cluster: Cluster, fields: bytes) -> None:
+    """Protobuf has values that a request in JSON cannot have."""
+    cluster.start_agent(NFTABLES)
+    body = extreme_objects.protobuf_service("binary", fields, annotation=b"\xff")
+    path = collection_of(ordinary("Service", "binary"))
+    response = cluster.api.request("POST", path, body, user="tenant", content_type=PROTOBUF)
+
+    assert response.status == 201
+    cluster.assert_others_are_served()
