@@ -111,12 +111,14 @@ spec:
             description: Services work, but connections to a dead endpoint fail until Kubernetes removes it. onenth status has the reason.
             runbook_url: https://github.com/example/onenth/blob/main/docs/monitoring.md#onenthfailoverunavailable
         - alert: OnenthAPIServerSilent
-          expr: onenth_source_last_contact_seconds{job="onenth"} > 600
+          expr: >-
+            onenth_source_failure_seconds{job="onenth"} > 120
+            or onenth_source_last_contact_seconds{job="onenth"} > 600
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: The agent at {{ $labels.instance }} receives no changes of {{ $labels.kind }}s.
-            description: The API server has sent nothing for {{ $value | humanizeDuration }}. Traffic follows the last known endpoints, and new pods receive none. Check the connection to the API server.
+            summary: The agent at {{ $labels.instance }} cannot watch {{ $labels.kind }}s.
+            description: Changes have arrived late or not at all for {{ $value | humanizeDuration }}. Traffic follows the last known endpoints, and new pods receive none. onenth status has the reason.
             runbook_url: https://github.com/example/onenth/blob/main/docs/monitoring.md#onenthapiserversilent
         - alert: OnenthUnusableObjects
           expr: onenth_unusable_objects{job="onenth"} > 0
