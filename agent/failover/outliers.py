@@ -13,6 +13,10 @@ probe, which no client can influence. An address becomes an outlier of a Service
 Policies never apply to a node's own pods. So a witness on this node counts for a remote address
 only if that address answered probes shortly before, and the witness answers clients.
 
+Any EndpointSlice can list any address. So Services share only the results of probes with the same
+address and port, which none of them can influence. Each Service has ejections of its own. If the
+rate of probes is used up, namespaces take turns, and so do the Services in each.
+
 The terms are Envoy's. ``agent.state.ejection`` limits how many outliers are ejected.
 """
 
@@ -20,7 +24,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.state.model import FailoverLevel
@@ -37,6 +41,8 @@ SILENCE = 0.1
 BASE_EJECTION_TIME = 5.0
 #: After this time an endpoint returns even if it answers no probe.
 MAX_EJECTION_TIME = 300.0
+#: After this time without an ejection, the next one counts as the first.
+_EJECTION_MEMORY = 2 * MAX_EJECTION_TIME
 #: Answered probes in a row that return an endpoint.
 RISE = 2
 #: Least time between two probes of an address: a suspect, one whose probe failed, a routine probe,
@@ -66,9 +72,17 @@ class ProbeTarget(NamedTuple):
 class ProbeResult(NamedTuple):
     """The end of a probe. ``answered`` is None if this node could not send it."""
 
-    ip: str
+    target: ProbeTarget
     started_at: float
     answered: bool | None
+
+
+class DueProbe(NamedTuple):
+    """A probe that a Service needs. A routine probe follows an answer to a client."""
+
+    service: Key
+    target: ProbeTarget
+    is_routine: bool = False
 
 
 class _Member(NamedTuple):
@@ -80,7 +94,7 @@ class _Member(NamedTuple):
 
 @dataclass(slots=True)
 class _History:
-    """The probes of an address, by the times of their starts."""
+    """The probes of a target, by the times of their starts."""
 
     probed_at: float = -math.inf
     answered_at: float = -math.inf
@@ -89,8 +103,13 @@ class _History:
     rises: int = 0  # answers since the last failure
     is_routine: bool = False  # the last probe had no other reason
     is_denied: bool = False  # it answers clients, but no probes
-    ejections: int = 0
-    ejected_at: float = -math.inf
+
+
+class _Ejections(NamedTuple):
+    """The recent ejections of an address from one Service."""
+
+    number: int = 0
+    last_at: float = -math.inf
 
 
 class EndpointIndex:
@@ -142,6 +161,36 @@ def _watched_ips(destinations: Iterable[Destination]) -> set[str]:
     }
 
 
+class _Turns:
+    """Orders probes so that namespaces take turns, and the Services in each namespace."""
+
+    def __init__(self) -> None:
+        self._served_at: dict[Key | str, float] = {}
+
+    def record(self, service: Key, now: float) -> None:
+        """Record that a Service has had its turn."""
+        self._served_at[service] = self._served_at[service.namespace] = now
+
+    def order(self, probes: Iterable[DueProbe]) -> Iterator[DueProbe]:
+        """Return the probes in turns. Those of one Service keep their order."""
+        queues: dict[str, dict[Key, list[DueProbe]]] = {}
+        for probe in probes:
+            services = queues.setdefault(probe.service.namespace, {})
+            services.setdefault(probe.service, []).append(probe)
+        namespaces = [queues[namespace] for namespace in sorted(queues, key=self._last_turn)]
+        return _interleave(
+            _interleave(services[key] for key in sorted(services, key=self._last_turn))
+            for services in namespaces
+        )
+
+    def _last_turn(self, owner: Key | str) -> float:
+        return self._served_at.get(owner, -math.inf)
+
+
+def _interleave(queues: Iterable[Iterable[DueProbe]]) -> Iterator[DueProbe]:
+    return (probe for turn in zip_longest(*queues) for probe in turn if probe is not None)
+
+
 class OutlierDetector:
     """The decisions for one IP family. One thread calls ``record``, ``decide`` and ``probes``.
 
@@ -164,11 +213,13 @@ class OutlierDetector:
         self._index = index
         self._answered_at = answered_at
         self._clock = clock
-        self._histories: dict[str, _History] = {}
-        self._failing: set[str] = set()  # their last probe failed, and none is denied
+        self._histories: dict[ProbeTarget, _History] = {}
+        self._failing: set[ProbeTarget] = set()  # their last probe failed, and none is denied
         self._outliers: dict[Key, frozenset[str]] = {}
+        self._ejections: dict[tuple[Key, str], _Ejections] = {}
         self._members: dict[Key, tuple[object, dict[str, _Member]]] = {}
-        self._witnesses: list[ProbeTarget] = []  # that the last decision lacked
+        self._witnesses: list[DueProbe] = []  # that the last decision lacked
+        self._turns = _Turns()
         self._prune_at = clock() + _PRUNE_PERIOD
 
     @property
@@ -176,33 +227,35 @@ class OutlierDetector:
         """True if the last decision left any outlier."""
         return bool(self._outliers)
 
-    def started(self, ip: str, *, is_routine: bool) -> None:
+    def started(self, probe: DueProbe) -> None:
         """Record the start of a probe."""
-        history = self._history(ip)
+        history = self._history(probe.target)
         history.probed_at = self._clock()
-        history.is_routine = is_routine
+        history.is_routine = probe.is_routine
+        self._turns.record(probe.service, history.probed_at)
 
     def record(self, result: ProbeResult, silent: Collection[str]) -> None:
         """Record the result of a probe."""
-        history = self._history(result.ip)
+        target = result.target
+        history = self._history(target)
         if result.answered:
             history.answered_at = result.started_at
             history.failing_since = None
             history.rises += 1
             history.is_denied = False
-            self._failing.discard(result.ip)
+            self._failing.discard(target)
         elif result.answered is not None:
             history.failed_at = result.started_at
             history.rises = 0
             if history.failing_since is None:
                 history.failing_since = result.started_at
-            has_just_answered = history.is_routine and result.ip not in silent
-            if has_just_answered or self._answered_at(result.ip) > history.failing_since:
+            has_just_answered = history.is_routine and target.ip not in silent
+            if has_just_answered or self._answered_at(target.ip) > history.failing_since:
                 history.is_denied = True
             if history.is_denied:
-                self._failing.discard(result.ip)
+                self._failing.discard(target)
             else:
-                self._failing.add(result.ip)
+                self._failing.add(target)
 
     def decide(self, silent: Mapping[str, float]) -> dict[Key, frozenset[str]]:
         """Return all outliers of each Service in which they change.
@@ -215,52 +268,66 @@ class OutlierDetector:
             key: frozenset(ip for ip in ips if self._stays_ejected(key, ip))
             for key, ips in self._outliers.items()
         }
-        for ip in self._failing & silent.keys():
-            for key in self._index.services(ip):
-                ejected = outliers.get(key, frozenset())
-                if ip not in ejected and self._is_dead(key, ip, silent):
-                    outliers[key] = ejected | {ip}
-                    self._count_ejection(ip)
+        for key, target in self._uses(self._failing_ips() & silent.keys()):
+            ejected = outliers.get(key, frozenset())
+            if target.ip not in ejected and self._is_dead(key, target, silent):
+                outliers[key] = ejected | {target.ip}
+                self._count_ejection(key, target.ip)
         changes = {key: ips for key, ips in outliers.items() if ips != self._outliers.get(key)}
         self._outliers = {key: ips for key, ips in outliers.items() if ips}
         return changes
 
-    def probes(self, silent: Mapping[str, float]) -> Iterator[ProbeTarget]:
-        """Return the probes that are due: of witnesses, then of those that have waited longest.
+    def probes(self, silent: Mapping[str, float], answering: Iterable[str]) -> Iterator[DueProbe]:
+        """Return the probes that are due, in the order in which the rate limit should admit them.
 
-        Clients can make many addresses suspects. That must not delay the return of an endpoint.
+        ``answering`` has addresses that have just answered a client. Their routine probes are the
+        first of a Service, because they protect healthy endpoints. Witnesses follow, and then the
+        targets that have waited longest. So many suspects cannot delay the return of an endpoint.
         """
-        suspects = [
-            ip
-            for ip, seconds in silent.items()
-            if seconds >= SILENCE and ip not in self._failing and self._is_due(ip, _SUSPECT_PAUSE)
+        routine = [
+            DueProbe(key, target, is_routine=True)
+            for key, target in self._uses(answering)
+            if self._is_due(target, _ROUTINE_PAUSE)
         ]
-        ejected = frozenset[str]().union(*self._outliers.values())
-        failing = [ip for ip in self._failing | ejected if self._is_due(ip, _FAILING_PAUSE)]
-        due = sorted({*suspects, *failing}, key=lambda ip: self._history(ip).probed_at)
-        return chain(self._witnesses, self._targets(due))  # the rate limit admits few
+        suspects = {ip for ip, seconds in silent.items() if seconds >= SILENCE}
+        doubtful = [
+            DueProbe(key, target)
+            for key, target in self._uses(
+                suspects.union(self._failing_ips(), *self._outliers.values())
+            )
+            if self._is_due(target, self._pause(key, target, is_suspect=target.ip in suspects))
+        ]
+        doubtful.sort(key=lambda probe: self._history(probe.target).probed_at)
+        return self._turns.order([*routine, *self._witnesses, *doubtful])
 
-    def routine_probes(self, due: Iterable[str]) -> list[ProbeTarget]:
-        """Return the probes of addresses that have just answered a client."""
-        return list(self._targets(ip for ip in due if self._is_due(ip, _ROUTINE_PAUSE)))
+    def _pause(self, key: Key, target: ProbeTarget, *, is_suspect: bool) -> float:
+        """Return the least seconds between two probes; infinity if the Service needs none."""
+        if target in self._failing:
+            return _FAILING_PAUSE
+        if is_suspect:
+            return _SUSPECT_PAUSE
+        return _FAILING_PAUSE if target.ip in self._outliers.get(key, ()) else math.inf
 
-    def _history(self, ip: str) -> _History:
-        if ip not in self._histories:
-            self._histories[ip] = _History()
-        return self._histories[ip]
+    def _history(self, target: ProbeTarget) -> _History:
+        if target not in self._histories:
+            self._histories[target] = _History()
+        return self._histories[target]
 
-    def _is_due(self, ip: str, pause: float) -> bool:
-        if not self._index.services(ip):
-            return False
-        history = self._history(ip)
-        return self._clock() >= history.probed_at + (_DENIED_PAUSE if history.is_denied else pause)
+    def _is_due(self, target: ProbeTarget, pause: float) -> bool:
+        history = self._history(target)
+        if history.is_denied:
+            pause = max(pause, _DENIED_PAUSE)
+        return self._clock() - history.probed_at > pause
 
-    def _targets(self, ips: Iterable[str]) -> Iterator[ProbeTarget]:
+    def _failing_ips(self) -> set[str]:
+        return {target.ip for target in self._failing}
+
+    def _uses(self, ips: Iterable[str]) -> Iterator[tuple[Key, ProbeTarget]]:
+        """Yield each Service that uses one of the addresses, with its own target there."""
         for ip in ips:
-            members = (self._members_of(key).get(ip) for key in self._index.services(ip))
-            targets = [member.target for member in members if member]
-            if targets:
-                yield max(targets)  # one with a port, if there is any
+            for key in self._index.services(ip):
+                if member := self._members_of(key).get(ip):
+                    yield key, member.target
 
     def _members_of(self, key: Key) -> dict[str, _Member]:
         """Return the usable endpoints of a Service by address. They are kept until it changes."""
@@ -274,70 +341,79 @@ class OutlierDetector:
             self._members[key] = destinations, members
         return self._members[key][1]
 
-    def _is_dead(self, key: Key, ip: str, silent: Collection[str]) -> bool:
-        """Return whether a silent address with a failed probe is an outlier of a Service."""
-        history = self._history(ip)
-        if history.failing_since is None or self._clock() - history.failed_at > _FRESH:
+    def _is_dead(self, key: Key, target: ProbeTarget, silent: Collection[str]) -> bool:
+        """Return whether a silent address is an outlier of a Service."""
+        history = self._history(target)
+        if history.is_denied or history.failing_since is None:
             return False
-        witnesses = self._eligible_witnesses(key, ip, history.failing_since)
+        if self._clock() - history.failed_at > _FRESH:
+            return False
+        witnesses = self._eligible_witnesses(key, target, history.failing_since)
         since = max(history.failing_since, self._clock() - _FRESH)
-        if any(self._has_answered(witness.ip, since) for witness in witnesses):
-            return self._answered_at(ip) <= history.failing_since
+        if any(self._history(witness).answered_at >= since for witness in witnesses):
+            return self._answered_at(target.ip) <= history.failing_since
         candidates = [
-            witness
+            DueProbe(key, witness)
             for witness in witnesses
-            if witness.ip not in silent and self._is_due(witness.ip, _FAILING_PAUSE)
+            if witness.ip not in silent and self._is_due(witness, _FAILING_PAUSE)
         ]
         self._witnesses += candidates[:_WITNESSES]
         return False
 
-    def _has_answered(self, ip: str, since: float) -> bool:
-        return ip in self._histories and self._histories[ip].answered_at >= since
-
-    def _eligible_witnesses(self, key: Key, ip: str, failing_since: float) -> list[ProbeTarget]:
+    def _eligible_witnesses(
+        self, key: Key, target: ProbeTarget, failing_since: float
+    ) -> list[ProbeTarget]:
         members = self._members_of(key)
-        if ip not in members:
+        if target.ip not in members:
             return []
-        if members[ip].local:
+        if members[target.ip].local:
             return self._candidates(members.values())
         remote = self._candidates(member for member in members.values() if not member.local)
-        if remote or not self._has_answered(ip, failing_since - _RECENTLY_PROBED):
+        if remote or self._history(target).answered_at < failing_since - _RECENTLY_PROBED:
             return remote
         local = self._candidates(members.values())
-        return [target for target in local if self._answered_at(target.ip) > failing_since]
+        return [witness for witness in local if self._answered_at(witness.ip) > failing_since]
 
     def _candidates(self, members: Iterable[_Member]) -> list[ProbeTarget]:
         """Return the first members whose last probe has not failed."""
-        targets = (member.target for member in members if member.target.ip not in self._failing)
+        targets = (member.target for member in members if member.target not in self._failing)
         return list(islice(targets, _CANDIDATES))
 
-    def _count_ejection(self, ip: str) -> None:
-        """Count an ejection, once for all Services that use the address."""
-        history = self._history(ip)
+    def _count_ejection(self, key: Key, ip: str) -> None:
+        earlier = self._ejections.get((key, ip), _Ejections())
         now = self._clock()
-        if now - history.ejected_at > 2 * MAX_EJECTION_TIME:
-            history.ejections = 0
-        if now - history.ejected_at >= BASE_EJECTION_TIME:
-            history.ejections += 1
-            history.ejected_at = now
+        is_recent = now - earlier.last_at <= _EJECTION_MEMORY
+        self._ejections[key, ip] = _Ejections(earlier.number + 1 if is_recent else 1, now)
 
     def _stays_ejected(self, key: Key, ip: str) -> bool:
-        history = self._history(ip)
-        seconds = self._clock() - history.ejected_at
-        if key not in self._index.services(ip) or history.is_denied:
+        member = self._members_of(key).get(ip)
+        if member is None or key not in self._index.services(ip):
+            del self._ejections[key, ip]  # a new pod can get the address
             return False
-        if seconds >= MAX_EJECTION_TIME:
+        history = self._history(member.target)
+        ejections = self._ejections[key, ip]
+        seconds = self._clock() - ejections.last_at
+        if history.is_denied or seconds >= MAX_EJECTION_TIME:
             return False
-        return history.rises < RISE or seconds < BASE_EJECTION_TIME * history.ejections
+        return history.rises < RISE or seconds < BASE_EJECTION_TIME * ejections.number
 
     def _prune(self) -> None:
-        """Forget addresses that no Service uses. A new pod can get the address of a dead one."""
-        for ip in [ip for ip in self._failing if not self._index.services(ip)]:
-            self._failing.remove(ip)
-            del self._histories[ip]
-        if self._clock() >= self._prune_at:
-            self._prune_at = self._clock() + _PRUNE_PERIOD
+        """Forget targets that no Service uses. A new pod can get the address of a dead one."""
+        self._forget_unused(self._failing)
+        now = self._clock()
+        if now >= self._prune_at:
+            self._prune_at = now + _PRUNE_PERIOD
             self._members.clear()
-            for ip in [ip for ip in self._histories if not self._index.services(ip)]:
-                self._failing.discard(ip)
-                del self._histories[ip]
+            self._turns = _Turns()
+            self._forget_unused(self._histories)
+            self._ejections = {
+                (key, ip): ejections
+                for (key, ip), ejections in self._ejections.items()
+                if now - ejections.last_at <= _EJECTION_MEMORY or ip in self._outliers.get(key, ())
+            }
+
+    def _forget_unused(self, targets: Collection[ProbeTarget]) -> None:
+        used = {target for _, target in self._uses({target.ip for target in targets})}
+        for target in set(targets) - used:
+            self._failing.discard(target)
+            del self._histories[target]

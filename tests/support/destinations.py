@@ -39,22 +39,26 @@ class IndexedStore:
         self,
         *endpoints: str | dict[str, Any],
         name: str = "web",
+        namespace: str = WEB.namespace,
         ip: str = "10.96.0.1",
         failover: str = "",
         protocol: str = "TCP",
         node_port: int = 0,
+        target_port: int = 8080,
         **spec: Any,
     ) -> DestinationsChanged:
         """Put a Service with port 80 and its endpoints. ``failover`` is its annotation."""
         port = {"name": "http", "port": 80, "protocol": protocol, "nodePort": node_port}
-        service = decoded.service(name, ip, ports=[port], **spec)
+        service = decoded.service(name, ip, namespace=namespace, ports=[port], **spec)
         if failover:
             annotations = {ANNOTATION_FAILOVER: failover}
             metadata = msgspec.structs.replace(service.metadata, annotations=annotations)
             service = msgspec.structs.replace(service, metadata=metadata)
         self.store.put_service(service)
-        ports = [{"name": "http", "port": 8080, "protocol": protocol}]
-        self.store.put_slice(decoded.endpoint_slice(*endpoints, service=name, ports=ports))
+        ports = [{"name": "http", "port": target_port, "protocol": protocol}]
+        self.store.put_slice(
+            decoded.endpoint_slice(*endpoints, service=name, namespace=namespace, ports=ports)
+        )
         return self.sync()
 
     def delete(self, name: str = "web") -> DestinationsChanged:

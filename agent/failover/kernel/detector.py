@@ -17,7 +17,7 @@ from agent.sync.events import OutliersChanged
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from agent.failover.outliers import ProbeResult, ProbeTarget
+    from agent.failover.outliers import ProbeResult
     from agent.sync.events import DestinationsChanged
 
 #: Seconds between two readings of the sensor: while there are suspects or outliers, and otherwise.
@@ -80,7 +80,7 @@ class DetectorThread(Worker):
         period = _CALM_PERIOD
         try:
             for family, (endpoints, detector) in list(self._families.items())[:: self._direction]:
-                own = [result for result in results if Family.of(result.ip) is family]
+                own = [result for result in results if Family.of(result.target.ip) is family]
                 if endpoints or detector.has_outliers:
                     period = min(period, self._step(family, detector, own))
         except KernelError:
@@ -98,19 +98,12 @@ class DetectorThread(Worker):
             detector.record(result, silent)
         if changes := detector.decide(silent):
             self._submit(OutliersChanged(family, changes))
-        # First, because they protect healthy endpoints. The size of their set limits their rate.
-        self._probe(detector, detector.routine_probes(sensor.due()), is_routine=True)
-        self._probe(detector, detector.probes(silent), is_routine=False)
+        for probe in detector.probes(silent, sensor.due()):
+            if not self._prober.start(probe.target):
+                break
+            detector.started(probe)
         has_suspects = any(seconds >= SILENCE for seconds in silent.values())
         return _PERIOD if has_suspects or detector.has_outliers else _CALM_PERIOD
-
-    def _probe(
-        self, detector: OutlierDetector, targets: Iterable[ProbeTarget], *, is_routine: bool
-    ) -> None:
-        for target in targets:
-            if not self._prober.start(target):
-                return
-            detector.started(target.ip, is_routine=is_routine)
 
     def _sensor(self, family: Family) -> Sensor:
         if self._channel is None:

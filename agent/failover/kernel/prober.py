@@ -34,7 +34,7 @@ _ANSWERED = {0, errno.ECONNREFUSED, errno.ECONNRESET}
 
 
 class _Probe:
-    """The attempts for one address. All of them stay open until the probe ends."""
+    """The attempts for one target. All of them stay open until the probe ends."""
 
     def __init__(self, target: ProbeTarget, *, ping: bool) -> None:
         self.target = target
@@ -70,7 +70,7 @@ class _Probe:
         return None
 
     def _result(self, *, answered: bool | None) -> ProbeResult:
-        return ProbeResult(self.target.ip, self.started_at, answered)
+        return ProbeResult(self.target, self.started_at, answered)
 
     def _attempt(self) -> None:
         self._connect(CLOSED_PORT)
@@ -122,18 +122,18 @@ class Prober:
         self._limit = RateLimit(rate, 2 * rate, time.monotonic)
         self._count = count
         self._ping = ping
-        self._probes: dict[str, _Probe] = {}
+        self._probes: dict[ProbeTarget, _Probe] = {}
 
     def __len__(self) -> int:
         return len(self._probes)
 
     def start(self, target: ProbeTarget) -> bool:
-        """Begin a probe unless its address has one. Return False if the rate limit forbids it."""
-        if target.ip in self._probes:
+        """Begin a probe unless its target has one. Return False if the rate limit forbids it."""
+        if target in self._probes:
             return True
         if not self._limit.take():
             return False
-        probe = self._probes[target.ip] = _Probe(target, ping=self._ping)
+        probe = self._probes[target] = _Probe(target, ping=self._ping)
         probe.step()
         self._count(target.ip)
         return True
@@ -142,7 +142,7 @@ class Prober:
         """Continue the probes, and return the results of those that ended. Call it each 0.1 s."""
         results = [result for probe in self._probes.values() if (result := probe.step())]
         for result in results:
-            self._probes.pop(result.ip).close()
+            self._probes.pop(result.target).close()
         return results
 
     def close(self) -> None:

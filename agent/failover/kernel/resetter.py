@@ -9,6 +9,9 @@ if it fails each of these tests:
    with an ACK (RFC 5961, 4.2), which also passes a firewall that denies new connections.
 3. It sends no packet to any client in that time.
 
+Any EndpointSlice can list any address. So each Service makes these tests with its own connections,
+port and witnesses.
+
 Then the entries are deleted, and each client gets a SYN-ACK from the Service's address. The client
 answers with an ACK, to which a rule replies with an RST that has the right sequence number.
 """
@@ -18,7 +21,6 @@ from __future__ import annotations
 import secrets
 import threading
 import time
-from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.errors import KernelError
@@ -36,8 +38,9 @@ from agent.state.model import FailoverLevel
 from agent.sync.events import ConnectionsReset
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable
 
+    from agent.cluster.objects import Key
     from agent.state.destinations import Destination
     from agent.state.model import Family
     from agent.sync.events import DestinationsChanged, ReportEvent
@@ -66,8 +69,14 @@ class _Orphan(NamedTuple):
     destination: Destination
 
 
-#: Connections by the address of their endpoint.
-_Orphans = dict[str, list[_Orphan]]
+class _Removed(NamedTuple):
+    """The address of an endpoint that a Service has lost."""
+
+    service: Key
+    ip: str
+
+
+_Orphans = dict[_Removed, list[_Orphan]]
 
 
 class Resetter(Worker):
@@ -100,7 +109,7 @@ class Resetter(Worker):
         self._lock = threading.Lock()
         self._pending: set[str] | None = None  # addresses that stopped serving; None for any
         self._list_at = 0.0  # when to list the connections again
-        self._removed: list[ProbeTarget] = []  # endpoints that had connections in the last list
+        self._removed: dict[_Removed, ProbeTarget] = {}  # that had connections in the last list
 
     def update(self, event: DestinationsChanged, *, is_first: bool) -> None:
         """Request a pass if endpoints have stopped serving. Before the first sync any may have."""
@@ -120,13 +129,15 @@ class Resetter(Worker):
 
     def step(self) -> float | None:
         """Check the removed endpoints. While they answer probes, no connections are listed."""
+        if not self._has_table():  # without its rules, probes would reach servers
+            return ROUND_PAUSE
         with self._lock:
             pending = self._pending
             self._pending = set()
         is_due = pending is None or bool(pending) or time.monotonic() >= self._list_at
-        if is_due or self._unanswered(self._removed):
+        if is_due or self._unanswered():
             self._list_at = time.monotonic() + _RELIST_PERIOD
-            earlier = {target.ip for target in self._removed}
+            earlier = {removed.ip for removed in self._removed}
             try:
                 self._check(None if pending is None else pending | earlier)
             except KernelError:
@@ -138,15 +149,18 @@ class Resetter(Worker):
     def _check(self, ips: Collection[str] | None) -> None:
         started = time.monotonic()
         orphans = self._orphans(ips)
-        self._removed = [ProbeTarget(*first.entry.endpoint) for first, *_ in orphans.values()]
+        self._removed = {
+            removed: ProbeTarget(*first.entry.endpoint) for removed, (first, *_) in orphans.items()
+        }
         if not orphans:
             return
         with RawSender(self._family) as sender:
-            silent = {ip: orphans[ip] for ip in self._unanswered(self._removed)}
+            silent = {removed: orphans[removed] for removed in self._unanswered()}
             if dead := self._ask(sender, self._with_witness(silent), since=started):
                 # Meanwhile, a client may have used a port again.
-                for ip, connections in self._orphans(dead).items():
-                    self._reset(sender, ip, connections)
+                orphans = self._orphans({removed.ip for removed in dead})
+                for removed in dead & orphans.keys():
+                    self._reset(sender, removed, orphans[removed])
 
     def _orphans(self, ips: Collection[str] | None) -> _Orphans:
         is_serving: dict[tuple[conntrack.Address, conntrack.Address], bool] = {}
@@ -159,46 +173,54 @@ class Resetter(Worker):
             if pair not in is_serving:
                 is_serving[pair] = not _has_lost(destination, entry.endpoint[0])
             if destination and not is_serving[pair] and conntrack.is_established(entry):
-                connections = orphans.setdefault(entry.endpoint[0], [])
+                removed = _Removed(destination.port.service, entry.endpoint[0])
+                connections = orphans.setdefault(removed, [])
                 if len(connections) < _MOST_CONNECTIONS:
                     connections.append(_Orphan(entry, destination))
         return orphans
 
-    def _probe(self, targets: Collection[ProbeTarget]) -> dict[str, bool | None]:
-        """Return whether each address answers; None if this node could not probe it."""
+    def _probe(self, targets: Collection[ProbeTarget]) -> dict[ProbeTarget, bool | None]:
+        """Return whether each target answers; None if this node could not probe it."""
         waiting = list(targets)
-        answers: dict[str, bool | None] = {}
+        answers: dict[ProbeTarget, bool | None] = {}
         while waiting or len(self._prober):
             while waiting and self._prober.start(waiting[-1]):
                 waiting.pop()
             if not self.pause(_POLL_PERIOD):
                 return {}
-            answers |= {result.ip: result.answered for result in self._prober.poll()}
+            answers |= {result.target: result.answered for result in self._prober.poll()}
         return answers
 
-    def _unanswered(self, targets: Collection[ProbeTarget]) -> list[str]:
-        return [ip for ip, answered in self._probe(targets).items() if answered is False]
+    def _unanswered(self) -> list[_Removed]:
+        answers = self._probe(set(self._removed.values()))
+        return [
+            removed for removed, target in self._removed.items() if answers.get(target) is False
+        ]
 
     def _with_witness(self, suspects: _Orphans) -> _Orphans:
         """Return the suspects whose Services have no remote endpoints, or one that answers."""
-        witnesses = {ip: _witnesses(connections) for ip, connections in suspects.items()}
+        witnesses = {removed: _witnesses(connections) for removed, connections in suspects.items()}
         answers = self._probe({target for targets in witnesses.values() for target in targets})
         return {
-            ip: suspects[ip]
-            for ip, targets in witnesses.items()
-            if not targets or any(answers.get(target.ip) for target in targets)
+            removed: suspects[removed]
+            for removed, targets in witnesses.items()
+            if not targets or any(answers.get(target) for target in targets)
         }
 
-    def _ask(self, sender: RawSender, suspects: _Orphans, *, since: float) -> set[str]:
+    def _ask(self, sender: RawSender, suspects: _Orphans, *, since: float) -> set[_Removed]:
         """Send SYNs into connections, and return the endpoints that have sent nothing."""
         for _ in range(ROUNDS):
-            asked = {ip: orphans for ip, orphans in suspects.items() if _send_syns(sender, orphans)}
+            asked = {
+                removed: orphans
+                for removed, orphans in suspects.items()
+                if _send_syns(sender, orphans)
+            }
             if not asked or not self.pause(ROUND_PAUSE) or not self._has_table():
                 return set()
             suspects = _without_answer(sender.family, asked, since)
         return set(suspects)
 
-    def _reset(self, sender: RawSender, ip: str, connections: list[_Orphan]) -> None:
+    def _reset(self, sender: RawSender, removed: _Removed, connections: list[_Orphan]) -> None:
         family = sender.family
         for first in range(0, len(connections), _BATCH):
             entries = [entry for entry, _ in connections[first : first + _BATCH]]
@@ -208,9 +230,7 @@ class Resetter(Worker):
                 sender.send(
                     entry.destination, client, flags=SYN | ACK, sequence=rules.WAKE_SEQUENCE
                 )
-        services = Counter(destination.port.service for _, destination in connections)
-        for service, number in services.items():
-            self._report(ConnectionsReset(family, service, ip, number))
+        self._report(ConnectionsReset(family, removed.service, removed.ip, len(connections)))
 
 
 def _serving(destinations: Iterable[Destination]) -> set[tuple[str, str]]:
@@ -240,12 +260,14 @@ def _witnesses(connections: Iterable[_Orphan]) -> list[ProbeTarget]:
     return targets
 
 
-def _without_answer(
-    family: Family, suspects: Mapping[str, list[_Orphan]], since: float
-) -> _Orphans:
+def _without_answer(family: Family, suspects: _Orphans, since: float) -> _Orphans:
     with Channel() as channel:
         sensor = Sensor(family, channel)
-        return {ip: orphans for ip, orphans in suspects.items() if sensor.answered_at(ip) < since}
+        return {
+            removed: orphans
+            for removed, orphans in suspects.items()
+            if sensor.answered_at(removed.ip) < since
+        }
 
 
 def _send_syns(sender: RawSender, connections: list[_Orphan]) -> bool:

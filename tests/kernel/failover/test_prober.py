@@ -23,7 +23,7 @@ def test_refusal_is_an_answer_but_silence_and_a_missing_route_are_not(namespace:
     answers: dict[str, bool | None] = {}
 
     def poll() -> bool:
-        answers.update((result.ip, result.answered) for result in prober.poll())
+        answers.update((result.target.ip, result.answered) for result in prober.poll())
         return len(prober) == 0
 
     with contextlib.closing(Prober(10, lambda _ip: None)) as prober:

@@ -24,7 +24,7 @@ from tests.support.clock import Clock
 from tests.support.destinations import WEB, A, B, C, D, IndexedStore, local
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from agent.cluster.objects import Key
 
@@ -41,6 +41,7 @@ class Network:
         mute: addresses that answer no client.
         denied: addresses that answer no probe.
         unsendable: addresses that this node cannot probe.
+        firewalled: addresses that answer probes only at port 8080.
     """
 
     def __init__(self, *endpoints: Any, **service: Any) -> None:
@@ -49,13 +50,14 @@ class Network:
         self.mute: set[str] = set()
         self.denied: set[str] = set()
         self.unsendable: set[str] = set()
+        self.firewalled: set[str] = set()
         self.outliers: dict[Key, frozenset[str]] = {}
         self.probes: Counter[ProbeTarget] = Counter()
         self.store = IndexedStore()
         self.index = EndpointIndex()
         self._silent: dict[str, float] = {}
         self._answered: dict[str, float] = {}
-        self._running: dict[str, tuple[float, ProbeResult]] = {}
+        self._running: dict[ProbeTarget, tuple[float, ProbeResult]] = {}
         self._limit = RateLimit(40, 80, self.clock)
         self._detector = OutlierDetector(
             self.store.destinations,
@@ -107,23 +109,23 @@ class Network:
             if ip not in answering and now - since < rules.SILENT.seconds
         }
         silent = {ip: now - since for ip, since in self._silent.items()}
-        for ip in [ip for ip, (end, _) in self._running.items() if end <= now]:
-            self._detector.record(self._running.pop(ip)[1], silent)
+        for target in [target for target, (end, _) in self._running.items() if end <= now]:
+            self._detector.record(self._running.pop(target)[1], silent)
         self.outliers |= self._detector.decide(silent)
-        self._probe(self._detector.routine_probes(answering), is_routine=True)
-        self._probe(self._detector.probes(silent), is_routine=False)
-
-    def _probe(self, targets: Iterable[ProbeTarget], *, is_routine: bool) -> None:
-        for target in targets:
-            ip = target.ip
-            if ip not in self._running:
+        for probe in self._detector.probes(silent, answering):
+            if probe.target not in self._running:
                 if not self._limit.take():
-                    return
-                self.probes[target] += 1
-                answered = None if ip in self.unsendable else ip not in self.denied
-                end = self.clock.now + (0 if answered else PROBE_TIME)
-                self._running[ip] = end, ProbeResult(ip, self.clock.now, answered)
-            self._detector.started(ip, is_routine=is_routine)
+                    break
+                self._start(probe.target)
+            self._detector.started(probe)
+
+    def _start(self, target: ProbeTarget) -> None:
+        self.probes[target] += 1
+        ip, port = target
+        is_denied = ip in self.denied or (ip in self.firewalled and port != 8080)
+        answered = None if ip in self.unsendable else not is_denied
+        end = self.clock.now + (0 if answered else PROBE_TIME)
+        self._running[target] = end, ProbeResult(target, self.clock.now, answered)
 
 
 @pytest.mark.parametrize("earlier", [0, 0.2, 1, 5, 29.9, 30.3])
@@ -206,6 +208,55 @@ def test_service_cannot_accuse_the_endpoints_of_another() -> None:
     network.kill(A, B)
     assert not network.ejects_within(10)
     assert network.outliers == {decoded.key("other"): {A}}
+
+
+def test_port_of_another_service_does_not_eject_a_healthy_endpoint() -> None:
+    network = Network(A, B)
+    network.put(A, C, name="other", ip="10.96.0.2", target_port=9999)
+    network.firewalled = network.mute = {A}
+    assert not network.ejects_within(10)
+    assert network.outliers == {decoded.key("other"): {A}}
+
+
+def test_port_of_another_service_does_not_protect_a_dead_endpoint() -> None:
+    """To the other Service, the endpoint looks like one whose probes a policy denies."""
+    network = Network(A, B)
+    network.put(A, C, name="other", ip="10.96.0.2", target_port=9999)
+    network.firewalled = {A}
+    network.run(5)
+    network.kill(A)
+    assert network.ejects_within(2)
+
+
+def test_ejections_from_another_service_do_not_prolong_an_ejection() -> None:
+    network = Network(A, C, name="other", ip="10.96.0.2")
+    for _ in range(3):
+        network.kill(A)
+        assert network.seconds_until(lambda: any(network.outliers.values())) < 2
+        network.revive(A)
+        network.run(20)
+    network.put(A, B)
+    network.kill(A)
+    assert network.ejects_within(2)
+    network.revive(A)
+    assert network.seconds_until(lambda: not network.ejected) < BASE_EJECTION_TIME + 1
+
+
+@pytest.mark.parametrize(("namespace", "services"), [(WEB.namespace, 1), ("tenant", 200)])
+def test_others_cannot_use_up_the_rate_of_probes(namespace: str, services: int) -> None:
+    """Their 1,000 dead endpoints need the probes of 25 s."""
+    network = Network(A, B)
+    network.run(1)
+    ips = [f"10.2.{number // 250}.{number % 250}" for number in range(1000)]
+    for number in range(services):
+        own = ips[number::services]
+        network.put(*own, namespace=namespace, name=f"other-{number}", ip=f"10.96.1.{number}")
+    network.kill(*ips)
+    network.run(1)
+    network.kill(A)
+    assert network.ejects_within(2)
+    network.revive(A)
+    assert network.seconds_until(lambda: not network.ejected, 30) < BASE_EJECTION_TIME + 1
 
 
 def test_local_witness_counts_only_for_an_endpoint_that_has_answered_probes() -> None:
