@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.failover.probe_rules import probe_chains
 from agent.nft.chain import NftChain, commented
 from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 
@@ -133,6 +134,7 @@ def chains(family: Family, level: FailoverLevel) -> dict[str, NftChain]:
     if level is FailoverLevel.EJECT:
         builder.add_sensor(by_name)
         by_name |= builder.reset_chains()
+        by_name |= probe_chains()
         # The sensor needs all answers, and all datagrams.
         connected = f"ct direction original meta l4proto tcp {connected}"
     for name in _ENTRY_CHAINS:  # most packets end at this rule

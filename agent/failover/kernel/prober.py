@@ -3,6 +3,8 @@
 A probe connects to a port that is closed. A kernel refuses that at once, even if its server is
 overloaded. Without an answer the probe tries again, and also tries the endpoint's own port, which a
 network policy is most likely to allow. Any answer from the address counts.
+
+``agent.failover.probe_rules`` keeps probes away from the rules of Services, and from servers.
 """
 
 from __future__ import annotations
@@ -11,11 +13,13 @@ import contextlib
 import errno
 import select
 import socket
+import struct
 import time
 from typing import TYPE_CHECKING
 
 from agent.failover.outliers import ProbeResult, ProbeTarget
 from agent.failover.packets import echo_request
+from agent.failover.probe_rules import PROBE_PRIORITY
 from agent.kernel.netlink import FAMILIES
 from agent.state.model import Family
 from agent.sync.rate_limit import RateLimit
@@ -23,14 +27,16 @@ from agent.sync.rate_limit import RateLimit
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-#: tcpmux (RFC 1078), which is obsolete (RFC 7805).
-CLOSED_PORT = 1
+#: No server can listen on this port. No Service can have it, also on the endpoint's node.
+CLOSED_PORT = 0
 #: A probe has this many attempts, and each is followed by a pause of so many seconds.
 _ATTEMPTS = 3
 _PAUSE = 0.3
 #: Errors of connect(2) that a route or an ICMP error causes. Others are about this node.
 _UNREACHABLE = {errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.EINVAL}
 _ANSWERED = {0, errno.ECONNREFUSED, errno.ECONNRESET}
+#: With this ``struct linger``, close(2) sends an RST, which ends the server's half-open connection.
+_NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class _Probe:
@@ -82,6 +88,8 @@ class _Probe:
 
     def _connect(self, port: int) -> None:
         sock = self._open(socket.SOCK_STREAM, socket.IPPROTO_TCP, select.POLLOUT)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, PROBE_PRIORITY)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
         error = sock.connect_ex((self.target.ip, port))
         if error != errno.EINPROGRESS:
             self._errors.add(error)
@@ -110,7 +118,7 @@ class _Probe:
 
 
 class Prober:
-    """Runs probes side by side, for one thread. A probe takes at most a second and 5 packets.
+    """Runs probes side by side, for one thread. A probe takes at most a second and 6 packets.
 
     Args:
         rate: probes per second. Twice as many may begin at once.

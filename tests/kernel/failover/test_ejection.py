@@ -12,6 +12,7 @@ import pytest
 
 from agent.failover.kernel.prober import CLOSED_PORT
 from agent.testbed.testbed import CLIENT_IPS
+from tests.support import objects
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios, Service
 from tests.support.netns.running import NFTABLES, flows
 from tests.support.objects import TARGET
@@ -79,6 +80,60 @@ def dead_endpoint_is_ejected_and_returns(
         if not udp:  # an ejection alone resets no connection
             earlier.expect(earlier.sockets, ask=True)
             assert earlier.wait().keys() == {dead.ip, healthy.ip}
+
+
+def claim(
+    cluster: FailoverCluster, endpoint: Endpoint, service: Service, *others: Endpoint
+) -> None:
+    """Let a tenant's Service, with other endpoints, list an endpoint's address as external IP."""
+    name = f"claim-{service.number}"
+    ip = f"fd00:96:9::{service.number}" if service.family == V6 else f"10.96.9.{service.number}"
+    ports = [objects.port(TARGET)]
+    cluster.api.put(
+        objects.service(name, ip, namespace="tenant", ports=ports, externalIPs=[endpoint.ip]),
+        objects.endpoint_slice(
+            name,
+            *(o.ip for o in others),
+            namespace="tenant",
+            family=objects.FAMILIES[service.family],
+        ),
+    )
+    cluster.settle()
+
+
+@scenarios.add({"family": V4}, {"family": V6}, everywhere=True)
+def server_accepts_no_probe(cluster: FailoverCluster, family: int) -> None:
+    """A firewall admits only the server's port, as a security group does."""
+    endpoints = cluster.endpoints(2, family)
+    endpoints[0].filter(f"tcp dport != {TARGET} drop")
+    service = cluster.service(endpoints)
+    assert_not_ejected(cluster, service, endpoints[0], 7, ttl=1)
+    assert endpoints[0].syns[TARGET] >= 2
+    assert endpoints[0].accepted == 0
+    half_open = ["ss", "--no-header", "--tcp", "state", "syn-recv", "src", f"[{endpoints[0].ip}]"]
+    until(lambda: not endpoints[0].namespace.run(half_open).stdout, 10, min_pause=0.3)
+
+
+@scenarios.add({"family": V4}, {"family": V6}, everywhere=True)
+def external_ip_does_not_eject_a_healthy_endpoint(cluster: FailoverCluster, family: int) -> None:
+    *endpoints, tenant = cluster.endpoints(3, family)
+    endpoints[0].filter(f"tcp dport != {TARGET} drop")
+    tenant.die()
+    service = cluster.service(endpoints)
+    claim(cluster, endpoints[0], service, tenant)
+    assert_not_ejected(cluster, service, endpoints[0], 7, ttl=1)
+    assert not tenant.syns
+
+
+@scenarios.add({"tenants": 0}, {"tenants": 1}, everywhere=True)
+def external_ip_does_not_protect_a_dead_endpoint(cluster: FailoverCluster, tenants: int) -> None:
+    """The tenant's pod would answer the probes. Without one, a rule would reject them."""
+    dead, _ = endpoints = cluster.endpoints(2)
+    dead.die()
+    service = cluster.service(endpoints)
+    claim(cluster, dead, service, *cluster.endpoints(tenants))
+    wait_ejected(cluster, service)
+    assert cluster.logged(EJECTED, service) == [dead.ip]
 
 
 @scenarios.add(everywhere=True)

@@ -33,6 +33,10 @@ PENDING = "pending"
 REQUEST = b"who\n"
 
 _ETHERNET_TYPES = {socket.AF_INET: 0x0800, socket.AF_INET6: 0x86DD}
+_TTL_OPTIONS = {
+    socket.AF_INET: (socket.IPPROTO_IP, socket.IP_TTL),
+    socket.AF_INET6: (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS),
+}
 _SO_RCVBUFFORCE = 33
 _IP_FREEBIND = 15
 #: Closing sends an RST, so that no port stays in TIME_WAIT.
@@ -50,6 +54,7 @@ class Endpoint:
     Attributes:
         syns: number of SYNs that have arrived, by port. It includes those that a rule drops.
         syns_with_data: how many of them had data.
+        accepted: number of connections that its server has accepted.
         delay: seconds by which SYNs are late.
     """
 
@@ -58,6 +63,7 @@ class Endpoint:
     node: str
     syns: collections.Counter[int] = dataclasses.field(default_factory=collections.Counter)
     syns_with_data: int = 0
+    accepted: int = 0
     delay: float = 0.0
     listener: socket.socket = dataclasses.field(init=False, repr=False)
 
@@ -124,7 +130,7 @@ class Servers(contextlib.ExitStack):
             listener = socket.create_server(address, family=family, backlog=1024 * accepts)
             endpoint.listener = listener
             if accepts:
-                self._watch(listener, functools.partial(self._accept, answer))
+                self._watch(listener, functools.partial(self._accept, endpoint))
             else:
                 self.enter_context(listener)
             udp = socket.socket(family, socket.SOCK_DGRAM)
@@ -163,9 +169,10 @@ class Servers(contextlib.ExitStack):
                 self._raw.sendto(late[1], (late[2], 0))
             self.longest_round = max(self.longest_round, time.monotonic() - started)
 
-    def _accept(self, answer: bytes, listener: socket.socket) -> None:
+    def _accept(self, endpoint: Endpoint, listener: socket.socket) -> None:
         if listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-            self._watch(listener.accept()[0], functools.partial(self._answer, answer))
+            endpoint.accepted += 1
+            self._watch(listener.accept()[0], functools.partial(self._answer, endpoint.ip.encode()))
         else:
             self._selector.unregister(listener)
             listener.close()
@@ -203,7 +210,7 @@ class Clients(contextlib.AbstractContextManager["Clients"]):
         address: of the Service.
         count: number of sockets.
         udp: use UDP instead of TCP.
-        ttl: of the packets, for IPv4.
+        ttl: of the packets.
         fast_open: send the request in the SYN.
         source_port: of the only socket.
         source: the address of the sockets, which need not be on an interface.
@@ -229,7 +236,7 @@ class Clients(contextlib.AbstractContextManager["Clients"]):
         for sock in self.sockets:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
             if ttl:
-                sock.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, ttl)
+                sock.setsockopt(*_TTL_OPTIONS[family], ttl)
             if source or source_port:
                 sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
                 sock.bind((source, source_port))
