@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -21,6 +22,7 @@ from agent.inspect.kernel_settings import check_bridges, check_kernel_settings
 from agent.inspect.pod_routes import check_pod_routes
 from agent.inspect.reachability import Reachability, reachability
 from agent.inspect.sender import Pod, Sender, find_sender, node_address
+from agent.kernel.ip_sets import is_in_ip_set
 from agent.operations import explain_hints
 from agent.operations.actual_state import read_actual
 from agent.operations.desired_state import desired_for, read_actual_and_desired
@@ -32,7 +34,7 @@ from agent.state.addresses import is_loopback, parse_ip
 from agent.state.model import Algorithm
 from agent.state.services import INVALID_ANNOTATION
 from agent.trace.packet import split_endpoint
-from agent.trace.result import Condition, End, Outcome, Trace
+from agent.trace.result import CLIENT_SET, Condition, End, Outcome, Trace
 from agent.trace.tracer import TooLongError, trace
 
 if TYPE_CHECKING:
@@ -170,7 +172,8 @@ class _Explainer:
         self._pods = pods_of_node(node, rules.in_use, cluster.objects if cluster else None)
         self._node_ip = node_address(self._services, node.host)
         addresses = node.host.addresses | {self._node_ip}
-        self._host = msgspec.structs.replace(node.host, addresses=addresses)
+        ip_sets = functools.cache(is_in_ip_set) if node.kernel else None
+        self._host = msgspec.structs.replace(node.host, addresses=addresses, is_in_ip_set=ip_sets)
 
     def explain(self, destination: ServiceDestination) -> Explanation:
         address = destination.address or self._node_ip
@@ -276,6 +279,9 @@ class _Explainer:
             yield from explain_hints.for_sender(source, destination, self._services)
         if not any(outcome.endpoint or self._is_refusal(outcome) for outcome in result.outcomes):
             yield from explain_hints.for_node_port(address, destination, self._services)
+        is_uncertain = explanation.result is Reachability.DEPENDS and CLIENT_SET in result.unknowns
+        if is_uncertain and explanation.sender.is_example and self._kernel:
+            yield "--from with a client shows the result for that client"
 
     def _is_refusal(self, outcome: Outcome) -> bool:
         """Return whether the proxy's own table has ended the path of a packet."""

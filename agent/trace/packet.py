@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import ipaddress
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
@@ -63,6 +64,14 @@ class Packet(msgspec.Struct, frozen=True):
         return None if name.startswith(self.interface_prefix) else False
 
 
+class SetEntry(NamedTuple):
+    """What a rule looks up in an IP set. ``port`` is 0 if it is unknown or not looked up."""
+
+    address: str
+    protocol: str
+    port: int
+
+
 def _no_route(_address: str) -> str | None:
     return None
 
@@ -75,11 +84,14 @@ class Host(msgspec.Struct, frozen=True):
         route: returns the interface towards an address, None if it is unknown.
         source: returns the address that the node sends from to another one, None without a route;
             None itself if the routes are unknown.
+        is_in_ip_set: returns whether the IP set with a name has an entry, None if that is unknown;
+            None itself if all sets are unknown.
     """
 
     addresses: frozenset[str] = frozenset()
     route: Callable[[str], str | None] = _no_route
     source: Callable[[str], str | None] | None = None
+    is_in_ip_set: Callable[[str, SetEntry], bool | None] | None = None
 
     def is_local(self, family: Family, address: str) -> bool:
         """Return whether packets to the address are for this node."""

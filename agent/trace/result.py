@@ -10,6 +10,8 @@ import msgspec
 #: Subjects of conditions that both kinds of tables have.
 INCOMING_INTERFACE = "the incoming interface"
 OUTGOING_INTERFACE = "the outgoing interface"
+#: Network policies select their clients with IP sets.
+CLIENT_SET = "the clients in an IP set"
 
 
 class End(enum.Enum):

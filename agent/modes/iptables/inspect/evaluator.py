@@ -14,7 +14,13 @@ from agent.modes.iptables.inspect.target_effects import INERT, apply_target
 from agent.modes.iptables.syntax.rule import Recent
 from agent.text import probability_text
 from agent.trace.path import BaseChain, Move, Path
-from agent.trace.result import INCOMING_INTERFACE, OUTGOING_INTERFACE, Condition, RuleLocation
+from agent.trace.result import (
+    CLIENT_SET,
+    INCOMING_INTERFACE,
+    OUTGOING_INTERFACE,
+    Condition,
+    RuleLocation,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -34,6 +40,7 @@ _PRIORITIES = {
 #: Parts of a rule that carry no information, and its target.
 _NOISE = re.compile(r"-m (comment|tcp|udp|sctp) |--comment |-m statistic --mode random |-[jg] .*")
 _PROBABILITY = re.compile(r"--probability ([0-9.]+)")
+_SET_OF_SOURCES = re.compile(r"-m set .*--match-set \S+ src")
 _NTH = re.compile(r"-m statistic --mode nth --every (\d+)(?: --packet \d+)?")
 
 
@@ -138,6 +145,8 @@ def _condition(result: MatchResult) -> Condition | None:
 def _subject(match: str) -> str:
     """Return what is unknown about a match, such as ``! -i eth0`` or ``-m set ...``."""
     option, _, rest = match.removeprefix("! ").partition(" ")
+    if _SET_OF_SOURCES.match(match):
+        return CLIENT_SET
     if option == "-m":
         return f"the match {rest.partition(' ')[0]}"
     return {"-i": INCOMING_INTERFACE, "-o": OUTGOING_INTERFACE}.get(option, f"the match {option}")

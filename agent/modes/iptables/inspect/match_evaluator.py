@@ -1,7 +1,7 @@
 """Evaluate the matches of an iptables rule for a packet: true, false, a probability, or unknown.
 
-The kernel evaluates some matches with data that is not in the rules, such as sets, rate limits, and
-clients with session affinity. The result is unknown then, and names the match.
+The kernel evaluates some matches with data that is not in the rules, such as rate limits, clients
+with session affinity, and the IP sets of a dump. The result is unknown then, and names the match.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from agent.errors import ParseError
 from agent.modes.iptables.syntax.probability import PROBABILITY_STEPS, probability_steps, share
 from agent.modes.iptables.syntax.rule import Match, Recent, Rule
 from agent.modes.iptables.syntax.tokenizer import integer, tokens
-from agent.trace.packet import PacketAtHook, contains
+from agent.trace.packet import PacketAtHook, SetEntry, contains
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,7 +33,7 @@ _PROTOCOLS = {
 _STATES = {"NEW", "ESTABLISHED", "RELATED", "INVALID", "UNTRACKED", "SNAT", "DNAT"}
 _MODULES = {
     *("tcp", "udp", "sctp", "multiport", "state", "mark", "addrtype", "conntrack"),
-    *("comment", "statistic", "nfacct"),
+    *("comment", "statistic", "nfacct", "set"),
 }
 #: 0 (does not match) to 1 (matches), or None if it is unknown.
 Probability = Fraction | int | None
@@ -99,6 +99,8 @@ def _parse_options(match: Match) -> tuple[tuple[str, bool, list[str]], ...]:
         if word == "-m":
             if next(words) not in _MODULES:
                 return ()
+        elif word == "--return-nomatch":  # it changes the meaning of --match-set
+            return ()
         elif word == "!":
             is_negated = True
         elif word.startswith("-") and word != "--mode":
@@ -134,6 +136,23 @@ def _source(values: list[str], packet: PacketAtHook) -> bool | None:
     if packet.packet.source_avoids is not None:
         return False if packet.packet.avoids_sources(values[0]) else None
     return _in_any(values[0], packet.packet.source)
+
+
+def _ip_set(values: list[str], at_hook: PacketAtHook) -> bool | None:
+    """Look up ``NAME src``, ``NAME dst``, or either with ``,dst`` for the destination port.
+
+    An example of a client says nothing about the others, because sets list single pods.
+    """
+    packet, state = at_hook.packet, at_hook.state
+    if at_hook.host.is_in_ip_set is None or len(values) != 2:
+        return None
+    name, (of_address, *of_port) = values[0], values[1].split(",")
+    is_any_client = packet.is_example and packet.interface != ""
+    if of_address == "src" and (is_any_client or state.masqueraded or state.source):
+        return None
+    address = packet.source if of_address == "src" else state.destination
+    port = state.port if of_port == ["dst"] else 0
+    return at_hook.host.is_in_ip_set(name, SetEntry(address, packet.protocol, port))
 
 
 def _incoming_interface(values: list[str], packet: PacketAtHook) -> bool | None:
@@ -235,6 +254,7 @@ _OPTIONS: dict[str, Callable[[list[str], PacketAtHook], Probability]] = {
     "--tcp-flags": _tcp_flags,
     "--syn": lambda _values, packet: 1 if packet.packet.state == "NEW" else None,
     "--mark": _mark,
+    "--match-set": _ip_set,
     "--state": _connection_state,
     "--ctstate": _connection_state,
     "--src-type": lambda values, p: _address_type(values[0], p.packet.source, p),

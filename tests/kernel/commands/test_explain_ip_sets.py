@@ -1,0 +1,95 @@
+"""``onenth explain`` says what real packets do at rules with IP sets."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.testbed.testbed import Testbed
+from tests.support import programs
+from tests.support.netns.forked import run_onenth
+from tests.support.netns.node_with_rules import VIPS, Node
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+CLIENT = ("10.64.0.12", "fd00:10:64::12")
+
+
+@pytest.fixture(name="node", scope="module")
+def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """A node whose Service has the endpoint 10.64.0.11:8080. The second pod is the client."""
+    with Testbed(pods=2) as testbed:
+        testbed.serve(testbed.pods[:1])
+        node = Node(testbed, "nft", tmp_path_factory.mktemp("node"))
+        node.write(1)
+        for family in ("IPv4", "IPv6"):
+            node.hold(family)
+        yield node
+
+
+def reject(node: Node, kind: str, entries: str, match: str, version: int = 0) -> None:
+    """Make a rule with a set the only one that rejects. ``;`` separates the entries."""
+    ipset = programs.require("ipset")
+    for program in ("iptables-nft", "ip6tables-nft"):
+        node.namespace.run([program, "-F", "FORWARD"])
+    name = f"s{len(node.namespace.run([ipset, 'list', '-n']).stdout.split())}"
+    lines = [f"create {name} {kind}", *(f"add {name} {entry}" for entry in entries.split(";"))]
+    node.namespace.run([ipset, "restore"], stdin="\n".join(lines) + "\n")
+    rule = f"-A FORWARD -p tcp --syn -m set {match.format(name)} -j REJECT --reject-with tcp-reset"
+    node.namespace.run([("iptables-nft", "ip6tables-nft")[version], *rule.split()])
+
+
+def result(node: Node, *arguments: str) -> str:
+    explanation, *_ = json.loads(run_onenth(node.namespace, "explain", "-ojson", *arguments).stdout)
+    return str(explanation["result"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "entries", "match", "expected"),
+    [
+        ("hash:ip", "10.64.0.12", "--match-set {} src", "fails"),
+        ("hash:ip", "10.64.0.12", "! --match-set {} src", "passes"),
+        ("hash:ip", "10.64.0.12;10.96.0.1", "--match-set {} dst", "passes"),
+        ("hash:net", "10.64.0.0/16", "--match-set {} src", "fails"),
+        ("hash:net", "10.64.0.0/16;10.64.0.8/29 nomatch", "--match-set {} src", "passes"),
+        ("hash:ip,port", "10.64.0.11,tcp:8080", "--match-set {} dst,dst", "fails"),
+        ("hash:net,port", "10.64.0.0/24,tcp:8080", "--match-set {} dst,dst", "fails"),
+        ("hash:ip,port", "10.64.0.11,udp:8080;10.64.0.11,80", "--match-set {} dst,dst", "passes"),
+        ("hash:net family inet6", "fd00:10:64::/64", "--match-set {} src", "fails"),
+        ("hash:ip family inet6", "fd00:10:64::11", "--match-set {} src", "passes"),
+    ],
+)
+def test_the_result_is_that_of_real_packets(
+    node: Node, kind: str, entries: str, match: str, expected: str
+) -> None:
+    version = int("inet6" in kind)
+    reject(node, kind, entries, match, version)
+
+    tally = node.testbed.connect(node.testbed.pods[1].namespace, VIPS[version], 80, count=1)
+
+    assert ("fails" if tally.failed else "passes") == expected
+    assert result(node, "default/web", "--from", CLIENT[version]) == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "entries", "match"),
+    [
+        ("hash:net,iface", "10.64.0.0/16,cbr0", "--match-set {} src,src"),
+        ("hash:ip,port", "10.64.0.12,tcp:40000", "--match-set {} src,src"),
+        ("hash:net", "10.64.0.12 nomatch", "--match-set {} src --return-nomatch"),
+    ],
+)
+def test_other_lookups_remain_unknown(node: Node, kind: str, entries: str, match: str) -> None:
+    reject(node, kind, entries, match)
+
+    assert result(node, "default/web", "--from", CLIENT[0]) == "depends"
+
+
+def test_without_a_client_the_result_depends_on_it(node: Node) -> None:
+    """The example is not in the set, but another pod is."""
+    reject(node, "hash:ip", "10.64.0.77", "--match-set {} src")
+
+    assert result(node, "default/web") == "depends"
