@@ -41,6 +41,8 @@ class KernelQueries(msgspec.Struct, frozen=True):
         is_source_accepted: returns whether reverse path filtering accepts a packet, by source,
             interface and destination.
         pod_networks: returns the addresses with prefix lengths of the pods on a bridge.
+        port_without_hairpin: returns the port of a pod, by bridge and address, if its hairpin
+            mode is off; otherwise an empty text.
         full_client_lists: returns the chains of endpoints whose session affinity has as many
             clients as the kernel remembers.
         route_table: returns all routes of an IP family.
@@ -52,6 +54,7 @@ class KernelQueries(msgspec.Struct, frozen=True):
     pod_networks: Callable[[str], set[str]]
     full_client_lists: Callable[[], set[str]]
     route_table: Callable[[Family], list[Route]]
+    port_without_hairpin: Callable[[str, str], str]
 
     def route(self, address: str) -> str | None:
         """Return the interface towards an address; None if there is no route."""
@@ -160,6 +163,28 @@ def check_bridges(
             else:
                 yield _setting(family=family, name=name, value=0, right=1, effect=effect)
             return
+
+
+def check_hairpin(
+    kernel: KernelQueries, family: Family, pod: str, bridge: str
+) -> Iterator[Finding]:
+    """Report a bridge that drops the connections of a pod that its Service sends back to it.
+
+    With br_netfilter, a translated packet stays on the bridge, and has to leave by the port on
+    which it arrived. Without it, the node routes the packet. A promiscuous bridge passes it to
+    the node as well, but current kernels remove its conntrack entry on that way.
+    """
+    name, of_bridge = _BRIDGE_SETTINGS[family]
+    if not (kernel.setting(name) or kernel.setting(f"/sys/class/net/{bridge}/bridge/{of_bridge}")):
+        return
+    if port := kernel.port_without_hairpin(bridge, pod):
+        text = f"hairpin mode is off on port {port} of {bridge}, so {pod} does not reach itself"
+        fix = (
+            "on, with hairpinMode in the configuration of the network plugin; for this pod, with"
+            f" 'ip link set {port} type bridge_slave hairpin on'. A promiscuous bridge replaces it"
+            " only on old kernels"
+        )
+        yield Finding(kind=FindingKind.KERNEL_SETTING, family=family, text=text, expected=fix)
 
 
 def check_client_lists(

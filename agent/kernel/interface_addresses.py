@@ -1,4 +1,4 @@
-"""The addresses of this node and of the pods on its bridges."""
+"""The addresses of this node, and the addresses and ports of the pods on its bridges."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
 from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
 from agent.errors import KernelError
-from agent.kernel.pyroute2_query import query
+from agent.kernel.pyroute2_query import as_text, query
 from agent.kernel.route_table import read_routes
 from agent.state.addresses import canonical_addresses
 from agent.state.model import Family, Route
@@ -72,6 +72,25 @@ def pod_networks(bridge: str) -> set[str]:
         return set()
 
 
+def port_without_hairpin(bridge: str, ip: str) -> str:
+    """Return the name of a pod's port on a bridge if its hairpin mode is off.
+
+    The result is empty in hairpin mode, for another kind of interface, and for an unknown port.
+    """
+
+    def read(sock: NetlinkSocket) -> str:
+        for pod, port in _ports_of(sock, socket.if_nametoindex(bridge)).items():
+            is_off = port.get(("linkinfo", "slave_data", "IFLA_BRPORT_MODE")) == 0
+            if is_off and any(cidr.startswith(f"{ip}/") for cidr in _addresses_in(sock, pod)):
+                return as_text(port.get("ifname"))
+        return ""
+
+    try:
+        return query(f"listing the ports of {bridge}", _open_filtering_socket, read)
+    except KernelError:
+        return ""
+
+
 def _open_filtering_socket() -> NetlinkSocket:
     """Open a socket for requests with filters for the kernel, which ``IPRoute`` does not send."""
     sock = NetlinkSocket(family=NETLINK_ROUTE, strict_check=True)
@@ -81,25 +100,31 @@ def _open_filtering_socket() -> NetlinkSocket:
 
 def _read_pod_networks(sock: NetlinkSocket, bridge: int) -> set[str]:
     cidrs: set[str] = set()
-    pods = _namespaces_on(sock, bridge)
+    pods = set(_ports_of(sock, bridge))
     read_direct = partial(_direct_routes, pods=pods)
     routes = query("looking up namespaces", IPRoute, read_direct) if pods else {}
     for pod in pods:
-        request = _NamespaceAddresses()
-        request["attrs"] = [("IFA_TARGET_NETNSID", pod)]
-        for cidr in _cidrs(sock.nlm_request(request, RTM_GETADDR)):
+        for cidr in _addresses_in(sock, pod):
             ip = ipaddress.ip_interface(cidr).ip
             direct = (route.network for route in routes.get(pod, ()) if ip in route.network)
             cidrs |= {cidr, *(f"{ip}/{network.prefixlen}" for network in direct)}
     return cidrs
 
 
-def _namespaces_on(sock: NetlinkSocket, bridge: int) -> set[int]:
-    """Return the IDs of the network namespaces at the other ends of a bridge's ports."""
+def _addresses_in(sock: NetlinkSocket, namespace: int) -> set[str]:
+    request = _NamespaceAddresses()
+    request["attrs"] = [("IFA_TARGET_NETNSID", namespace)]
+    return _cidrs(sock.nlm_request(request, RTM_GETADDR))
+
+
+def _ports_of(sock: NetlinkSocket, bridge: int) -> dict[int, Any]:
+    """Return the ports of a bridge by the ID of the network namespace at their other end."""
     request = ifinfmsg()
     request["attrs"] = [("IFLA_MASTER", bridge)]
-    ports = sock.nlm_request(request, RTM_GETLINK)
-    return {port.get_attr("IFLA_LINK_NETNSID") for port in ports} - {None}
+    links = sock.nlm_request(request, RTM_GETLINK)
+    ports = {link.get_attr("IFLA_LINK_NETNSID"): link for link in links}
+    ports.pop(None, None)
+    return ports
 
 
 def _direct_routes(sock: IPRoute, pods: set[int]) -> dict[int, list[Route]]:

@@ -18,7 +18,7 @@ from agent.inspect.explain_target import (
     is_health_check,
 )
 from agent.inspect.findings import Finding
-from agent.inspect.kernel_settings import check_bridges, check_kernel_settings
+from agent.inspect.kernel_settings import check_bridges, check_hairpin, check_kernel_settings
 from agent.inspect.pod_routes import check_pod_routes
 from agent.inspect.reachability import Reachability, reachability
 from agent.inspect.sender import Pod, Sender, find_sender, node_address
@@ -305,6 +305,9 @@ class _Explainer:
             kernel, family, endpoints, client=sender.source, interface=sender.interface
         )
         findings += check_bridges(kernel, family, bridged)
+        passed = (outcome for outcome in result.outcomes if outcome.end is End.PASSED)
+        if sender.interface and sender.source in {split_endpoint(o.endpoint)[0] for o in passed}:
+            findings += check_hairpin(kernel, family, sender.source, sender.interface)
         lost_routes, _ = check_pod_routes(kernel, family, endpoints, self._services.pod_ranges)
         return findings + lost_routes
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from agent.inspect.kernel_settings import CLIENT_LIMIT, KernelQueries
-from agent.kernel.interface_addresses import pod_networks
+from agent.kernel.interface_addresses import pod_networks, port_without_hairpin
 from agent.kernel.route_table import list_routes
 from agent.kernel.routes import interfaces_towards, is_source_accepted
 from agent.kernel.sysctl import read_int
@@ -30,6 +30,7 @@ THIS_KERNEL = KernelQueries(
     routes=interfaces_towards,
     is_source_accepted=is_source_accepted,
     pod_networks=pod_networks,
+    port_without_hairpin=port_without_hairpin,
     full_client_lists=full_client_lists,
     route_table=list_routes,
 )

@@ -192,6 +192,33 @@ def test_verify_reports_bridged_pod_traffic_that_bypasses_netfilter(node: Node) 
     assert findings(node, status=0) == []
 
 
+@pytest.mark.parametrize(
+    ("command", "is_faulty"),
+    [
+        ("ip link set veth2 type bridge_slave hairpin on", True),
+        ("ip link set veth1 type bridge_slave hairpin on", False),
+        ("sysctl -w net/bridge/bridge-nf-call-iptables=0", False),
+    ],
+    ids=["other-port", "hairpin", "routed"],
+)
+def test_explain_reports_hairpin_mode_if_a_pod_does_not_reach_itself(
+    node: Node, command: str, *, is_faulty: bool
+) -> None:
+    """The first pod is the only endpoint. The second pod reaches it in any case."""
+    node.write(1)
+    node.hold("IPv4")
+    node.namespace.write_sysctl("net/bridge/bridge-nf-call-iptables", 1)
+    node.namespace.run(command.split())
+    endpoint, other = node.testbed.pods
+
+    tally = node.testbed.connect(endpoint.namespace, VIP, 80, count=1, timeout=2)
+    output = node.onenth("explain", "web", "--from", endpoint.ips[0], status=is_faulty).stdout
+
+    assert bool(tally.failed) == is_faulty
+    assert ("hairpin mode is off on port veth1 of cbr0" in output) == is_faulty
+    node.onenth("explain", "web", "--from", other.ips[0], status=0)
+
+
 def test_verify_reports_a_direct_route_between_pods_that_bypasses_netfilter(node: Node) -> None:
     """Their addresses have full-length prefixes, so only the route shows the fault."""
     for pod in node.testbed.pods:

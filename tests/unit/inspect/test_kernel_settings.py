@@ -17,7 +17,13 @@ def kernel(settings: dict[str, int]) -> KernelQueries:
     """A kernel with two pods on the bridge cbr0, which have the node's range on the link."""
     pods = {"10.64.0.11/24", "10.64.0.12/24"}
     return KernelQueries(
-        settings.get, _over_bridge, lambda *_: True, lambda _: pods, set, lambda _: []
+        settings.get,
+        _over_bridge,
+        lambda *_: True,
+        lambda _: pods,
+        set,
+        lambda _: [],
+        lambda *_: "",
     )
 
 
