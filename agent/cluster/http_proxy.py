@@ -1,4 +1,4 @@
-"""The HTTP proxy for requests to the API server, from the kubeconfig or from the environment.
+"""The HTTP or SOCKS proxy for the API server, from the kubeconfig or from the environment.
 
 The official client matches the entries of ``NO_PROXY``. This module reads the variables as Go
 programs do (golang.org/x/net/http/httpproxy), so that they mean the same as for kubectl.
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 #: Entries of ``NO_PROXY`` that Go always assumes.
 _LOOPBACK = "localhost,127.0.0.0/8,::1"
+_SOCKS_PORT = 1080
 
 
 def configure_proxy(configuration: Configuration) -> None:
@@ -28,7 +29,7 @@ def configure_proxy(configuration: Configuration) -> None:
     ``proxy-url`` of a kubeconfig wins over ``HTTPS_PROXY``, ``HTTP_PROXY`` and ``NO_PROXY``.
 
     Raises:
-        SourceError: the proxy would be used, and its URL is invalid or not that of an HTTP proxy.
+        SourceError: the proxy would be used, and its URL is invalid or has an unknown scheme.
     """
     url = configuration.proxy or _proxy_from_environment(configuration.host)
     if not url:
@@ -37,6 +38,9 @@ def configure_proxy(configuration: Configuration) -> None:
         proxy = parse_url(url)
     except ValueError as error:
         raise _invalid_proxy("its host or port is invalid") from error
+    if proxy.scheme in {"socks5", "socks5h"}:  # in Go, the proxy resolves names with both
+        configuration.proxy = proxy._replace(scheme="socks5h", port=proxy.port or _SOCKS_PORT).url
+        return
     if proxy.scheme not in {"http", "https"}:
         raise _invalid_proxy(f"{proxy.scheme} is not supported")
     configuration.proxy = url
@@ -65,5 +69,6 @@ def _variable(name: str) -> str:
 def _invalid_proxy(reason: str) -> SourceError:
     return SourceError(
         f"invalid proxy URL: {reason}. Set HTTPS_PROXY, or proxy-url in the kubeconfig, to"
-        " an HTTP proxy such as http://192.0.2.1:3128, or add the API server to NO_PROXY"
+        " an http, https or socks5 URL such as http://192.0.2.1:3128, or add the API server to"
+        " NO_PROXY"
     )

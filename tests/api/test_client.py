@@ -2,12 +2,9 @@ from __future__ import annotations
 
 import datetime as dt
 import re
-import select
 import socket
-import socketserver
 import subprocess
 import sys
-import threading
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,6 +19,7 @@ from agent.cluster.event_recorder import NodeEvent, make_event
 from agent.cluster.objects import Kind
 from agent.cluster.source import SourceError
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
+from tests.support.fakes.proxies import FakeProxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -252,9 +250,9 @@ _INVALID_CLUSTERS = {
     "scheme": ("server: 'ftp://192.0.2.1'", "'ftp://192.0.2.1' is not a URL"),
     "port": ("server: 'https://h:x'", "'https://h:x' is not a URL"),
     "proxy's scheme": ("server: 'https://h', proxy-url: h", "invalid proxy URL"),
-    "SOCKS proxy": (
-        "server: 'https://h', proxy-url: 'socks5://192.0.2.1:1080'",
-        "socks5 is not supported.*an HTTP proxy",
+    "SOCKS 4 proxy": (
+        "server: 'https://h', proxy-url: 'socks4://192.0.2.1:1080'",
+        "socks4 is not supported.*socks5 URL",
     ),
     "proxy's port": ("server: 'https://h', proxy-url: 'http://h:x'", "invalid proxy URL"),
 }
@@ -344,53 +342,18 @@ def test_system_authorities_are_trusted_without_ca_crt(
     assert b'"items":[]' in _get(make_client(**options))
 
 
-class _Tunnel(socketserver.StreamRequestHandler):
-    """A connection of a proxy. It leads to the same server whatever the client asks for."""
-
-    server: _Proxy
-
-    def handle(self) -> None:
-        self.server.asked.append(self.rfile.readline().split()[1].decode())
-        while header := self.rfile.readline().strip():
-            self.server.headers.append(header)
-        self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
-        with socket.create_connection(self.server.destination) as upstream:
-            other = {self.connection: upstream, upstream: self.connection}
-            while ready := select.select(list(other), [], [], 5)[0]:
-                for connection in ready:
-                    if not (data := connection.recv(65536)):
-                        return
-                    other[connection].sendall(data)
-
-
-class _Proxy(socketserver.ThreadingTCPServer):
-    daemon_threads = True
-
-    def __init__(self, server: FakeAPIServer) -> None:
-        super().__init__(("127.0.0.1", 0), _Tunnel)
-        self.destination = ("127.0.0.1", int(server.url.rpartition(":")[2]))
-        self.asked: list[str] = []
-        self.headers: list[bytes] = []
-
-
 def test_requests_use_the_proxy_of_the_environment(
     secure: FakeAPIServer, pod: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """TLS goes through the tunnel to the API server, whose certificate is verified."""
-    with _Proxy(secure) as proxy:
-        thread = threading.Thread(target=proxy.serve_forever, args=(0.05,))
-        thread.start()
-        monkeypatch.setenv(
-            "HTTPS_PROXY", f"http://me:p%40%C3%A4@127.0.0.1:{proxy.server_address[1]}"
-        )
+    with FakeProxy(secure.url) as proxy:
+        monkeypatch.setenv("HTTPS_PROXY", f"http://me:p%40%C3%A4@127.0.0.1:{proxy.port}")
         for name, trusted in ((_NAME, True), ("other.example", False)):
             client = make_client(api_server=f"https://{name}", service_account=pod)
             with nullcontext() if trusted else pytest.raises(UnreachableError, match="Hostname"):
                 assert b'"items":[]' in _get(client)
-        proxy.shutdown()
-        thread.join()
 
-    assert b"proxy-authorization: Basic bWU6cEDDpA==" in proxy.headers  # me:p@ä
+    assert b"Basic bWU6cEDDpA==" in proxy.logins  # me:p@ä
     assert proxy.asked[0] == f"{_NAME}:443"
     assert set(proxy.asked[1:]) == {"other.example:443"}
 
@@ -422,14 +385,14 @@ def test_error_names_an_unreachable_proxy_without_its_login(
     assert f"through the proxy 127.0.0.1:{closed_port}: Connection refused." in str(caught.value)
 
 
-@pytest.mark.parametrize("scheme", ["socks4", "socks5", "socks5h", "SOCKS5", "ftp"])
+@pytest.mark.parametrize("scheme", ["socks4", "SOCKS4", "ftp"])
 def test_an_unsupported_proxy_is_an_error_at_the_start(
     pod: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
     """The error says what to set instead, and does not repeat the proxy's password."""
     monkeypatch.setenv("HTTPS_PROXY", f"{scheme}://user:secret@192.0.2.1:1080")
 
-    with pytest.raises(SourceError, match=r"HTTPS_PROXY.*HTTP proxy.*NO_PROXY") as caught:
+    with pytest.raises(SourceError, match=r"HTTPS_PROXY.*socks5 URL.*NO_PROXY") as caught:
         make_client(service_account=pod)
     assert f"{scheme.lower()} is not supported" in str(caught.value)
     assert "secret" not in str(caught.value)

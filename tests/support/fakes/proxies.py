@@ -1,0 +1,82 @@
+"""HTTP and SOCKS proxies that lead to one server, whatever a client asks for."""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import socket
+import socketserver
+import threading
+from typing import TYPE_CHECKING, Self
+from urllib.parse import urlsplit
+
+if TYPE_CHECKING:
+    import ssl
+
+
+class _Tunnel(socketserver.StreamRequestHandler):
+    server: FakeProxy
+
+    def handle(self) -> None:
+        if self.rfile.peek(1).startswith(b"\5"):  # type: ignore[attr-defined]  # it is buffered
+            self._accept_socks()
+        else:
+            self._accept_http()
+        with contextlib.suppress(OSError), socket.create_connection(self.server.target) as upstream:
+            other = {self.connection: upstream, upstream: self.connection}
+            while ready := select.select(list(other), [], [], 30)[0]:
+                for connection in ready:
+                    if not (data := connection.recv(65536)):
+                        return
+                    other[connection].sendall(data)
+
+    def _accept_http(self) -> None:
+        self.server.asked.append(self.rfile.readline().split()[1].decode())
+        while header := self.rfile.readline().strip():
+            name, _, value = header.partition(b": ")
+            if name.lower() == b"proxy-authorization":
+                self.server.logins.append(value)
+        self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
+
+    def _accept_socks(self) -> None:
+        """Accept a login (RFC 1929), and a request for a host name (RFC 1928)."""
+        self.rfile.read(1)
+        assert b"\2" in self._field()
+        self.wfile.write(b"\5\2")
+        self.rfile.read(1)
+        self.server.logins.append(self._field() + b":" + self._field())
+        self.wfile.write(b"\1\0")
+        assert self.rfile.read(4) == b"\5\1\0\3"
+        self.server.asked.append(f"{self._field().decode()}:{int.from_bytes(self.rfile.read(2))}")
+        self.wfile.write(b"\5\0\0\1" + bytes(6))
+
+    def _field(self) -> bytes:
+        return self.rfile.read(self.rfile.read(1)[0])
+
+
+class FakeProxy(socketserver.ThreadingTCPServer):
+    """A context manager that serves both protocols in a thread.
+
+    Attributes:
+        asked: the host and port of each request.
+        logins: the value of ``Proxy-Authorization``, or ``user:password`` of SOCKS.
+    """
+
+    daemon_threads = True
+
+    def __init__(self, server_url: str, tls: ssl.SSLContext | None = None) -> None:
+        super().__init__(("127.0.0.1", 0), _Tunnel)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
+        self.port = self.server_address[1]
+        self.target = ("127.0.0.1", urlsplit(server_url).port or 0)
+        self.asked: list[str] = []
+        self.logins: list[bytes] = []
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.shutdown()
+        self.server_close()
