@@ -20,20 +20,20 @@ import threading
 import time
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit
 
 import msgspec
 from kubernetes.client import (
     ApiClient,
     ApiException,
-    Configuration,
     CoreV1Api,
     DiscoveryV1Api,
     EventsV1Api,
     NetworkingV1Api,
 )
-from urllib3 import BaseHTTPResponse, exceptions
+from urllib3 import BaseHTTPResponse, HTTPHeaderDict, exceptions
+from urllib3.connection import HTTPConnection, port_by_scheme
 from urllib3.util import parse_url
 
 from agent import __version__, logs
@@ -55,6 +55,7 @@ from agent.cluster.source import SourceError, WatchObserver
 from agent.cluster.tls import describe_failure, error_chain
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
@@ -160,13 +161,44 @@ class Client:
         with self._request(call):
             pass
 
+    def headers(self) -> Iterator[tuple[str, str]]:
+        """Yield the headers that each request has: credentials and the user agent."""
+        api = self._api
+        yield from api.default_headers.items()
+        yield from api.credentials.headers
+        if bearer := api.configuration.auth_settings().get("BearerToken"):
+            yield "Authorization", str(bearer["value"])
+
+    def open_socket(self, timeout: float) -> socket.socket:
+        """Return a new connection with the TLS and proxy settings of requests, for a WebSocket."""
+        pool = self._api.rest_client.pool_manager.connection_from_url(self.url)
+        server = parse_url(self.url)
+        peer = pool.proxy or pool  # with SOCKS, the connection class finds the proxy
+        connection = pool.ConnectionCls(
+            host=str(peer.host).strip("[]"), port=peer.port, timeout=timeout, **pool.conn_kw
+        )
+        if pool.proxy:
+            port = server.port or port_by_scheme[str(server.scheme)]
+            connection.set_tunnel(
+                str(server.host), port, pool.proxy_headers, str(pool.proxy.scheme)
+            )
+        with self._translate_errors(), contextlib.ExitStack() as on_failure:
+            on_failure.callback(connection.close)
+            connection.connect()
+            on_failure.pop_all()
+        return cast("HTTPConnection", connection).sock
+
     @contextlib.contextmanager
     def _request(self, call: ApiCall) -> Iterator[BaseHTTPResponse]:
-        """Hand out the response, and translate the errors of the libraries to ``ApiError``."""
+        # After the whole body, closing leaves the connection open for the next request.
+        with self._translate_errors(), contextlib.closing(self._send(call)) as response:
+            yield response
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        """Translate the errors of the libraries to ``ApiError``."""
         try:
-            # After the whole body, closing leaves the connection open for the next request.
-            with contextlib.closing(self._send(call)) as response:
-                yield response
+            yield
         except (exceptions.ReadTimeoutError, TimeoutError) as error:
             raise ReadTimeoutError(str(error)) from error
         except (exceptions.HTTPError, http.client.HTTPException, OSError) as error:
@@ -177,13 +209,14 @@ class Client:
     def _describe(self, error: Exception) -> str:
         """Return where a connection failed, and why."""
         reason = _first_cause(error)
-        if isinstance(error, exceptions.ProxyError):
-            proxy = parse_url(self._api.configuration.proxy or "").netloc  # without the login
+        is_unreachable = isinstance(error, exceptions.ConnectTimeoutError)  # also if refused
+        proxy = parse_url(self._api.configuration.proxy or "").netloc  # without the login
+        if isinstance(error, exceptions.ProxyError) or (proxy and is_unreachable):
             return (
                 f"cannot reach the API server through the proxy {proxy}: {reason}. Correct"
                 " HTTPS_PROXY, or proxy-url in the kubeconfig, or add the API server to NO_PROXY"
             )
-        if isinstance(error, exceptions.ConnectTimeoutError):  # also a refused connection
+        if is_unreachable:
             return f"cannot reach the API server at {self.url}: {reason}"
         return f"the connection to the API server at {self.url} broke: {reason}"
 
@@ -209,7 +242,7 @@ class Client:
                 except SourceError as error:
                     log.warning("cannot read credentials, using the old ones", error=str(error))
 
-    def _make_api_client(self) -> ApiClient:
+    def _make_api_client(self) -> _MeasuredApiClient:
         credentials = self._load()
         configuration = credentials.configuration
         configuration.host = self._api_server or _checked_url(configuration.host)
@@ -218,7 +251,7 @@ class Client:
         configuration.keep_alive = True
         configuration.proxy_ssl_context = credentials.tls
         configure_proxy(configuration)
-        api = _MeasuredApiClient(configuration, self._measure)
+        api = _MeasuredApiClient(credentials, self._measure)
         api.user_agent = f"onenth/{__version__}"
         api.rest_client.pool_manager.connection_pool_kw["ssl_context"] = credentials.tls
         return api
@@ -231,24 +264,27 @@ class Client:
 class _MeasuredApiClient(ApiClient):
     """An ``ApiClient`` that reports method, status code and seconds of each request."""
 
-    def __init__(
-        self, configuration: Configuration, report: Callable[[str, str, float], None]
-    ) -> None:
-        super().__init__(configuration)
+    def __init__(self, credentials: Credentials, report: Callable[[str, str, float], None]) -> None:
+        super().__init__(credentials.configuration)
+        self.credentials = credentials
         self._report = report
 
-    def call_api(self, method: str, *arguments: Any, **options: Any) -> Any:
-        """Send a request.
+    def call_api(
+        self, method: str, url: str, header_params: Any = None, *arguments: Any, **options: Any
+    ) -> Any:
+        """Send a request, with the headers of the credentials.
 
         Raises:
             StatusError: the server answered with an error. The base class would read its body
                 without a limit.
             urllib3.exceptions.HTTPError: there is no response.
         """
+        headers = HTTPHeaderDict(header_params)
+        headers.extend(self.credentials.headers)
         started = time.monotonic()
         code = "<error>"
         try:
-            result = super().call_api(method, *arguments, **options)
+            result = super().call_api(method, url, headers, *arguments, **options)
             code = str(result.status)
         except ApiException as error:  # the base class wraps TLS failures, and no others
             raise exceptions.SSLError(error.reason) from error

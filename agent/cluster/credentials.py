@@ -1,9 +1,9 @@
 """Reads the address of the API server and the credentials for it: of a kubeconfig, or of a pod.
 
-The official client reads kubeconfigs. Three things differ here. A token file is read before each
-request, because the kubelet replaces it every hour. Exec plugins have a time limit, because all
-requests wait for them. And certificates become an SSL context at once, so that embedded keys do not
-stay in temporary files.
+The official client reads kubeconfigs. Four things differ here. A token file is read before each
+request, because the kubelet replaces it every hour. Exec plugins run in ``exec_plugin``, which has
+a time limit and reports failures. Impersonation is not ignored. And certificates become an SSL
+context at once, so that embedded keys do not stay in temporary files.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import ssl
 import tempfile
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 import yaml
@@ -30,6 +31,10 @@ log = logs.get(component=__name__)
 #: Where Kubernetes puts a pod's credentials.
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _BEARER = "BearerToken"
+#: With one of these fields of a user, client-go does not run the exec plugin.
+_STATIC_CREDENTIALS = frozenset(
+    {"token", "tokenFile", "username", "client-certificate", "client-certificate-data"}
+)
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -38,10 +43,12 @@ class Credentials(msgspec.Struct, frozen=True):
     Attributes:
         configuration: address, token and proxy, as the official client has them.
         tls: trusted authorities and the client's certificate.
+        headers: names and values for each request. A name can occur several times.
     """
 
     configuration: Configuration
     tls: ssl.SSLContext
+    headers: tuple[tuple[str, str], ...] = ()
 
 
 def read_kubeconfig(path: Path) -> Credentials:
@@ -52,7 +59,7 @@ def read_kubeconfig(path: Path) -> Credentials:
     """
     folder = Path(os.path.abspath(path)).parent  # noqa: PTH100  a symbolic link is not followed
     try:
-        return _load(_parse(path.read_bytes()), folder)
+        return load_credentials(parse_kubeconfig(path.read_bytes()), folder)
     except OSError as error:
         raise SourceError(f"cannot read kubeconfig {path}: {error}") from error
     except Exception as error:
@@ -61,14 +68,19 @@ def read_kubeconfig(path: Path) -> Credentials:
         raise SourceError(f"kubeconfig {path} is invalid: {reason}") from error
 
 
-def _parse(data: bytes) -> Any:
+def parse_kubeconfig(data: bytes) -> Any:
     """Return JSON, which may contain tabs, or the first document of YAML, as client-go does."""
     with contextlib.suppress(msgspec.DecodeError):
         return msgspec.json.decode(data)
     return next(yaml.safe_load_all(data), None)
 
 
-def _load(content: Any, folder: Path) -> Credentials:
+def load_credentials(content: Any, folder: Path, *, is_attended: bool = False) -> Credentials:
+    """Return the credentials of a parsed kubeconfig's current context; runs its exec plugin.
+
+    Paths are relative to ``folder``. ``is_attended`` is as in ``run_plugin``. Invalid content
+    raises any exception.
+    """
     if not isinstance(content, dict) or content.get("kind", "Config") != "Config":
         raise ValueError("it is not a kubeconfig; give manifests with --manifests")
     for kind in ("cluster", "user"):
@@ -82,9 +94,10 @@ def _load(content: Any, folder: Path) -> Credentials:
         loader = KubeConfigLoader(content, config_base_path=str(folder), temp_file_path=temporary)
         context = loader.current_context["context"]
         user = _find(content, "user", context.get("user"))
-        if "exec" in user:
+        plugin = user.pop("exec", None)
+        if plugin is not None and _STATIC_CREDENTIALS.isdisjoint(user):
             cluster = _find(content, "cluster", context["cluster"])
-            user |= run_plugin(user.pop("exec"), cluster, folder)
+            user |= run_plugin(plugin, cluster, folder, is_attended=is_attended)
         loader.load_and_set(configuration)
         key = user.get("client-key") or user.get("client-certificate")
         tls = client_context(
@@ -106,7 +119,26 @@ def _load(content: Any, folder: Path) -> Credentials:
     token = configuration.api_key.get(_BEARER, "")
     if not (token.isascii() and token.isprintable()):  # an HTTP header cannot contain it
         raise ValueError("the user's token contains a line end or a special character")
-    return Credentials(configuration, tls)
+    return Credentials(configuration, tls, _impersonation(user))
+
+
+def _impersonation(user: dict[str, Any]) -> tuple[tuple[str, str], ...]:
+    """Return the headers for a user who acts as another one.
+
+    https://kubernetes.io/docs/reference/access-authn-authz/authentication/#user-impersonation
+    """
+    extras = user.get("as-user-extra") or {}
+    fields = {
+        "User": [user.get("as")],
+        "Uid": [user.get("as-uid")],
+        "Group": user.get("as-groups") or (),
+        **{f"Extra-{quote(key, safe='')}": values for key, values in extras.items()},
+    }
+    return tuple(
+        (f"Impersonate-{name}", str(value))
+        for name, values in fields.items()
+        for value in filter(None, values)
+    )
 
 
 def _find(content: dict[str, Any], kind: str, name: str | None) -> dict[str, Any]:

@@ -15,41 +15,90 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from pathlib import Path
 
-#: Seconds after which a plugin is killed.
+#: Seconds after which a plugin is killed, unless a user attends it.
 TIME_LIMIT = 30.0
+_STDIN = 0
 
 
-def run_plugin(plugin: dict[str, Any], cluster: dict[str, Any], folder: Path) -> dict[str, str]:
+class ExecPluginError(ValueError):
+    """A plugin cannot be started, fails, takes too long or prints no credentials."""
+
+
+def run_plugin(
+    plugin: dict[str, Any], cluster: dict[str, Any], folder: Path, *, is_attended: bool
+) -> dict[str, str]:
     """Run the plugin of a kubeconfig's user, and return the credentials as fields of the user.
 
+    An attended plugin runs as with kubectl. It has no time limit, and writes to the user's standard
+    error. It also reads the user's terminal, unless its ``interactiveMode`` is ``Never``.
+
     Raises:
-        ValueError: the plugin cannot be started, fails, takes too long or prints no credentials.
+        ExecPluginError: there are no credentials.
     """
     command = [str(plugin.get("command")), *(plugin.get("args") or ())]
-    spec: dict[str, Any] = {"interactive": False}
+    failed = f"the exec plugin {command[0]!r} failed"
+    mode = plugin.get("interactiveMode")
+    is_interactive = is_attended and mode != "Never" and os.isatty(_STDIN)
+    if mode == "Always" and not is_interactive:
+        raise ExecPluginError(
+            f"{failed}: its interactiveMode is Always, and standard input is not a terminal"
+        )
+    environment = _environment(plugin, cluster, is_interactive=is_interactive)
+    try:
+        if is_attended:
+            stdin = _STDIN if is_interactive else subprocess.DEVNULL
+            return _user_fields(_run_attended(command, folder, environment, stdin))
+        return _user_fields(_run_unattended(command, folder, environment))
+    except FileNotFoundError as error:
+        remedy = plugin.get("installHint") or "Install it, or add its folder to PATH."
+        raise ExecPluginError(f"{failed}: it is not installed. {remedy}") from error
+    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+        reason = f"it printed no {error}" if isinstance(error, LookupError) else error
+        raise ExecPluginError(f"{failed}: {reason}") from error
+
+
+def _environment(
+    plugin: dict[str, Any], cluster: dict[str, Any], *, is_interactive: bool
+) -> dict[str, str]:
+    spec: dict[str, Any] = {"interactive": is_interactive}
     if plugin.get("provideClusterInfo"):
         extensions = {item["name"]: item["extension"] for item in cluster.get("extensions") or ()}
         config = extensions.get("client.authentication.k8s.io/exec")
         spec["cluster"] = cluster | {"config": config}
     request = {"apiVersion": plugin.get("apiVersion"), "kind": "ExecCredential", "spec": spec}
-    environment = {item["name"]: item["value"] for item in plugin.get("env") or ()}
-    environment["KUBERNETES_EXEC_INFO"] = json.dumps(request)
-    try:
-        output = _run(command, folder, os.environ | environment)
-        status = json.loads(output)["status"]
-        token = {"token": status["token"]} if status.get("token") else {}
-        if token and not status.get("clientCertificateData"):
-            return token
-        return token | {
-            f"client-{name}-data": base64.b64encode(status[field].encode()).decode()
-            for name, field in (("certificate", "clientCertificateData"), ("key", "clientKeyData"))
-        }
-    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        reason = f"it printed no {error}" if isinstance(error, LookupError) else error
-        raise ValueError(f"the exec plugin {command[0]!r} failed: {reason}") from error
+    variables = {item["name"]: item["value"] for item in plugin.get("env") or ()}
+    return os.environ | variables | {"KUBERNETES_EXEC_INFO": json.dumps(request)}
 
 
-def _run(command: list[str], folder: Path, environment: dict[str, str]) -> str:
+def _user_fields(output: str) -> dict[str, str]:
+    """Return the credentials of an ``ExecCredential`` as a kubeconfig has them."""
+    status = json.loads(output)["status"]
+    token = {"token": status["token"]} if status.get("token") else {}
+    if token and not status.get("clientCertificateData"):
+        return token
+    return token | {
+        f"client-{name}-data": base64.b64encode(status[field].encode()).decode()
+        for name, field in (("certificate", "clientCertificateData"), ("key", "clientKeyData"))
+    }
+
+
+def _run_attended(command: list[str], folder: Path, environment: dict[str, str], stdin: int) -> str:
+    """Run a program in this process group, because only that one may read the terminal."""
+    process = subprocess.run(
+        command,
+        cwd=folder,
+        env=environment,
+        stdin=stdin,
+        stdout=subprocess.PIPE,
+        text=True,
+        check=False,
+    )
+    if process.returncode:
+        raise ValueError(f"it exited with status {process.returncode}")
+    return process.stdout
+
+
+def _run_unattended(command: list[str], folder: Path, environment: dict[str, str]) -> str:
     with subprocess.Popen(
         command,
         cwd=folder,
