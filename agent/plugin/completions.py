@@ -80,7 +80,8 @@ def _names(
 
     given = {name: value for name, value in ctx.params.items() if isinstance(value, str)}
     try:
-        context = load_context(given.get("kubeconfig", ""), given.get("context", ""))
+        kubeconfig, name = given.get("kubeconfig", ""), given.get("context", "")
+        context = load_context(kubeconfig, name, is_attended=False)
         namespace = given.get("namespace") or context.namespace
         client = ClusterClient(context, _TIMEOUT, warn=lambda _: None)  # a shell shows only names
         return [obj.metadata.name for obj in request(client, namespace)]

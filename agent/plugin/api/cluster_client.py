@@ -21,6 +21,7 @@ from agent.plugin.reports.nodes import NodeObject, PodObject
 from agent.plugin.reports.service_facts import ServiceFacts, SliceWithPods
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Callable, Iterator
 
     from kubernetes.client import ApiClient
@@ -34,8 +35,9 @@ T = TypeVar("T")
 _MAX_BYTES = 512 * 2**20
 _SERVICE_NAME = re.compile(r"([a-z0-9-]{1,63})/([a-z0-9-]{1,63})")
 PERMISSIONS_REMEDY = "Ask an administrator for the roles in deploy/plugin-rbac.yaml."
+LOGIN_REMEDY = "Log in again, or select another user with --context."
 _REMEDIES: dict[int, str] = {
-    HTTPStatus.UNAUTHORIZED: "Log in again, or select another user with --context.",
+    HTTPStatus.UNAUTHORIZED: LOGIN_REMEDY,
     HTTPStatus.FORBIDDEN: PERMISSIONS_REMEDY,
 }
 
@@ -54,7 +56,7 @@ def _items(body: bytes, kind: type[T], warn: Callable[[str], None]) -> Iterator[
             warn(shortened(f"invalid object {identify(item) or '(no name)'} ignored: {error}"))
 
 
-def without_validation(method: Any) -> Callable[..., Any]:
+def _without_validation(method: Any) -> Callable[..., Any]:
     """Return a bound method of an API class without pydantic's ``validate_call``.
 
     A thread that waits for the server inside pydantic can abort the process while Python exits.
@@ -70,11 +72,19 @@ class ClusterClient(Client):
 
     def __init__(self, context: KubeContext, timeout: float, warn: Callable[[str], None]) -> None:
         try:
-            super().__init__(lambda: context.credentials, api_server="", tls_server_name="")
+            super().__init__(context.log_in, api_server="", tls_server_name="")
         except SourceError as error:
             raise InspectionError(str(error)) from error
         self._timeout = timeout
         self._warn = warn
+        self._was_accepted = False
+
+    def connect(self) -> socket.socket:
+        """Return a new connection to the API server."""
+        try:
+            return self.open_socket(self._timeout)
+        except ApiError as error:
+            raise InspectionError(self._explain(error)) from error
 
     def nodes(self, selector: str = "") -> list[NodeObject]:
         """Return the Nodes that match a label selector."""
@@ -123,7 +133,7 @@ class ClusterClient(Client):
         self, what: str, method: Callable[[ApiClient], Any], kind: type[T], **parameters: str
     ) -> list[T]:
         def call(api: ApiClient) -> BaseHTTPResponse:
-            response: BaseHTTPResponse = without_validation(method(api))(
+            response: BaseHTTPResponse = _without_validation(method(api))(
                 _preload_content=False,
                 _request_timeout=(self._timeout, self._timeout),
                 _headers={"Accept-Encoding": "gzip"},
@@ -133,6 +143,7 @@ class ClusterClient(Client):
 
         try:
             with self._request(call) as response:
+                self._was_accepted = True
                 body = response.read(_MAX_BYTES)
             return list(_items(body, kind, self._warn))
         except ApiError as error:
@@ -140,6 +151,11 @@ class ClusterClient(Client):
         except ValueError as error:
             problem = f"the answer of {self.url} is invalid: {error}"
             raise InspectionError(f"cannot list {what}: {problem}") from error
+
+    def _renew(self, used: ApiClient) -> None:
+        """Log in again only if credentials have expired, because a login can ask the user."""
+        if self._was_accepted:
+            super()._renew(used)
 
     def _explain(self, error: ApiError) -> str:
         """Return why a request has failed, and what to do."""

@@ -1,8 +1,8 @@
 """Run calls in parallel, with a bound on their number and a timeout for each.
 
-The official client opens a WebSocket without a timeout, and Python cannot stop a thread. So a late
-call is abandoned in a daemon thread, and its place goes to the next call. ThreadPoolExecutor would
-keep the place, and wait for the thread when the process exits.
+A peer that sends slowly outlasts the timeout of a socket, and Python cannot stop a thread. So a
+late call is abandoned in a daemon thread, and its place goes to the next call. ThreadPoolExecutor
+would keep the place, and wait for the thread when the process exits.
 """
 
 from __future__ import annotations

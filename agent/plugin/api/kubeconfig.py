@@ -1,81 +1,107 @@
-"""Select a cluster, a user and a namespace as kubectl does, with the official client's loader."""
+"""Select a cluster, a user and a namespace from kubeconfig files, as kubectl does.
+
+The official client merges files in another way. It takes the current context of the last file,
+which can be another cluster, and rejects an empty file.
+
+https://kubernetes.io/docs/concepts/configuration/organize-cluster-access-kubeconfig/#merging-kubeconfig-files
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
-from typing import Any, NamedTuple
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import yaml
-from kubernetes.client import Configuration
-from kubernetes.config.kube_config import KubeConfigLoader, KubeConfigMerger
 
-from agent.cluster.credentials import Credentials
-from agent.cluster.tls import client_context
+from agent.cluster.credentials import Credentials, load_credentials, parse_kubeconfig
+from agent.cluster.exec_plugin import ExecPluginError
 from agent.errors import InspectionError
 
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
 _DEFAULT_PATH = "~/.kube/config"
-_IMPERSONATION = ("as", "as-uid", "as-groups", "as-user-extra")
+#: The fields with a path, which is relative to the folder of their kubeconfig.
+_PATH_FIELDS = {
+    "cluster": ("certificate-authority",),
+    "user": ("client-certificate", "client-key", "tokenFile"),
+    "context": (),
+}
 
 
 class KubeContext(NamedTuple):
-    """A context of the kubeconfig."""
+    """A context of the kubeconfig.
 
-    credentials: Credentials
+    Attributes:
+        paths: the files, as in ``KUBECONFIG``.
+        is_attended: a credential plugin may talk to the user.
+    """
+
+    paths: str
+    name: str
     namespace: str
+    is_attended: bool
+
+    def log_in(self) -> Credentials:
+        """Read the files again, and run the user's credential plugin. Raises InspectionError."""
+        with _translate_errors(self.paths):
+            content = _merge(self.paths) | {"current-context": self.name}
+            return load_credentials(content, Path(), is_attended=self.is_attended)
 
 
-def load_context(kubeconfig: str, context: str) -> KubeContext:
+def load_context(kubeconfig: str, context: str, *, is_attended: bool = True) -> KubeContext:
     """Return a context. Empty arguments stand for kubectl's defaults.
 
     Raises:
         InspectionError: the kubeconfig is missing or invalid, or lacks the context.
     """
     paths = kubeconfig or os.environ.get("KUBECONFIG") or _DEFAULT_PATH
+    with _translate_errors(paths):
+        content = _merge(paths)
+        name = context or content["current-context"]
+        known = {entry["name"]: entry["context"] for entry in content["contexts"]}
+        if name not in known:
+            problem = f"it has no context {name!r}" if name else "it has no current context"
+            raise ValueError(f"{problem}. Select one with --context: {', '.join(known) or 'none'}")
+        return KubeContext(paths, name, str(known[name].get("namespace") or "default"), is_attended)
+
+
+@contextlib.contextmanager
+def _translate_errors(paths: str) -> Iterator[None]:
     try:
-        merger = KubeConfigMerger(paths)
-        name = _context_name(merger, context)
-        loader = KubeConfigLoader(merger.config, active_context=name, config_base_path=None)
-        _check_user(merger, loader.current_context["context"].get("user"))
-        configuration = Configuration(proxy="", no_proxy="")
-        loader.load_and_set(configuration)
-        tls = client_context(
-            configuration.ssl_ca_cert,
-            configuration.cert_file,
-            configuration.key_file,
-            verify=configuration.verify_ssl,
-        )
+        yield
+    except ExecPluginError as error:
+        raise InspectionError(f"cannot log in: {error}") from error
     except yaml.YAMLError as error:  # its text quotes the file, which has credentials
         raise InspectionError(f"cannot use the kubeconfig {paths}: it is invalid YAML") from error
     except Exception as error:  # a field of a wrong type surfaces as any exception
         raise InspectionError(f"cannot use the kubeconfig {paths}: {error}") from error
-    namespace = loader.current_context["context"].get("namespace") or "default"
-    return KubeContext(Credentials(configuration, tls), str(namespace))
 
 
-def _check_user(merger: Any, name: str | None) -> None:
-    """Refuse impersonation. The official client would ignore it, and act with other permissions."""
-    users = (entry for file in merger.config_files.values() for entry in file.get("users") or ())
-    user = next((entry.get("user") for entry in users if entry["name"] == name), None) or {}
-    if any(user.get(field) for field in _IMPERSONATION):
-        raise ValueError(
-            f"the user {name!r} impersonates another one, which the plugin does not support."
-            " Select a context without impersonation, with --context"
-        )
-
-
-def _context_name(merger: Any, requested: str) -> str:
-    """Return the name of an existing context.
-
-    Of several files, kubectl takes the first current context. The official client takes the last,
-    which can be another cluster.
-    """
-    files = merger.config_files.values()
+def _merge(paths: str) -> dict[str, Any]:
+    """Return one kubeconfig with absolute paths. The first file that has a value or name wins."""
+    candidates = (Path(path).expanduser().absolute() for path in paths.split(os.pathsep) if path)
+    files = {p: parse_kubeconfig(p.read_bytes()) or {} for p in candidates if p.exists()}
     if not files:
         raise ValueError("it does not exist. Select another one with --kubeconfig or KUBECONFIG")
-    current = next(filter(None, (file.get("current-context") for file in files)), "")
-    name = requested or str(current)
-    known = [entry["name"] for file in files for entry in file.get("contexts") or ()]
-    if name not in known:
-        problem = f"it has no context {name!r}" if name else "it has no current context"
-        raise ValueError(f"{problem}. Select one with --context: {', '.join(known) or 'none'}")
-    return name
+    current = next(filter(None, (file.get("current-context") for file in files.values())), "")
+    merged: dict[str, Any] = {"current-context": current}
+    for kind in _PATH_FIELDS:
+        by_name: dict[str, dict[str, Any]] = {}
+        for path, file in files.items():
+            for entry in file.get(f"{kind}s") or ():
+                by_name.setdefault(entry["name"], _resolved(entry.get(kind) or {}, kind, path))
+        merged[f"{kind}s"] = [{"name": name, kind: fields} for name, fields in by_name.items()]
+    return merged
+
+
+def _resolved(fields: dict[str, Any], kind: str, file: Path) -> dict[str, Any]:
+    """Return a cluster, user or context with absolute paths."""
+    names = filter(fields.get, _PATH_FIELDS[kind])
+    resolved = fields | {name: str(file.parent / fields[name]) for name in names}
+    command = (fields.get("exec") or {}).get("command") or ""
+    if os.sep in command:  # other commands are searched in PATH
+        resolved["exec"] = fields["exec"] | {"command": str(file.parent / command)}
+    return resolved

@@ -1,40 +1,51 @@
-"""Run a command in the pod of an agent, with the official client's exec."""
+"""Run a command in the pod of an agent, over a WebSocket.
+
+The official client's exec has TLS and proxy settings of its own, and no limit on size or time. So
+the connection comes from ``ClusterClient``, and websocket-client only speaks the protocol on it.
+
+A dead node is silent, and a slow one is not. With version 4 of the protocol, the API server passes
+the WebSocket on to the node, which then answers the handshake and each ping itself. With version
+5, the API server would answer both, and wait 30 s for the kubelet.
+"""
 
 from __future__ import annotations
 
-import copy
+import contextlib
 import time
 from http import HTTPStatus
 from typing import TYPE_CHECKING
+from urllib.parse import quote, urlencode
 
 import msgspec
 import websocket
-from kubernetes.client import ApiClient, ApiException, CoreV1Api
-from kubernetes.stream import stream
-from kubernetes.stream.ws_client import ERROR_CHANNEL, STDERR_CHANNEL, STDOUT_CHANNEL
 
-from agent.cluster.tls import error_chain
-from agent.plugin.api.cluster_client import PERMISSIONS_REMEDY, without_validation
+from agent.errors import InspectionError
+from agent.plugin.api.cluster_client import LOGIN_REMEDY, PERMISSIONS_REMEDY
 from agent.plugin.reports.answers import Cause, CommandOutput, NoAnswer
 from agent.plugin.reports.lines import shortened
 from agent.plugin.reports.nodes import AGENT_CONTAINER
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Sequence
 
-    from kubernetes.client import Configuration
+    from agent.plugin.api.cluster_client import ClusterClient
 
-#: Bytes that a command may print. ``top`` prints about 15 MB for 5,000 Services.
+#: Bytes that a node may send. ``top`` prints about 15 MB for 5,000 Services.
 MAX_OUTPUT = 32 * 2**20
-#: A reserved domain (RFC 2606), which matches no API server.
-_NO_HOST = "invalid"
+_PROTOCOL = "v4.channel.k8s.io"
+_STDOUT, _STDERR, _STATUS = _CHANNELS = (1, 2, 3)
+#: A node is dead after so many pauses in a row. A ping follows each of the others.
+_MAX_PAUSES = 4
 _KUBELET_REMEDY = "The API server must reach the kubelet of the node, as for 'kubectl exec'."
-#: websocket-client would send its request, with the proxy's password, without TLS.
-_TLS_PROXY = NoAnswer(
-    Cause.ERROR,
-    "exec does not work through a proxy with an https URL",
-    "Use a proxy with an http URL. The connection to the API server is still encrypted.",
-)
+
+
+class SilentNodeError(TimeoutError):
+    """A node has answered neither the handshake nor a ping."""
+
+
+class _TooLargeError(Exception):
+    """A node has sent more than ``MAX_OUTPUT``."""
 
 
 class _StatusCause(msgspec.Struct, frozen=True):
@@ -54,103 +65,130 @@ class _ApiStatus(msgspec.Struct, frozen=True):
     details: _StatusDetails = _StatusDetails()
 
 
+class _LimitedSocket:
+    """Counts what arrives. websocket-client would collect a header or a frame of any size."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self.received = 0
+        self.close = connection.close
+        self.gettimeout = connection.gettimeout
+        self.settimeout = connection.settimeout
+
+    def send(self, data: bytes) -> int:
+        """Send data. The server may close after its answer, and only reading shows if it has."""
+        try:
+            return self._connection.send(data)
+        except OSError:
+            return len(data)
+
+    def recv(self, size: int) -> bytes:
+        data = self._connection.recv(size)
+        self.received += len(data)
+        if self.received > MAX_OUTPUT:
+            raise _TooLargeError
+        return data
+
+
 class PodExec:
     """Runs commands in the agents' pods of a namespace, from any thread."""
 
-    def __init__(self, configuration: Configuration, namespace: str) -> None:
-        self._configuration = copy.copy(configuration)
+    def __init__(self, client: ClusterClient, namespace: str) -> None:
+        self._client = client
         self._namespace = namespace
-        self._has_tls_proxy = (configuration.proxy or "").lower().startswith("https:")
-        # Without both values, websocket-client reads HTTPS_PROXY and NO_PROXY itself, with other
-        # rules than kubectl. The client passes on the exemption only together with a proxy.
-        self._configuration.proxy = configuration.proxy or configuration.host
-        self._configuration.no_proxy = _NO_HOST if configuration.proxy else "*"
 
-    def run(self, pod: str, argv: Sequence[str], timeout: float) -> CommandOutput | NoAnswer:
+    def run(
+        self, pod: str, argv: Sequence[str], *, timeout: float, max_silence: float
+    ) -> CommandOutput | NoAnswer:
         """Run a command without a shell. Opening the connection can take longer than ``timeout``.
 
         Raises:
+            SilentNodeError: the node has sent nothing for ``max_silence`` seconds.
             TimeoutError: the command has not exited in time.
         """
-        if self._has_tls_proxy:
-            return _TLS_PROXY
         deadline = time.monotonic() + timeout
         try:
-            connection = self._connect(pod, argv)
-        except ApiException as error:
-            return self._refusal(error)
-        try:
-            return _receive(connection, deadline)
-        except (websocket.WebSocketTimeoutException, TimeoutError) as error:
-            raise TimeoutError from error
-        except (websocket.WebSocketException, OSError) as error:
-            return NoAnswer(Cause.ERROR, shortened(f"the connection broke: {error}"))
-        finally:
-            connection.shutdown()  # type: ignore[no-untyped-call]  # close() would wait
+            with contextlib.closing(_LimitedSocket(self._client.connect())) as connection:
+                connection.settimeout(max_silence)
+                stream = self._handshake(connection, pod, argv)
+                connection.settimeout(max_silence / _MAX_PAUSES)
+                return _receive(stream, connection, deadline)
+        except websocket.WebSocketTimeoutException as error:
+            raise SilentNodeError from error
+        except TimeoutError:
+            raise
+        except websocket.WebSocketBadStatusException as response:
+            return self._refusal(response.status_code, response.resp_body or b"")
+        except _TooLargeError:
+            return NoAnswer(Cause.ERROR, f"the answer is larger than {MAX_OUTPUT >> 20} MiB")
+        except (InspectionError, websocket.WebSocketException, OSError, ValueError) as error:
+            return NoAnswer(Cause.ERROR, shortened(f"exec failed: {error}"))
 
-    def _connect(self, pod: str, argv: Sequence[str]) -> websocket.WebSocket:
-        # stream() replaces a method of its ApiClient, so threads cannot share one.
-        with ApiClient(self._configuration) as api:
-            client = stream(
-                without_validation(CoreV1Api(api).connect_get_namespaced_pod_exec),
-                name=pod,
-                namespace=self._namespace,
-                container=AGENT_CONTAINER,
-                command=list(argv),
-                stdout=True,
-                stderr=True,
-                _preload_content=False,
-            )
-        # The client's own methods read without a limit on size or time.
-        connection: websocket.WebSocket = client.sock
-        return connection
-
-    def _refusal(self, error: ApiException) -> NoAnswer:
-        """Return why the connection could not be opened."""
-        causes = error_chain(error)
-        response = next(
-            (e for e in causes if isinstance(e, websocket.WebSocketBadStatusException)), None
+    def _handshake(
+        self, connection: _LimitedSocket, pod: str, argv: Sequence[str]
+    ) -> websocket.WebSocket:
+        path = f"/api/v1/namespaces/{quote(self._namespace)}/pods/{quote(pod)}/exec"
+        query = {"container": AGENT_CONTAINER, "command": argv, "stdout": "true", "stderr": "true"}
+        server = self._client.url.replace("http", "ws", 1)
+        return websocket.create_connection(
+            f"{server}{path}?{urlencode(query, doseq=True)}",
+            socket=connection,
+            header=[f"{name}: {value}" for name, value in self._client.headers()],
+            subprotocols=[_PROTOCOL],
+            redirect_limit=0,  # a node could ask for the user's token in this way
         )
-        if response is None:
-            return NoAnswer(Cause.ERROR, shortened(f"exec failed: {error.reason}"))
-        if response.status_code == HTTPStatus.FORBIDDEN:
+
+    def _refusal(self, code: int, body: bytes) -> NoAnswer:
+        """Return why the handshake has failed. The API server sends a Status, a kubelet text."""
+        message = _status(body).message
+        if code == HTTPStatus.NOT_FOUND:
+            remedy = "It may have been replaced a moment ago. Repeat the command."
+            return NoAnswer(Cause.NOT_RUNNING, "the agent's pod no longer exists", remedy)
+        if message and code == HTTPStatus.UNAUTHORIZED:
+            reason = "the API server rejects your credentials for exec"
+            return NoAnswer(Cause.FORBIDDEN, reason, LOGIN_REMEDY)
+        if message and code == HTTPStatus.FORBIDDEN:
             return NoAnswer(
                 Cause.FORBIDDEN,
                 f"the API server forbids exec in the pods of {self._namespace}",
                 f"The plugin needs the verbs get and create on pods/exec. {PERMISSIONS_REMEDY}",
             )
-        body = response.resp_body or b""
-        message = _status(body).message or body.decode(errors="replace")
-        reason = shortened(f"exec failed with status {response.status_code}: {message}")
-        return NoAnswer(Cause.ERROR, reason, _KUBELET_REMEDY)
+        reason = f"exec failed with status {code}: {message or body.decode(errors='replace')}"
+        return NoAnswer(Cause.ERROR, shortened(reason), _KUBELET_REMEDY)
 
 
-def _receive(connection: websocket.WebSocket, deadline: float) -> CommandOutput | NoAnswer:
+def _receive(
+    stream: websocket.WebSocket, connection: _LimitedSocket, deadline: float
+) -> CommandOutput | NoAnswer:
     """Read until the server closes the connection. A message begins with its channel's number."""
-    channels = {number: bytearray() for number in (STDOUT_CHANNEL, STDERR_CHANNEL, ERROR_CHANNEL)}
-    while (remaining := deadline - time.monotonic()) > 0:
-        connection.settimeout(remaining)
-        opcode, data = connection.recv_data()
+    channels: dict[int, bytearray] = {number: bytearray() for number in _CHANNELS}
+    pauses = received = 0
+    while time.monotonic() < deadline:
+        try:
+            opcode, data = stream.recv_data(control_frame=True)
+        except websocket.WebSocketTimeoutException:
+            pauses = pauses + 1 if connection.received == received else 1
+            received = connection.received
+            if pauses == _MAX_PAUSES:
+                raise
+            stream.ping()
+            continue
         if opcode == websocket.ABNF.OPCODE_CLOSE:
             return _output(channels)
-        if data and data[0] in channels:
+        if opcode == websocket.ABNF.OPCODE_BINARY and data and data[0] in channels:
             channels[data[0]] += data[1:]
-        if sum(map(len, channels.values())) > MAX_OUTPUT:
-            return NoAnswer(Cause.ERROR, f"the answer is larger than {MAX_OUTPUT >> 20} MiB")
     raise TimeoutError
 
 
 def _output(channels: dict[int, bytearray]) -> CommandOutput | NoAnswer:
     """Return the output of a command. Without an exit code it can be incomplete."""
-    status = _status(bytes(channels[ERROR_CHANNEL]))
+    status = _status(bytes(channels[_STATUS]))
     codes = (cause.message for cause in status.details.causes if cause.reason == "ExitCode")
     code = "0" if status.status == "Success" else next(codes, "")
     if not code.isdecimal() or len(code) > 3:
         reason = status.message or "the connection was closed before the command exited"
         return NoAnswer(Cause.ERROR, shortened(f"exec failed: {reason}"))
-    return CommandOutput(
-        int(code), bytes(channels[STDOUT_CHANNEL]), bytes(channels[STDERR_CHANNEL])
-    )
+    return CommandOutput(int(code), bytes(channels[_STDOUT]), bytes(channels[_STDERR]))
 
 
 def _status(body: bytes) -> _ApiStatus:

@@ -10,7 +10,7 @@ from agent import __version__
 from agent.errors import InspectionError
 from agent.plugin.api.cluster_client import ClusterClient
 from agent.plugin.api.fan_out import fan_out
-from agent.plugin.api.pod_exec import PodExec
+from agent.plugin.api.pod_exec import PodExec, SilentNodeError
 from agent.plugin.reports.answers import (
     Cause,
     CommandOutput,
@@ -19,6 +19,7 @@ from agent.plugin.reports.answers import (
     check_agent,
     other_version,
     parse_version,
+    silent,
     timed_out,
 )
 from agent.plugin.reports.nodes import AGENT_SELECTOR, NodeCommand, cluster_nodes
@@ -33,6 +34,11 @@ T = TypeVar("T")
 
 #: Nodes that are asked at a time. With ``explain`` and ``verify``, each lists all Services.
 MAX_PARALLEL = 32
+#: Seconds of silence after which a node counts as dead, if it is ready and if it is not. A timeout
+#: above ``_USUAL_TIMEOUT`` extends them in proportion.
+MAX_SILENCE = 8.0
+MAX_SILENCE_NOT_READY = 2.0
+_USUAL_TIMEOUT = 30.0
 #: Shows the progress while it passes on so many items.
 Progress = Callable[[Iterable[Any], int], Iterable[Any]]
 
@@ -58,18 +64,22 @@ class Survey:
         warn: Callable[[str], None],
     ) -> None:
         self.client = ClusterClient(context, timeout, warn)
-        self._exec = PodExec(context.credentials.configuration, namespace)
+        self._exec = PodExec(self.client, namespace)
         self._namespace = namespace
         self._timeout = timeout
         self._progress = progress
         self._versions: dict[str, str] = {}  # by image
+        self._dead_nodes: dict[str, NoAnswer] = {}
 
     def nodes(self, names: Sequence[str] = (), selector: str = "") -> list[ClusterNode]:
         """Return the nodes that have one of the names and match the selector; by default all.
 
+        ``ask`` waits for a dead node only once after each call of this method.
+
         Raises:
             InspectionError: a request fails, there is no agent, or the selection is empty.
         """
+        self._dead_nodes.clear()
         pods = self.client.pods(self._namespace, label_selector=AGENT_SELECTOR)
         if not pods:
             raise InspectionError(
@@ -111,13 +121,21 @@ class Survey:
             try:
                 outputs[position] = result.result()
             except TimeoutError:
-                outputs[position] = timed_out(commands[position].node, timeout)
+                outputs[position] = timed_out(timeout)
         return [outputs[position] for position in range(len(calls))]
 
     def _run(self, command: NodeCommand, timeout: float) -> CommandOutput | NoAnswer:
-        pod = command.node.agent.name if command.node.agent else ""
-        obstacle = check_agent(command.node, self._namespace)
-        return obstacle or self._exec.run(pod, ["onenth", *command.arguments], timeout)
+        node = command.node
+        if obstacle := check_agent(node, self._namespace) or self._dead_nodes.get(node.name):
+            return obstacle
+        pod = node.agent.name if node.agent else ""
+        argv = ["onenth", *command.arguments]
+        seconds = MAX_SILENCE if node.is_ready else MAX_SILENCE_NOT_READY
+        seconds *= max(1, self._timeout / _USUAL_TIMEOUT)
+        try:
+            return self._exec.run(pod, argv, timeout=timeout, max_silence=seconds)
+        except SilentNodeError:
+            return self._dead_nodes.setdefault(node.name, silent(node, seconds))
 
     def _check_versions(self, responsive: Iterable[ClusterNode]) -> None:
         """Ask for the version once for each image, on a node that has just answered."""

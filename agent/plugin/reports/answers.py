@@ -130,11 +130,20 @@ def other_version(version: str) -> NoAnswer:
     )
 
 
-def timed_out(node: ClusterNode, seconds: float) -> NoAnswer:
-    """Return the reason for a node that hangs."""
-    reason = f"no answer within {seconds:g} s"
+def timed_out(seconds: float) -> NoAnswer:
+    """Return the reason for a command that has not exited."""
+    remedy = "Check the load of the node and its kubelet, or raise --request-timeout."
+    return NoAnswer(Cause.TIMEOUT, f"no answer within {seconds:g} s", remedy)
+
+
+def silent(node: ClusterNode, seconds: float) -> NoAnswer:
+    """Return the reason for a node that sends nothing at all."""
+    reason = f"the kubelet did not respond for {seconds:g} s"
     if node.is_ready:
-        remedy = "Check the load of the node and its kubelet, or raise --request-timeout."
+        remedy = (
+            "Check that the node runs, and that 'kubectl exec' works for its pods. A higher"
+            " --request-timeout also extends this time."
+        )
         return NoAnswer(Cause.TIMEOUT, reason, remedy)
     remedy = "'kubectl describe node' shows its conditions."
     return NoAnswer(Cause.TIMEOUT, f"{reason}, and the node is not ready", remedy)

@@ -45,9 +45,10 @@ class FakeNode:
     Attributes:
         run: runs a command other than ``--version``; None for a node without an agent.
         state: ``running``, or why the container waits.
-        delay: seconds that a command takes.
-        fault: ``handshake`` and ``output`` hang at that step, ``cut`` sends no exit status, and
-            ``kubelet`` answers as if the kubelet were unreachable.
+        delay: seconds that a command takes; ``--version`` at most one.
+        fault: the node is dead before the ``handshake`` or the ``output``, or ``cut`` sends no exit
+            status. ``frame`` begins a frame of 1 TiB.
+        refusal: status and body of the response to the handshake.
     """
 
     name: str
@@ -60,11 +61,13 @@ class FakeNode:
     is_ready: bool = True
     delay: float = 0.0
     fault: str = ""
+    refusal: tuple[int, str] | None = None
+    is_node_ready: bool = True
 
     def objects(self) -> list[Object]:
         """Return the Node, and the pod of its agent."""
         node = objects.node(self.ip, name=self.name, labels=self.labels)
-        node["status"]["conditions"] = [{"type": "Ready", "status": "True"}]
+        node["status"]["conditions"] = [{"type": "Ready", "status": str(self.is_node_ready)}]
         if self.run is None:
             return [node]
         agent = pod(f"onenth-{self.name}", self.name, self.ip, namespace="kube-system")
@@ -93,6 +96,9 @@ class ExecCluster:
 
     Attributes:
         kubeconfig: its context has the namespace ``shop``.
+        intermediate: signs the server's certificate. The kubeconfig has only its root.
+        token: the one that the server accepts.
+        impersonations: the sorted ``Impersonate-*`` headers of each request, in lower case.
         forbidden: resources for which the user lacks permission, such as ``exec`` or ``nodes``.
         commands: node and arguments of each exec.
         most_parallel: the highest number of commands that ran at a time.
@@ -104,12 +110,20 @@ class ExecCluster:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._sockets: set[socket.socket] = set()
+        root = certificates.make_authority()
+        self.intermediate = certificates.make_authority("intermediate", root)
+        server = certificates.make_server(self.intermediate)
+        certificates.write(folder / "tls", root, server, self.intermediate)
+        self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.tls.load_cert_chain(folder / "tls/leaf.pem", folder / "tls/leaf.key")
         self.reset([])
 
     def reset(self, nodes: Sequence[FakeNode], *others: Object) -> None:
         """Replace all nodes and objects, and forget the requests."""
         self._nodes = {f"onenth-{node.name}": node for node in nodes}
         self._objects = [*(obj for node in nodes for obj in node.objects()), *others]
+        self.token = TOKEN
+        self.impersonations: list[tuple[tuple[str, str], ...]] = []
         self.forbidden: set[str] = set()
         self.commands: list[tuple[str, list[str]]] = []
         self.most_parallel = 0
@@ -130,10 +144,6 @@ class ExecCluster:
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     async def _start(self) -> None:
-        authority = certificates.make_authority()
-        certificates.write(self._folder / "tls", authority, certificates.make_server(authority))
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        tls.load_cert_chain(self._folder / "tls/leaf.pem", self._folder / "tls/leaf.key")
         app = web.Application()
         app.router.add_get("/api/v1/namespaces/kube-system/pods/{pod}/{resource:exec}", self._exec)
         app.router.add_get("/api/v1/{resource}", self._list)
@@ -143,9 +153,9 @@ class ExecCluster:
             app, shutdown_timeout=0.01, handler_cancellation=True, access_log=None
         )
         await self._runner.setup()
-        await web.TCPSite(self._runner, "127.0.0.1", 0, ssl_context=tls).start()
-        url = f"https://127.0.0.1:{self._runner.addresses[0][1]}"
-        cluster = {"server": url, "certificate-authority": str(self._folder / "tls/ca.pem")}
+        await web.TCPSite(self._runner, "127.0.0.1", 0, ssl_context=self.tls).start()
+        self.url = f"https://127.0.0.1:{self._runner.addresses[0][1]}"
+        cluster = {"server": self.url, "certificate-authority": str(self._folder / "tls/ca.pem")}
         config = single_context(cluster=cluster, user={"token": TOKEN})
         config["contexts"][0]["context"]["namespace"] = "shop"
         self.kubeconfig.write_text(yaml.safe_dump(config), "utf-8")
@@ -161,7 +171,9 @@ class ExecCluster:
         """Remember the connection, and return an error if the request is not allowed."""
         self._sockets.update(filter(None, [request.get_extra_info("socket")]))
         resource = request.match_info["resource"]
-        if request.headers.get("Authorization") != f"Bearer {TOKEN}":
+        headers = sorted((name.lower(), value) for name, value in request.headers.items())
+        self.impersonations.append(tuple(h for h in headers if h[0].startswith("impersonate-")))
+        if request.headers.get("Authorization") != f"Bearer {self.token}":
             return web.json_response({"message": "Unauthorized"}, status=401)
         if resource in self.forbidden:
             return web.json_response({"message": f"{resource} is forbidden"}, status=403)
@@ -180,16 +192,22 @@ class ExecCluster:
         program, *arguments = request.query.getall("command")
         assert (program, request.query["container"]) == ("onenth", "onenth")
         self.commands.append((node.name, arguments))
-        if node.fault == "kubelet":
-            return web.json_response({"message": "error dialing backend: no route"}, status=500)
+        if node.refusal:
+            status, body = node.refusal
+            return web.Response(status=status, text=body, headers={"Location": str(request.url)})
         if node.fault == "handshake":
             await asyncio.Event().wait()
-        connection = web.WebSocketResponse(protocols=["v5.channel.k8s.io"])
+        connection = web.WebSocketResponse(protocols=["v4.channel.k8s.io"])
         await connection.prepare(request)
         if node.fault == "output":
-            await connection.receive()  # until the client closes the connection
-            return connection
-        output = await self._run(request, node, arguments)
+            await asyncio.Event().wait()
+        if node.fault == "frame" and request.transport:
+            request.transport.write(b"\x82\x7f" + (2**40).to_bytes(8))
+        pongs = asyncio.create_task(connection.receive())
+        try:
+            output = await self._run(request, node, arguments)
+        finally:
+            pongs.cancel()
         for message in _messages(output, with_status=node.fault != "cut"):
             await connection.send_bytes(message)
         await connection.close()
@@ -198,7 +216,7 @@ class ExecCluster:
     async def _run(self, request: web.Request, node: FakeNode, argv: list[str]) -> CommandOutput:
         self._running.add(id(request))
         self.most_parallel = max(self.most_parallel, len(self._running))
-        await asyncio.sleep(node.delay)
+        await asyncio.sleep(min(node.delay, 1) if argv == ["--version"] else node.delay)
         self._running.discard(id(request))
         if argv == ["--version"]:
             return CommandOutput(0, f"onenth, version {node.version}\n".encode())

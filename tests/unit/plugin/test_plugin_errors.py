@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from agent import __version__
-from agent.plugin.api import pod_exec
+from agent.plugin.api import pod_exec, survey
+from agent.plugin.api.kubeconfig import load_context
 from agent.plugin.reports.answers import CommandOutput
+from agent.plugin.reports.nodes import NodeCommand
 from tests.support.fakes.exec_cluster import FakeNode, pod
 from tests.support.objects import endpoint_slice
 from tests.support.plugin import (
@@ -99,28 +101,77 @@ def test_the_version_is_asked_once_for_each_image(cluster: ExecCluster) -> None:
     assert [argv for _, argv in cluster.commands].count(["--version"]) == 2
 
 
-def test_a_node_that_hangs_is_named(cluster: ExecCluster) -> None:
-    """One hangs before its WebSocket is open, and one after. Each is asked only once."""
-    cluster.reset([FakeNode(step, with_rules(), fault=step) for step in ("handshake", "output")])
+def test_a_command_that_hangs_is_named(cluster: ExecCluster) -> None:
+    """Its node is asked only once."""
+    cluster.reset([FakeNode("odd", with_rules(), delay=60)])
 
-    reasons = unchecked(cluster, "--request-timeout=2s")
+    assert unchecked(cluster, "--request-timeout=1s") == {
+        "odd": ("Timeout", "no answer within 1 s")
+    }
+    assert len(cluster.commands) <= 1
 
-    assert reasons == dict.fromkeys(("handshake", "output"), ("Timeout", "no answer within 2 s"))
-    assert len(cluster.commands) <= 2
+
+@pytest.mark.slow
+def test_a_dead_node_is_given_up_before_the_timeout(cluster: ExecCluster) -> None:
+    """Two die before the handshake, and one after it. A slower node that answers pings counts."""
+    dead = [FakeNode(step, with_rules(), fault=step) for step in ("handshake", "output")]
+    not_ready = FakeNode("off", with_rules(), fault="handshake", is_node_ready=False)
+    cluster.reset([*dead, not_ready, *sound_nodes(1, delay=8.5)], *web_objects())
+
+    assert unchecked(cluster) == {
+        "handshake": ("Timeout", "the kubelet did not respond for 8 s"),
+        "output": ("Timeout", "the kubelet did not respond for 8 s"),
+        "off": ("Timeout", "the kubelet did not respond for 2 s, and the node is not ready"),
+    }
+
+
+@pytest.mark.slow
+def test_a_dead_node_is_awaited_once_for_each_answer(cluster: ExecCluster) -> None:
+    """An answer can need several commands on a node. The next update of ``top`` tries it again."""
+    cluster.reset([FakeNode("off", with_rules(), fault="handshake", is_node_ready=False)])
+    context = load_context(str(cluster.kubeconfig), "")
+    agents = survey.Survey(
+        context, "kube-system", timeout=30, progress=lambda items, _: items, warn=pytest.fail
+    )
+
+    for _ in range(2):
+        commands = [NodeCommand(node, ["status"]) for node in agents.nodes()]
+        assert agents.ask(commands, repr) == agents.ask(commands, repr)
+
+    assert len(cluster.commands) == 2
+
+
+def test_output_without_an_exit_status_does_not_count(cluster: ExecCluster) -> None:
+    """It can be incomplete."""
+    cluster.reset([*sound_nodes(1), FakeNode("odd", with_rules(), fault="cut")], *web_objects())
+
+    assert unchecked(cluster) == {
+        "odd": ("Error", "exec failed: the connection was closed before the command exited")
+    }
 
 
 @pytest.mark.parametrize(
-    ("fault", "reason"),
+    ("refusal", "reason", "remedy"),
     [
-        ("kubelet", "exec failed with status 500: error dialing backend: no route"),
-        ("cut", "exec failed: the connection was closed before the command exited"),
+        ((500, '{"message": "no route"}'), "status 500: no route", "must reach the kubelet"),
+        ((401, "Unauthorized"), "status 401: Unauthorized", "must reach the kubelet"),
+        ((403, "Forbidden (user=api)"), "status 403: Forbidden", "must reach the kubelet"),
+        ((401, '{"message": "Unauthorized"}'), "rejects your credentials", "Log in again"),
+        ((404, '{"message": "not found"}'), "pod no longer exists", "Repeat the command"),
+        ((302, ""), "Redirect", ""),
     ],
 )
-def test_a_failed_exec_affects_only_its_node(cluster: ExecCluster, fault: str, reason: str) -> None:
-    """Output without an exit status can be incomplete, and does not count."""
-    cluster.reset([*sound_nodes(1), FakeNode("odd", with_rules(), fault=fault)], *web_objects())
+def test_a_refused_exec_has_the_remedy_for_its_cause(
+    cluster: ExecCluster, refusal: tuple[int, str], reason: str, remedy: str
+) -> None:
+    """A text instead of a Status comes from the kubelet. A redirect is not followed."""
+    cluster.reset([*sound_nodes(1), FakeNode("odd", with_rules(), refusal=refusal)])
 
-    assert unchecked(cluster) == {"odd": ("Error", reason)}
+    (group,) = json.loads(kubectl_onenth(cluster, "verify", "-o", "json").stdout)["unchecked"]
+
+    assert (group["nodes"], [node for node, _ in cluster.commands].count("odd")) == (["odd"], 1)
+    assert reason in group["reason"]
+    assert remedy in group.get("remedy", "")
 
 
 @pytest.mark.parametrize(
@@ -165,12 +216,17 @@ def test_an_invalid_trace_is_no_answer(cluster: ExecCluster, old: bytes, new: by
     assert unchecked(cluster)["odd"][1].startswith("the answer is invalid")
 
 
+@pytest.mark.parametrize(
+    "fields",
+    [{}, {"fault": "frame"}, {"refusal": (500, " " * 2**21)}],
+    ids=["many", "one", "error"],
+)
 def test_an_answer_has_a_maximum_size(
-    cluster: ExecCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ExecCluster, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]
 ) -> None:
-    """The plugin stops reading there."""
+    """The plugin stops reading there: in many frames, in one, and in the body of an error."""
     monkeypatch.setattr(pod_exec, "MAX_OUTPUT", 2**20)
-    cluster.reset([answering(CommandOutput(0, b" " * (2**20 + 1)))])
+    cluster.reset([FakeNode("odd", lambda _: CommandOutput(0, b" " * 2**21), **fields)])
 
     assert unchecked(cluster) == {"odd": ("Error", "the answer is larger than 1 MiB")}
 

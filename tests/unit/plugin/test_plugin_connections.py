@@ -1,0 +1,265 @@
+"""Lists and exec work with the kubeconfigs with which kubectl works.
+
+Most tests run both programs, so kubectl confirms the expected values.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import socket
+import subprocess
+import sys
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import yaml
+
+from agent.errors import InspectionError
+from agent.plugin.api.cluster_client import ClusterClient
+from agent.plugin.api.kubeconfig import load_context
+from tests.support import programs
+from tests.support.fakes.exec_cluster import TOKEN
+from tests.support.fakes.proxies import FakeProxy
+from tests.support.plugin import kubectl_onenth
+from tests.support.wait import DEADLINE
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tests.support.fakes.exec_cluster import ExecCluster
+
+KUBECTL = ("kubectl", "get", "--raw=/api/v1/nodes")
+PLUGIN = (sys.executable, "-m", "agent.plugin", "verify")
+both_programs = pytest.mark.parametrize("program", [KUBECTL, PLUGIN], ids=["kubectl", "plugin"])
+#: A credential plugin. It takes the token from the terminal if it may, or else from the file token.
+LOGIN = """#!/bin/sh
+echo run >> runs
+echo "Open https://login.example" >&2
+case "$KUBERNETES_EXEC_INFO" in
+  *'"interactive":'*true*) read -r token < /dev/tty ;;
+  *) read -r token || token=$(cat token) ;;
+esac
+echo '{"apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential",'
+echo '"status": {"token": "'"$token"'"}}'
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_a_new_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def changed_config(
+    cluster: ExecCluster, folder: Path, user: dict[str, Any] | None = None, **server: str
+) -> str:
+    """Write a kubeconfig with another user, and other fields of the cluster."""
+    config = yaml.safe_load(cluster.kubeconfig.read_text("utf-8"))
+    config["clusters"][0]["cluster"] |= {key.replace("_", "-"): server[key] for key in server}
+    config["users"][0]["user"] = user or {"token": TOKEN}
+    (folder / "config").write_text(json.dumps(config), "utf-8")
+    return str(folder / "config")
+
+
+def with_login(cluster: ExecCluster, folder: Path, token: str = TOKEN, **fields: str) -> str:
+    """Write a kubeconfig for ``LOGIN``. Both are below the folder in which the program runs."""
+    (folder / "token").write_text(token, "utf-8")
+    (folder / "kube").mkdir()
+    (folder / "kube/login").write_text(LOGIN, "utf-8")
+    (folder / "kube/login").chmod(0o755)
+    version = "client.authentication.k8s.io/v1"
+    plugin = {"apiVersion": version, "command": "./login", "interactiveMode": "IfAvailable"}
+    return changed_config(cluster, folder / "kube", {"exec": plugin | fields})
+
+
+def succeeds(cluster: ExecCluster, program: tuple[str, ...], kubeconfig: str, **env: str) -> bool:
+    """Return whether a program exits with 0. The plugin runs in this process, which is faster."""
+    if program == PLUGIN:
+        return kubectl_onenth(cluster, "verify", KUBECONFIG=kubeconfig, **env).exit_code == 0
+    return run(program, kubeconfig, **env).returncode == 0
+
+
+def run(
+    program: tuple[str, ...], kubeconfig: str, typed: str | None = None, **variables: str
+) -> subprocess.CompletedProcess[str]:
+    """Run a program. With a text that the user has typed, it has a controlling terminal."""
+    keyboard, terminal = pty.openpty()
+    argv = [programs.require(program[0]), *program[1:]]
+    try:
+        os.write(keyboard, f"{typed}\n".encode())
+        return subprocess.run(
+            argv if typed is None else ["setsid", "--ctty", "--wait", *argv],
+            env=os.environ | {"KUBECONFIG": kubeconfig} | variables,
+            stdin=subprocess.DEVNULL if typed is None else terminal,
+            capture_output=True,
+            text=True,
+            timeout=6 * DEADLINE,
+            check=False,
+        )
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
+
+
+@both_programs
+def test_an_intermediate_authority_is_trusted_without_its_root(
+    cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...]
+) -> None:
+    authority = tmp_path / "intermediate.pem"
+    authority.write_bytes(cluster.intermediate.pem)
+    kubeconfig = changed_config(cluster, tmp_path, certificate_authority=authority.name)
+
+    assert succeeds(cluster, program, kubeconfig)
+
+
+@both_programs
+@pytest.mark.parametrize(
+    ("scheme", "login"),
+    [("http", b"Basic bWU6cEA="), ("https", b"Basic bWU6cEA="), ("socks5", b"me:p@")],
+)
+def test_each_kind_of_proxy_is_used_with_its_login(
+    cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...], scheme: str, login: bytes
+) -> None:
+    """Only the proxy can resolve the server's name. NO_PROXY does not apply to proxy-url."""
+    with FakeProxy(cluster.url, cluster.tls if scheme == "https" else None) as proxy:
+        kubeconfig = changed_config(
+            cluster,
+            tmp_path,
+            server="https://api.invalid",
+            tls_server_name="127.0.0.1",
+            proxy_url=f"{scheme}://me:p%40@127.0.0.1:{proxy.port}",
+        )
+
+        assert succeeds(cluster, program, kubeconfig, NO_PROXY="api.invalid")
+    assert (set(proxy.asked), set(proxy.logins)) == ({"api.invalid:443"}, {login})
+
+
+@pytest.mark.parametrize(("scheme", "port"), [("http", 80), ("https", 443), ("socks5", 1080)])
+def test_a_proxy_without_a_port_has_that_of_its_scheme(
+    cluster: ExecCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str, port: int
+) -> None:
+    """The ports are those of Go's net/http. The error names the proxy."""
+    addresses = []
+
+    def resolve(host: str, number: int | None, *_: object) -> None:
+        addresses.append((host, number))
+        raise socket.gaierror
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    kubeconfig = changed_config(cluster, tmp_path, proxy_url=f"{scheme}://proxy.invalid")
+    client = ClusterClient(load_context(kubeconfig, ""), DEADLINE, pytest.fail)
+
+    for request in (client.nodes, client.connect):
+        with pytest.raises(InspectionError, match=r"through the proxy proxy\.invalid"):
+            request()
+    assert addresses == [("proxy.invalid", port)] * 2
+
+
+@both_programs
+def test_each_request_impersonates(
+    cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...]
+) -> None:
+    """The API server does not split a header at commas, so each value needs its own."""
+    user = {"token": TOKEN, "as": "jane", "as-uid": "7", "as-groups": ["dev", "ops"]}
+    extra = {"as-user-extra": {"example.com/team": ["a", "b"]}}
+
+    assert succeeds(cluster, program, changed_config(cluster, tmp_path, user | extra))
+    assert set(cluster.impersonations) == {
+        (
+            ("impersonate-extra-example.com%2fteam", "a"),
+            ("impersonate-extra-example.com%2fteam", "b"),
+            ("impersonate-group", "dev"),
+            ("impersonate-group", "ops"),
+            ("impersonate-uid", "7"),
+            ("impersonate-user", "jane"),
+        )
+    }
+
+
+@both_programs
+def test_paths_are_relative_to_the_file_of_their_entry(
+    cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...]
+) -> None:
+    """Of three files, one is empty, and the first that has the user wins."""
+    (tmp_path / "first").mkdir()
+    (tmp_path / "first/token").write_text(TOKEN, "utf-8")
+    users = {"users": [{"name": "default", "user": {"tokenFile": "token"}}]}
+    (tmp_path / "first/config").write_text(yaml.safe_dump(users), "utf-8")
+    (tmp_path / "empty").touch()
+    files = ("empty", "first/config", changed_config(cluster, tmp_path, {"token": "wrong"}))
+
+    assert succeeds(cluster, program, os.pathsep.join(files))
+
+
+@pytest.mark.slow
+@both_programs
+def test_a_login_talks_to_the_user_once(
+    cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...]
+) -> None:
+    """Only the user has the right token. Standard output is not a terminal."""
+    result = run(program, with_login(cluster, tmp_path, "wrong"), typed=TOKEN)
+
+    assert (result.returncode, result.stderr) == (0, "Open https://login.example\n")
+    assert (tmp_path / "runs").read_text("utf-8") == "run\n"
+
+
+@pytest.mark.slow
+@both_programs
+@pytest.mark.parametrize(("mode", "typed"), [("Never", "wrong"), ("IfAvailable", None)])
+def test_a_login_without_input_still_shows_its_messages(
+    cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...], mode: str, typed: str | None
+) -> None:
+    result = run(program, with_login(cluster, tmp_path, interactiveMode=mode), typed)
+
+    assert (result.returncode, result.stderr) == (0, "Open https://login.example\n")
+
+
+@both_programs
+def test_a_login_that_needs_a_terminal_does_not_run_without_one(
+    cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...]
+) -> None:
+    assert not succeeds(cluster, program, with_login(cluster, tmp_path, interactiveMode="Always"))
+    assert not (tmp_path / "runs").exists()
+
+
+@both_programs
+def test_a_token_in_the_kubeconfig_replaces_the_login(
+    cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...]
+) -> None:
+    version = "client.authentication.k8s.io/v1beta1"
+    user = {"token": TOKEN, "exec": {"apiVersion": version, "command": "false"}}
+
+    assert succeeds(cluster, program, changed_config(cluster, tmp_path, user))
+
+
+def test_a_rejected_login_is_not_repeated(cluster: ExecCluster, tmp_path: Path) -> None:
+    result = kubectl_onenth(cluster, "verify", KUBECONFIG=with_login(cluster, tmp_path, "wrong"))
+
+    assert "Log in again" in " ".join(result.stderr.split())
+    assert (tmp_path / "runs").read_text("utf-8") == "run\n"
+
+
+def test_an_expired_login_is_repeated(cluster: ExecCluster, tmp_path: Path) -> None:
+    """``top`` can run for longer than a token is valid. Exec then has the new token, too."""
+    client = ClusterClient(load_context(with_login(cluster, tmp_path), ""), DEADLINE, pytest.fail)
+    client.nodes()
+    cluster.token = "new"  # noqa: S105
+    (tmp_path / "token").write_text("new", "utf-8")
+
+    assert len(client.nodes()) == 2
+    assert ("Authorization", "Bearer new") in client.headers()
+
+
+@pytest.mark.parametrize(
+    ("hint", "remedy"), [("", "Install it, or add its folder to PATH."), ("Use brew.", "Use brew.")]
+)
+def test_a_missing_credential_plugin_is_an_error_with_the_remedy(
+    cluster: ExecCluster, tmp_path: Path, hint: str, remedy: str
+) -> None:
+    kubeconfig = with_login(cluster, tmp_path, command="absent-login", installHint=hint)
+
+    assert " ".join(kubectl_onenth(cluster, "verify", KUBECONFIG=kubeconfig).stderr.split()) == (
+        "Error: cannot log in: the exec plugin 'absent-login' failed: it is not installed. "
+        + remedy
+    )
