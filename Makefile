@@ -95,7 +95,7 @@ flood: ## measure the delay of changes and probes while all ports are flooded (B
 fuzz: ## decode arbitrary bytes with atheris for TIME seconds (default 60), and send all extreme objects through kube-apiserver (root)
 	@hack/setup.sh fuzz
 	@$(BIN)/python -m tests.grammar.fuzz -max_total_time=$(TIME) $(FUZZ_ARGS)
-	@ONENTH_ALL_EXTREMES=1 $(BIN)/python -m pytest tests/kernel/daemon/test_hostile_tenant.py $(PYTEST_ARGS)
+	@ALL_EXTREMES=1 $(BIN)/python -m pytest tests/kernel/daemon/test_hostile_tenant.py $(PYTEST_ARGS)
 
 mutants: ## list changes of state/, nft/ and both modes' rules/ and syntax/ that no test detects (MUTANTS="agent.modes.nftables.*")
 	@hack/setup.sh mutants

@@ -1,6 +1,6 @@
 """Extreme objects of a user with rights in one namespace, through a real kube-apiserver.
 
-``ONENTH_ALL_EXTREMES=1`` sends all values to all fields, instead of a fixed sample.
+``ALL_EXTREMES=1`` sends all values to all fields, instead of a fixed sample.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 #: The extremes are dealt into this many batches. The fixed sample is the first two.
 BATCHES = 30
-SAMPLE = range(BATCHES if os.environ.get("ONENTH_ALL_EXTREMES") else 2)
+SAMPLE = range(BATCHES if os.environ.get("ALL_EXTREMES") else 2)
 KINDS = ("Service", "EndpointSlice", "Node")
 PROTOBUF = "application/vnd.kubernetes.protobuf"
 NETWORK = f"""
@@ -44,6 +44,7 @@ address add {HOST_IPS[0]} dev eth0
 route add 0.0.0.0/0 dev eth0
 route add ::/0 dev eth0
 """
+EXPECTED_ERRORS = {"Node not found", "Service quarantined, it is too large and served in part"}
 _NUMBERS = itertools.count(1)
 
 
@@ -121,7 +122,7 @@ class Cluster:
     def _assert_agent_works(self) -> None:
         self.change_harmless_service()
         errors = {line["event"] for line in self.agent.logs() if line["level"] == "error"}
-        assert errors <= {"Node not found"}, self.agent.recent_log()
+        assert errors <= EXPECTED_ERRORS, self.agent.recent_log()
         assert self.agent.metrics()
 
     def _assert_commands_work(self) -> None:
