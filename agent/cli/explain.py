@@ -24,6 +24,13 @@ from agent.cli.table_options import table_options
 from agent.config.click_options import default_config
 from agent.config.loader import settings_options
 from agent.errors import InspectionError, KernelError
+from agent.inspect.connections import (
+    MAX_ENDPOINTS,
+    NEVER_CHECKED,
+    ONLY_RULES_CHECKED,
+    Connection,
+    ConnectResult,
+)
 from agent.inspect.explain_target import (
     TargetError,
     TargetWithoutRules,
@@ -34,7 +41,7 @@ from agent.inspect.sender import SenderError
 from agent.operations.actual_state import TableSelection, read_actual
 from agent.operations.explain import Explanation, Question, explain_packet
 from agent.state.model import Algorithm
-from agent.text import indented, probability_text
+from agent.text import counted, indented, probability_text
 from agent.trace.result import End, Trace
 from agent.trace.text import MAX_SHOWN, outcome_text, trace_text
 
@@ -43,9 +50,14 @@ if TYPE_CHECKING:
 
     from agent.config.loader import LoadedConfig
 
+_ONLY_FILE_CHECKED = "Only rules were checked; on the node, --connect also tries the endpoints."
 
-def as_text(explanations: Sequence[Explanation]) -> Iterator[str]:
-    """Return explanations as lines of at most 80 columns."""
+
+def as_text(explanations: Sequence[Explanation], *, connect: bool) -> Iterator[str]:
+    """Return explanations as lines of at most 80 columns. Real connections come first."""
+    if connect:
+        yield from _connections(explanations)
+        yield ""
     for number, explanation in enumerate(explanations):
         if number:
             yield ""
@@ -54,6 +66,43 @@ def as_text(explanations: Sequence[Explanation]) -> Iterator[str]:
         yield from trace_text(explanation.trace)
         yield ""
         yield from _summary(explanation)
+    if not _passes(explanations):
+        return
+    if connect:
+        yield NEVER_CHECKED
+    else:
+        yield ONLY_RULES_CHECKED if explanations[0].node else _ONLY_FILE_CHECKED
+
+
+def _passes(explanations: Sequence[Explanation]) -> bool:
+    return all(
+        explanation.result is Reachability.PASSES
+        and all(each.result is ConnectResult.ACCEPTED for each in explanation.connections)
+        for explanation in explanations
+    )
+
+
+def _connections(explanations: Sequence[Explanation]) -> Iterator[str]:
+    """Return the result for each endpoint, the failures first."""
+    connections = dict.fromkeys(each for one in explanations for each in one.connections)
+    total = len({endpoint for one in explanations for endpoint in one.tcp_endpoints})
+    if not connections:
+        yield "No connection was opened: there is no TCP endpoint."
+        return
+    some = f"{len(connections)} of " if len(connections) < total else ""
+    yield f"Connections from this node to {some}{counted(total, 'endpoint')}:"
+    for each in sorted(connections, key=lambda each: each.result is ConnectResult.ACCEPTED):
+        yield from indented(f"{each.endpoint}: {each.result.value}{_reason(each)}", 2, 6)
+
+
+def _reason(connection: Connection) -> str:
+    if connection.shows_no_listener:
+        return "; nothing listens there. Check targetPort, and the address of the server"
+    if connection.rule:
+        return f"; {connection.rule} can be the cause"
+    if connection.result is ConnectResult.ACCEPTED or connection.is_local:
+        return ""
+    return "; compare with the endpoint's own node"
 
 
 def _heading(explanation: Explanation) -> Iterator[str]:
@@ -154,7 +203,9 @@ def _unknown_target(error: TargetWithoutRules) -> str:
 
 
 @click.command
-@click.argument("target", shell_complete=complete_target)
+@click.argument(
+    "targets", metavar="TARGET...", nargs=-1, required=True, shell_complete=complete_target
+)
 @click.option(
     "-n", "--namespace", default="default", help="Namespace of a Service that is given without one."
 )
@@ -171,6 +222,11 @@ def _unknown_target(error: TargetWithoutRules) -> str:
     help="Protocol. Default: the one that the rules have for the target.",
 )
 @click.option("--interface", default="", help="Interface on which the packet arrives.")
+@click.option(
+    "--connect",
+    is_flag=True,
+    help=f"Also connect from this node to at most {MAX_ENDPOINTS} TCP endpoints. No data is sent.",
+)
 @table_options
 @output_option
 @settings_options(*COMPARED)
@@ -178,11 +234,12 @@ def explain(
     *,
     loaded: LoadedConfig,
     options: TableSelection,
-    target: str,
+    targets: tuple[str, ...],
     namespace: str,
     sender: str,
     proto: str | None,
     interface: str,
+    connect: bool,
     output: str,
 ) -> None:
     """Show the endpoints that a packet can reach, and why.
@@ -197,13 +254,15 @@ def explain(
 
     \b
     Example: onenth explain svc/web -n shop
-    Example: onenth explain shop/web:http --from pod
+    Example: onenth explain shop/web:http --connect
     Example: onenth explain 30080 --from 203.0.113.7 --from-file saved.txt
     """
+    if connect and options.file:
+        raise click.UsageError("--connect needs the node itself; omit --from-file")
     try:
-        question = Question(parse_target(target, proto or "", namespace), sender, interface)
+        parsed = tuple(parse_target(target, proto or "", namespace) for target in targets)
         explanations = explain_packet(
-            question=question,
+            question=Question(parsed, sender, interface, connect),
             options=options,
             config=for_this_node(loaded).config,
             notify=print_notes,
@@ -215,6 +274,5 @@ def explain(
             raise Failure(_unknown_target(explanations), FINDINGS)
         print_result(output, [{"has_rules": False, **msgspec.to_builtins(explanations)}], ())
         sys.exit(FINDINGS)
-    print_result(output, as_json(explanations), as_text(explanations))
-    passes = all(explanation.result is Reachability.PASSES for explanation in explanations)
-    sys.exit(SOUND if passes else FINDINGS)
+    print_result(output, as_json(explanations), as_text(explanations, connect=connect))
+    sys.exit(SOUND if _passes(explanations) else FINDINGS)

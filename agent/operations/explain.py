@@ -9,6 +9,7 @@ import msgspec
 
 from agent.errors import InspectionError, ParseError
 from agent.failover.port_level import PortLevel, port_level, with_notes
+from agent.inspect.connections import Connection, ConnectResult, some_endpoints
 from agent.inspect.explain_target import (
     ExplainTarget,
     ServiceDestination,
@@ -25,20 +26,21 @@ from agent.inspect.sender import Pod, Sender, find_sender, node_address
 from agent.kernel.ip_sets import is_in_ip_set
 from agent.operations import explain_hints
 from agent.operations.actual_state import read_actual
+from agent.operations.connect import connect_to
 from agent.operations.desired_state import desired_for, read_actual_and_desired
 from agent.operations.explain_hints import Cluster
 from agent.operations.failover import failover_table_of
 from agent.operations.node_facts import pods_of_node, this_node
 from agent.operations.objects import NoAnswerError, node_name, node_warning
-from agent.state.addresses import is_loopback, parse_ip
-from agent.state.model import Algorithm
+from agent.state.addresses import bracketed, is_loopback, parse_ip
+from agent.state.model import Algorithm, Family
 from agent.state.services import INVALID_ANNOTATION
 from agent.trace.packet import split_endpoint
 from agent.trace.result import CLIENT_SET, Condition, End, Outcome, Trace
 from agent.trace.tracer import TooLongError, trace
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from agent.config.settings import Config
     from agent.failover.actual_table import ActualTable
@@ -46,15 +48,18 @@ if TYPE_CHECKING:
     from agent.operations.actual_state import FamilyRules, TableSelection
     from agent.operations.node_facts import NodeFacts
     from agent.operations.objects import Notify, Objects
-    from agent.state.model import Family
 
 
 class Question(msgspec.Struct, frozen=True):
-    """The packet to trace. Empty values stand for the most likely sender and interface."""
+    """The packets to trace. Empty values stand for the most likely sender and interface.
 
-    target: ExplainTarget
+    With ``connect``, this node also connects to some endpoints.
+    """
+
+    targets: tuple[ExplainTarget, ...]
     sender: str = ""
     interface: str = ""
+    connect: bool = False
 
 
 class Explanation(msgspec.Struct, frozen=True, tag="trace"):
@@ -64,7 +69,8 @@ class Explanation(msgspec.Struct, frozen=True, tag="trace"):
     the same service port. ``hints`` say why the packet reaches no endpoint. ``node`` is the name
     of the node, and empty for a file. ``failover`` is None without a Service, beside kube-proxy,
     and for a file without that table. ``algorithm`` is that of the rules. ``faults`` are the
-    kernel settings and missing routes that stop what the rules let pass.
+    kernel settings and missing routes that stop what the rules let pass. ``connections`` are
+    those to its endpoints.
     """
 
     where: str
@@ -78,17 +84,30 @@ class Explanation(msgspec.Struct, frozen=True, tag="trace"):
     faults: tuple[Finding, ...] = ()
     failover: PortLevel | None = None
     algorithm: Algorithm = Algorithm.RANDOM
+    connections: tuple[Connection, ...] = ()
 
     @property
     def has_rules(self) -> bool:
         """Return whether a rule matches the target."""
         return bool(self.destination.service) or any(o.endpoint for o in self.trace.outcomes)
 
+    @property
+    def tcp_endpoints(self) -> list[str]:
+        """The ``ip:port`` of its TCP endpoints. An address without rules is an endpoint itself."""
+        destination = self.destination
+        if destination.protocol != "tcp":
+            return []
+        if destination.address and not self.has_rules:
+            return [f"{bracketed(destination.address)}:{destination.port}"]
+        return sorted({outcome.endpoint for outcome in self.trace.outcomes} - {""})
+
 
 def explain_packet(
     question: Question, options: TableSelection, config: Config, notify: Notify
 ) -> list[Explanation] | TargetWithoutRules:
-    """Trace a packet to each destination of the target, in each IP family.
+    """Trace a packet to each destination of the targets, in each IP family.
+
+    If no rule contains one of the targets, the result is only about that target.
 
     Raises:
         InspectionError: the rules or the objects cannot be read.
@@ -96,9 +115,9 @@ def explain_packet(
         SenderError: the sender is invalid.
         TargetError: the target is ambiguous.
     """
-    target = question.target
-    if target.family is not None:
-        options = msgspec.structs.replace(options, family=target.family)
+    families = {target.family for target in question.targets}
+    if len(families) == 1 and None not in families:
+        options = msgspec.structs.replace(options, family=families.pop())
     actual, objects = _read(options, config, notify)
     node = this_node(options)
     clusters: dict[Family, Cluster] = {}
@@ -106,23 +125,43 @@ def explain_packet(
         for rules in actual:
             desired = desired_for(actual=rules.in_use, config=config, objects=objects, node=node)
             clusters[rules.family] = Cluster(objects, desired.node)
+    explainers = {
+        rules.family: _Explainer(
+            question,
+            rules,
+            node,
+            cluster=clusters.get(rules.family),
+            failover=failover_table_of(rules, options, objects),
+            node_name="" if options.file else node_name(config),
+        )
+        for rules in _of_sender(actual, question.sender)
+        if rules.services.proxy or any(target.address for target in question.targets)
+    }
     explanations: list[Explanation] = []
-    for rules in _of_sender(actual, question.sender):
-        if rules.services.proxy or target.address:
-            explainer = _Explainer(
-                question,
-                rules,
-                node,
-                cluster=clusters.get(rules.family),
-                failover=failover_table_of(rules, options, objects),
-                node_name="" if options.file else node_name(config),
-            )
-            destinations = find_destinations(target, rules.services, node.host.addresses)
-            explanations += map(explainer.explain, destinations)
-    if not explanations:
-        return explain_hints.unknown_target(target, actual, clusters.values())
-    # A node port can have rules in one family only.
-    return [explanation for explanation in explanations if explanation.has_rules] or explanations
+    for target in question.targets:
+        of_target = [
+            each for explainer in explainers.values() for each in explainer.explain(target)
+        ]
+        if not of_target:
+            return explain_hints.unknown_target(target, actual, clusters.values())
+        # A node port can have rules in one family only.
+        explanations += [each for each in of_target if each.has_rules] or of_target
+    return _with_connections(explanations, explainers) if question.connect else explanations
+
+
+def _with_connections(
+    explanations: Sequence[Explanation], explainers: Mapping[Family, _Explainer]
+) -> list[Explanation]:
+    """Connect to some endpoints of each explanation, and add the results."""
+    results = connect_to(some_endpoints(each.tcp_endpoints for each in explanations))
+
+    def with_results(explanation: Explanation) -> Explanation:
+        explainer = explainers[Family.of(explanation.sender.source)]
+        tried = (endpoint for endpoint in explanation.tcp_endpoints if endpoint in results)
+        connections = tuple(explainer.connection(each, results[each]) for each in tried)
+        return msgspec.structs.replace(explanation, connections=connections)
+
+    return list(map(with_results, explanations))
 
 
 def _read(
@@ -169,13 +208,34 @@ class _Explainer:
         self._failover = failover
         self._kernel = node.kernel
         self._node_name = node_name
+        self._node_addresses = node.host.addresses
         self._pods = pods_of_node(node, rules.in_use, cluster.objects if cluster else None)
         self._node_ip = node_address(self._services, node.host)
         addresses = node.host.addresses | {self._node_ip}
         ip_sets = functools.cache(is_in_ip_set) if node.kernel else None
         self._host = msgspec.structs.replace(node.host, addresses=addresses, is_in_ip_set=ip_sets)
 
-    def explain(self, destination: ServiceDestination) -> Explanation:
+    def explain(self, target: ExplainTarget) -> list[Explanation]:
+        """Return an explanation for each destination that a target has in this IP family."""
+        if target.family not in {None, self._rules.family}:
+            return []
+        if not (self._services.proxy or target.address):
+            return []
+        destinations = find_destinations(target, self._services, self._node_addresses)
+        return [self._explain(target, destination) for destination in destinations]
+
+    def connection(self, endpoint: str, result: ConnectResult) -> Connection:
+        """Return a connection of this node. For a failed one, look for a rule that stops it."""
+        ip, port = split_endpoint(endpoint)
+        is_local = ip in self._node_addresses or any(pod.ip == ip for pod in self._pods)
+        if result is ConnectResult.ACCEPTED:
+            return Connection(endpoint, result, is_local)
+        sender = find_sender("node", self._services, self._host, destination=ip)
+        outcomes = self._trace(sender, ServiceDestination("", ip, port, "tcp"), ip).outcomes
+        stopped = (outcome for outcome in outcomes if outcome.end is not End.PASSED)
+        return Connection(endpoint, result, is_local, next((str(o.by) for o in stopped), ""))
+
+    def _explain(self, target: ExplainTarget, destination: ServiceDestination) -> Explanation:
         address = destination.address or self._node_ip
         sender = self._sender(destination, address)
         result = self._trace(sender, destination, address)
@@ -202,7 +262,9 @@ class _Explainer:
             failover=self._port_level(destination, of_any_client),
             algorithm=algorithm,
         )
-        return msgspec.structs.replace(explanation, hints=tuple(self._hints(explanation, address)))
+        return msgspec.structs.replace(
+            explanation, hints=tuple(self._hints(target, explanation, address))
+        )
 
     def _port_level(self, destination: ServiceDestination, result: Trace) -> PortLevel | None:
         can_have_table = self._kernel is not None and self._rules.kube_proxy_mode is None
@@ -262,12 +324,13 @@ class _Explainer:
         except (TooLongError, ParseError) as error:
             raise InspectionError(f"{self._rules.in_use.where}: {error}") from error
 
-    def _hints(self, explanation: Explanation, address: str) -> Iterator[str]:
+    def _hints(
+        self, target: ExplainTarget, explanation: Explanation, address: str
+    ) -> Iterator[str]:
         destination = explanation.destination
         result = explanation.trace
         passed = (outcome for outcome in result.outcomes if outcome.end is End.PASSED)
         if not explanation.has_rules:
-            target = self._question.target
             is_file = self._kernel is None
             yield from explain_hints.for_address(target, destination, self._rules, is_file=is_file)
             if self._cluster is not None:

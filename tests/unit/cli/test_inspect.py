@@ -190,7 +190,7 @@ def test_a_service_is_explained_as_a_tree(dump: str) -> None:
     assert "--probability 1/2" in text
     assert "0.5" not in text
     assert text.count("1/3  passes to 10.64.") == 3
-    assert "masqueraded" in text.splitlines()[-1]
+    assert "masqueraded" in text.splitlines()[-2]
 
 
 def test_explain_shows_affinity_in_one_line(dump: str) -> None:
@@ -347,6 +347,14 @@ def test_unknown_target_exits_with_status_1_and_a_suggestion(dump: str) -> None:
 
     assert result.exit_code == 1
     assert "no rule contains shop/wab; did you mean" in result.output
+
+
+def test_connect_needs_the_node(dump: str) -> None:
+    """The endpoints of a file can be in another network."""
+    result = onenth("explain", "shop/web", "--from-file", dump, "--connect")
+
+    assert result.exit_code == 2
+    assert "omit --from-file" in result.output
 
 
 def test_a_target_without_rules_has_a_result_in_json(dump: str) -> None:

@@ -1,0 +1,83 @@
+"""``onenth explain --connect`` on a node."""
+
+from __future__ import annotations
+
+import json
+import socket
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.testbed.testbed import PORT, Testbed
+from tests.support.netns.node_with_rules import Node
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@pytest.fixture(name="node")
+def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """A node whose Service has three endpoints without servers."""
+    with Testbed(pods=3) as testbed:
+        yield Node(testbed, "nft", tmp_path_factory.mktemp("node"))
+
+
+def test_each_endpoint_has_its_result(node: Node) -> None:
+    """pod-1 serves, pod-2 has no server, pod-3 drops packets, and 10.64.0.99 has no route."""
+    node.testbed.serve(node.testbed.pods[:1])
+    node.testbed.pods[2].namespace.run(["iptables-nft", "-A", "INPUT", "-j", "DROP"])
+    node.namespace.run(["ip", "route", "add", "unreachable", "10.64.0.99"])
+
+    output = node.onenth("explain", "-4", "web", "10.64.0.99:80", "--connect", status=1).stdout
+
+    assert output.splitlines()[:7] == [
+        "Connections from this node to 4 endpoints:",
+        "  10.64.0.12:8080: refused; nothing listens there. Check targetPort, and the",
+        "      address of the server",
+        "  10.64.0.13:8080: no answer",
+        "  10.64.0.99:80: unreachable; compare with the endpoint's own node",
+        "  10.64.0.11:8080: accepted",
+        "",
+    ]
+
+
+def test_a_refusal_by_a_rule_is_not_blamed_on_the_server(node: Node) -> None:
+    """The client gets the same error as without a server."""
+    node.testbed.serve()
+    node.namespace.run(["iptables-nft", "-I", "OUTPUT", "-d", "10.64.0.12", "-j", "REJECT"])
+
+    output = node.onenth("explain", "web", "--connect", status=1).stdout
+
+    assert "  10.64.0.12:8080: refused; filter OUTPUT rule 1 can be the cause\n" in output
+    assert "nothing listens" not in output
+
+
+def test_a_pass_says_what_was_not_checked(node: Node) -> None:
+    """The endpoints of both IP families accept."""
+    node.testbed.serve()
+
+    rules_only = node.onenth("explain", "web").stdout.splitlines()
+    connected = node.onenth("explain", "web", "--connect").stdout.splitlines()
+
+    assert rules_only[-1].startswith("Only rules and settings were checked; --connect")
+    assert connected[0] == "Connections from this node to 6 endpoints:"
+    assert connected[-1] == "Not checked: DNS, the MTU, and what the servers answer."
+
+
+def test_a_command_opens_ten_connections_at_most_and_sends_no_data(node: Node) -> None:
+    """The 30 targets are addresses of one pod. A UDP target gets no connection."""
+    pod = node.testbed.pods[0].namespace
+    pod.run(["ip", "route", "add", "local", "10.65.0.0/24", "dev", "lo"])
+    node.namespace.run(["ip", "route", "add", "10.65.0.0/24", "via", "10.64.0.11"])
+    targets = [f"10.65.0.99:{PORT}/udp", *(f"10.65.0.{n}:{PORT}" for n in range(1, 31))]
+
+    with pod.call(socket.create_server, ("", PORT)) as server:
+        output = node.onenth("explain", "--connect", "-ojson", *targets, status=1).stdout
+        server.settimeout(0)
+        for _ in range(10):
+            with server.accept()[0] as connection:
+                assert connection.recv(1) == b""
+        with pytest.raises(BlockingIOError):
+            server.accept()
+
+    assert [len(each["connections"]) for each in json.loads(output)] == [0] + [1] * 10 + [0] * 20
