@@ -5,6 +5,7 @@ kind: ClusterRole
 metadata:
   name: onenth-plugin
 rules:
+  # Pods: the agents, the client of --from, and those that explain compares with a Service.
   - apiGroups: [""]
     resources: [nodes, pods, services]
     verbs: [list]

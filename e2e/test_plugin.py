@@ -115,7 +115,7 @@ def test_a_firewall_on_the_node_of_an_endpoint_is_found_from_a_pod(
     with firewall_on(broken):
         result = plugin("explain", f"svc/{plugin.service.name}", "--from", client, "-o", "json")
 
-    own_node, endpoints = json.loads(result.stdout)["destinations"]
+    endpoints, own_node = json.loads(result.stdout)["destinations"]
     assert [group["diagnosis"]["result"] for group in own_node["groups"]] == ["passes"]
     assert [(group["nodes"], group["diagnosis"]["text"]) for group in endpoints["groups"]] == [
         ([cluster.nodes[2].name], "forwarded to the endpoint"),

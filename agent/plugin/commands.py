@@ -11,11 +11,13 @@ import click
 from agent import __version__
 from agent.cli.common import FINDINGS, SOUND, UNREADABLE_RULES, Seconds
 from agent.cluster.objects import Key
+from agent.inspect.connections import MAX_ENDPOINTS
 from agent.inspect.explain_target import PROTOCOLS, TargetError, parse_target
 from agent.plugin import questions
 from agent.plugin.completions import SENDERS, complete_senders, complete_services
 from agent.plugin.options import all_namespaces_option, cluster_options
 from agent.plugin.reports.cluster_report import Soundness
+from agent.plugin.reports.connect_plan import MAX_CLIENT_NODES
 from agent.state.addresses import parse_ip
 
 if TYPE_CHECKING:
@@ -57,9 +59,9 @@ def plugin() -> None:
     The commands run in the pods of onenth's agents, with your permissions, and change nothing.
 
     \b
-    A Service fails sometimes:
-      kubectl onenth explain svc/web -n shop    # is a node at fault?
-      kubectl onenth top svc/web -n shop        # is an endpoint at fault?
+    A Service does not answer, or only sometimes:
+      kubectl onenth explain svc/web --connect  # what is the cause?
+      kubectl onenth top svc/web                # which endpoint fails?
 
     Exit codes: 0 success, 1 a fault was found, 2 invalid usage or a node gave no answer.
     """
@@ -81,15 +83,24 @@ def plugin() -> None:
     type=click.Choice(PROTOCOLS),
     help="Protocol. Default: the one that the rules have for the target.",
 )
+@click.option(
+    "--connect",
+    is_flag=True,
+    help=f"Also connect to at most {MAX_ENDPOINTS} TCP endpoints, from their own nodes and from at"
+    f" most {MAX_CLIENT_NODES} others. No data is sent.",
+)
 @cluster_options
-def explain(invocation: Invocation, *, target: str, sender: str, proto: str | None) -> None:
+def explain(
+    invocation: Invocation, *, target: str, sender: str, proto: str | None, connect: bool
+) -> None:
     """Show what each node does with a new connection.
 
     TARGET is a Service (svc/web, shop/web, web.shop.svc), an address, or the number of a node port.
-    Without :PORT, it means all ports. Nodes with the same answer form a group.
+    Without :PORT, it means all ports. Nodes with the same answer form a group. The command also
+    compares selector and targetPort with the pods.
 
     \b
-    Example: kubectl onenth explain svc/web -n shop
+    Example: kubectl onenth explain svc/web -n shop --connect
     Example: kubectl onenth explain svc/web --from pod/client
     """
     parsed = _parse_target(target, invocation.namespace, proto or "")
@@ -97,9 +108,11 @@ def explain(invocation: Invocation, *, target: str, sender: str, proto: str | No
         if invocation.node_names or invocation.selector:
             raise click.UsageError("--from pod/NAME selects the nodes itself; omit --node and -l")
         key = Key(pod["namespace"] or invocation.namespace, pod["name"])
-        report = questions.explain_from_pod(invocation.survey, parsed, key)
+        report = questions.explain_from_pod(invocation.survey, parsed, key, connect=connect)
     elif sender in {"", *SENDERS} or parse_ip(sender):
-        report = questions.explain_on_nodes(invocation.survey, invocation.nodes(), parsed, sender)
+        report = questions.explain_on_nodes(
+            invocation.survey, invocation.nodes(), parsed, sender, connect=connect
+        )
     else:
         problem = f"{sender!r} is not pod/NAME, pod, node, outside or an address"
         raise click.BadParameter(problem, param_hint="--from")

@@ -6,9 +6,11 @@ import functools
 from typing import TYPE_CHECKING, TypeVar
 
 from agent.errors import InspectionError
+from agent.inspect.connections import CONNECT_SECONDS
 from agent.inspect.explain_target import service_argument
 from agent.plugin.reports.answers import Cause, NoAnswer, answered, decode_json
 from agent.plugin.reports.arrivals import find_arrivals
+from agent.plugin.reports.connect_plan import plan_connections
 from agent.plugin.reports.explain_report import Evidence, explain_report
 from agent.plugin.reports.node_traces import NodeTraces, decode_traces
 from agent.plugin.reports.nodes import ClusterNode, NodeCommand
@@ -39,16 +41,24 @@ _MAX_SERVICES = 20
 
 
 def explain_on_nodes(
-    survey: Survey, nodes: Sequence[ClusterNode], target: ExplainTarget, sender: str
+    survey: Survey,
+    nodes: Sequence[ClusterNode],
+    target: ExplainTarget,
+    sender: str,
+    *,
+    connect: bool,
 ) -> ExplainReport:
     """Trace a packet on each node. ``sender`` is as in ``onenth explain --from``."""
     answers = _ask(survey, nodes, _explain_arguments(target, sender), decode_traces)
     _require_access(answers.values())
     services = _read_services(survey, target, answered(answers).values())
-    return explain_report(Evidence(target, {node.name: node for node in nodes}, answers, services))
+    evidence = Evidence(target, {node.name: node for node in nodes}, answers, services)
+    return _report(survey, evidence, connect=connect)
 
 
-def explain_from_pod(survey: Survey, target: ExplainTarget, pod: Key) -> ExplainReport:
+def explain_from_pod(
+    survey: Survey, target: ExplainTarget, pod: Key, *, connect: bool
+) -> ExplainReport:
     """Trace the packets of a pod on its node, and then on the nodes of the endpoints."""
     node_name, sources = _locate_client(survey, target, pod)
     nodes = {node.name: node for node in survey.nodes()}
@@ -69,7 +79,37 @@ def explain_from_pod(survey: Survey, target: ExplainTarget, pod: Key) -> Explain
     ]
     second_half = list(zip(arrivals, survey.ask(commands, decode_traces), strict=True))
     evidence = Evidence(target, nodes, answers, services, f"pod {pod.name}", second_half)
-    return explain_report(evidence)
+    return _report(survey, evidence, connect=connect)
+
+
+def _report(survey: Survey, evidence: Evidence, *, connect: bool) -> ExplainReport:
+    """Add pods and real connections to what the rules show, and return the report."""
+    pods = {}
+    not_checked = []
+    for name in evidence.services:
+        try:
+            if service := survey.client.service_pods(name):
+                pods[name] = service
+        except InspectionError as error:
+            not_checked.append(f"Selector and targetPort of {name} were not checked: {error}")
+    evidence = evidence._replace(pods=pods, not_checked=not_checked)
+    return explain_report(_with_connections(survey, evidence) if connect else evidence)
+
+
+def _with_connections(survey: Survey, evidence: Evidence) -> Evidence:
+    """Let some nodes connect to some endpoints. A node that gave no answer is not asked again."""
+    answers = answered(evidence.answers)
+    traces = (trace for answer in answers.values() for trace in answer.traces)
+    plan = plan_connections(traces, evidence.services, list(answers))
+    nodes = evidence.nodes
+    if any(location.node and location.node not in nodes for location in plan.endpoints.values()):
+        nodes = {node.name: node for node in survey.nodes()}  # --node or -l has left them out
+    silent = evidence.answers.keys() - answers.keys()
+    endpoints = plan.by_node(nodes.keys() - silent)
+    arguments = ["explain", _JSON, "--connect", "--from=node", "--proto=tcp", "--"]
+    commands = [NodeCommand(nodes[name], [*arguments, *endpoints[name]]) for name in endpoints]
+    results = survey.ask(commands, decode_traces, duration=CONNECT_SECONDS)
+    return evidence._replace(plan=plan, connected=dict(zip(endpoints, results, strict=True)))
 
 
 def _explain_arguments(target: ExplainTarget, sender: str) -> list[str]:

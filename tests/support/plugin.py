@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
 import sys
 import tempfile
@@ -78,6 +79,22 @@ def _run_on_file(dump: str, command: str, *arguments: str) -> CommandOutput:
         path.write_text(dump, "utf-8")
         result = onenth(command, f"--from-file={path}", *arguments)
     return CommandOutput(result.exit_code, result.stdout_bytes, result.stderr_bytes)
+
+
+def connecting(result: str = "accepted", **fields: Any) -> RunCommand:
+    """Return a node with the sample rules, whose connections of ``--connect`` have this result."""
+
+    def run(arguments: Sequence[str]) -> CommandOutput:
+        output = with_rules()([word for word in arguments if word != "--connect"])
+        if "--connect" not in arguments:
+            return output
+        explanations = json.loads(output.stdout)
+        for each in explanations:
+            endpoint = "{address}:{port}".format(**each["destination"])
+            each["connections"] = [{"endpoint": endpoint, "result": result, **fields}]
+        return CommandOutput(1, json.dumps(explanations).encode())
+
+    return run
 
 
 def printing(result: object) -> RunCommand:

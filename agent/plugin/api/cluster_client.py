@@ -19,6 +19,7 @@ from agent.errors import InspectionError
 from agent.plugin.reports.lines import shortened
 from agent.plugin.reports.nodes import NodeObject, PodObject
 from agent.plugin.reports.service_facts import ServiceFacts, SliceWithPods
+from agent.plugin.reports.service_pods import SelectingService, ServicePods
 
 if TYPE_CHECKING:
     import socket
@@ -128,6 +129,22 @@ class ClusterClient(Client):
             label_selector=f"{LABEL_SERVICE_NAME}={name}",
         )
         return ServiceFacts(services[0], slices)
+
+    def service_pods(self, service: str) -> ServicePods | None:
+        """Return a Service (``namespace/name``) with its pods; None if it has no selector."""
+        namespace, _, name = service.partition("/")
+        services = self._list(
+            f"the Services in {namespace}",
+            lambda api: CoreV1Api(api).list_namespaced_service,
+            SelectingService,
+            namespace=namespace,
+            field_selector=f"metadata.name={name}",
+        )
+        if not services or not (selector := services[0].spec.label_selector):
+            return None
+        selected = [p for p in self.pods(namespace, label_selector=selector) if not p.has_ended]
+        others = [] if selected else [pod for pod in self.pods(namespace) if not pod.has_ended]
+        return ServicePods(services[0].spec, selected, others)
 
     def _list(
         self, what: str, method: Callable[[ApiClient], Any], kind: type[T], **parameters: str

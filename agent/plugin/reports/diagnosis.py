@@ -16,7 +16,7 @@ from agent.state.maglev import SLOTS
 from agent.state.model import Algorithm
 from agent.text import counted, probability_text
 from agent.trace.packet import split_endpoint
-from agent.trace.result import End
+from agent.trace.result import CLIENT_SET, End
 from agent.trace.text import outcome_text
 
 if TYPE_CHECKING:
@@ -56,6 +56,14 @@ class Diagnosis(msgspec.Struct, frozen=True):
         return bool(self.intent) or (passes and not self.notes)
 
 
+#: The same for all nodes, whichever rule each has.
+DEPENDS_ON_CLIENT = Diagnosis(
+    Reachability.DEPENDS,
+    "rules select the clients by an IP set, as network policies do",
+    notes=("--from pod/NAME shows the result for one client",),
+)
+
+
 def diagnose(node: NodeTrace, expectations: Sequence[Expectation]) -> Diagnosis:
     """Return the diagnosis of a client's node. Without ``expectations``, any endpoint fits."""
     endpoints = {outcome.endpoint for outcome in node.trace.outcomes if outcome.endpoint}
@@ -65,6 +73,8 @@ def diagnose(node: NodeTrace, expectations: Sequence[Expectation]) -> Diagnosis:
     outdated = differences[closest] if closest else []
     if closest and not (outdated or ejected) and (caused := _caused_by_service(node, closest)):
         return caused
+    if _depends_on_client(node) and not (outdated or ejected or node.faults):
+        return DEPENDS_ON_CLIENT
     notes = [*node.kernel_faults.values(), *_conditions(node.trace), *node.hints]
     if endpoints:  # otherwise a firewall may have ended the trace before the rules of the Service
         notes += outdated
@@ -77,6 +87,11 @@ def diagnose(node: NodeTrace, expectations: Sequence[Expectation]) -> Diagnosis:
         endpoints=tuple(sorted(endpoints)),
         is_outdated=bool(endpoints and outdated),
     )
+
+
+def _depends_on_client(node: NodeTrace) -> bool:
+    is_uncertain = node.result is Reachability.DEPENDS and CLIENT_SET in node.trace.unknowns
+    return is_uncertain and node.sender.is_example
 
 
 def _caused_by_service(node: NodeTrace, met: Expectation) -> Diagnosis | None:

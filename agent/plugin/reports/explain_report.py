@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from agent.inspect.connections import NEVER_CHECKED, ONLY_RULES_CHECKED
 from agent.inspect.explain_target import service_argument
 from agent.inspect.reachability import Reachability
 from agent.inspect.sender import Origin
@@ -20,7 +21,9 @@ from agent.plugin.reports.cluster_report import (
     unchecked_nodes,
     with_unchecked,
 )
-from agent.plugin.reports.diagnosis import Diagnosis, diagnose, diagnose_arrival
+from agent.plugin.reports.conclusion import Conclusion
+from agent.plugin.reports.connect_report import ConnectReport, conclude
+from agent.plugin.reports.diagnosis import DEPENDS_ON_CLIENT, Diagnosis, diagnose, diagnose_arrival
 from agent.plugin.reports.lines import (
     MAX_ITEMS,
     MAX_NAMES,
@@ -33,6 +36,7 @@ from agent.plugin.reports.lines import (
     shortened,
     some_names,
 )
+from agent.plugin.reports.service_pods import compare_with_pods
 from agent.text import counted
 from agent.trace.result import Step, TableTrace, Trace
 from agent.trace.text import trace_text
@@ -42,9 +46,11 @@ if TYPE_CHECKING:
 
     from agent.inspect.explain_target import ExplainTarget, ServiceDestination
     from agent.plugin.reports.arrivals import Arrival
+    from agent.plugin.reports.connect_plan import Attempt, ConnectPlan
     from agent.plugin.reports.node_traces import NodeTrace, NodeTraces
     from agent.plugin.reports.nodes import ClusterNode
     from agent.plugin.reports.service_facts import ServiceFacts
+    from agent.plugin.reports.service_pods import ServicePods
 
 _FAILING = (Reachability.FAILS, Reachability.PARTLY, Reachability.KERNEL)
 _MAX_TRACE_LINES = 12
@@ -67,13 +73,39 @@ class DestinationReport(msgspec.Struct, frozen=True):
 
 
 class ExplainReport(ClusterReport, frozen=True):
-    """What the nodes do with connections to a target."""
+    """What the nodes do with connections to a target.
 
+    Attributes:
+        conclusions: from pods and real connections, the certain ones first.
+        connections: None without ``--connect``.
+        not_checked: sentences about what the result says nothing about.
+    """
+
+    conclusions: list[Conclusion]
+    connections: ConnectReport | None
     destinations: list[DestinationReport]
     warnings: list[Remark]
+    not_checked: list[str]
     next_step: str
 
     def details(self, *, wide: bool) -> Iterator[Line]:
+        """Yield what the verdict is about, the other results, and what was not checked."""
+        items = [list(_conclusion_lines(each)) for each in self.conclusions]
+        destinations = self._destinations(wide=wide)
+        if self.conclusions and self.conclusions[0].text in self.verdict:
+            items[0] = _notes(self.conclusions[0])
+            yield from (*first_items(items, MAX_ITEMS, wide=wide), *destinations)
+        else:
+            yield from (*destinations, *first_items(items, MAX_ITEMS, wide=wide))
+        if self.connections:
+            yield Line()
+            yield from self.connections.lines(wide=wide)
+        yield from remark_lines("Warnings", self.warnings, wide=wide)
+        if texts := [text for text in (*self.not_checked, self.next_step) if text]:
+            yield Line()
+            yield from (line for text in texts for line in advice(text))
+
+    def _destinations(self, *, wide: bool) -> Iterator[Line]:
         """Yield the groups. Destinations with the same text share it."""
         titles: dict[tuple[Line, ...], list[str]] = {}
         for destination in self.destinations:
@@ -86,10 +118,6 @@ class ExplainReport(ClusterReport, frozen=True):
             for title in equal:
                 yield from paragraph(title, style="bold")
             yield from body
-        yield from remark_lines("Warnings", self.warnings, wide=wide)
-        if self.next_step:
-            yield Line()
-            yield from advice(self.next_step)
 
 
 class Evidence(NamedTuple):
@@ -101,6 +129,10 @@ class Evidence(NamedTuple):
         services: the Services that their rules name, by ``namespace/name``.
         client: the pod of ``--from pod/NAME``; empty without that option.
         arrivals: the answers of the endpoints' nodes about the packets of that pod.
+        pods: of the Services with a selector.
+        not_checked: why the pods of a Service are missing.
+        plan: of ``--connect``; None without that option.
+        connected: the answers of the nodes in that plan.
     """
 
     target: ExplainTarget
@@ -109,29 +141,67 @@ class Evidence(NamedTuple):
     services: Mapping[str, ServiceFacts]
     client: str = ""
     arrivals: Sequence[tuple[Arrival, NodeTraces | NoAnswer]] = ()
+    pods: Mapping[str, ServicePods] = {}
+    not_checked: Sequence[str] = ()
+    plan: ConnectPlan | None = None
+    connected: Mapping[str, NodeTraces | NoAnswer] = {}
 
 
 def explain_report(evidence: Evidence) -> ExplainReport:
     """Return the report for the answers of the nodes."""
     answers = answered(evidence.answers)
     destinations = [*_client_side(evidence, answers), *_endpoint_side(evidence)]
+    destinations.sort(key=lambda each: not any(group.diagnosis.is_fault for group in each.groups))
     of_arrivals = [(arrival.node, answer) for arrival, answer in evidence.arrivals]
-    unchecked = unchecked_nodes([*evidence.answers.items(), *of_arrivals])
+    of_rules = [*evidence.answers.items(), *of_arrivals]
+    unchecked = unchecked_nodes([*of_rules, *evidence.connected.items()])
     groups = [group for destination in destinations for group in destination.groups]
-    total = len({*evidence.answers, *(node for node, _ in of_arrivals)})
-    is_clear = not unchecked and all(_passes_as_expected(group.diagnosis) for group in groups)
-    has_faults = any(group.diagnosis.is_fault for group in groups)
+    total = len({node for node, _ in of_rules})
+    connections = _connections(evidence)
+    conclusions = _conclusions(evidence, connections.attempts if connections else ())
+    has_faults = bool(conclusions) or any(group.diagnosis.is_fault for group in groups)
+    is_clear = not (unchecked or has_faults) and all(g.diagnosis.is_expected for g in groups)
     verdict = _verdict(groups, total)
     if answers and not any(answer.traces for answer in answers.values()):
         verdict = f"no rules on {share_of_nodes(list(answers), total)}"  # it can be headless
+    rules_fail = any(group.diagnosis.result in _FAILING for group in groups)
+    if conclusions and (conclusions[0].is_certain or not rules_fail):
+        verdict = conclusions[0].text
+    limits = [NEVER_CHECKED if connections else ONLY_RULES_CHECKED]
     return ExplainReport(
         verdict=with_unchecked(f"{evidence.target.text}: {verdict}", unchecked),
         result=soundness(unchecked, has_faults=has_faults),
         unchecked=unchecked,
+        conclusions=conclusions,
+        connections=connections,
         destinations=destinations,
         warnings=remarks({node: [each.message] for node, each in answers.items() if each.traces}),
+        not_checked=[*evidence.not_checked, *(limits if groups and not has_faults else ())],
         next_step=_next_step(evidence) if is_clear else "",
     )
+
+
+def _connections(evidence: Evidence) -> ConnectReport | None:
+    if evidence.plan is None or not answered(evidence.answers):
+        return None
+    nodes = len({*evidence.answers, *evidence.connected})
+    return ConnectReport(evidence.plan.attempts(evidence.connected), nodes, evidence.plan.total)
+
+
+def _conclusions(evidence: Evidence, attempts: Sequence[Attempt]) -> list[Conclusion]:
+    """Return what pods and real connections show, the certain causes first."""
+    traces = (trace for answer in answered(evidence.answers).values() for trace in answer.traces)
+    ports = {trace.destination.service.partition(":") for trace in traces}
+    conclusions: list[Conclusion] = []
+    for name, pods in evidence.pods.items():
+        if pods.selected or not evidence.services[name].has_addresses:  # users can write slices
+            port_names = {port for service, _, port in ports if service == name}
+            conclusions += compare_with_pods(pods, port_names, attempts)
+    conclusions += conclude(attempts)
+    return [
+        Conclusion(shortened(each.text), tuple(map(shortened, each.notes)), each.is_certain)
+        for each in sorted(dict.fromkeys(conclusions), key=lambda each: not each.is_certain)
+    ]
 
 
 def _passes_as_expected(diagnosis: Diagnosis) -> bool:
@@ -249,7 +319,8 @@ def _groups(diagnoses: Sequence[tuple[str, Diagnosis, Trace | None]]) -> list[No
     groups = []
     for diagnosis, nodes in by_diagnosis.items():
         differs = len(by_diagnosis) > 1 and not diagnosis.is_expected
-        trace = first_traces[diagnosis] if differs or len(diagnoses) == 1 else None
+        has_trace = (differs or len(diagnoses) == 1) and diagnosis != DEPENDS_ON_CLIENT
+        trace = first_traces[diagnosis] if has_trace else None
         groups.append(NodeGroup(nodes, diagnosis, trace))
     return sorted(groups, key=lambda group: _rank(group.diagnosis))
 
@@ -294,6 +365,16 @@ def _next_step(evidence: Evidence) -> str:
     return f"{text} --from pod/NAME also checks the second half of a client's path."
 
 
+def _conclusion_lines(conclusion: Conclusion) -> Iterator[Line]:
+    yield Line()
+    yield from paragraph(conclusion.text, style="red" if conclusion.is_certain else "yellow")
+    yield from _notes(conclusion)
+
+
+def _notes(conclusion: Conclusion) -> list[Line]:
+    return [line for note in conclusion.notes for line in paragraph(note, 2)]
+
+
 def _group_lines(group: NodeGroup, *, alone: bool, wide: bool) -> Iterator[Line]:
     """Yield a group. Its nodes have no names if they are all nodes, or many without a fault."""
     diagnosis = group.diagnosis
@@ -315,12 +396,12 @@ def _group_lines(group: NodeGroup, *, alone: bool, wide: bool) -> Iterator[Line]
 
 
 def _stopped_paths(trace: Trace) -> Trace:
-    """Return the part of a trace that leads to a drop or a rejection: a path for each such rule."""
+    """Return the rules of a trace that drop or reject the packet."""
     rules = {outcome.by for outcome in trace.outcomes if outcome.by}
     tables = []
     for table in trace.tables:
         paths = {
-            steps[-1].rule: (steps, probability)
+            steps[-1].rule: (steps[-1:], probability)
             for steps, probability in table.paths
             if steps and isinstance(steps[-1], Step) and steps[-1].rule in rules
         }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from agent.failover.port_level import PortLevel
+from agent.inspect.connections import Connection
 from agent.inspect.explain_target import ServiceDestination, TargetWithoutRules
 from agent.inspect.findings import Finding
 from agent.inspect.reachability import Reachability
@@ -32,6 +33,7 @@ class NodeTrace(msgspec.Struct, frozen=True, tag="trace"):
     faults: tuple[Finding, ...] = ()
     failover: PortLevel | None = None
     algorithm: Algorithm = Algorithm.RANDOM
+    connections: tuple[Connection, ...] = ()
 
     def __post_init__(self) -> None:
         """Reject a trace that no agent prints."""

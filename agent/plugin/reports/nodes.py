@@ -34,15 +34,26 @@ class NodeObject(Struct, frozen=True):
     status: _NodeStatus = _NodeStatus()
 
 
+class ContainerPort(Struct, frozen=True):
+    """A port that a container declares. Its server can listen on others, too."""
+
+    container_port: int = 0
+    name: str = ""
+    protocol: str = "TCP"
+
+
 class _Container(Struct, frozen=True):
     name: str = ""
     image: str = ""
     args: list[str] | None = None
+    ports: list[ContainerPort] | None = None
+    restart_policy: str = ""
 
 
 class _PodSpec(Struct, frozen=True):
     node_name: str = ""
     containers: list[_Container] | None = None
+    init_containers: list[_Container] | None = None
 
 
 class _StateDetails(Struct, frozen=True):
@@ -77,6 +88,18 @@ class PodObject(Struct, frozen=True):
     def ips(self) -> list[str]:
         """The addresses of the pod. The first is of the cluster's primary IP family."""
         return [address.ip for address in self.status.pod_ips or ()]
+
+    @property
+    def ports(self) -> list[ContainerPort]:
+        """The ports of its containers and of its sidecars, which a Service can name."""
+        sidecars = (c for c in self.spec.init_containers or () if c.restart_policy == "Always")
+        containers = (*(self.spec.containers or ()), *sidecars)
+        return [port for container in containers for port in container.ports or ()]
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether its containers have exited for good, so that it cannot be an endpoint."""
+        return self.status.phase in {"Succeeded", "Failed"}
 
 
 class AgentPod(msgspec.Struct, frozen=True, kw_only=True):

@@ -75,6 +75,11 @@ class ServiceFacts:
                     self._ports[family, port.name] = port, of_port
 
     @property
+    def has_addresses(self) -> bool:
+        """Whether its EndpointSlices list an address, ready or not."""
+        return bool(self._locations)
+
+    @property
     def families(self) -> set[Family]:
         """The IP families in which the Service has a cluster IP."""
         return {family for family, _ in self._ports}
@@ -82,6 +87,13 @@ class ServiceFacts:
     def location(self, ip: str) -> Location:
         """Return pod and node of an endpoint's address."""
         return self._locations.get(ip, Location())
+
+    def tcp_endpoints(self, port_name: str, family: Family) -> dict[str, Location]:
+        """Return the usable endpoints (``ip:port``) of ``namespace/name:port``; none for UDP."""
+        port, endpoints = self._ports.get((family, port_name), (None, ()))
+        if port is None or port.protocol != "tcp":
+            return {}
+        return {each.address: self.location(each.ip) for each in ready_or_draining(endpoints)}
 
     def has_cluster_ip(self, destination: ServiceDestination) -> bool:
         """Return whether address and port of a destination are those of the Service."""

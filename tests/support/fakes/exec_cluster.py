@@ -49,6 +49,7 @@ class FakeNode:
         fault: the node is dead before the ``handshake`` or the ``output``, or ``cut`` sends no exit
             status. ``frame`` begins a frame of 1 TiB.
         refusal: status and body of the response to the handshake.
+        in_thread: ``run`` waits for a process, and must not block the server.
     """
 
     name: str
@@ -63,6 +64,7 @@ class FakeNode:
     fault: str = ""
     refusal: tuple[int, str] | None = None
     is_node_ready: bool = True
+    in_thread: bool = False
 
     def objects(self) -> list[Object]:
         """Return the Node, and the pod of its agent."""
@@ -99,7 +101,8 @@ class ExecCluster:
         intermediate: signs the server's certificate. The kubeconfig has only its root.
         token: the one that the server accepts.
         impersonations: the sorted ``Impersonate-*`` headers of each request, in lower case.
-        forbidden: resources for which the user lacks permission, such as ``exec`` or ``nodes``.
+        forbidden: resources for which the user lacks permission, such as ``exec`` or ``nodes``,
+            or ``shop/pods`` for one namespace.
         commands: node and arguments of each exec.
         most_parallel: the highest number of commands that ran at a time.
     """
@@ -175,7 +178,7 @@ class ExecCluster:
         self.impersonations.append(tuple(h for h in headers if h[0].startswith("impersonate-")))
         if request.headers.get("Authorization") != f"Bearer {self.token}":
             return web.json_response({"message": "Unauthorized"}, status=401)
-        if resource in self.forbidden:
+        if self.forbidden & {resource, f"{request.match_info.get('namespace')}/{resource}"}:
             return web.json_response({"message": f"{resource} is forbidden"}, status=403)
         return None
 
@@ -221,19 +224,19 @@ class ExecCluster:
         if argv == ["--version"]:
             return CommandOutput(0, f"onenth, version {node.version}\n".encode())
         assert node.run is not None
-        return node.run(argv)
+        return await asyncio.to_thread(node.run, argv) if node.in_thread else node.run(argv)
 
 
 def _is_selected(obj: Object, request: web.Request) -> bool:
-    """Apply the path of a request, and selectors with one equation."""
+    """Apply the path of a request, and selectors with equations."""
     metadata = obj["metadata"]
-    label, _, value = request.query.get("labelSelector", "").partition("=")
+    labels = {f"{key}={value}" for key, value in metadata.get("labels", {}).items()}
     name = request.query.get("fieldSelector", "").removeprefix("metadata.name=")
     return (
         obj["kind"] == _KINDS[request.match_info["resource"]]
         and metadata.get("namespace") == request.match_info.get("namespace")
         and name in {"", metadata["name"]}
-        and (not label or metadata.get("labels", {}).get(label) == value)
+        and set(request.query.get("labelSelector", "").split(",")) <= {"", *labels}
     )
 
 

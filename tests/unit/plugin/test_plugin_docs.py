@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.doc_commands import PLUGIN_COMMANDS
 from tests.support.fakes.exec_cluster import FakeNode, pod
-from tests.support.plugin import agent_status, kubectl_onenth, printing, web_objects, with_rules
+from tests.support.plugin import agent_status, connecting, kubectl_onenth, printing, web_objects
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def healthy_agent(arguments: Sequence[str]) -> CommandOutput:
     commands = {"status": printing(agent_status()), "top": printing({"rows": []})}
-    return commands.get(arguments[0], with_rules())(arguments)
+    return commands.get(arguments[0], connecting())(arguments)
 
 
 @pytest.mark.parametrize("command", PLUGIN_COMMANDS)

@@ -307,15 +307,17 @@ def test_from_a_pod_checks_its_node_and_then_the_nodes_of_the_endpoints(
 
     result = kubectl_onenth(cluster, "explain", "svc/web", "--from", "pod/client")
 
-    assert result.stdout.splitlines()[:8] == [
+    assert result.stdout.splitlines() == [
         "shop/web: connections fail on 1 of 2 nodes",
-        "",
-        "shop/web:http = 10.96.0.1:80/tcp, from pod client (10.64.0.77)",
-        "  node-1: 1/3 to each of 3 endpoints",
         "",
         "On the nodes of the endpoints, from 10.64.0.77",
         "  node-2: dropped by filter FORWARD rule 1",
         "      affects 10.64.1.3:8080/tcp (pod web-3)",
+        "      FORWARD, table filter",
+        "        FORWARD rule 1: drop",
+        "",
+        "shop/web:http = 10.96.0.1:80/tcp, from pod client (10.64.0.77)",
+        "  node-1: 1/3 to each of 3 endpoints",
     ]
     assert [(node, argv[2:]) for node, argv in cluster.commands if argv != ["--version"]] == [
         ("node-1", ["--from=10.64.0.77", "--", "shop/web"]),

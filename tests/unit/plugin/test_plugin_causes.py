@@ -1,0 +1,206 @@
+"""``kubectl onenth explain`` compares a Service with its pods, and plans real connections.
+
+tests/kernel/commands/test_common_faults.py has the usual cases, with real packets.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.plugin.reports.answers import CommandOutput
+from tests.support import objects
+from tests.support.fakes.exec_cluster import FakeNode, pod
+from tests.support.plugin import (
+    ENDPOINT_NODES,
+    connecting,
+    kubectl_onenth,
+    sound_nodes,
+    web_objects,
+    with_rules,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tests.support.fakes.exec_cluster import ExecCluster, RunCommand
+    from tests.support.objects import Object
+
+SELECTOR = {"app": "web", "tier": "front"}
+PASSES = "shop/web: connections pass on all 2 nodes"
+
+
+def web_pod(number: int, *ports: Object, labels: dict[str, str] = SELECTOR) -> Object:
+    ip, node = list(ENDPOINT_NODES.items())[number - 1]
+    result = pod(f"web-{number}", node, ip)
+    result["metadata"]["labels"] = labels
+    result["spec"]["containers"] = [{"name": "main", "ports": list(ports)}]
+    return result
+
+
+def nodes(*runs: RunCommand | None) -> list[FakeNode]:
+    return [FakeNode(f"node-{number}", run) for number, run in enumerate(runs, 1)]
+
+
+def explain(cluster: ExecCluster, *options: str) -> list[str]:
+    return kubectl_onenth(cluster, "explain", "svc/web", *options).stdout.splitlines()
+
+
+def connections(cluster: ExecCluster) -> list[tuple[str, str]]:
+    """Return node and endpoint of each connection that the plugin has asked for."""
+    commands = ((node, argv) for node, argv in cluster.commands if "--connect" in argv)
+    return [(node, each) for node, argv in commands for each in argv[argv.index("--") + 1 :]]
+
+
+@pytest.mark.parametrize(
+    ("ports", "verdict"),
+    [
+        ([], PASSES),
+        ([{"containerPort": 8080}, {"containerPort": 9090}], PASSES),
+        (
+            [{"containerPort": 8080, "protocol": "UDP"}],
+            "shop/web: targetPort is 8080, but 1 of 2 pods declare 8080/UDP",
+        ),
+    ],
+    ids=["none", "declared", "protocol"],
+)
+def test_only_a_pod_that_declares_other_ports_is_suspect(
+    cluster: ExecCluster, ports: list[Object], verdict: str
+) -> None:
+    """Declaring ports is optional."""
+    pods = web_pod(1, *ports), web_pod(2, {"containerPort": 8080})
+    cluster.reset(sound_nodes(2), *web_objects(selector=SELECTOR), *pods)
+
+    assert explain(cluster)[0] == verdict
+
+
+def test_an_accepted_connection_clears_an_undeclared_port(cluster: ExecCluster) -> None:
+    """The pod declares only the port of its metrics."""
+    others = (*web_objects(selector=SELECTOR), web_pod(1, {"containerPort": 9090}))
+    cluster.reset(nodes(connecting(), connecting()), *others)
+
+    assert explain(cluster, "--connect")[0] == PASSES
+
+
+@pytest.mark.parametrize(("policy", "is_named"), [("Always", True), ("", False)])
+def test_a_sidecar_can_have_the_named_port(
+    cluster: ExecCluster, policy: str, *, is_named: bool
+) -> None:
+    """Another init container cannot."""
+    service, endpoint_slice = web_objects(selector=SELECTOR)
+    service["spec"]["ports"][0]["targetPort"] = "proxy"
+    with_sidecar = web_pod(1)
+    ports = [{"name": "proxy", "containerPort": 8080}]
+    with_sidecar["spec"]["initContainers"] = [{"restartPolicy": policy, "ports": ports}]
+    cluster.reset(sound_nodes(2), service, endpoint_slice, with_sidecar)
+
+    assert (explain(cluster)[0] == PASSES) == is_named
+
+
+def test_the_pods_with_most_labels_of_the_selector_come_first(cluster: ExecCluster) -> None:
+    """The typo is in a key. A pod that has ended does not count, although it matches."""
+    ended = web_pod(3)
+    ended["status"]["phase"] = "Succeeded"
+    near = web_pod(2, labels={"app": "web", "teir": "front", "hash": "5d8f"})
+    service, _ = web_objects(selector=SELECTOR)
+    cluster.reset(sound_nodes(1), service, web_pod(1, labels={"app": "db"}), near, ended)
+
+    assert explain(cluster)[:3] == [
+        "shop/web: no pod matches the selector app=web,tier=front",
+        "  1 pod has app=web,teir=front: web-2",
+        "  1 pod has app=db: web-1",
+    ]
+
+
+def test_a_selector_without_pods_is_no_fault_if_there_are_endpoints(cluster: ExecCluster) -> None:
+    """Users can write EndpointSlices themselves."""
+    cluster.reset(sound_nodes(2), *web_objects(selector=SELECTOR))
+
+    assert explain(cluster)[0] == PASSES
+
+
+def test_without_permission_for_pods_the_rules_are_still_checked(cluster: ExecCluster) -> None:
+    """The user may list only the pods of the agents."""
+    cluster.reset(sound_nodes(2), *web_objects(selector=SELECTOR))
+    cluster.forbidden = {"shop/pods"}
+
+    lines = explain(cluster)
+
+    assert lines[0] == PASSES
+    assert lines[5].startswith("Selector and targetPort of shop/web were not checked: cannot list")
+    assert "deploy/plugin-rbac.yaml" in " ".join(lines)
+
+
+@pytest.mark.slow
+def test_a_large_service_on_many_nodes_gets_few_connections(cluster: ExecCluster) -> None:
+    """Ten endpoints on ten nodes, each from its own node and from five others."""
+    service, _ = web_objects()
+    endpoints = (objects.endpoint(f"10.70.0.{n}", f"node-{n // 5 + 2}") for n in range(1, 240))
+    ports = [{"name": "http", "port": 8080}]
+    large = objects.endpoint_slice("web", *endpoints, namespace="shop", ports=ports)
+    cluster.reset(nodes(*[connecting()] * 50), service, large)
+
+    lines = explain(cluster, "--connect")
+
+    pairs = connections(cluster)
+    assert len(set(pairs)) == len(pairs) <= 60
+    assert len({endpoint for _, endpoint in pairs}) == 10
+    assert any(line.endswith(" of 50 nodes to 10 of 239 endpoints") for line in lines)
+
+
+def test_the_answer_of_a_node_selects_no_endpoint(cluster: ExecCluster) -> None:
+    """Its rules have another endpoint, and it reports a connection that was not planned."""
+
+    def hostile(arguments: Sequence[str]) -> CommandOutput:
+        if "--connect" in arguments:
+            return connecting("refused", endpoint="192.0.2.66:22")(arguments)
+        output = with_rules()(arguments)
+        return CommandOutput(0, output.stdout.replace(b"10.64.1.3", b"192.0.2.66"))
+
+    cluster.reset(nodes(hostile), *web_objects())
+
+    report = json.loads("\n".join(explain(cluster, "--connect", "-o", "json")))
+
+    assert {each for _, each in connections(cluster)} == {f"{ip}:8080" for ip in ENDPOINT_NODES}
+    assert report["conclusions"] == report["connections"]["attempts"] == []
+
+
+def test_the_own_node_of_an_endpoint_is_asked_although_it_is_not_selected(
+    cluster: ExecCluster,
+) -> None:
+    """node-3 has no endpoint, and gets no answers."""
+    cluster.reset(nodes(connecting(), connecting(), connecting("no answer")), *web_objects())
+
+    lines = explain(cluster, "--connect", "--node", "node-3")
+
+    assert lines[0] == "shop/web: pods answer their own nodes, but not node-3"
+    assert [node for node, _ in sorted(connections(cluster))] == [
+        *("node-1", "node-1", "node-2"),
+        *("node-3", "node-3", "node-3"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("own_node", "verdict"),
+    [
+        (connecting("refused", is_local=True), "nothing listens at 10.64.1.3:8080 (pod web-3)"),
+        (
+            connecting("refused", is_local=True, rule="filter OUTPUT rule 1"),
+            "connections to 10.64.1.3:8080 (pod web-3) fail even on its own node",
+        ),
+        (connecting(), "pod web-3 answers its own node, but not node-1"),
+        (None, "nodes cannot connect to 10.64.1.3:8080 (pod web-3); 1 node not checked"),
+    ],
+    ids=["closed", "rule", "accepted", "no-agent"],
+)
+def test_the_own_node_decides_what_a_refusal_means(
+    cluster: ExecCluster, own_node: RunCommand | None, verdict: str
+) -> None:
+    """The only endpoint is on node-2, and refuses node-1."""
+    service, endpoint_slice = web_objects()
+    del endpoint_slice["endpoints"][:2]
+    cluster.reset(nodes(connecting("refused"), own_node), service, endpoint_slice)
+
+    assert explain(cluster, "--connect")[0] == f"shop/web: {verdict}"
