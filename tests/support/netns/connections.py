@@ -65,9 +65,13 @@ def no_connection_fails(testbed: Testbed, *targets: Target) -> Iterator[None]:
     """
     stop = threading.Event()
     streams = [_Stream(target) for target in targets]
+    # bind() reserves a port, while connect() alone shares it with connections to other targets.
+    # IPVS finds the connection of an answer by the addresses and ports of client and pod. So a new
+    # connection from the same port to the same pod would break an open one, also without onenth.
+    any_address = "::" if ":" in targets[0][0] else "0.0.0.0"
     with (
         testbed.start_client(
-            testbed.client, *targets[0], count=_ESTABLISHED, hold=True
+            testbed.client, *targets[0], count=_ESTABLISHED, hold=True, source=any_address
         ) as established,
         ThreadPoolExecutor(len(streams)) as threads,
     ):
