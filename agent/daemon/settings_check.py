@@ -10,6 +10,7 @@ from agent.inspect.findings import FindingKind
 from agent.inspect.kernel_settings import (
     check_bridges,
     check_client_lists,
+    check_cluster_ips,
     check_kernel_settings,
 )
 from agent.inspect.pod_routes import check_pod_routes
@@ -76,12 +77,19 @@ class KernelCheck:
         yield from check_kernel_settings(
             kernel=THIS_KERNEL, family=family, endpoints=endpoints, client=OUTSIDE[family]
         )
+        yield from check_cluster_ips(THIS_KERNEL, family, self._some_cluster_ips(family))
         if self._pod_ranges:
             lost_routes, _ = check_pod_routes(THIS_KERNEL, family, endpoints, self._pod_ranges)
             yield from lost_routes
         if not self._masquerade_all:
             yield from check_bridges(THIS_KERNEL, family, endpoints)
         yield from check_client_lists(THIS_KERNEL, family, self._syncers[family].client_lists())
+
+    def _some_cluster_ips(self, family: Family) -> set[str]:
+        """Return a few cluster IPs of the last changed Services."""
+        records = islice(self._store, _MOST_SERVICES)
+        ips = {port.cluster_ip for record in records for port in record.service_ports(family)}
+        return _evenly(ips - {""})
 
     def _some_endpoints(self, family: Family) -> set[str]:
         """Return a few ready endpoints on this node and on others, of the last changed Services."""
@@ -101,7 +109,7 @@ class KernelCheck:
 
 
 def _evenly(addresses: Iterable[str]) -> set[str]:
-    """Return at most ``_MOST`` addresses, from all parts of the pod network."""
+    """Return at most ``_MOST`` addresses, from all parts of their range."""
     ordered = sorted(addresses)
     return set(ordered[:: len(ordered) // _MOST + 1])
 
@@ -111,6 +119,6 @@ def _text(finding: Finding) -> str:
 
 
 def _identity(finding: Finding) -> object:
-    """Return what stays the same while endpoints change: an endpoint's address is in the text."""
-    is_route = finding.kind is FindingKind.ROUTE_MISSING
+    """Return what stays the same while Services change: the text of a route has an address."""
+    is_route = finding.kind in {FindingKind.ROUTE_MISSING, FindingKind.CLUSTER_IP_UNROUTABLE}
     return finding.kind, finding.family, "" if is_route else _text(finding)

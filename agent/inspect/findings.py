@@ -38,6 +38,7 @@ class FindingKind(enum.Enum):
     LOOPBACK_OPEN = "loopback-open"
     KERNEL_SETTING = "kernel-setting"
     ROUTE_MISSING = "route-missing"
+    CLUSTER_IP_UNROUTABLE = "cluster-ip-unroutable"
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):

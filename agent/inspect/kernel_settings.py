@@ -133,6 +133,25 @@ def _missing_route(family: Family, endpoints: list[str]) -> Finding:
     return Finding(kind=FindingKind.ROUTE_MISSING, family=family, text=text, expected=fix)
 
 
+def check_cluster_ips(
+    kernel: KernelQueries, family: Family, cluster_ips: Iterable[str]
+) -> Iterator[Finding]:
+    """Report cluster IPs without a route.
+
+    For a process of the node, the kernel looks up a route before any rule translates the address.
+    """
+    if unroutable := kernel.by_interface(cluster_ips).get(None):
+        first, *others = unroutable
+        more = f" and {counted(len(others), 'other')}" if others else ""
+        yield Finding(
+            kind=FindingKind.CLUSTER_IP_UNROUTABLE,
+            family=family,
+            text=f"the host network has no route to the cluster IP {first}{more}",
+            expected="a default route, or 'ip route add SERVICE_CIDR dev INTERFACE' with the"
+            " interface of the node's address",
+        )
+
+
 def check_bridges(
     kernel: KernelQueries, family: Family, endpoints: Iterable[str]
 ) -> Iterator[Finding]:

@@ -117,6 +117,10 @@ class ServiceIndex(msgspec.Struct, frozen=True, kw_only=True):
         translated = (entry for entry in self.entries if entry.treatment is Treatment.TRANSLATE)
         return next((each for each in translated if each.is_cluster_ip and each.is_specific), None)
 
+    def cluster_ips(self) -> set[str]:
+        """Return the cluster IPs that have a rule."""
+        return {each.address for each in self.entries if each.is_cluster_ip and each.is_specific}
+
     def algorithm_of(self, service: str) -> Algorithm:
         """Return the algorithm of a Service port. The rules for one endpoint may not show it."""
         algorithms = (entry.algorithm for entry in self.entries if entry.service == service)

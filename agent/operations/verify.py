@@ -13,7 +13,12 @@ from agent.config.settings import node_settings
 from agent.errors import LeftoverError, ParseError
 from agent.inspect.check_loopback import check_loopback
 from agent.inspect.findings import Finding, FindingKind
-from agent.inspect.kernel_settings import check_bridges, check_client_lists, check_kernel_settings
+from agent.inspect.kernel_settings import (
+    check_bridges,
+    check_client_lists,
+    check_cluster_ips,
+    check_kernel_settings,
+)
 from agent.inspect.pod_routes import check_pod_routes
 from agent.inspect.reachability import Reachability, reachability
 from agent.inspect.sender import find_sender
@@ -324,6 +329,7 @@ def _check_kernel(
     yield from check_kernel_settings(
         kernel=kernel, family=family, endpoints=sample, client=OUTSIDE[family]
     )
+    yield from check_cluster_ips(kernel, family, actual.services.cluster_ips())
     pod_ranges = (*config.cluster_cidr, *actual.services.pod_ranges)
     lost_routes, undecided = check_pod_routes(kernel, family, sample, pod_ranges)
     yield from lost_routes

@@ -274,6 +274,11 @@ class Metrics(MetricSet):
             "Number of rules of other programs that stop connections to Services.",
             ip_family=self._families,
         )
+        self.kernel_problems = self._gauge(
+            "onenth_kernel_problems",
+            "Number of kernel settings and missing routes that affect connections to Services.",
+            ip_family=self._families,
+        )
         self.rules_contested = self._gauge(
             "onenth_rules_contested",
             "1 while another program keeps changing onenth's rules, otherwise 0.",

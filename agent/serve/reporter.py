@@ -441,6 +441,7 @@ class Reporter:
         status.kernel_problems = tuple(
             f"{text} (should be: {fix})" for text, fix in event.problems.items()
         )
+        self.metrics.kernel_problems.labels(event.family.value).set(len(event.problems))
         text = "kernel setting or missing route affects connections"
         for problem in status.kernel_problems:
             if problem not in before:

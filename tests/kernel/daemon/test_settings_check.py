@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.testbed.testbed import Testbed
+from agent.testbed.testbed import CLIENT_IPS, Testbed
 from tests.support import objects
+from tests.support.netns.dialer import Call, dial
 from tests.support.netns.node_with_rules import FLAGS, VIPS, Node
 from tests.support.netns.running import NFTABLES, RunningAgent
 
@@ -43,6 +44,33 @@ def test_agent_reports_disabled_forwarding_in_log_and_status(
         assert line["problem"] in " ".join(node.onenth("status").stdout.split())
         reported = findings(node, "--manifests", str(node.manifests), *FLAGS)
         assert "kernel-setting" in {finding["kind"] for finding in reported}
+    finally:
+        agent.stop()
+
+
+@pytest.mark.parametrize("backend", ["nft", NFTABLES])
+def test_cluster_ips_without_a_route_are_reported(node: Node, tmp_path: Path, backend: str) -> None:
+    """The log, the status, a metric and ``verify`` report them, and the remedy works."""
+    node.testbed.serve()
+    for gateway in CLIENT_IPS:
+        node.namespace.run(["ip", "route", "delete", "default", "via", gateway])
+    calls = {address: Call(address, 80) for address in VIPS}
+    texts = [f"the host network has no route to the cluster IP {address}" for address in VIPS]
+    flags = (*FLAGS, "--nodeport-addresses", "all")
+    agent = RunningAgent(node.namespace, tmp_path, node.manifests, *flags, backend=backend).start()
+    try:
+        assert set(dial(node.namespace, calls).values()) == {"ENETUNREACH"}
+        line = agent.wait_logged("kernel setting or missing route affects connections")
+        assert line["problem"].startswith(texts[0])
+        assert texts[0] in " ".join(node.onenth("status").stdout.split())
+        assert agent.metric("onenth_kernel_problems", ip_family="IPv4") == 1
+        reported = [(finding["kind"], finding["text"]) for finding in findings(node)]
+        assert reported == [("cluster-ip-unroutable", text) for text in texts]
+
+        for cidr in ("10.96.0.0/16", "fd00:96::/112"):
+            node.namespace.run(["ip", "route", "add", cidr, "dev", "eth0"])
+        assert {answer.split()[0] for answer in dial(node.namespace, calls).values()} == {"pod-1"}
+        node.onenth("verify")
     finally:
         agent.stop()
 
