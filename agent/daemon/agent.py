@@ -164,6 +164,7 @@ class _Agent:
         self._families = families = preflight.select_families(config, missing)
         self._facts_reader = preflight.write_kernel_settings(config, mode, missing)
         preflight.warn_of_new_invalid_rule(config, families)
+        preflight.prepare_to_leave_ipvs_mode()
         self._file = FileWatch(loaded, _prepare_restart)
         self._metrics = self._make_metrics()
         watch_metrics = WatchMetrics(self._metrics)

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.errors import REMEDY, HostError, LeftoverError, PrivilegeError
+from agent.errors import REMEDY, HostError, KernelError, LeftoverError, PrivilegeError
+from agent.kernel import ipvs_addresses
 from agent.kernel.facts import FactsReader
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET, TCP_BE_LIBERAL, read_int, shared_node_ports
@@ -33,6 +34,21 @@ _CAPABILITIES = re.findall(
     " SYS_CHROOT SYS_PTRACE SYS_PACCT SYS_ADMIN SYS_BOOT SYS_NICE SYS_RESOURCE SYS_TIME"
     " SYS_TTY_CONFIG MKNOD LEASE AUDIT_WRITE AUDIT_CONTROL SETFCAP MAC_OVERRIDE MAC_ADMIN SYSLOG"
     " WAKE_ALARM BLOCK_SUSPEND AUDIT_READ PERFMON BPF CHECKPOINT_RESTORE",
+)
+#: Effects of leaving ipvs mode, with remedies. The agent cannot detect if they matter on a node.
+_WITHOUT_IPVS = (
+    (
+        "packets to Services pass the hook FORWARD with the address of a pod, and no longer INPUT",
+        "move firewall rules for Services from INPUT to FORWARD, or use loadBalancerSourceRanges",
+    ),
+    (
+        "until kube-ipvs0 is deleted, the node's own servers also answer at Service addresses",
+        "drop other ports of public addresses in INPUT, or drain and reboot the node",
+    ),
+    (
+        "without kube-ipvs0, Service addresses answer neither ping nor ARP, and cannot be bound",
+        "monitor a port of the Service, and let a load balancer announce external addresses",
+    ),
 )
 
 
@@ -87,6 +103,27 @@ def warn_of_new_invalid_rule(config: Config, families: Iterable[Family]) -> None
                     remedy="set conntrack.tcpBeLiberal (--conntrack-tcp-be-liberal) if only one"
                     " direction of some connections passes this node",
                 )
+
+
+def prepare_to_leave_ipvs_mode() -> None:
+    """Log what changes when the Service addresses stop being local, and stop using them as sources.
+
+    The takeover keeps the interface while ``reasons_to_keep`` finds a dependency.
+    """
+    if not ipvs_addresses.has_interface():
+        return
+    for effect, remedy in _WITHOUT_IPVS:
+        log.warning("behavior of ipvs mode ends", effect=effect, remedy=remedy)
+    try:
+        for reason in ipvs_addresses.reasons_to_keep():
+            log.warning("node depends on kube-ipvs0, which a reboot removes", reason=reason)
+        ipvs_addresses.prefer_node_address()
+    except KernelError as error:
+        log.warning(
+            "connections of this node to Services can break when kube-ipvs0 is deleted",
+            error=str(error),
+            remedy="drain and reboot the node",
+        )
 
 
 def _permitted() -> list[str]:

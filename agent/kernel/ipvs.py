@@ -4,8 +4,9 @@ These are virtual servers, their addresses on the interface ``kube-ipvs0``, and 
 that match these sets must be removed first (``agent.modes.iptables.kernel.leftovers``).
 
 Virtual servers stay while one of them has a connection, because the connection needs them. New
-connections do not reach them: onenth translates the destination before IPVS sees the packet. All of
-this belongs to the network namespace of the calling thread.
+connections do not reach them: onenth translates the destination before IPVS sees the packet. The
+interface also stays while the node depends on its addresses (``agent.kernel.ipvs_addresses``). All
+of this belongs to the network namespace of the calling thread.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from agent.errors import (
     NetlinkError,
 )
 from agent.kernel.interface_addresses import IPVS_INTERFACE
+from agent.kernel.ipvs_addresses import has_interface, reasons_to_keep
 from agent.kernel.netlink import FAMILIES
 from agent.kernel.pyroute2_query import as_text, query
 from agent.kernel.sysctl import NODE_PORTS
@@ -65,13 +67,13 @@ def leftovers(family: Family, *, keep_connections: bool) -> Iterator[Leftover]:
     """
     for name in ip_sets(family):
         yield Leftover(f"IP set {name}", partial(_destroy_set, name))
-    if any(name == IPVS_INTERFACE for _, name in socket.if_nameindex()):
+    if has_interface():
         remove = partial(_remove_virtual_servers, family, keep_connections=keep_connections)
         yield Leftover(f"interface {IPVS_INTERFACE} with its virtual servers", remove)
 
 
 def _remove_virtual_servers(family: Family, *, keep_connections: bool) -> None:
-    """Delete the family's virtual servers, and the interface if the other family has none."""
+    """Delete the family's virtual servers, and the interface if nothing else needs it."""
     try:
         with IPRoute() as route:
             (index,) = route.link_lookup(ifname=IPVS_INTERFACE)
@@ -79,11 +81,21 @@ def _remove_virtual_servers(family: Family, *, keep_connections: bool) -> None:
             if keep_connections and has_connection(_CONNECTIONS, addresses):
                 return
             if not delete_virtual_servers(FAMILIES[family], addresses):
+                _require_no_dependency()
                 route.link("del", index=index)
     except (OSError, PyrouteError) as error:
         raise LeftoverError(
             f"cannot remove the interface {IPVS_INTERFACE} and its virtual servers: {error}"
         ) from error
+
+
+def _require_no_dependency() -> None:
+    """Raise LeftoverError if the node needs the addresses on the interface."""
+    if reasons := reasons_to_keep():
+        raise LeftoverError(
+            f"the interface {IPVS_INTERFACE} stays, because {'; and because '.join(reasons)}. Do"
+            f" that before the next reboot. 'ip link delete {IPVS_INTERFACE}' removes it anyway"
+        )
 
 
 def ip_sets(family: Family) -> list[str]:

@@ -1,0 +1,176 @@
+"""What a node had from the addresses on kube-ipvs0. These tests need no IPVS in the kernel."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.kernel.ipvs_addresses import has_interface, prefer_node_address, reasons_to_keep
+from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, Testbed
+from tests.support import objects
+from tests.support.netns.dialer import Call, dial
+from tests.support.netns.running import NFTABLES, RunningAgent, serve_api
+from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, service
+from tests.support.wait import DEADLINE, until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from agent.testbed.namespaces import Namespace
+
+CLUSTER_IPS = ("10.96.0.10", "fd00:96::10")
+#: In the network of client and node.
+EXTERNAL_IPS = ("192.168.0.50", "2001:db8::50")
+KEPT = "cannot remove leftovers of kube-proxy, retrying"
+
+
+def ip(namespace: Namespace, *commands: str) -> str:
+    return namespace.run(["ip", "-batch", "-"], stdin="\n".join(commands)).stdout
+
+
+def add_interface(node: Namespace, *addresses: str) -> None:
+    """Create kube-ipvs0 as a bridge, because some kernels have no dummy interfaces."""
+    additions = (
+        f"address add {each} dev kube-ipvs0{' nodad' * (':' in each)}" for each in addresses
+    )
+    ip(node, "link add kube-ipvs0 type bridge", *additions)
+
+
+@pytest.fixture(name="network")
+def _network() -> Iterator[Testbed]:
+    with Testbed(pods=0, remote_pods=1) as testbed:
+        yield testbed
+
+
+@contextlib.contextmanager
+def agent_on(network: Testbed, folder: Path, backend: str) -> Iterator[RunningAgent]:
+    """Run an agent that masquerades no cluster IP, with a Service on the other node."""
+    network.serve()
+    v4, v6 = network.remote_pods[0].ips
+    with serve_api(network.node) as api:
+        api.put(
+            objects.node(*NODE_IPS),
+            service("web", *CLUSTER_IPS, externalIPs=[EXTERNAL_IPS[0]]),
+            endpoint_slice("web", endpoint(v4, OTHER_NODE), suffix="4"),
+            endpoint_slice("web", endpoint(v6, OTHER_NODE), suffix="6"),
+        )
+        flags = ("--iptables-sync-period", "500ms")
+        agent = RunningAgent(network.node, folder, api, *flags, backend=backend).start()
+        try:
+            yield agent
+        finally:
+            agent.stop()
+
+
+def ask(connection: socket.socket) -> list[str]:
+    """Return the name of the server, and the source address that it sees."""
+    connection.sendall(b"who\n")
+    return connection.recv(100).decode().split()[:2]
+
+
+@pytest.mark.parametrize("backend", ["nft", NFTABLES])
+def test_interface_stays_until_the_node_has_another_route(
+    network: Testbed, tmp_path: Path, backend: str
+) -> None:
+    """Until then the node's connections work, and they survive the deletion of the interface."""
+    node = network.node
+    ip(node, *(f"route delete default via {gateway}" for gateway in CLIENT_IPS))
+    add_interface(node, *CLUSTER_IPS)
+    with agent_on(network, tmp_path, backend) as agent, contextlib.ExitStack() as stack:
+        error = agent.wait_logged(KEPT)["error"]
+        connections = [
+            stack.enter_context(node.call(socket.create_connection, (address, 80), DEADLINE))
+            for address in CLUSTER_IPS
+        ]
+        before = list(map(ask, connections))
+        ip(node, "route add 10.96.0.0/16 dev eth0", "route add fd00:96::/112 dev eth0")
+        until(lambda: not node.call(has_interface), what=agent.recent_log)
+        after = list(map(ask, connections))
+        new = dial(node, {address: Call(address, 80) for address in CLUSTER_IPS})
+
+    assert "no other route to 10.96.0.10, fd00:96::10: add a default route" in error
+    assert before == after == [["remote-1", address] for address in NODE_IPS]
+    assert [new[address].split() for address in CLUSTER_IPS] == after
+
+
+def test_interface_stays_while_it_answers_arp(network: Testbed, tmp_path: Path) -> None:
+    """A client on the node's link still reaches an external IP. The other changes are logged."""
+    add_interface(network.node, EXTERNAL_IPS[0])
+    with agent_on(network, tmp_path, NFTABLES) as agent:
+        error = agent.wait_logged(KEPT)["error"]
+        answer = dial(network.client, {"external": Call(EXTERNAL_IPS[0], 80)})["external"]
+
+    assert "answer ARP requests for 192.168.0.50: let a load balancer" in error
+    (at_start,) = agent.logged("node depends on kube-ipvs0, which a reboot removes")
+    assert at_start["reason"] in error
+    assert answer.startswith("remote-1 ")
+    warnings = agent.logged("behavior of ipvs mode ends")
+    assert [bool(line["remedy"]) for line in warnings] == [True] * 3
+
+
+@pytest.mark.parametrize(
+    ("address", "arp_ignore", "is_answered"),
+    [(EXTERNAL_IPS[0], 0, True), (EXTERNAL_IPS[0], 1, False), (EXTERNAL_IPS[1], 0, False)],
+)
+def test_only_an_answer_of_the_kernel_is_a_reason(
+    network: Testbed, address: str, arp_ignore: int, *, is_answered: bool
+) -> None:
+    """With strictARP and with IPv6, neighbours get no answer from the node."""
+    network.node.write_sysctl("net/ipv4/conf/all/arp_ignore", arp_ignore)
+    add_interface(network.node, address)
+
+    outcome = dial(network.client, {"call": Call(address, 80, may_be_dropped=not is_answered)})
+
+    assert (outcome["call"] == "refused") is is_answered
+    assert bool(network.node.call(reasons_to_keep)) is is_answered
+
+
+def test_address_of_another_interface_is_no_reason(network: Testbed) -> None:
+    """An external IP can be the node's own address, which stays."""
+    add_interface(network.node, NODE_IPS[0], *CLUSTER_IPS)
+
+    assert network.node.call(reasons_to_keep) == []
+
+
+@pytest.mark.parametrize("family", [0, 1])
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+def test_server_at_a_service_address_is_a_reason(
+    network: Testbed, family: int, protocol: str
+) -> None:
+    """It is no reason if it also listens at the node's address, as ntpd does."""
+    add_interface(network.node, *CLUSTER_IPS)
+    kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
+    reasons = []
+    with contextlib.ExitStack() as stack:
+        for address in (CLUSTER_IPS[family], NODE_IPS[family]):
+            server = network.node.call(
+                socket.socket, (socket.AF_INET, socket.AF_INET6)[family], kind
+            )
+            stack.enter_context(server).bind((address, 123))
+            if protocol == "tcp":
+                server.listen()
+            reasons.append(network.node.call(reasons_to_keep))
+
+    place = f"{CLUSTER_IPS[family]} port 123/{protocol}"
+    assert reasons == [[f"a program listens at {place}: bind it to an address of the node"], []]
+
+
+def test_source_addresses_can_be_changed_again_and_leave_no_route(network: Testbed) -> None:
+    """An agent can restart while the interface exists."""
+    node = network.node
+    add_interface(node, *CLUSTER_IPS)
+
+    node.call(prefer_node_address)
+    node.call(prefer_node_address)
+    routes = [ip(node, f"route get {address}").split() for address in CLUSTER_IPS]
+    ip(node, "link delete kube-ipvs0")
+
+    assert [(route[0], route[route.index("src") + 1]) for route in routes] == [
+        ("local", address) for address in NODE_IPS
+    ]
+    remaining = ip(node, "route show table all")
+    assert not [address for address in CLUSTER_IPS if address in remaining]
