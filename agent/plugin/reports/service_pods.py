@@ -134,9 +134,9 @@ def _undeclared_number(
     names = {pod.metadata.name for pod in lacking if pod.ports}
     is_tcp = port.protocol == "TCP"
     tried = [each for each in attempts if is_tcp and each.pod in names and each.port == port.target]
-    is_certain = any(each.connection.shows_no_listener for each in tried)
-    if not names or (not is_certain and any(each.is_accepted for each in tried)):
+    if not names or any(each.is_accepted for each in tried):
         return
+    is_certain = any(each.connection.shows_no_listener for each in tried)
     pods = "the pods declare"
     if len(names) < total:
         pods = f"{len(names):,} of {total:,} pods declare"

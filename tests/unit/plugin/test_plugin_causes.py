@@ -84,6 +84,15 @@ def test_an_accepted_connection_clears_an_undeclared_port(cluster: ExecCluster) 
     assert explain(cluster, "--connect")[0] == PASSES
 
 
+def test_one_pod_without_a_server_does_not_blame_the_target_port(cluster: ExecCluster) -> None:
+    """The other pod listens on it, and declares the same ports."""
+    pods = (web_pod(number, {"containerPort": 9090}) for number in (1, 3))
+    runs = connecting(), connecting("refused", is_local=True)
+    cluster.reset(nodes(*runs), *web_objects(selector=SELECTOR), *pods)
+
+    assert explain(cluster, "--connect")[0].startswith("shop/web: nothing listens at 10.64.1.3")
+
+
 @pytest.mark.parametrize(("policy", "is_named"), [("Always", True), ("", False)])
 def test_a_sidecar_can_have_the_named_port(
     cluster: ExecCluster, policy: str, *, is_named: bool
