@@ -16,7 +16,6 @@ from agent.inspect.findings import Finding, FindingKind
 from agent.inspect.sender import node_address, pod_sender
 from agent.inspect.service_index import DispatchEntry, PodDetection, ServiceIndex, Treatment
 from agent.state.addresses import OUTSIDE
-from agent.state.maglev import SLOTS
 from agent.state.model import DetectLocal
 from agent.state.topology import select
 from agent.trace.packet import Host, Packet, contains, split_endpoint
@@ -190,9 +189,8 @@ class _DestinationChecker:
     def _faults(self, result: Trace) -> Iterator[_Fault]:
         """Yield what is wrong for any Service."""
         shares = _shares(result)
-        is_complete = sum(shares.values()) == 1
         for endpoint, share in shares.items():
-            if not _is_even(share, len(shares), is_complete=is_complete):
+            if share * len(shares) != 1:
                 text = f"{endpoint} has probability {share} instead of {Fraction(1, len(shares))}"
                 if lost := 1 - sum(shares.values()):
                     text = f"{lost} of the connections reach no endpoint"
@@ -238,12 +236,6 @@ def _shares(result: Trace) -> dict[str, Fraction]:
         if outcome.endpoint:
             shares[outcome.endpoint] += outcome.probability
     return shares
-
-
-def _is_even(share: Fraction, endpoints: int, *, is_complete: bool) -> bool:
-    """Return whether a share is 1/n, or as near to it as a complete table of source-hash allows."""
-    fewest = SLOTS // endpoints
-    return share * endpoints == 1 or (is_complete and share * SLOTS in {fewest, fewest + 1})
 
 
 def _differences(

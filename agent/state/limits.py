@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.state.model import Algorithm
-
 if TYPE_CHECKING:
     from agent.state.model import ServicePort
 
@@ -29,24 +27,15 @@ MOST_ENDPOINTS = 10_000
 MOST_COSTLY_ENDPOINTS = 2500
 #: Addresses of a Service, with its cluster IP, that do not count as many.
 FEW_ADDRESSES = 4
-#: Tables of Maglev, for the algorithm source-hash. nft needs 2 MB to write the slots of one.
-MOST_HASH_TABLES = 20
-#: Counters of round robin. For each, the kernel checks the endpoints of all Services in the map.
-MOST_COUNTERS = 200
-#: Costly endpoints times ports with source-hash: each has a set, and sets take quadratic time.
-MOST_HASHED_ENDPOINTS = 500
 #: Endpoints plus ports of the slices among which the endpoints of one family are chosen.
 MOST_CANDIDATES = 50_000
 
 
-def needs_own_chains(port: ServicePort) -> bool:
+def has_costly_endpoints(port: ServicePort) -> bool:
     """Return whether a port has session affinity or many addresses: its endpoints cost more."""
     return bool(port.affinity_seconds) or len(port.addresses) > FEW_ADDRESSES
 
 
 def most_endpoints(port: ServicePort, families: int) -> int:
     """Return the limit of endpoints times ports in one family, for a Service with this port."""
-    is_costly = needs_own_chains(port)
-    if is_costly and port.algorithm is Algorithm.SOURCE_HASH:
-        return MOST_HASHED_ENDPOINTS // families
-    return (MOST_COSTLY_ENDPOINTS if is_costly else MOST_ENDPOINTS) // families
+    return (MOST_COSTLY_ENDPOINTS if has_costly_endpoints(port) else MOST_ENDPOINTS) // families

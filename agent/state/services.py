@@ -5,7 +5,6 @@ An invalid part, such as an address or a protocol, becomes a ``Problem``. The re
 
 from __future__ import annotations
 
-import itertools
 import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar
@@ -103,12 +102,10 @@ def service_ports(
         return {}, ()
     if not is_label(key.name) or not is_label(key.namespace):
         return {}, make_problems(key, ["its name or namespace is not a DNS label"])
-    reader = _ServiceReader(service, policy)
-    ports = {family: reader.ports(family) for family in reader.cluster_ips}
     annotation = (service.metadata.annotations or {}).get(ANNOTATION_ALGORITHM)
-    choice = choose_algorithm(annotation, itertools.chain(*ports.values()), algorithms)
-    if choice.algorithm is not Algorithm.RANDOM:
-        ports = {family: _with_algorithm(ports[family], choice.algorithm) for family in ports}
+    choice = choose_algorithm(annotation, algorithms)
+    reader = _ServiceReader(service, policy, choice.algorithm)
+    ports = {family: reader.ports(family) for family in reader.cluster_ips}
     annotation_texts = filter(None, (choice.problem, *_check_annotations(service)))
     firsts = [port for family_ports in ports.values() for port in family_ports[:1]]
     open_texts = [text for port in firsts for text in reader.unrestricted(port)]
@@ -119,10 +116,6 @@ def service_ports(
         *make_problems(key, annotation_texts, INVALID_ANNOTATION),
         *make_problems(key, open_texts, "LoadBalancerOpen"),
     )
-
-
-def _with_algorithm(ports: Iterable[ServicePort], algorithm: Algorithm) -> tuple[ServicePort, ...]:
-    return tuple(msgspec.structs.replace(port, algorithm=algorithm) for port in ports)
 
 
 def proxy_ips(service: Service, policy: AddressPolicy) -> list[str]:
@@ -199,11 +192,12 @@ class _ServiceReader:
         excess: texts about the parts that are beyond a limit.
     """
 
-    def __init__(self, service: Service, policy: AddressPolicy) -> None:
+    def __init__(self, service: Service, policy: AddressPolicy, algorithm: Algorithm) -> None:
         self.invalid: list[str] = []
         self.excess: list[str] = []
         self._service = service
         self._policy = policy
+        self._algorithm = algorithm
         spec = service.spec
         _check_words(service, self.invalid.append)
         self.cluster_ips = _cluster_ips(service, self.invalid.append)
@@ -292,6 +286,7 @@ class _ServiceReader:
             internal_local=spec.internal_traffic_policy == "Local",
             health_check_node_port=health_check_port,
             failover=_failover(self._service),
+            algorithm=self._algorithm,
         )
 
     def _first(self, items: Sequence[T], most: int, what: str) -> tuple[T, ...]:

@@ -135,13 +135,21 @@ def test_small_transactions_end_in_the_desired_rules(
     assert namespace.call(node.has_desired_rules)
 
 
-def test_a_restart_interrupts_no_service(node: SmallBufferNode, namespace: Namespace) -> None:
-    """After each transaction, a Service has all its old endpoints or all its new ones."""
+@pytest.mark.parametrize("algorithm", [None, Algorithm.ROUND_ROBIN])
+def test_a_restart_interrupts_no_service(
+    node: SmallBufferNode, namespace: Namespace, algorithm: Algorithm | None
+) -> None:
+    """After each transaction, a Service has all its old endpoints or all its new ones.
+
+    With round robin in nftables mode, the new process puts Service 33 into another map.
+    """
+    for number in range(1, SERVICES + 1):
+        node.put(number, range(3), algorithm=algorithm)
     namespace.call(node.sync)
-    watched = (1, 30, SERVICES)
+    watched = (33, 30, SERVICES)
     before = namespace.call(node.endpoints, watched)
     for number in range(2, SERVICES + 1, 2):
-        node.put(number, range(2, 4))
+        node.put(number, range(2, 4), algorithm=algorithm)
     node.store.delete_service(key("s3"))
     node.syncer = namespace.call(node.new_syncer)
     seen: list[list[set[str]]] = []
@@ -169,18 +177,22 @@ def test_cleanup_removes_all_rules(node: SmallBufferNode, namespace: Namespace) 
 def test_changes_of_the_algorithm_interrupt_no_service(
     node: SmallBufferNode, namespace: Namespace, affinity: str
 ) -> None:
-    """The second change is written by a new process. A hash table exceeds the limit alone."""
-    for number in range(2, SERVICES + 1):
-        node.store.delete_service(key(f"s{number}"))
-    node.put(1, range(3), affinity, Algorithm.ROUND_ROBIN)
+    """The second change is written by a new process. Both need several transactions."""
+
+    def select(algorithm: Algorithm) -> None:
+        node.put(1, range(3), affinity, algorithm)
+        for number in range(2, SERVICES + 1):
+            node.put(number, range(3), algorithm=algorithm)
+
+    select(Algorithm.ROUND_ROBIN)
     namespace.call(node.sync)
     seen: list[set[str]] = []
     node.runner.on_commit = lambda: seen.extend(node.endpoints([1]))
 
-    node.put(1, range(3), affinity, Algorithm.SOURCE_HASH)
+    select(Algorithm.SOURCE_HASH)
     namespace.call(node.sync)
     after_first = namespace.call(node.has_desired_rules)
-    node.put(1, range(3), affinity, Algorithm.ROUND_ROBIN)
+    select(Algorithm.ROUND_ROBIN)
     node.syncer = namespace.call(node.new_syncer)
     namespace.call(node.sync)
 

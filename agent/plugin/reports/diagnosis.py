@@ -12,7 +12,6 @@ import msgspec
 
 from agent.inspect.reachability import Reachability, reachability
 from agent.plugin.reports.lines import shortened, some_names
-from agent.state.maglev import SLOTS
 from agent.state.model import Algorithm
 from agent.text import counted, probability_text
 from agent.trace.packet import split_endpoint
@@ -125,15 +124,11 @@ def _differences(node: NodeTrace, endpoints: set[str], expected: Expectation) ->
     texts = []
     if stale := sorted(endpoints - expected.endpoints):
         texts.append(f"the rules have {some_names(stale)}, unlike the EndpointSlices")
-    if missing and not (endpoints and _hash_omits_endpoints(node, expected)):
+    # With source-hash, the trace of one address shows only that client's endpoint.
+    is_partial = node.algorithm is Algorithm.SOURCE_HASH and not node.sender.is_example
+    if missing and not (endpoints and is_partial):
         texts.append(f"the rules lack {some_names(sorted(missing))} of the EndpointSlices")
     return texts
-
-
-def _hash_omits_endpoints(node: NodeTrace, expected: Expectation) -> bool:
-    """Return whether source-hash hides endpoints: an address has one, and slots are limited."""
-    is_partial = not node.sender.is_example or len(expected.endpoints) > SLOTS
-    return node.algorithm is Algorithm.SOURCE_HASH and is_partial
 
 
 def _summary(node: NodeTrace, *, with_names: bool) -> str:

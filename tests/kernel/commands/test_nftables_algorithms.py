@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import socket
 from fractions import Fraction
 from typing import TYPE_CHECKING
@@ -11,18 +12,23 @@ from typing import TYPE_CHECKING
 import msgspec
 import pytest
 
+from agent.config.click_options import default_config
 from agent.inspect.sender import find_sender
+from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.nftables.inspect.counters import MovedSlots, read_table
 from agent.modes.nftables.inspect.diff import diff_table
+from agent.modes.nftables.mode_reader import NftablesReader
+from agent.modes.nftables.rules.map_numbers import PORTS_PER_MAP
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.nft.listing import Listing
 from agent.state.model import FAILOVER_TABLE, Algorithm, Family
+from agent.state.store import DesiredState
 from agent.trace.packet import Host
 from agent.trace.tracer import trace
 from tests.support.netns import running
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.nftables_cases import load
-from tests.support.objects import Object, endpoint_slice, service
+from tests.support.objects import Object, endpoint_slice, port, service
 from tests.support.table_updates import NODE, TableUpdates
 from tests.support.wait import until
 
@@ -33,7 +39,7 @@ if TYPE_CHECKING:
 
 PREFIXES = {Family.V4: "10.64.1.", Family.V6: "fd00:64::"}
 CLUSTER_IPS = {Family.V4: "10.96.0.1", Family.V6: "fd00:96::1"}
-#: With session affinity, a Service port has chains of its own instead of elements.
+#: With session affinity, each endpoint has a chain, and round robin has rules instead of elements.
 LAYOUTS = pytest.mark.parametrize("affinity", ["None", "ClientIP"])
 
 
@@ -96,15 +102,9 @@ def test_trace_names_the_endpoint_that_the_kernel_selects(
 
 
 @LAYOUTS
-@pytest.mark.parametrize(
-    ("algorithm", "shares"),
-    [
-        (Algorithm.ROUND_ROBIN, [Fraction(1, 3)] * 3),
-        (Algorithm.SOURCE_HASH, [Fraction(slots, 1021) for slots in (340, 340, 341)]),
-    ],
-)
+@pytest.mark.parametrize("algorithm", [Algorithm.ROUND_ROBIN, Algorithm.SOURCE_HASH])
 def test_rules_alone_show_algorithm_and_shares(
-    namespace: Namespace, algorithm: Algorithm, shares: list[Fraction], affinity: str
+    namespace: Namespace, algorithm: Algorithm, affinity: str
 ) -> None:
     rules = load(namespace, Family.V4, table(*objects(algorithm, affinity)).rules.everything())
     packet = find_sender("pod", rules.services, Host()).packet(Family.V4, "tcp", "10.96.0.1", 80)
@@ -112,7 +112,7 @@ def test_rules_alone_show_algorithm_and_shares(
     paths = trace(rules.base_chains(), packet, Host()).tables[0].paths
     (row,) = read_table(listing(namespace)).chains.values()
 
-    assert sorted(share for _, share in paths if share) == shares
+    assert sorted(share for _, share in paths if share) == [Fraction(1, 3)] * 3
     assert rules.services.algorithm_of("default/web") is row.algorithm is algorithm
     assert rules.verify(None) == []
 
@@ -130,43 +130,78 @@ def test_table_of_another_node_is_no_difference(
         assert list(diff_table(table(*items, node=node).rules, actual)) == []
 
 
-def test_swapped_slots_are_one_line(namespace: Namespace) -> None:
-    rules = table(*objects(Algorithm.SOURCE_HASH)).rules
-    load(namespace, Family.V4, rules.everything())
-    actual = listing(namespace)
-    slots = actual.elements["tcp-endpoints"]
-    slots |= dict(zip(slots, sorted(slots.values()), strict=True))
-
-    (change,) = diff_table(rules, actual)
-
-    (removed,) = change.removed
-    assert change.service == "default/web"
-    assert removed.text.startswith("10.96.0.1 . 80 : hash table (1021 slots, checksum ")
-
-
 @LAYOUTS
 def test_another_seed_is_a_difference(namespace: Namespace, affinity: str) -> None:
     rules = table(*objects(Algorithm.SOURCE_HASH, affinity)).rules
-    load(namespace, Family.V4, rules.everything().replace("seed 0x1", "seed 0x2"))
+    load(namespace, Family.V4, re.sub(r"seed \d+", "seed 2", rules.everything(), count=1))
 
     (change,) = diff_table(rules, listing(namespace))
 
-    assert "seed 2" in change.removed[0].text
+    assert change.service == "default/web"
+    assert "seed 2 " in change.removed[0].text
 
 
 def test_counts_stay_when_slots_move(namespace: Namespace) -> None:
-    updates = table(*objects(Algorithm.SOURCE_HASH))
+    updates = table(*objects(Algorithm.ROUND_ROBIN))
     load(namespace, Family.V4, updates.rules.everything())
-    send(namespace, Family.V4, [f"10.64.1.{number}" for number in range(100, 130)])
+    send(namespace, Family.V4, ["10.64.1.100"] * 30)
     moved = MovedSlots()
-    (before,) = read_table(listing(namespace), moved).chains.values()
-    commands = updates.put(*objects(Algorithm.SOURCE_HASH, pods=9))
+    read_table(listing(namespace), moved)
+    commands = updates.put(*objects(Algorithm.ROUND_ROBIN, pods=9))
     namespace.run(["nft", "-f", "-"], stdin="\n".join(commands))
 
     (after,) = read_table(listing(namespace), moved).chains.values()
 
-    assert after.counters[:3] == before.counters[:3]
-    assert sum(after.counters) == 30
+    assert "delete element ip onenth round-robin-0-tcp-endpoints" in "".join(commands)
+    assert after.counters[:9] == (10, 10, 10, 0, 0, 0, 0, 0, 0)
+
+
+def two_maps() -> TableUpdates:
+    """Return a table in which ``web`` has the second map, because another Service had the first."""
+    ports = [port(number + 1, name=f"p{number}") for number in range(PORTS_PER_MAP)]
+    other = service("other", "10.96.0.2", ports=ports)
+    other["metadata"]["annotations"] = {"onenth.dev/algorithm": "round-robin"}
+    updates = table(other)
+    updates.put(*objects(Algorithm.ROUND_ROBIN))
+    updates.put(service("other", "10.96.0.2"))
+    return updates
+
+
+def test_commands_accept_the_map_that_the_agent_chose(namespace: Namespace) -> None:
+    updates = two_maps()
+    load(namespace, Family.V4, updates.rules.everything())
+    send(namespace, Family.V4, ["10.64.1.100"] * 6)
+    reader = NftablesReader(default_config(), SubprocessRunner())
+    (rules,) = namespace.call(reader.read, [Family.V4])
+    desired = DesiredState(updates.rules.node, updates.store)
+
+    (row,) = read_table(listing(namespace)).chains.values()
+
+    assert "round-robin-1-tcp-endpoints" in listing(namespace).elements
+    assert row.counters[:3] == (2, 2, 2)
+    assert namespace.call(rules.verify, desired) == []
+    assert namespace.call(rules.plan, desired).groups == ()
+    assert rules.count_rules() == updates.rules.counts()["onenth"]
+
+
+def test_missing_element_of_round_robin_names_its_service(namespace: Namespace) -> None:
+    updates = two_maps()
+    deletion = "delete element ip onenth round-robin-1-tcp-endpoints { 10.96.0.1 . 80 . 0 }"
+    load(namespace, Family.V4, updates.rules.everything())
+    namespace.run(["nft", deletion])
+
+    (change,) = diff_table(updates.rules, listing(namespace))
+
+    assert (change.service, len(change.added)) == ("default/web", 1)
+
+
+def test_map_is_deleted_with_its_last_port(namespace: Namespace) -> None:
+    updates = table(*objects(Algorithm.ROUND_ROBIN))
+    load(namespace, Family.V4, updates.rules.everything())
+
+    namespace.run(["nft", "-f", "-"], stdin="\n".join(updates.put(*objects(Algorithm.RANDOM))))
+
+    assert "round-robin" not in namespace.run(["nft", "list", "ruleset"]).stdout
 
 
 def test_verify_takes_the_algorithms_of_the_nodes_mode(

@@ -37,7 +37,7 @@ def listed_rules(namespace: Namespace, mode: str, algorithm: str, node: str) -> 
     [
         ("iptables", "round-robin", "pod", "1/3 to each of 3 endpoints"),
         ("nftables", "round-robin", "pod", "1/3 to each of 3 endpoints"),
-        ("nftables", "source-hash", "pod", "between 0.333 and 0.334 to each of 3 endpoints"),
+        ("nftables", "source-hash", "pod", "1/3 to each of 3 endpoints (source-hash)"),
         ("nftables", "source-hash", "10.64.0.77", "all to 10.64."),
     ],
 )

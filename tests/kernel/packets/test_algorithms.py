@@ -157,7 +157,7 @@ def only_the_set_of_endpoints_decides(cluster: FailoverCluster, family: int) -> 
 
 
 @scenarios.add()
-def session_affinity_outlasts_a_new_table(cluster: FailoverCluster) -> None:
+def session_affinity_outlasts_new_endpoints(cluster: FailoverCluster) -> None:
     endpoints = cluster.endpoints(4)
     service = cluster.service(endpoints[:2], algorithm=SOURCE_HASH, sessionAffinity="ClientIP")
     first = by_source(cluster, service)
@@ -178,7 +178,7 @@ def ejection_moves_clients_as_a_removal_does(cluster: FailoverCluster) -> None:
 
 @scenarios.add()
 def retry_bridges_the_time_until_a_removal(cluster: FailoverCluster) -> None:
-    """Each attempt selects the same endpoint, until it has left the table."""
+    """Each attempt selects the same endpoint, until it is removed."""
     endpoints = cluster.endpoints(3)
     service = cluster.service(endpoints, algorithm=SOURCE_HASH, failover="retry")
     (ip,) = cluster.outcomes(service, 1)

@@ -16,7 +16,8 @@ from agent.modes.nftables.inspect.services import (
     index_services,
     service_table,
 )
-from agent.modes.nftables.rules.chains import declarations
+from agent.modes.nftables.rules.chains import declarations, endpoint_maps
+from agent.modes.nftables.rules.map_numbers import MapNumbers
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.reader_interface import NO_TABLES
 from agent.nft.listing import Listing
@@ -84,7 +85,7 @@ class NftablesRules:
         rules = sum(map(len, self._table.chains.values()))
         names = [name for name, listed in self._table.sets.items() if not listed.timeout]
         if self.services.proxy is Proxy.ONENTH:  # its sets of clients have no timeout of their own
-            names = list(declarations(self.family))
+            names = list(declarations(self.family) | endpoint_maps(self._table.sets))
         return rules + len(self._table.elements(*names))
 
     def endpoints(self) -> list[IndexedEndpoint]:
@@ -101,7 +102,8 @@ class NftablesRules:
         if self._table is None:
             return []
         if desired and self._list_own_table and self.services.proxy is Proxy.ONENTH:
-            changes = diff_table(_compile(desired), Listing(self._list_own_table()))
+            actual = Listing(self._list_own_table())
+            changes = diff_table(_compile(desired, actual), actual)
             return [table_finding(self.family, change) for change in changes]
         own = [chain for chain in self._chains if chain.table.name == self.services.table]
         findings = check_destinations(ProxyRules(self.services, own), desired)
@@ -113,12 +115,14 @@ class NftablesRules:
         """Return the changes to onenth's table. Raises InspectionError for a file."""
         if self._list_own_table is None:
             raise InspectionError("a plan for mode nftables needs the node; for a file, use verify")
-        table = _compile(desired)
-        groups = table_groups(table, Listing(self._list_own_table()))
+        actual = Listing(self._list_own_table())
+        table = _compile(desired, actual)
+        groups = table_groups(table, actual)
         return PlannedChanges(sum(table.counts().values()), groups)
 
 
-def _compile(desired: DesiredState) -> DesiredTable:
-    table = DesiredTable(desired.node)
+def _compile(desired: DesiredState, actual: Listing) -> DesiredTable:
+    """Return the desired table, with the maps of round robin that the agent has chosen."""
+    table = DesiredTable(desired.node, MapNumbers(actual.chains))
     table.update(desired.store)
     return table

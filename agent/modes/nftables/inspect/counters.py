@@ -1,7 +1,7 @@
 """Count the connections of each endpoint in nftables mode, for ``top`` and the metrics.
 
 onenth's table has a counter for each endpoint of each destination. Those of all destinations of a
-Service port are added, and so are those of all slots of an endpoint.
+Service port are added. A port with chains of its own has the counters in their rules.
 
 kube-proxy's table has no counters, so its connections are counted in connection tracking. The
 kernel keeps an entry for at least 10 s after the last packet (``nf_conntrack_tcp_timeout_close``).
@@ -30,9 +30,10 @@ if TYPE_CHECKING:
 
 #: Connections by endpoint and by whether it was selected at random.
 _Counts = Counter[tuple[str, bool]]
-#: A chain of onenth that selects an endpoint for one Service port, as with session affinity.
+#: A chain of onenth that selects an endpoint for one Service port, as with source-hash.
 _OWN_CHAIN = re.compile(r"(everywhere|here)-(.+)/(tcp|udp|sctp)/(.*)")
-_COUNTED_JUMP = re.compile(r"(@\S+ )?counter packets (\d+) bytes \d+ goto (\S+)")
+#: A rule in such a chain. It leads to the endpoint's chain, or translates to its address.
+_COUNTED_RULE = re.compile(r"(@\S+ )?counter packets (\d+) bytes \d+ (?:goto (\S+)|.* to (\S+))")
 _JUMP = re.compile(r"goto ([^\s,]+)")
 _MAPPED_ENDPOINT = re.compile(r" : (\S+) \. (\d+)")
 
@@ -55,7 +56,7 @@ class _Candidate(NamedTuple):
 class MovedSlots:
     """Keeps the counts of slots that an endpoint has lost, so that its sum never falls.
 
-    Round robin and source-hash give slots to other endpoints, and their counters start again.
+    Round robin gives slots to other endpoints, and their counters start again.
     """
 
     def __init__(self) -> None:
@@ -80,26 +81,12 @@ def read_table(listing: Listing, moved: MovedSlots | None = None) -> TableCounte
     algorithms: dict[str, Algorithm] = {}
     for key, comment, target in _destinations(listing, chains.SERVICES, chains.NODE_PORTS):
         services[key] = comment
-        if (algorithm := _algorithm(listing, target)) is not Algorithm.RANDOM:
+        if (algorithm := chains.algorithm_of(target)) is not Algorithm.RANDOM:
             algorithms[comment] = algorithm
     elements = _read_elements(listing, services, algorithms, moved or MovedSlots())
     counters = _as_counters(elements, algorithms, start_together=False)
     counters |= _as_counters(_read_own_chains(listing), algorithms, start_together=True)
     return TableCounters(counters, services)
-
-
-def _algorithm(listing: Listing, target: str) -> Algorithm:
-    """Return the algorithm behind an entry chain, from its name or its port's chains."""
-    if parsed := chains.parse_entry_chain(target):
-        return parsed[0]
-    port = target.partition("-")[2]
-    for policy in ("everywhere", "here"):
-        for rule in listing.chains.get(f"{policy}-{port}", ()):
-            if rule.startswith("jhash "):
-                return Algorithm.SOURCE_HASH
-            if rule.startswith("numgen inc "):
-                return Algorithm.ROUND_ROBIN
-    return Algorithm.RANDOM
 
 
 def _read_own_chains(listing: Listing) -> dict[_Row, _Counts]:
@@ -111,9 +98,9 @@ def _read_own_chains(listing: Listing) -> dict[_Row, _Counts]:
             continue
         policy, service, protocol, port_name = match.groups()
         row = _Row(f"{service}:{port_name}".removesuffix(":"), protocol, local=policy == "here")
-        for clients, packets, chain in _COUNTED_JUMP.findall("\n".join(rules)):
+        for clients, packets, chain, address in _COUNTED_RULE.findall("\n".join(rules)):
             is_random = not clients
-            rows[row][_endpoint_of(listing, chain), is_random] += int(packets)
+            rows[row][address or _endpoint_of(listing, chain), is_random] += int(packets)
     return rows
 
 
@@ -126,9 +113,8 @@ def _read_elements(
     """Read the counters in the maps of endpoints."""
     slots: dict[tuple[_Row, str], dict[str, int]] = defaultdict(dict)
     rows: dict[_Row, _Counts] = defaultdict(Counter)
-    for protocol, node_port in itertools.product(chains.PROTOCOLS, (False, True)):
-        name = chains.endpoint_map(protocol, node_port=node_port)
-        for text, endpoint in listing.elements.get(name, {}).items():
+    for name, protocol in chains.endpoint_maps(listing.elements).items():
+        for text, endpoint in listing.elements[name].items():
             key = parse_endpoint_key(text)
             if key is None:
                 continue

@@ -3,13 +3,11 @@
 Sets and maps count as chains, and their elements as rules.
 
 The order of a round robin depends on the node and on earlier changes, so any order is correct.
-With source-hash each slot matters. A checksum stands for the slots, to keep a difference short.
 """
 
 from __future__ import annotations
 
 import re
-import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.inspect.changes import Change, ChangeType, Group, Item, RuleText, group_changes
@@ -24,7 +22,6 @@ from agent.modes.nftables.rules.chains import (
 )
 from agent.modes.nftables.syntax.keys import parse_endpoint_key, parse_service_key
 from agent.nft.listing import canonical
-from agent.state.maglev import SLOTS
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping
@@ -35,8 +32,7 @@ if TYPE_CHECKING:
 
 _OWN_CHAIN = re.compile(r"(?:source-ranges|[a-z]+)-([^/]+/[^/]+)/")
 _ON_THIS_NODE = " on this node"
-_TURN = re.compile(r"((?:numgen inc mod \d+ 0 )?counter goto )(\S+)")
-_SLOT_LIST = re.compile(r"(?<= )\d+(?:,\d+)+(?= counter goto )")
+_TURN = re.compile(r"((?:numgen inc mod \d+ 0 )?counter )(.+)")
 
 #: The Service of each line that has one, by the name of its chain, set or map, and its key.
 _Owners = dict[tuple[str, str], str]
@@ -179,16 +175,18 @@ def _actual_owners(actual: Listing) -> _Owners:
     owners: _Owners = {}
     for name in actual.chains:
         if parsed := parse_entry_chain(name):
-            owners[name, ""] = parsed[1]
+            owners[name, ""] = parsed.service
         elif match := _OWN_CHAIN.match(name):
             owners[name, ""] = match[1]
     for name, elements in actual.elements.items():
-        for text in elements:
+        for text, verdict in elements.items():
             key, comment = parse_service_key(text) or (None, "")
             if key is None or not comment:
                 continue
             service = comment.partition(":")[0]
-            endpoints = endpoint_map(key.protocol, node_port=not key.address)
+            chain = parse_entry_chain(verdict.removeprefix("goto "))
+            number = chain.map_number if chain else None
+            endpoints = endpoint_map(key.protocol, node_port=not key.address, number=number)
             owners[name, text] = service
             owners[endpoints, _destination(key.address, key.port)] = service
     return owners
@@ -216,17 +214,13 @@ def _lines(
     for name, values in elements.items():
         if name not in lines:  # a set of clients has the name of its chain
             keys = (desired or elements).get(name, ())
-            has_endpoints = name.endswith("endpoints")
-            tables, others = _split_hash_tables(values) if has_endpoints else ([], values)
-            lines[name] = sorted(
-                [*tables, *(_element(name, *item, keys) for item in others.items())]
-            )
+            lines[name] = sorted(_element(name, *item, keys) for item in values.items())
     return lines
 
 
 def _comparable(rules: Iterable[str]) -> list[str]:
-    """Return rules with the endpoints of a round robin sorted, and lists of slots shortened."""
-    texts = [_SLOT_LIST.sub(lambda match: _slots_text(match[0].split(",")), rule) for rule in rules]
+    """Return rules with the endpoints of a round robin sorted."""
+    texts = list(rules)
     if not any(text.startswith("numgen inc ") for text in texts):
         return texts
     turns = {index: match for index, text in enumerate(texts) if (match := _TURN.fullmatch(text))}
@@ -234,32 +228,6 @@ def _comparable(rules: Iterable[str]) -> list[str]:
     for (index, match), target in zip(turns.items(), targets, strict=True):
         texts[index] = match[1] + target
     return texts
-
-
-def _slots_text(slots: list[str]) -> str:
-    return f"({len(slots)} slots, checksum {zlib.crc32(' '.join(sorted(slots)).encode()):08x})"
-
-
-def _split_hash_tables(elements: Mapping[str, str]) -> tuple[list[_Line], Mapping[str, str]]:
-    """Return a line for each table of source-hash and each of its endpoints, and other elements.
-
-    A table has many slots and repeats endpoints, also if it is damaged or no rule uses it.
-    """
-    lists: dict[tuple[str, bool], dict[str, str]] = {}
-    for text, value in elements.items():
-        if key := parse_endpoint_key(text):
-            destination = _destination(key.address, key.port)
-            lists.setdefault((destination, key.number >= FIRST_LOCAL), {})[text] = value
-    lines = []
-    others = dict(elements)
-    for (destination, is_local), slots in lists.items():
-        endpoints = set(slots.values())
-        if len(slots) > max(len(endpoints), SLOTS // 2):
-            where = _ON_THIS_NODE if is_local else ""
-            table = _slots_text([f"{text} : {others.pop(text)}" for text in slots])
-            texts = (*endpoints, f"hash table {table}")
-            lines += [_Line(destination, f"{destination} : {text}{where}") for text in texts]
-    return lines, others
 
 
 def _element(name: str, key: str, value: str, desired: Container[str]) -> _Line:

@@ -6,9 +6,7 @@ the next statement, and to the next rule.
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
-import itertools
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
@@ -25,7 +23,6 @@ from agent.modes.nftables.inspect.expression import (
 )
 from agent.nft.rule import (
     ANONYMOUS_CHAIN,
-    AnonymousSet,
     Comparison,
     ConntrackKey,
     Mangle,
@@ -53,7 +50,7 @@ from agent.trace.result import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from agent.nft.rule import Expression, ListedRule, ListedTable, Statement
     from agent.trace.packet import PacketState
@@ -118,7 +115,7 @@ class NftablesTable:
     def pass_rule(self, chain: str, rule: ListedRule, path: Path) -> list[Move]:
         """Return the paths behind a rule."""
         location = RuleLocation(self.name, chain, rule.number)
-        return _RulePass(self._sets, location, rule, self.rules(chain)).run(path)
+        return _RulePass(self._sets, location, rule).run(path)
 
 
 class _RulePass:
@@ -127,10 +124,7 @@ class _RulePass:
     Statements return the paths to the next statement. Those that leave the rule are in ``_moves``.
     """
 
-    def __init__(
-        self, sets: Sets, location: RuleLocation, rule: ListedRule, chain: Sequence[ListedRule]
-    ) -> None:
-        self._chain = chain
+    def __init__(self, sets: Sets, location: RuleLocation, rule: ListedRule) -> None:
         self._sets = sets
         self._location = location
         self._rule = rule
@@ -151,24 +145,9 @@ class _RulePass:
         """Return the numbers to try for a statement, each with its probability if below 1."""
         match random_numbers(*_expressions(statement)):
             case [RandomNumber("jhash") as hashed]:
-                slot = source_hash(hashed, path.packet)
-                if slot is None:
-                    return self._slots_by_result(hashed, statement, path)
-                return [(slot, None)]
+                if (number := source_hash(hashed, path.packet)) is not None:
+                    return [(number, None)]
         return _random_selections(statement)
-
-    def _slots_by_result(
-        self, hashed: RandomNumber, statement: Statement, path: Path
-    ) -> list[tuple[int, Fraction | None]]:
-        """Return one slot for each result of a statement, with the share of all such slots."""
-        earlier = itertools.islice(self._chain, self._rule.number - 1)
-        taken = {slot for rule in earlier for slot in _leaving_slots(rule, hashed)}
-        slots = [slot for slot in range(hashed.modulus) if slot + hashed.offset not in taken]
-        by_result: dict[object, list[int]] = {}
-        for slot in slots:
-            result = _result(statement, Evaluation(path.packet, self._sets, slot))
-            by_result.setdefault(result, []).append(slot)
-        return [(alike[0], Fraction(len(alike), len(slots))) for alike in by_result.values()]
 
     def _pass_statement(self, statement: Statement, path: Path, selected: int) -> list[Path]:
         evaluation = Evaluation(path.packet, self._sets, selected)
@@ -278,38 +257,13 @@ def _expressions(statement: Statement) -> tuple[Expression | None, ...]:
     return ()
 
 
-def _result(statement: Statement, evaluation: Evaluation) -> object:
-    """Return a value that is equal for evaluations in which a statement has the same effect."""
-    with contextlib.suppress(MissingFieldError):
-        match statement:
-            case Comparison():
-                return compare(statement, evaluation)
-            case VerdictMap(lookup):
-                found = evaluation.sets.elements(lookup.map).find(values(lookup.key, evaluation))
-                return tuple((element.data, is_certain) for element, is_certain in found)
-        expressions = (each for each in _expressions(statement) if each is not None)
-        return tuple(values(expression, evaluation) for expression in expressions)
-    return MissingFieldError
-
-
-def _leaving_slots(rule: ListedRule, hashed: RandomNumber) -> list[Expression]:
-    """Return the values of a hash with which every packet leaves the chain at a rule."""
-    match rule.statements:
-        case (Comparison(left, "==", slots), NamedStatement("counter"), Verdict("goto")) if (
-            left == hashed and hashed.seed is not None
-        ):
-            return (
-                [element.key for element in slots.elements]
-                if isinstance(slots, AnonymousSet)
-                else [slots]
-            )
-    return []
-
-
 def _random_selections(statement: Statement) -> list[tuple[int, Fraction | None]]:
-    """Return the numbers to try if all are equally likely, as those of a counter are."""
+    """Return the numbers to try if all are equally likely, as those of a counter are.
+
+    So are those of a hash, for an unknown client. Its seed makes it independent of other rules.
+    """
     match statement:
-        case Comparison(RandomNumber("numgen", modulus), "==", 0) if modulus > 1:
+        case Comparison(RandomNumber(modulus=modulus, offset=0), "==", 0) if modulus > 1:
             # All other numbers are alike.
             return [(0, Fraction(1, modulus)), (1, Fraction(modulus - 1, modulus))]
     size = random_size(*_expressions(statement))

@@ -25,12 +25,11 @@ from agent.nft.rule import (
     Nat,
     Payload,
     Prefix,
-    RandomNumber,
     SetReference,
     Verdict,
     VerdictMap,
 )
-from agent.state.model import Algorithm, DetectLocal
+from agent.state.model import DetectLocal
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -105,7 +104,7 @@ def index_services(family: Family, table: ListedTable) -> ServiceIndex:
 def endpoint_addresses(table: ListedTable) -> set[str]:
     """Return the addresses of all endpoints, without their ports."""
     addresses: set[str] = set()
-    elements = table.elements(*(name for name in table.sets if name.endswith("endpoints")))
+    elements = table.elements(*chains.endpoint_maps(table.sets))
     for _, statement in table.statements():
         match statement:
             case Nat("dnat", address=str(address)):
@@ -180,23 +179,8 @@ def _dispatch_entry(
         is_cluster_ip=bool(key.address) and is_internal,
         is_node_port=not key.address,
         is_external=bool(key.address) and not is_internal,
-        algorithm=_algorithm(table, target),
+        algorithm=chains.algorithm_of(target),
     )
-
-
-def _algorithm(table: ListedTable, target: str) -> Algorithm:
-    """Return the algorithm behind an entry chain of onenth, from its name or its port's chains."""
-    if parsed := chains.parse_entry_chain(target):
-        return parsed[0]
-    port = target.partition("-")[2]
-    for policy in ("everywhere", "here"):
-        for rule in table.chains.get(f"{policy}-{port}", ()):
-            match rule.statements:
-                case (Comparison(RandomNumber("jhash")), *_):
-                    return Algorithm.SOURCE_HASH
-                case (Comparison(RandomNumber(is_counter=True)), *_):
-                    return Algorithm.ROUND_ROBIN
-    return Algorithm.RANDOM
 
 
 def _pod_detection(table: ListedTable) -> PodDetection:

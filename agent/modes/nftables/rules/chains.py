@@ -10,8 +10,7 @@ UDP and SCTP have maps of their own. The declaration of a map must name a protoc
 an endpoint, and nft adds a match for this protocol to each rule that translates by the map.
 
 With round robin, the number is that of a counter, which belongs to a rule. So each Service port has
-entry chains of its own. With source-hash, it is a hash of the source, and the map has Maglev's
-table.
+entry chains of its own, and shares its maps with only a few others (``map_numbers``).
 
 Each element of these maps counts the connections to its endpoint, for ``top``.
 
@@ -21,6 +20,7 @@ need both lists: the policy restricts external clients, but not this node and it
 
 from __future__ import annotations
 
+import itertools
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -29,7 +29,9 @@ from agent.state.limits import MOST_ENDPOINTS
 from agent.state.model import COUNTER_INVALID, Algorithm, DetectLocal, Family
 
 if TYPE_CHECKING:
-    from agent.state.model import NodeConfig
+    from collections.abc import Iterable
+
+    from agent.state.model import NodeConfig, ServicePort
 
 TABLE = "onenth"
 #: The table of kube-proxy's nftables mode.
@@ -62,23 +64,33 @@ UNALLOCATED = "unallocated-cluster-ips"
 REJECT = "goto reject-connection"
 
 _LOOPBACK = {Family.V4: "127.0.0.0/8", Family.V6: "::1"}
-#: Without a seed, the kernel takes a random one for each rule. All nodes need the same.
-HASH_SEED = 0x1
 _NEW = "ct state new jump"
-_ENTRY_CHAIN = re.compile(
-    rf"[a-z]+-(?:node-port-)?[a-z]+(?:-\d+)+-({'|'.join(Algorithm)})(?:-([^/]+/[^/]+)/.*)?"
+_ENDPOINT_MAP = re.compile(r"(?:round-robin-\d+-)?(tcp|udp|sctp)-(node-port-)?endpoints")
+_ROUND_ROBIN_CHAIN = re.compile(
+    r"(?:tcp|udp|sctp)-[-a-z\d]+?-map-(\d+)-(([^/]+/[^/]+)/[a-z]+/[^/]*)/round-robin"
 )
+_CHAIN_WITH_ALGORITHM = re.compile(rf"(?:[^/]*/){{4}}({'|'.join(Algorithm)})")
 
 
-def number_expression(algorithm: Algorithm, family: Family, count: int) -> str:
-    """Return the expression that gives a connection a number from 0 to ``count`` - 1."""
-    match algorithm:
-        case Algorithm.RANDOM:
-            return f"numgen random mod {count}"
-        case Algorithm.ROUND_ROBIN:
-            return f"numgen inc mod {count}"
-        case Algorithm.SOURCE_HASH:
-            return f"jhash {family.nft_name} saddr mod {count} seed {HASH_SEED:#x}"
+def port_id(port: ServicePort) -> str:
+    """Return ``NAMESPACE/NAME/PROTOCOL/PORT_NAME``, a part of the name of all that a port owns."""
+    return f"{port.service}/{port.protocol}/{port.port_name}"
+
+
+def with_algorithm(chain: str, algorithm: Algorithm) -> str:
+    """Return the name of a port's entry chain, given as far as its ``port_id``."""
+    return chain if algorithm is Algorithm.RANDOM else f"{chain}/{algorithm}"
+
+
+def algorithm_of(chain: str) -> Algorithm:
+    """Return the algorithm behind an entry chain, from its name."""
+    match = _CHAIN_WITH_ALGORITHM.fullmatch(chain)
+    return Algorithm(match[1]) if match else Algorithm.RANDOM
+
+
+def number_expression(algorithm: Algorithm, count: int) -> str:
+    """Return the expression that gives a connection a number below ``count``, without a hash."""
+    return f"numgen {'inc' if algorithm is Algorithm.ROUND_ROBIN else 'random'} mod {count}"
 
 
 def declarations(family: Family) -> dict[str, str]:
@@ -105,20 +117,38 @@ def declarations(family: Family) -> dict[str, str]:
             )
         },
     }
-    for protocol in PROTOCOLS:
-        port = f"{protocol} dport"
-        slot = "numgen random mod 4096"
-        for is_node_port, destination in ((False, f"{ip} daddr . {port}"), (True, port)):
-            name = endpoint_map(protocol, node_port=is_node_port)
-            declared[name] = (
-                f"map {name} {{ typeof {destination} . {slot} : {ip} daddr . {port} ; counter ; }}"
-            )
+    for protocol, is_node_port in itertools.product(PROTOCOLS, (False, True)):
+        name = endpoint_map(protocol, node_port=is_node_port)
+        declared[name] = declaration(family, name)
     return declared
 
 
-def endpoint_map(protocol: str, *, node_port: bool) -> str:
-    """Return the name of the map from destinations and numbers to endpoints."""
-    return f"{protocol}-node-port-endpoints" if node_port else f"{protocol}-endpoints"
+def declaration(family: Family, name: str) -> str:
+    """Return the declaration of a map of endpoints, or else of a set of an endpoint's clients."""
+    ip = family.nft_name
+    match = _ENDPOINT_MAP.fullmatch(name)
+    if match is None:
+        # The kernel's own limit is 65,535 clients. With a size, it allocates 2 MB in advance.
+        return f"set {name} {{ typeof {ip} saddr ; flags dynamic,timeout ; }}"
+    protocol, is_node_port = match.groups()
+    endpoint = f"{ip} daddr . {protocol} dport"
+    destination = f"{protocol} dport" if is_node_port else endpoint
+    slot = "numgen random mod 4096"
+    return f"map {name} {{ typeof {destination} . {slot} : {endpoint} ; counter ; }}"
+
+
+def endpoint_map(protocol: str, *, node_port: bool, number: int | None = None) -> str:
+    """Return the name of a map from destinations and numbers to endpoints.
+
+    Only the maps of round robin have a ``number``. They exist while a Service uses them.
+    """
+    name = f"{protocol}-node-port-endpoints" if node_port else f"{protocol}-endpoints"
+    return name if number is None else f"round-robin-{number}-{name}"
+
+
+def endpoint_maps(names: Iterable[str]) -> dict[str, str]:
+    """Return the maps of endpoints among names of sets and maps, each with its protocol."""
+    return {name: match[1] for name in names if (match := _ENDPOINT_MAP.fullmatch(name))}
 
 
 class EntryChain(NamedTuple):
@@ -131,8 +161,8 @@ class EntryChain(NamedTuple):
         node_port: the destinations are node ports.
         endpoints: how many there are; 0 for a cluster IP under a Local policy.
         local_endpoints: under a Local policy, how many there are on this node.
-        algorithm: of the Service. With source-hash, the two numbers are those of slots.
-        owner: with round robin, the only Service port that uses the chain.
+        owner: with round robin, the ``port_id`` of the only Service port that uses the chain.
+        map_number: with round robin, the number of its map.
     """
 
     kind: str
@@ -140,8 +170,8 @@ class EntryChain(NamedTuple):
     node_port: bool
     endpoints: int
     local_endpoints: int = 0
-    algorithm: Algorithm = Algorithm.RANDOM
     owner: str = ""
+    map_number: int | None = None
 
     @property
     def name(self) -> str:
@@ -149,9 +179,14 @@ class EntryChain(NamedTuple):
         of = "node-port-" if self.node_port else ""
         local = f"-{self.local_endpoints}" if self.kind == "local" or self.local_endpoints else ""
         name = f"{self.protocol}-{of}{self.kind}-{self.endpoints}{local}"
-        if self.algorithm is Algorithm.RANDOM:
+        if not self.owner:
             return name
-        return f"{name}-{self.algorithm}-{self.owner}" if self.owner else f"{name}-{self.algorithm}"
+        return with_algorithm(f"{name}-map-{self.map_number}-{self.owner}", Algorithm.ROUND_ROBIN)
+
+    @property
+    def map_name(self) -> str:
+        """The name of the map in which it finds the endpoints."""
+        return endpoint_map(self.protocol, node_port=self.node_port, number=self.map_number)
 
     def rules(self, node: NodeConfig) -> tuple[str, ...]:
         """Return the chain's rules.
@@ -175,19 +210,25 @@ class EntryChain(NamedTuple):
             return ""
         ip = node.family.nft_name
         address = "" if self.node_port else f"{ip} daddr . "
-        algorithm = self.algorithm if endpoints > 1 else Algorithm.RANDOM
-        number = number_expression(algorithm, node.family, endpoints)
+        algorithm = Algorithm.ROUND_ROBIN if self.owner and endpoints > 1 else Algorithm.RANDOM
+        number = number_expression(algorithm, endpoints)
         if first:
             number += f" offset {first}"
-        name = endpoint_map(self.protocol, node_port=self.node_port)
-        return f"dnat {ip} to {address}{self.protocol} dport . {number} map @{name}"
+        return f"dnat {ip} to {address}{self.protocol} dport . {number} map @{self.map_name}"
 
 
-def parse_entry_chain(name: str) -> tuple[Algorithm, str] | None:
-    """Return algorithm and Service (or nothing) in an entry chain's name; None without them."""
-    match = _ENTRY_CHAIN.fullmatch(name)
-    is_entry_chain = name.partition("-")[0] in PROTOCOLS
-    return (Algorithm(match[1]), match[2] or "") if match and is_entry_chain else None
+class RoundRobinChain(NamedTuple):
+    """The parts of the name of an ``EntryChain`` with an owner. ``port`` is a ``port_id``."""
+
+    service: str
+    port: str
+    map_number: int
+
+
+def parse_entry_chain(name: str) -> RoundRobinChain | None:
+    """Return the parts of the name of an entry chain of round robin; None for another chain."""
+    match = _ROUND_ROBIN_CHAIN.fullmatch(name)
+    return RoundRobinChain(match[3], match[2], int(match[1])) if match else None
 
 
 def masquerade_internal(node: NodeConfig) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ that drops all other sources.
 
 The maps list the endpoints again for each address. So a Service port with many addresses also has
 chains of its own, and needs the sum of addresses and endpoints instead of their product.
+So does a Service port with source-hash, which has a rule for each endpoint (``source_hash``).
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ import msgspec
 
 from agent.modes.nftables.rules import chains
 from agent.modes.nftables.rules.chains import EntryChain
-from agent.state import maglev
-from agent.state.addresses import contains
-from agent.state.limits import needs_own_chains
+from agent.modes.nftables.rules.source_hash import hash_seeds
+from agent.state.addresses import bracketed, contains
+from agent.state.limits import has_costly_endpoints
 from agent.state.model import Algorithm
 from agent.state.rotation import first_endpoint
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from agent.state.model import Endpoint, NodeConfig, ServicePort
     from agent.state.topology import Selection
@@ -37,8 +38,9 @@ PortSlots = tuple[Slots, Slots]
 _NO_SLOTS: PortSlots = ((), ())
 #: Length of a comment that nft accepts.
 _MAX_COMMENT = 127
-#: A chain that elements lead to, or the name of a set and an element of it.
-Shared = EntryChain | tuple[str, str]
+#: A chain that elements lead to, the name of a map of round robin, or the name of a set and an
+#: element of it.
+Shared = EntryChain | str | tuple[str, str]
 
 
 class ServiceContent(msgspec.Struct, gc=False):
@@ -90,11 +92,18 @@ def _slot(endpoint: Endpoint) -> str:
     return f"{endpoint.ip} . {endpoint.port}"
 
 
-def _hashed_slots(endpoints: Sequence[Endpoint]) -> Slots:
-    """Return Maglev's table. A single endpoint needs none."""
-    table = maglev.lookup_table(endpoints) if len(endpoints) > 1 else endpoints
-    values = {endpoint.address: _slot(endpoint) for endpoint in endpoints}
-    return tuple(values[endpoint.address] for endpoint in table)
+def _has_own_chains(port: ServicePort) -> bool:
+    """Return whether a port has a rule for each endpoint, instead of elements in a map."""
+    return port.algorithm is Algorithm.SOURCE_HASH or has_costly_endpoints(port)
+
+
+def round_robin_ports(ports: Iterable[ServicePort]) -> list[str]:
+    """Return the ``port_id`` of each port whose endpoints belong in a map of round robin."""
+    return [
+        chains.port_id(port)
+        for port in ports
+        if port.algorithm is Algorithm.ROUND_ROBIN and not _has_own_chains(port)
+    ]
 
 
 def _rotated(slots: Slots, port: ServicePort, node: NodeConfig, write: int) -> Slots:
@@ -108,13 +117,11 @@ def _port_slots(
     port: ServicePort, selection: Selection, node: NodeConfig, *, before: PortSlots, write: int
 ) -> PortSlots:
     """Number the endpoints of a port as its algorithm requires."""
-    if port.algorithm is Algorithm.SOURCE_HASH:
-        return _hashed_slots(selection.cluster), _hashed_slots(selection.local)
     cluster = assign_slots(before[0], selection.cluster)
     local = assign_slots(before[1], selection.local)
-    if port.algorithm is Algorithm.RANDOM:
+    if port.algorithm is not Algorithm.ROUND_ROBIN:
         return cluster, local
-    if needs_own_chains(port):
+    if _has_own_chains(port):
         keeps_counters = (cluster, local) == before
     else:
         keeps_counters = (len(cluster), len(local)) == (len(before[0]), len(before[1]))
@@ -127,7 +134,9 @@ def compile_service(
     ports: Sequence[tuple[ServicePort, Selection]],
     node: NodeConfig,
     before: ServiceContent | None,
-    write: int = 0,
+    *,
+    map_numbers: Mapping[str, int],
+    write: int,
 ) -> ServiceContent:
     """Compile all ports of one Service.
 
@@ -135,6 +144,7 @@ def compile_service(
         ports: each with its endpoints, as chosen for this node.
         node: this node.
         before: what the Service had, so that endpoints keep their numbers.
+        map_numbers: the number of the maps of each port in ``round_robin_ports``.
         write: a number that differs for each change. It decides where a round robin begins.
     """
     content = ServiceContent()
@@ -143,7 +153,8 @@ def compile_service(
         old_slots = before.slots.get(name, _NO_SLOTS) if before else _NO_SLOTS
         slots = _port_slots(port, selection, node, before=old_slots, write=write)
         content.slots[name] = slots
-        _PortCompiler(port=port, selection=selection, node=node, content=content, slots=slots).run()
+        number = map_numbers.get(chains.port_id(port))
+        _PortCompiler(port, selection, node, content=content, slots=slots, map_number=number).run()
     return content
 
 
@@ -155,8 +166,10 @@ class _PortCompiler:
         port: ServicePort,
         selection: Selection,
         node: NodeConfig,
+        *,
         content: ServiceContent,
         slots: PortSlots,
+        map_number: int | None,
     ) -> None:
         self.port = port
         self.selection = selection
@@ -166,10 +179,9 @@ class _PortCompiler:
         usable = selection.usable
         self.internal = usable and bool(self.local if port.internal_local else self.cluster)
         self.external = usable and bool(self.local or not port.external_local)
-        self.has_own_chains = needs_own_chains(port)
-        #: Begins the names of everything that belongs to this port; no other port has the same.
-        service = port.service
-        self.id = f"{service.namespace}/{service.name}/{port.protocol}/{port.port_name}"
+        self.has_own_chains = _has_own_chains(port)
+        self.map_number = map_number
+        self.id = chains.port_id(port)
 
     def run(self) -> None:
         port = self.port
@@ -238,14 +250,15 @@ class _PortCompiler:
             node_port=node_port,
             endpoints=len(endpoints),
             local_endpoints=len(here),
-            algorithm=port.algorithm,
-            owner=self.id if port.algorithm is Algorithm.ROUND_ROBIN else "",
+            owner="" if self.map_number is None else self.id,
+            map_number=self.map_number,
         )
         self.content.shared.add(chain)
+        if chain.owner:
+            self.content.shared.add(chain.map_name)
         self._put(verdicts, self._key(address), f"goto {chain.name}")
-        name = chains.endpoint_map(port.protocol, node_port=node_port)
         destination = f"{address} . {port.port}" if address else str(port.node_port)
-        elements = self.content.elements.setdefault(name, {})
+        elements = self.content.elements.setdefault(chain.map_name, {})
         for number, endpoint in enumerate(endpoints):
             elements[f"{destination} . {number}"] = endpoint
         for number, endpoint in enumerate(here, chains.FIRST_LOCAL):
@@ -271,45 +284,56 @@ class _PortCompiler:
     # Chains of one Service port ---------------------------------------------------------
 
     def _add_own_chains(self) -> None:
-        """Add a chain for each endpoint, and one for each policy that chooses an endpoint."""
-        ip = self.node.family.nft_name
-        protocol = self.port.protocol
-        content = self.content
-        seconds = self.port.affinity_seconds
-        for endpoint in self.selection.reachable:
-            name = self._endpoint_name(_slot(endpoint))
-            content.chains[name] = (f"meta l4proto {protocol} dnat {ip} to {endpoint.address}",)
-            if seconds:
-                content.clients[name] = seconds
-                remember = f"update @{name} {{ {ip} saddr timeout {seconds}s }}"
-                content.chains[name] = (remember, *content.chains[name])
+        """Add a chain for each policy that chooses an endpoint."""
         for policy, slots in (("everywhere", self.cluster), ("here", self.local)):
             if slots:
-                names = sorted(map(self._endpoint_name, set(slots)))
-                content.chains[f"{policy}-{self.id}"] = (
-                    *(f"{ip} saddr @{name} counter goto {name}" for name in names if seconds),
-                    *self._selecting_rules(slots),
-                )
+                rules = (*self._add_affinity(slots), *self._selecting_rules(slots))
+                self.content.chains[f"{policy}-{self.id}"] = rules
+
+    def _add_affinity(self, slots: Slots) -> list[str]:
+        """Add a chain and a set for each endpoint. Return the rules for the clients in the sets."""
+        seconds = self.port.affinity_seconds
+        if not seconds:
+            return []
+        ip = self.node.family.nft_name
+        rules = []
+        for slot in sorted(slots):
+            name = self._endpoint_name(slot)
+            remember = f"update @{name} {{ {ip} saddr timeout {seconds}s }}"
+            self.content.clients[name] = seconds
+            self.content.chains[name] = (remember, self._translation(slot))
+            rules.append(f"{ip} saddr @{name} counter goto {name}")
+        return rules
 
     def _selecting_rules(self, slots: Slots) -> list[str]:
-        """Return a rule for each endpoint. The last one always matches."""
+        """Return a rule for each endpoint.
+
+        As in iptables mode, rule i of n matches one in n-i connections, and the last one always.
+        """
         algorithm = self.port.algorithm
-        family = self.node.family
-        numbers: dict[str, list[int]] = {}
-        for position, slot in enumerate(slots):
-            numbers.setdefault(self._endpoint_name(slot), []).append(position)
+        seeds = hash_seeds(slots) if algorithm is Algorithm.SOURCE_HASH else {}
         # The order of slots depends on earlier changes. Only round robin needs it.
-        names = list(numbers) if algorithm is Algorithm.ROUND_ROBIN else sorted(numbers)
+        *first, last = slots if algorithm is Algorithm.ROUND_ROBIN else seeds or sorted(slots)
         rules = []
-        for index, name in enumerate(names[:-1]):
-            if algorithm is Algorithm.SOURCE_HASH:
-                number = chains.number_expression(algorithm, family, len(slots))
-                condition = f"{number} {{ {', '.join(map(str, numbers[name]))} }}"
+        for index, slot in enumerate(first):
+            count = len(slots) - index
+            if seeds:
+                number = f"jhash {self.node.family.nft_name} saddr mod {count} seed {seeds[slot]}"
             else:
-                # As in iptables mode, rule i of n matches one in n-i connections.
-                condition = f"{chains.number_expression(algorithm, family, len(names) - index)} 0"
-            rules.append(f"{condition} counter goto {name}")
-        return [*rules, f"counter goto {names[-1]}"]
+                number = chains.number_expression(algorithm, count)
+            rules.append(f"{number} 0 counter {self._selection(slot)}")
+        return [*rules, f"counter {self._selection(last)}"]
+
+    def _selection(self, slot: str) -> str:
+        """Return the statements that send a new client to an endpoint."""
+        if self.port.affinity_seconds:
+            return f"goto {self._endpoint_name(slot)}"
+        return self._translation(slot)
+
+    def _translation(self, slot: str) -> str:
+        ip, port = slot.split(" . ")
+        family = self.node.family.nft_name
+        return f"meta l4proto {self.port.protocol} dnat {family} to {bracketed(ip)}:{port}"
 
     def _endpoint_name(self, slot: str) -> str:
         ip, port = slot.split(" . ")
@@ -324,6 +348,6 @@ class _PortCompiler:
             rules = (*chains.masquerade_internal(self.node), choose)
         else:
             rules = chains.external_rules(self.node, everywhere, here, local=kind == "local")
-        name = f"{kind}-{self.id}"
+        name = chains.with_algorithm(f"{kind}-{self.id}", self.port.algorithm)
         self.content.chains[name] = rules
         return name

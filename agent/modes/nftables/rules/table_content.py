@@ -17,7 +17,13 @@ from agent.modes.nftables.rules.chains import (
     base_chains,
     declarations,
 )
-from agent.modes.nftables.rules.service_content import ServiceContent, Shared, compile_service
+from agent.modes.nftables.rules.map_numbers import MapNumbers
+from agent.modes.nftables.rules.service_content import (
+    ServiceContent,
+    Shared,
+    compile_service,
+    round_robin_ports,
+)
 from agent.nft.chain import NftChain
 from agent.state.addresses import is_loopback
 from agent.state.model import COUNTER_INVALID
@@ -40,13 +46,14 @@ class TableContent:
     Attributes:
         elements: by set or map, each key with its value, which is empty in a set.
         chains: by name, those that others jump to first.
-        clients: seconds for which a set remembers a client, by the set's name.
+        sets: the sets and maps that exist only while a Service uses them: those for clients of
+            session affinity, and those of round robin.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, sets: Iterable[str] = ()) -> None:
         self.elements: dict[str, dict[str, str]] = {}
         self.chains: dict[str, NftChain] = {}
-        self.clients: dict[str, int] = {}
+        self.sets = set(sets)
 
     @property
     def size(self) -> int:
@@ -59,7 +66,7 @@ class TableContent:
         for name, elements in content.elements.items():
             self.elements.setdefault(name, {}).update(elements)
         self.chains |= {name: NftChain(rules) for name, rules in content.chains.items()}
-        self.clients |= content.clients
+        self.sets.update(content.clients)
 
 
 class DesiredTable:
@@ -74,17 +81,17 @@ class DesiredTable:
         no_local_external: service ports whose external traffic is dropped on this node.
     """
 
-    def __init__(self, node: NodeConfig) -> None:
+    def __init__(self, node: NodeConfig, map_numbers: MapNumbers | None = None) -> None:
         self.node = node
         self.services: dict[Key, ServiceContent] = {}
         self.quarantined: AbstractSet[Key] = set()
         self.total_endpoints = 0
         self.no_local_internal = self.no_local_external = 0
-        self._size = 0
+        self._map_numbers = map_numbers or MapNumbers()
+        self._size = 0  # rules and elements of all Services, with those that they share
         self._restarts = 0  # calls of ``restart_round_robins``
         self._endpoints: dict[Key, int] = {}
         self._shared: Counter[Shared] = Counter()
-        self._entry_chains: dict[EntryChain, int] = {}  # the shared chains, and their sizes
         #: Content of changed Services, and use of what they share, when the kernel accepted it.
         self._accepted: dict[Key, ServiceContent] = {}
         self._was_used: dict[Shared, bool] = {}
@@ -96,8 +103,9 @@ class DesiredTable:
 
     def recompile(self, everything: Iterable[Record], node: NodeConfig) -> None:
         """Compile everything again for a node that has changed."""
+        self._size -= sum(map(self._shared_size, self._shared))
         self.node = node
-        self._entry_chains = {chain: len(chain.rules(node)) for chain in self._entry_chains}
+        self._size += sum(map(self._shared_size, self._shared))
         self.update(everything)
 
     def restart_round_robins(self, everything: Iterable[Record]) -> None:
@@ -118,6 +126,7 @@ class DesiredTable:
         if total:
             self._endpoints[key] = total
         before = self.services.pop(key, None)
+        map_numbers = self._map_numbers.assign(str(key), round_robin_ports(ports))
         content = None
         if ports and key not in self.quarantined:
             name = self.node.name
@@ -130,6 +139,7 @@ class DesiredTable:
                 selected,
                 self.node,
                 before if keeps_slots else None,
+                map_numbers=map_numbers,
                 write=record.stamp + self._restarts,
             )
             self.services[key] = content
@@ -145,14 +155,19 @@ class DesiredTable:
         self.no_local_internal += count * content.no_local_internal
         self.no_local_external += count * content.no_local_external
         for item in content.shared:
-            self._was_used.setdefault(item, self._shared[item] > 0)
+            was_used = item in self._shared
+            self._was_used.setdefault(item, was_used)
             self._shared[item] += count
             if not self._shared[item]:
                 del self._shared[item]
-                if isinstance(item, EntryChain):
-                    del self._entry_chains[item]
-            elif isinstance(item, EntryChain) and item not in self._entry_chains:
-                self._entry_chains[item] = len(item.rules(self.node))
+            if was_used != (item in self._shared):
+                self._size += count * self._shared_size(item)
+
+    def _shared_size(self, item: Shared) -> int:
+        """Return the number of rules and elements that an item consists of."""
+        if isinstance(item, EntryChain):
+            return len(item.rules(self.node))
+        return 0 if isinstance(item, str) else 1
 
     # Text --------------------------------------------------------------------------------
 
@@ -188,6 +203,8 @@ class DesiredTable:
         for item in items:
             if isinstance(item, EntryChain):
                 content.chains[item.name] = NftChain(item.rules(self.node))
+            elif isinstance(item, str):
+                content.sets.add(item)
             else:
                 content.elements.setdefault(item[0], {})[item[1]] = ""
 
@@ -205,17 +222,19 @@ class DesiredTable:
             services: write only these, instead of all.
         """
         content = self.content(services)
-        declared = declarations(self.node.family)
+        family = self.node.family
+        maps = chains.endpoint_maps(sorted(content.sets))
+        declared = declarations(family) | {name: chains.declaration(family, name) for name in maps}
         commands = Commands(self.node)
         commands.declare_table()
         commands.add(f"flush table {commands.table}")
         for name, declaration in declared.items():
             commands.declare(declaration)
             commands.add(f"flush {declaration.split(' ')[0]} {commands.table} {name}")
-        commands.write(content, TableContent())
-        commands.forget_clients(name for name in self.shortened_sets() if name in content.clients)
+        commands.write(content, TableContent(sets=declared))
+        commands.forget_clients(name for name in self.shortened_sets() if name in content.sets)
         commands.delete_chains(existing_chains - content.chains.keys())
-        commands.delete_sets(existing_sets - declared.keys() - content.clients.keys())
+        commands.delete_sets(existing_sets - declared.keys() - content.sets)
         return commands.text()
 
     def changed_content(self) -> tuple[TableContent, TableContent]:
@@ -241,7 +260,7 @@ class DesiredTable:
         commands.write(new, old)
         commands.forget_clients(self.shortened_sets())
         commands.delete_chains(old.chains.keys() - new.chains.keys())
-        commands.delete_sets(old.clients.keys() - new.clients.keys())
+        commands.delete_sets(old.sets - new.sets)
         return commands.text()
 
     def shortened_sets(self) -> Iterator[str]:
@@ -256,18 +275,15 @@ class DesiredTable:
 
     def counts(self) -> dict[str, int]:
         """Return the number of rules and elements, by table."""
-        common = self.content(services=())
-        shared_rules = sum(self._entry_chains.values())
-        shared_elements = len(self._shared) - len(self._entry_chains)
-        return {TABLE: common.size + shared_rules + shared_elements + self._size}
+        return {TABLE: self.content(services=()).size + self._size}
 
 
 class Commands:
     """Commands for nft(8), in the order in which they must be applied."""
 
     def __init__(self, node: NodeConfig) -> None:
-        self._ip = node.family.nft_name
-        self.table = f"{self._ip} {TABLE}"
+        self._family = node.family
+        self.table = f"{node.family.nft_name} {TABLE}"
         self._lines: list[str] = []
 
     def add(self, line: str) -> None:
@@ -288,11 +304,6 @@ class Commands:
         self.add(f"add table {self.table}")
         self.add(f"add counter {self.table} {COUNTER_INVALID}")
 
-    def declare_clients(self, name: str) -> None:
-        """Create a set for the clients of an endpoint, unless it exists."""
-        # The kernel's own limit is 65,535 clients. With a size, it allocates 2 MB in advance.
-        self.declare(f"set {name} {{ typeof {self._ip} saddr ; flags dynamic,timeout ; }}")
-
     def elements(self, verb: str, name: str, elements: Mapping[str, str]) -> None:
         """Add or delete elements of a set or map."""
         if elements:
@@ -303,8 +314,8 @@ class Commands:
 
     def write(self, new: TableContent, old: TableContent) -> None:
         """Create sets and chains, and write rules and elements that the old content lacks."""
-        for name in new.clients.keys() - old.clients.keys():
-            self.declare_clients(name)
+        for name in sorted(new.sets - old.sets):
+            self.declare(chains.declaration(self._family, name))
         written = {
             name: chain for name, chain in new.chains.items() if old.chains.get(name) != chain
         }
@@ -330,5 +341,5 @@ class Commands:
         self._lines += [f"delete chain {self.table} {name}" for name in names]
 
     def delete_sets(self, names: Iterable[str]) -> None:
-        """Delete sets that no rule uses."""
+        """Delete sets and maps that no rule uses."""
         self._lines += [f"delete set {self.table} {name}" for name in sorted(names)]

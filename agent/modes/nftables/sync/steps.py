@@ -10,7 +10,8 @@ A transaction can end after any step. A packet then meets a complete Service or 
 
 A step that is too large itself has parts. A destination gets its new endpoints, then its verdicts,
 and then loses the remaining endpoints. A chain that selects an endpoint is written from its end,
-so it always selects one. Clients with session affinity can get another endpoint in that time.
+so it always selects one. In that time, clients of session affinity or source-hash can get another
+endpoint.
 """
 
 from __future__ import annotations
@@ -30,12 +31,6 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.modes.nftables.rules.table_content import DesiredTable
 
-#: Protocol of each map of endpoints.
-_ENDPOINT_MAPS = {
-    chains.endpoint_map(protocol, node_port=node_port): protocol
-    for protocol in chains.PROTOCOLS
-    for node_port in (False, True)
-}
 _VERDICT_MAPS = (
     chains.SERVICES,
     chains.NODE_PORTS,
@@ -43,8 +38,6 @@ _VERDICT_MAPS = (
     chains.UNAVAILABLE_NODE_PORTS,
     chains.RESTRICTED,
 )
-#: The sets and maps whose elements belong to Services. All others are small.
-_SERVICE_SETS = {*_ENDPOINT_MAPS, *_VERDICT_MAPS, chains.CLUSTER_IPS, chains.HAIRPIN}
 #: Without /etc/protocols, nft prints numbers.
 _PROTOCOL_NAMES = {"6": "tcp", "17": "udp", "132": "sctp"}
 #: Only a chain that selects an endpoint has more rules.
@@ -73,10 +66,9 @@ def skeleton(table: DesiredTable) -> str:
     content = table.content(services=())
     commands = Commands(table.node)
     commands.declare_table()
-    for name, declaration in chains.declarations(table.node.family).items():
+    for declaration in chains.declarations(table.node.family).values():
         commands.declare(declaration)
-        if name not in _SERVICE_SETS:
-            commands.add(f"flush {declaration.split(' ')[0]} {commands.table} {name}")
+    commands.add(f"flush set {commands.table} {chains.NODE_PORT_IPS}")
     commands.write(content, TableContent())
     return commands.text()
 
@@ -85,11 +77,8 @@ def listed_content(text: str, table: DesiredTable, desired: TableContent) -> Tab
     """Return the content of the kernel's table after ``skeleton``, from ``nft list table``."""
     listing = Listing(text)
     content = table.content(services=())
-    for name, elements in listing.elements.items():
-        if name in _SERVICE_SETS:
-            content.elements[name] = elements
-        elif name not in content.elements:
-            content.clients[name] = 0
+    content.sets = listing.elements.keys() - content.elements.keys()
+    content.elements |= listing.elements
     for name, rules in listing.chains.items():
         chain = desired.chains.get(name)
         if chain is None or list(map(canonical, chain.rules)) != list(map(canonical, rules)):
@@ -106,16 +95,18 @@ class StepPlanner:
         self._name = Commands(table.node).table
         self._old = old
         self._new = new
+        self._endpoint_maps = chains.endpoint_maps(old.elements | new.elements)
 
     def writes(self, services: Iterable[Key]) -> Iterator[Step]:
         """Yield the steps after which packets meet the new content of these Services."""
         owners: dict[Element, Key] = {}
         entry_chains: dict[str, Key] = {}
+        yield from self._sets(chains.endpoint_maps(sorted(self._new.sets)))
         for key in services:
             content = self._table.services[key]
             owners |= {(name, at): key for name, keys in content.elements.items() for at in keys}
             entry_chains |= {item.name: key for item in content.shared if type(item) is EntryChain}
-            parts = [*self._client_sets(content.clients, key), *self._chains(content.chains, key)]
+            parts = [*self._sets(content.clients, key), *self._chains(content.chains, key)]
             if parts:
                 yield _joined(parts, key)
         for name, key in entry_chains.items():
@@ -134,14 +125,16 @@ class StepPlanner:
         unused = sorted(old.chains.keys() - new.chains.keys())
         for verb in ("flush", "delete"):
             yield from (Step(f"{verb} chain {self._name} {name}\n") for name in unused)
-        for name in sorted(old.clients.keys() - new.clients.keys()):
+        for name in sorted(old.sets - new.sets):
             yield Step(f"delete set {self._name} {name}\n")
 
-    def _client_sets(self, names: Iterable[str], service: Key) -> Iterator[Step]:
+    def _sets(self, names: Iterable[str], service: Key | None = None) -> Iterator[Step]:
+        """Yield a step for each of the sets and maps that does not exist."""
+        node = self._table.node
         for name in names:
-            if name not in self._old.clients:
-                commands = Commands(self._table.node)
-                commands.declare_clients(name)
+            if name not in self._old.sets:
+                commands = Commands(node)
+                commands.declare(chains.declaration(node.family, name))
                 yield Step(commands.text(), service)
 
     def _chains(self, names: Iterable[str], service: Key) -> Iterator[Step]:
@@ -162,17 +155,25 @@ class StepPlanner:
     def _elements(self, owners: Mapping[Element, Key]) -> Iterator[Step]:
         """Yield a step for each destination that changes, and for each new element of a set."""
         destinations: dict[tuple[str, ...], list[Element]] = defaultdict(list)
-        for name in (*_ENDPOINT_MAPS, *_VERDICT_MAPS):
+        for name in (*self._endpoint_maps, *_VERDICT_MAPS):
             old = self._old.elements.get(name, {})
             new = self._new.elements.get(name, {})
             for key in old | new:
                 if old.get(key) != new.get(key):
-                    destinations[_destination(name, key)].append((name, key))
+                    destinations[self._destination(name, key)].append((name, key))
         yield from self._added_to_set(chains.HAIRPIN)
         for elements in destinations.values():
             service = next((owners[element] for element in elements if element in owners), None)
             yield self._destination_step(elements, service)
         yield from self._added_to_set(chains.CLUSTER_IPS)  # it rejects what is not translated
+
+    def _destination(self, name: str, key: str) -> tuple[str, ...]:
+        """Return address (unless it is a node port), protocol and port of an element of a map."""
+        fields = key.partition(" comment ")[0].split(" . ")
+        if name in self._endpoint_maps:
+            return (*fields[:-2], self._endpoint_maps[name], *fields[-2:-1])
+        protocols = [_PROTOCOL_NAMES.get(field, field) for field in fields[-2:-1]]
+        return (*fields[:-2], *protocols, fields[-1])
 
     def _added_to_set(self, name: str) -> Iterator[Step]:
         for key in self._new.elements.get(name, {}):
@@ -184,7 +185,7 @@ class StepPlanner:
         written: list[list[Element]] = []
         deleted: list[list[Element]] = []
         for name, key in elements:
-            if name in _ENDPOINT_MAPS:
+            if name in self._endpoint_maps:
                 is_desired = key in self._new.elements.get(name, {})
                 (written if is_desired else deleted).append([(name, key)])
         groups = [group for group in (*written, verdicts, *deleted) if group]
@@ -206,12 +207,3 @@ class StepPlanner:
 
 def _joined(parts: Sequence[Step], service: Key) -> Step:
     return Step("".join(part.commands for part in parts), service, parts)
-
-
-def _destination(name: str, key: str) -> tuple[str, ...]:
-    """Return address (unless it is a node port), protocol and port of an element of a map."""
-    fields = key.partition(" comment ")[0].split(" . ")
-    if name in _ENDPOINT_MAPS:
-        return (*fields[:-2], _ENDPOINT_MAPS[name], *fields[-2:-1])
-    protocols = [_PROTOCOL_NAMES.get(field, field) for field in fields[-2:-1]]
-    return (*fields[:-2], *protocols, fields[-1])

@@ -172,7 +172,7 @@ def test_the_table_has_the_client_sets_of_all_services() -> None:
 
     table.put(service("b", "10.96.0.2"))
 
-    assert table.rules.content().clients == {CLIENTS: 60}
+    assert table.rules.content().sets == {CLIENTS}
 
 
 def test_a_service_of_the_other_family_is_not_pending() -> None:

@@ -216,3 +216,21 @@ def test_local_endpoints_keep_their_numbers_when_a_port_is_added() -> None:
         ("a", "tcp", Algorithm.RANDOM): ((), ("10.64.1.2 . 80", "10.64.1.1 . 80")),
         ("b", "tcp", Algorithm.RANDOM): ((), ("10.64.1.1 . 81", "10.64.1.2 . 81")),
     }
+
+
+def test_source_hash_has_a_rule_for_each_endpoint() -> None:
+    """The seed is the beginning of the SHA-256 of ``10.64.1.1``."""
+    web = service("a", "10.96.0.1")
+    web["metadata"]["annotations"] = {"onenth.dev/algorithm": "source-hash"}
+
+    content = compiled(web, endpoint_slice("a", REMOTE, LOCAL))
+
+    translation = "counter meta l4proto tcp dnat ip to"
+    assert content.elements == {"services": {CLUSTER_IP: f"goto cluster-{ID}/source-hash"}}
+    assert content.chains == {
+        f"everywhere-{ID}": (
+            f"jhash ip saddr mod 2 seed {0xCC1D6169} 0 {translation} 10.64.1.1:8080",
+            f"{translation} 10.64.2.1:8080",
+        ),
+        f"cluster-{ID}/source-hash": (f"ip saddr != 10.64.0.0/16 {MARK}", f"goto everywhere-{ID}"),
+    }

@@ -148,13 +148,13 @@ def test_endpoints_keep_their_numbers() -> None:
 
 
 def test_many_addresses_share_their_endpoints() -> None:
-    """101 addresses are one element each, 50 endpoints two rules each, and entry chains four."""
+    """101 addresses are one element each, 50 endpoints one rule each, and entry chains four."""
     table, obj = TableUpdates(), service("a", "10.96.0.1")
     obj["spec"]["externalIPs"] = [f"198.51.100.{number}" for number in range(100)]
 
     table.put(obj, endpoint_slice("a", *(f"10.64.1.{number}" for number in range(50)), name="a"))
 
-    assert [each.size for each in table.rules.services.values()] == [101 + 100 + 4]
+    assert [each.size for each in table.rules.services.values()] == [101 + 50 + 4]
 
 
 def test_an_external_ip_does_not_replace_the_own_cluster_ip() -> None:

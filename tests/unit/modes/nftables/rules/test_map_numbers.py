@@ -1,0 +1,46 @@
+"""The maps that Service ports with round robin get."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from agent.modes.nftables.rules.map_numbers import PORTS_PER_MAP, MapNumbers
+
+
+def ports(service: str, count: int, protocol: str = "tcp") -> list[str]:
+    return [f"{service}/{protocol}/p{number}" for number in range(count)]
+
+
+def test_a_map_gets_no_more_ports_when_it_is_full() -> None:
+    numbers = MapNumbers()
+
+    first = numbers.assign("shop/a", ports("shop/a", PORTS_PER_MAP + 1))
+    second = numbers.assign("shop/b", ports("shop/b", PORTS_PER_MAP))
+
+    counts = Counter([*first.values(), *second.values()])
+    assert counts == {0: PORTS_PER_MAP, 1: PORTS_PER_MAP, 2: 1}
+
+
+def test_each_protocol_fills_its_own_maps() -> None:
+    """Otherwise a Service could have three times as many maps."""
+    both = [*ports("shop/a", PORTS_PER_MAP), *ports("shop/a", PORTS_PER_MAP, "udp")]
+
+    assert set(MapNumbers().assign("shop/a", both).values()) == {0}
+
+
+def test_port_keeps_its_map_and_leaves_room_when_it_is_removed() -> None:
+    numbers = MapNumbers()
+    numbers.assign("shop/a", ports("shop/a", PORTS_PER_MAP))
+    old, new = ports("shop/b", 2)
+    numbers.assign("shop/b", [old])
+
+    numbers.assign("shop/a", [])
+
+    assert numbers.assign("shop/b", [new, old]) == {new: 0, old: 1}
+
+
+def test_existing_chain_decides_even_if_its_namespace_looks_like_a_number() -> None:
+    port = "map-3-shop/a/tcp/"
+    numbers = MapNumbers(["translate", f"tcp-node-port-local-2-1-map-7-{port}/round-robin"])
+
+    assert numbers.assign("map-3-shop/a", [port]) == {port: 7}
