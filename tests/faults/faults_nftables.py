@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.state.model import Family
+from agent.state.model import Algorithm, Family
 from tests.faults.faults_tables import AUDIT_SECONDS, REPAIR_EVENTS, some_families
 from tests.faults.oracle import FOREIGN
 from tests.faults.schedule import Breaks, Fault
@@ -21,6 +21,12 @@ _VALUES = {
     Family.V4: {"table": "ip onenth", "web": "10.96.0.1", "unused": "10.96.9.9"},
     Family.V6: {"table": "ip6 onenth", "web": "fd00:96::1", "unused": "fd00:96:9::9"},
 }
+#: Commands that take endpoints from ``web``. A run has too few Services for a second map.
+_ENDPOINT_DELETIONS = {
+    Algorithm.RANDOM: "delete element {table} tcp-endpoints {{ {web} . 80 . 0 }}",
+    Algorithm.ROUND_ROBIN: "flush map {table} round-robin-0-tcp-endpoints",
+    Algorithm.SOURCE_HASH: "flush chain {table} everywhere-default/web/tcp/",
+}
 
 
 def _fault(name: str, breaks: Breaks, *alternatives: str) -> Fault:
@@ -28,7 +34,9 @@ def _fault(name: str, breaks: Breaks, *alternatives: str) -> Fault:
 
     def act(run: Run, rng: random.Random) -> Iterator[None]:
         for family in some_families(run, rng):
-            commands = rng.choice(alternatives).format_map(_VALUES[family])
+            values = _VALUES[family]
+            deletion = _ENDPOINT_DELETIONS[run.schedule.algorithm].format_map(values)
+            commands = rng.choice(alternatives).format(**values, endpoint_deletion=deletion)
             run.node.run(["nft", "--file", "-"], stdin=f"{commands}\n")
         yield
 
@@ -56,7 +64,7 @@ FAULTS = (
         "elements deleted",
         Breaks.NEW,
         "delete element {table} services {{ {web} . tcp . 80 }}",
-        "delete element {table} tcp-endpoints {{ {web} . 80 . 0 }}",
+        "{endpoint_deletion}",
         "flush map {table} node-ports",
     ),
     _fault(

@@ -8,18 +8,20 @@ on the agent's parser.
 from __future__ import annotations
 
 import dataclasses
+import re
 from typing import TYPE_CHECKING, Any
 
 from agent import logs
 from agent.cluster.objects import EndpointSlice, Kind, Node, Service
 from agent.config.click_options import default_config
+from agent.config.settings import algorithm_policy
 from agent.failover import elements
 from agent.failover import rules as failover_rules
 from agent.kernel.facts import FactsReader
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
 from agent.modes.registry import configured_reader
 from agent.state.destinations import Destinations
-from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
+from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel, Family
 from agent.state.node import (
     KernelFacts,
     NodeInfo,
@@ -52,6 +54,8 @@ if TYPE_CHECKING:
 #: Marks the chains and rules of other programs, which the agent must not change.
 FOREIGN = "FOREIGN"
 LEFT_OVER = "should not be there"
+#: Where a round robin of iptables mode begins.
+_FIRST_TURN = re.compile(r" --packet \d+")
 _KINDS = {"Service": Kind.SERVICE, "EndpointSlice": Kind.SLICE, "Node": Kind.NODE}
 
 
@@ -64,10 +68,13 @@ class Settings:
     families: tuple[Family, ...]
     node: NodeSettings
     failover: FailoverLevel
+    algorithm: Algorithm
 
     def config(self) -> Config:
-        """Return a configuration with the mode, the backend and the layout."""
-        config = dataclasses.replace(default_config(), dispatch=self.layout)
+        """Return a configuration with the mode, the backend, the layout and the algorithm."""
+        config = dataclasses.replace(
+            default_config(), dispatch=self.layout, algorithm=self.algorithm.value
+        )
         if self.backend == NFTABLES:
             return config.with_mode(NFTABLES)
         return config.with_backend(self.backend)
@@ -149,11 +156,15 @@ class Oracle:
 def own_rules(actual: Tables) -> Tables:
     """Return the agent's chains, and the jumps to them from built-in chains."""
     if "onenth" in actual:
-        return without_history(actual)
+        return {"onenth": _without_turns(without_history(actual)["onenth"])}
     own_tables: Tables = {}
     for table, chains in actual.items():
         kept = {
-            chain: rules if chain.startswith("KUBE-") else [r for r in rules if "-j KUBE-" in r]
+            chain: [
+                _FIRST_TURN.sub("", r)
+                for r in rules
+                if chain.startswith("KUBE-") or "-j KUBE-" in r
+            ]
             for chain, rules in chains.items()
             if FOREIGN not in chain
         }
@@ -161,6 +172,16 @@ def own_rules(actual: Tables) -> Tables:
         if kept:
             own_tables[table] = kept
     return own_tables
+
+
+def _without_turns(objects: dict[str, list[str]]) -> dict[str, list[str]]:
+    """Sort the endpoints of each chain of round robin, which begins at any of them."""
+    for rules in objects.values():
+        first = next((n for n, rule in enumerate(rules) if rule.startswith("numgen inc ")), None)
+        if first is not None:
+            turns = [rule.partition("counter ") for rule in rules[first:]]
+            rules[first:] = [*(turn[0] for turn in turns), *sorted(turn[2] for turn in turns)]
+    return objects
 
 
 def failover_table(namespace: Namespace, family: Family) -> Tables:
@@ -199,7 +220,7 @@ def _same(chain: str, wanted: Sequence[str], actual: Sequence[str]) -> bool:
 
 
 def _read_cluster(settings: Settings, api: FakeAPIServer) -> tuple[Store, NodeInfo]:
-    store = Store(settings.node.name)
+    store = Store(settings.node.name, algorithms=algorithm_policy(settings.config()))
     objects = _objects(api)
     store.replace_services([obj for obj in objects if isinstance(obj, Service)])
     store.replace_slices([obj for obj in objects if isinstance(obj, EndpointSlice)])

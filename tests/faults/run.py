@@ -29,7 +29,7 @@ from tests.faults.oracle import (
     failover_table,
     own_rules,
 )
-from tests.faults.schedule import FAILOVER, Breaks
+from tests.faults.schedule import FAILOVER, Breaks, algorithms_of
 from tests.faults.traffic import INTERVAL
 from tests.support import objects
 from tests.support.kubeconfig import single_context
@@ -135,7 +135,7 @@ class Run:
             self.api.put(
                 objects.node(*NODE_IPS),
                 objects.node(*REMOTE_NODE_IPS, name=objects.OTHER_NODE),
-                *services.untouched(self.stage.pods),
+                *services.untouched(self.stage.pods, self.schedule.algorithm),
             )
             self.settings = Settings(
                 self.backend,
@@ -143,6 +143,7 @@ class Run:
                 self.families,
                 _node_settings(self.backend),
                 self.schedule.failover,
+                self.schedule.algorithm,
             )
             self.agent = self.make_agent("agent")
             stack.callback(self.agent.close)
@@ -172,6 +173,7 @@ class Run:
             *("--cluster-cidr", ",".join(CLUSTER_CIDRS)),
             *("--dispatch", self.schedule.layout),
             *("--failover", str(self.schedule.failover)),
+            *("--algorithm", self.schedule.algorithm),
             *("--iptables-sync-period", f"{PERIOD}s"),
             *("--api-read-timeout", f"{READ_TIMEOUT:g}s"),
             *("--ip-families", named if len(self.families) == 1 else "auto"),
@@ -257,7 +259,7 @@ class Run:
 
     def churn(self, rng: random.Random) -> None:
         """Change some of the Services that have no traffic."""
-        put, gone = services.churn(rng, self._present)
+        put, gone = services.churn(rng, self._present, algorithms_of(self.backend))
         for kind, name in gone:
             self.api.delete(kind, name)
         self.api.put(*put)

@@ -8,7 +8,8 @@ import enum
 import random
 from typing import TYPE_CHECKING
 
-from agent.state.model import FAILOVER_LEVELS, FailoverLevel
+from agent.config.settings import MODE_ALGORITHMS
+from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel
 from tests.support.netns.running import BACKENDS, NFTABLES
 
 if TYPE_CHECKING:
@@ -101,16 +102,27 @@ class Schedule:
     families: tuple[int, ...]
     tls: bool
     failover: FailoverLevel
+    algorithm: Algorithm
     steps: tuple[Step, ...]
 
     def __str__(self) -> str:
         names = "+".join(("IPv4", "IPv6")[n] for n in self.families)
         scheme = "https" if self.tls else "http"
-        return f"{self.backend} {self.layout} {names} {scheme} {self.failover}"
+        return f"{self.backend} {self.layout} {names} {scheme} {self.failover} {self.algorithm}"
+
+
+def algorithms_of(backend: str) -> tuple[Algorithm, ...]:
+    """Return the algorithms of the mode that a backend belongs to."""
+    return MODE_ALGORITHMS[NFTABLES if backend == NFTABLES else "iptables"]
 
 
 def draw(
-    seed: int, catalogue: Mapping[str, Fault], only: str = "", backend: str = "", failover: str = ""
+    seed: int,
+    catalogue: Mapping[str, Fault],
+    only: str = "",
+    *,
+    backend: str = "",
+    failover: str = "",
 ) -> Schedule:
     """Return the schedule for a seed.
 
@@ -144,7 +156,8 @@ def draw(
     level = FAILOVER_LEVELS.get(failover, level)
     if level and general and of_failover:
         _add_fault(rng, steps, rng.choice(of_failover), catalogue)
-    return Schedule(seed, backend, layout, families, tls, level, tuple(steps))
+    algorithm = rng.choice(algorithms_of(backend))
+    return Schedule(seed, backend, layout, families, tls, level, algorithm, tuple(steps))
 
 
 def _add_fault(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from agent.cluster.objects import ANNOTATION_ALGORITHM
+from agent.state.model import Algorithm
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.faults.traffic import Target
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
@@ -32,11 +34,14 @@ FAILING_IPS = _ips(7)
 FAILING_POD = 4
 
 
-def untouched(pods: Sequence[Pod]) -> list[Object]:
+def untouched(pods: Sequence[Pod], algorithm: Algorithm) -> list[Object]:
     """Return the stable Services and slices. ``pods`` are those of ``Stage``."""
     far = pods[3]
     ranges = [f"{CLIENT_IPS[0]}/32", f"{CLIENT_IPS[1]}/128"]
     sticky = {"clientIP": {"timeoutSeconds": 600}}
+    failing = service("failing", *FAILING_IPS)
+    if algorithm is Algorithm.SOURCE_HASH:  # its only client must also reach the failing pod
+        failing["metadata"]["annotations"] = {ANNOTATION_ALGORITHM: Algorithm.RANDOM.value}
     services = [
         service("web", *_ips(1), ports=[port(node_port=NODE_PORT)], type="NodePort"),
         service("sticky", *_ips(2), sessionAffinity="ClientIP", sessionAffinityConfig=sticky),
@@ -52,7 +57,7 @@ def untouched(pods: Sequence[Pod]) -> list[Object]:
         service("dns", *_ips(4), ports=[port(53, protocol="UDP")]),
         service("empty", *_ips(5)),
         service("remote", *_ips(6)),
-        service("failing", *FAILING_IPS),
+        failing,
     ]
     behind: dict[str, Sequence[Pod]] = {
         "web": (pods[0], pods[1], far), "sticky": pods[:2], "balanced": pods[:2],
@@ -98,10 +103,13 @@ def targets(pods: Sequence[Pod], families: Sequence[int]) -> Iterator[Target]:
         yield to("remote", "pod", _ips(6)[n], 80, far, held=1)
 
 
-def churn(rng: random.Random, present: set[str]) -> tuple[list[Object], list[tuple[str, str]]]:
+def churn(
+    rng: random.Random, present: set[str], algorithms: Sequence[str]
+) -> tuple[list[Object], list[tuple[str, str]]]:
     """Return random changes to Services without traffic: objects to put and objects to delete.
 
-    One Service of each family changes at least, so every churn asks for a sync of both.
+    One Service of each family changes at least, so every churn asks for a sync of both. The others
+    get any of the ``algorithms``.
     """
     put: list[Object] = []
     gone: list[tuple[str, str]] = []
@@ -115,8 +123,9 @@ def churn(rng: random.Random, present: set[str]) -> tuple[list[Object], list[tup
         kind = rng.choice(["ClusterIP", "ClusterIP", "NodePort"])
         ports = [port(node_port=31000 + number if kind == "NodePort" else 0)]
         ips = f"10.96.1.{number + 1}", f"fd00:96:1::{number + 1:x}"
-        put.append(service(name, *ips, ports=ports, type=kind))
-        put += _random_slices(rng, name)
+        changed = service(name, *ips, ports=ports, type=kind)
+        changed["metadata"]["annotations"] = {ANNOTATION_ALGORITHM: str(rng.choice(algorithms))}
+        put += [changed, *_random_slices(rng, name)]
     mark = rng.randrange(1 << 16)
     pods = f"10.65.{mark >> 8}.{mark & 255}", f"fd00:10:65::{mark:x}"
     put.append(service("always", "10.96.2.1", "fd00:96:2::1"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.state.model import FailoverLevel
+from agent.state.model import Algorithm, FailoverLevel
 from tests.faults.catalogue import FAULTS
 from tests.faults.schedule import draw
 from tests.support.paths import ROOT
@@ -17,7 +17,7 @@ def test_the_same_seed_gives_the_same_schedule() -> None:
 
 
 def test_fifty_seeds_cover_all_faults_backends_and_families() -> None:
-    """The runs that CI makes have every fault, both modes, and all families and levels."""
+    """The runs of CI have every fault, both modes, and all families, levels and algorithms."""
     schedules = [draw(seed, FAULTS) for seed in range(3999, 4049)]
     drawn = {name for schedule in schedules for step in schedule.steps for name in step.faults}
 
@@ -25,6 +25,7 @@ def test_fifty_seeds_cover_all_faults_backends_and_families() -> None:
     assert {schedule.backend for schedule in schedules} == {"nft", "legacy", "nftables"}
     assert {schedule.families for schedule in schedules} == {(0, 1), (0,), (1,)}
     assert {schedule.failover for schedule in schedules} == set(FailoverLevel)
+    assert {each.algorithm for each in schedules if each.backend == "nftables"} == set(Algorithm)
     assert {
         schedule.failover
         for schedule in schedules
