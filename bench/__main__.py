@@ -14,6 +14,8 @@ from agent.modes.iptables.kernel.backend_choice import Backend
 from agent.testbed import namespaces
 from bench.cases import (
     algorithms,
+    algorithms_costly,
+    algorithms_large,
     audit,
     churn,
     comparison,
@@ -54,6 +56,8 @@ MEASUREMENTS: dict[str, Callable[[Scale, Clusters], Iterator[Figure]]] = {
     "nftables": nftables.measure,
     "packets": packets.measure,
     "algorithms": algorithms.measure,
+    "algorithms-large": algorithms_large.measure,
+    "algorithms-costly": algorithms_costly.measure,
     "failover": failover.measure,
     "outliers": outliers.measure,
     "verify": verify.measure,
@@ -65,7 +69,15 @@ IN_CLUSTERS = {"start", "memory", "storm"}
 #: Benchmarks that run only if ``--only`` selects them.
 APART = {"large"}
 #: Benchmarks that ``--quick`` leaves out.
-SLOW = {"algorithms", "comparison", "failover", "outliers", "plugin"}
+SLOW = {
+    "algorithms",
+    "algorithms-costly",
+    "algorithms-large",
+    "comparison",
+    "failover",
+    "outliers",
+    "plugin",
+}
 
 
 def main() -> int:

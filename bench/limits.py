@@ -116,6 +116,22 @@ ROUND_ROBIN_CHANGE = 3
 #: CPU time for one changed endpoint, in milliseconds.
 SOURCE_HASH_CHANGE_MS = 50
 
+# Algorithms in nftables mode, if all Services have the same one. IPVS mode leads to that.
+
+#: A full sync, relative to the algorithm random. All changes wait meanwhile.
+ALGORITHM_FULL_SYNC = 4
+#: CPU milliseconds for one changed endpoint. The kernel checks all rules of the table for it.
+SOURCE_HASH_LARGE_CHANGE_MS = 150
+#: Resident MiB.
+ALGORITHM_MEMORY = 250
+#: ``verify``, ``explain`` and ``top``, relative to the algorithm random.
+ALGORITHM_COMMAND = 4
+
+# Algorithms, with the largest Services that docs/security.md allows
+
+#: Writing them, relative to the algorithm random. Any tenant can select an algorithm.
+ALGORITHM_COSTLY = 5
+
 # Failover, relative to the level none
 
 #: A new TCP connection with ``retry``. Every connection pays for the rare failure.

@@ -68,6 +68,7 @@ class InProcessController:
     """An IPv4 controller that syncs every change immediately.
 
     Attributes:
+        store: has the Services.
         controller: handles events and runs syncs.
     """
 
@@ -103,8 +104,9 @@ class InProcessController:
         scheduler = SyncScheduler(periods, time.monotonic, lambda: 0.0)
         triggers, takeover = PendingTriggerTimes(time.time()), Takeover(FakeLeftovers())
         family = FamilySync(Family.V4, writer, scheduler, triggers, takeover)
+        self.store = Store(objects.NODE, algorithms=AlgorithmPolicy(algorithm))
         self.controller = Controller(
-            store=Store(objects.NODE, algorithms=AlgorithmPolicy(algorithm)),
+            store=self.store,
             families=[family],
             settings=_SETTINGS,
             facts=lambda _family: _FACTS,

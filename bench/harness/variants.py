@@ -48,6 +48,7 @@ class VariantNode:
         self.testbed = testbed = stack.enter_context(EmptyTestbed(Backend.NFT))
         is_nftables = mode == "nftables"
         writer = nftables_syncer(testbed)[0] if is_nftables else syncer(testbed.kernel, Backend.NFT)
+        self._writer = writer
         self._agent = InProcessController(writer, FailoverSetup(level, testbed.runner), algorithm)
         self._agent.start()
         stack.callback(self._agent.stop)
@@ -64,6 +65,11 @@ class VariantNode:
         if self._level and not has_table:
             raise RuntimeError("failover is unavailable on this machine")
         return spent.cpu
+
+    def full_sync(self) -> float:
+        """Write all rules over the existing ones. Return the CPU seconds."""
+        sync = functools.partial(self._writer.sync, self._agent.store, full=True)
+        return self.testbed.call(spend, sync)[1].cpu
 
     def change(self, lines: Sequence[changes.Line]) -> float:
         """Handle watch events and sync them. Return the CPU seconds."""
@@ -114,7 +120,7 @@ def compared(
     rounds: Sequence[Mapping[Variant, float]],
     ratio: tuple[Variant, Variant],
     *,
-    limit: float,
+    limit: float | None,
     unit: str = "ms",
 ) -> Figure:
     """Return the median ratio of the first variant over the second."""

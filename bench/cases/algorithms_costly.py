@@ -1,0 +1,129 @@
+"""Measure what an algorithm adds to the cost of the largest Services that the limits allow."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+from typing import TYPE_CHECKING, NamedTuple
+
+from agent import logs
+from agent.config.settings import MODE_ALGORITHMS
+from agent.modes.iptables.kernel.backend_choice import Backend
+from agent.modes.nftables.rules.map_numbers import PORTS_PER_MAP
+from agent.state.algorithms import AlgorithmPolicy
+from agent.state.model import Algorithm
+from agent.state.store import Store
+from bench import limits
+from bench.harness import objects
+from bench.harness.empty_testbed import EmptyTestbed, nftables_syncer, syncer
+from bench.harness.timing import spend
+from bench.harness.variants import compared
+from tests.support import objects as builders
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from bench.harness.daemon import Clusters
+    from bench.harness.figures import Figure
+    from bench.harness.scale import Scale
+
+_PROTOCOLS = ("TCP", "UDP", "SCTP")
+#: Endpoints times ports. More take minutes, and both algorithms have the same number of rules.
+_MOST_FOR_IPTABLES = 2500
+
+
+class _Shape(NamedTuple):
+    """Equal Services, whose endpoints are on this node.
+
+    With external IPs, they also have node ports and a Local policy, which needs most rules.
+    """
+
+    services: int
+    ports: int
+    endpoints: int
+    external_ips: int = 0
+    affinity: bool = False
+
+    def __str__(self) -> str:
+        external = f", {self.external_ips} IPs" if self.external_ips else ""
+        affinity = ", affinity" if self.affinity else ""
+        return f"{self.services} x {self.ports} ports x {self.endpoints}{external}{affinity}"
+
+
+_SHAPES = (
+    _Shape(15, ports=20, endpoints=2),
+    _Shape(1, ports=1, endpoints=10_000),
+    _Shape(1, ports=1000, endpoints=10),
+    _Shape(3, ports=1000, endpoints=2),
+    _Shape(1, ports=1000, endpoints=2, external_ips=1),
+    _Shape(1, ports=PORTS_PER_MAP, endpoints=10_000 // PORTS_PER_MAP, external_ips=3),
+    _Shape(1, ports=1, endpoints=2500, external_ips=2000),
+    _Shape(1, ports=1, endpoints=2500, affinity=True),
+    _Shape(1, ports=1000, endpoints=2, external_ips=2, affinity=True),
+)
+
+
+def measure(_scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+    """Compare the algorithms of each mode with ``random``."""
+    logs.setup("json", stream=io.StringIO())
+    for mode, algorithms in MODE_ALGORITHMS.items():
+        for shape in _SHAPES:
+            if mode == "iptables" and shape.ports * shape.endpoints > _MOST_FOR_IPTABLES:
+                continue
+            seconds = {algorithm: _cost(mode, shape, algorithm) for algorithm in algorithms}
+            for algorithm in algorithms[1:]:
+                ratio = algorithm, Algorithm.RANDOM
+                yield compared(f"{mode}, {shape}", [seconds], ratio, limit=limits.ALGORITHM_COSTLY)
+
+
+def _cost(mode: str, shape: _Shape, algorithm: Algorithm) -> float:
+    """Return the CPU seconds of a first sync, the removal of a pod, and another full sync."""
+    store = Store(objects.NODE, algorithms=AlgorithmPolicy(algorithm))
+    for number in range(shape.services):
+        store.put_service(objects.decoded_service(_service(number, shape)))
+    seconds = 0.0
+    with contextlib.ExitStack() as stack:
+        testbed = stack.enter_context(EmptyTestbed(Backend.NFT))
+        is_nftables = mode == "nftables"
+        writer = nftables_syncer(testbed)[0] if is_nftables else syncer(testbed.kernel, Backend.NFT)
+        for pods, full in (
+            (shape.endpoints, True),
+            (shape.endpoints - 1, False),
+            (shape.endpoints, True),
+        ):
+            for number in range(shape.services):
+                store.put_slice(objects.decoded_slice(_slice(number, shape, pods)))
+            result, spent = testbed.call(spend, functools.partial(writer.sync, store, full=full))
+            if result.quarantined:
+                raise RuntimeError(f"the kernel rejects {shape} with {algorithm}")
+            seconds += spent.cpu
+    return seconds
+
+
+def _ports(shape: _Shape) -> list[objects.Object]:
+    return [
+        builders.port(
+            number + 1,
+            name=f"p{number}",
+            protocol=_PROTOCOLS[number // PORTS_PER_MAP % len(_PROTOCOLS)],
+            node_port=30_000 + number if shape.external_ips else 0,
+        )
+        for number in range(shape.ports)
+    ]
+
+
+def _service(number: int, shape: _Shape) -> objects.Object:
+    return builders.service(
+        objects.name(number),
+        objects.cluster_ip(number),
+        ports=_ports(shape),
+        externalIPs=[f"198.18.{n // 250}.{n % 250 + 1}" for n in range(shape.external_ips)],
+        externalTrafficPolicy="Local",
+        sessionAffinity="ClientIP" if shape.affinity else "None",
+    )
+
+
+def _slice(number: int, shape: _Shape, pods: int) -> objects.Object:
+    endpoints = (builders.endpoint(objects.pod_ip(pod), objects.NODE) for pod in range(pods))
+    return builders.endpoint_slice(objects.name(number), *endpoints, ports=_ports(shape))

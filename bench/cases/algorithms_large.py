@@ -1,0 +1,105 @@
+"""Measure nftables mode with thousands of Services that all have the same algorithm."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import sys
+from typing import TYPE_CHECKING
+
+from agent import logs
+from agent.state.model import Algorithm, FailoverLevel
+from bench import limits
+from bench.harness import changes, objects
+from bench.harness.daemon import Cluster, peak, resident
+from bench.harness.empty_testbed import TIMEOUT
+from bench.harness.figures import Figure
+from bench.harness.timing import median, spend
+from bench.harness.variants import VariantNode, change_rounds, compared, one_round
+from tests.support.netns.running import NFTABLES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from bench.harness.daemon import Clusters
+    from bench.harness.scale import Scale
+
+_RANDOM, _ROUND_ROBIN, _SOURCE_HASH = Algorithm
+_OTHERS = (_ROUND_ROBIN, _SOURCE_HASH)
+#: Smaller numbers of Services, at which only full syncs are measured.
+_SMALLER = (1000, 2000)
+_ROUNDS = 3
+
+
+def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+    """Compare round robin and source-hash with ``random``."""
+    logs.setup("json", stream=io.StringIO())
+    for services in (*(number for number in _SMALLER if number < scale.services), scale.services):
+        size = f"{services} x {scale.endpoints}"
+        with contextlib.ExitStack() as stack:
+            nodes = {
+                algorithm: VariantNode(stack, NFTABLES, FailoverLevel.NONE, algorithm)
+                for algorithm in Algorithm
+            }
+            first = {key: node.first_sync(services, scale.endpoints) for key, node in nodes.items()}
+            yield from _compared(f"first sync, {size}", [first], limits.ALGORITHM_FULL_SYNC)
+            syncs = {algorithm: node.full_sync for algorithm, node in nodes.items()}
+            rounds = [one_round(turn, syncs) for turn in range(_ROUNDS)]
+            yield from _compared(f"later full sync, {size}", rounds, limits.ALGORITHM_FULL_SYNC)
+            if services == scale.services:
+                yield from _changes(nodes, scale, size)
+    yield from _processes(scale)
+
+
+def _compared(name: str, rounds: list[dict[Algorithm, float]], limit: float) -> Iterator[Figure]:
+    for algorithm in _OTHERS:
+        yield compared(name, rounds, (algorithm, _RANDOM), limit=limit)
+
+
+def _changes(nodes: Mapping[Algorithm, VariantNode], scale: Scale, size: str) -> Iterator[Figure]:
+    for kind in (changes.Endpoint, changes.RemovedEndpoint):
+        name = f"one {kind.name}, {size}"
+        rounds = change_rounds(nodes, kind(scale), scale.turns // 2)
+        # Its limit is for 1,000 Services. nft reads all chains, and each counter needs one.
+        yield compared(name, rounds, (_ROUND_ROBIN, _RANDOM), limit=None)
+        cost = 1000 * median([seconds[_SOURCE_HASH] for seconds in rounds])
+        yield Figure(f"{name}, {_SOURCE_HASH}", cost, "ms", limits.SOURCE_HASH_LARGE_CHANGE_MS)
+
+
+def _processes(scale: Scale) -> Iterator[Figure]:
+    """Measure the memory of the agent, and then the commands on the rules that it leaves."""
+    size = f"{scale.services} x {scale.endpoints}"
+    with contextlib.ExitStack() as stack:
+        clusters = {}
+        for algorithm in Algorithm:
+            cluster = Cluster(scale.services, scale.endpoints, NFTABLES, ("--algorithm", algorithm))
+            clusters[algorithm] = stack.enter_context(contextlib.closing(cluster))
+            cluster.testbed.namespace.run(["ip", "route", "add", "default", "dev", "lo"])
+            agent = cluster.agent()
+            name = f"resident after the first sync, {size}, {algorithm}"
+            note = f"peak {peak(agent):.0f} MB"
+            yield Figure(name, resident(agent), "MB", limits.ALGORITHM_MEMORY, note=note)
+            agent.close()
+        for command in ("verify", "explain", "top"):
+            runs = {
+                algorithm: functools.partial(_run, cluster, command, algorithm)
+                for algorithm, cluster in clusters.items()
+            }
+            rounds = [one_round(turn, runs) for turn in range(_ROUNDS)]
+            yield from _compared(f"{command}, {size}", rounds, limits.ALGORITHM_COMMAND)
+
+
+def _run(cluster: Cluster, command: str, algorithm: Algorithm) -> float:
+    """Return the CPU seconds of a command. It must succeed, so ``verify`` must find nothing."""
+    arguments = {
+        "verify": (
+            *("--kubeconfig", str(cluster.kubeconfig), "--node-name", objects.NODE),
+            *("--cluster-cidr", objects.CLUSTER_CIDR, "--proxy-mode", NFTABLES),
+            *("--algorithm", algorithm),
+        ),
+        "explain": (f"{objects.cluster_ip(0)}:{objects.PORT}",),
+        "top": ("--once", "--interval", "0"),
+    }
+    argv = [sys.executable, "-m", "agent", command, *arguments[command]]
+    return spend(lambda: cluster.testbed.namespace.run(argv, timeout=TIMEOUT))[1].cpu
