@@ -28,6 +28,7 @@ from bench.cases import (
     outliers,
     packets,
     plugin,
+    refusals,
     startup,
     storm,
     verify,
@@ -59,6 +60,7 @@ MEASUREMENTS: dict[str, Callable[[Scale, Clusters], Iterator[Figure]]] = {
     "algorithms-large": algorithms_large.measure,
     "algorithms-costly": algorithms_costly.measure,
     "failover": failover.measure,
+    "refusals": refusals.measure,
     "outliers": outliers.measure,
     "verify": verify.measure,
     "plugin": plugin.measure,
@@ -77,6 +79,7 @@ SLOW = {
     "failover",
     "outliers",
     "plugin",
+    "refusals",
 }
 
 

@@ -139,11 +139,28 @@ RETRY_CONNECTION = 1.1
 #: The same with ``eject``. It would meet 1.1 only if first attempts were not recorded, and then
 #: attempts could be neither limited nor counted.
 EJECT_CONNECTION = 1.15
-#: A first sync, or one change. Failover must not delay the rules of Services.
-FAILOVER_SYNC = 1.3
+#: A first sync, or one change. It includes the spare endpoints, which follow the Service rules.
+FAILOVER_SYNC = 1.5
+#: Additional resident MiB. The agent remembers the elements that it has written.
+FAILOVER_MEMORY = 25.0
 #: Percent of a core for the whole agent with ``eject``, at 3,000 connections per second and 200,000
 #: conntrack entries. The agent's work must not grow with the traffic.
 EJECT_CPU_PERCENT = 1.0
+
+# Connects while endpoints refuse, for a client with Linux 6.5 or newer
+
+#: Milliseconds until the refusal of an address that has never accepted. Clients with a fallback,
+#: such as from IPv6 to IPv4, wait for it.
+FIRST_REFUSAL_MS = 20.0
+#: Milliseconds until a connect succeeds or is refused. Clients have timeouts from 100 ms on.
+REFUSAL_P99_MS = 50.0
+#: A refusal is dropped at most once, which costs a second.
+SLOWEST_REFUSAL_MS = 1100.0
+#: A rejection by a policy passes at once, so it takes less time than any further attempt.
+REJECTION_MS = 4.0
+#: Percent of connects that fail on a node that knows little about the endpoints. Three independent
+#: attempts would fail in 1.6 %, and one in 25 %.
+QUIET_FAILURES_PERCENT = 2.5
 
 # The kubectl plugin
 

@@ -126,7 +126,7 @@ ROWS: dict[str, tuple[Panel, ...]] = {
         Panel(
             "Retried connects", "ops",
             ((_rate("onenth_failover_retries_total", "instance"), _NODE),),
-            description="TCP connects that selected an endpoint again. Each retry costs a second.",
+            description="Further attempts of TCP connects. If they last, they hide a broken pod.",
         ),
         Panel(
             "Ejected endpoints and ejections", "short",

@@ -117,8 +117,9 @@ def _family(family: FamilyStatus) -> Iterator[str]:
 
 def _failover(family: FamilyStatus) -> Iterator[str]:
     error = f", but unavailable: {family.failover_error}" if family.failover_error else ""
+    pending = ", but its table is not written yet" if family.failover_pending else ""
     if family.failover:
-        yield from _field("  failover", f"{family.failover}{error}")
+        yield from _field("  failover", f"{family.failover}{error}{pending}")
     for service, ips in list(family.ejected.items())[:_SHOWN]:
         yield from _field("  ejected", f"{service}: {', '.join(ips)}")
     if len(family.ejected) > _SHOWN:

@@ -118,6 +118,8 @@ def _row(row: Row, *, endpoints: bool) -> Iterator[tuple[str, str]]:
     failure = _failure(row.endpoints)
     style = "red" if failure or row.fair is False else ""
     yield _line(name=name, counts=row, p=p, split=failure or split), style
+    for address in row.refusing_addresses:
+        yield f"  {address} refuses all connects", "red"
     if not endpoints:
         return
     for part in row.endpoints:

@@ -191,6 +191,7 @@ class _Agent:
         modes = all_modes(config, SubprocessRunner())
         self._firewalls = FirewallCheck(modes, families, self._publish, period=config.sync_period)
         self._failover = self._make_failover()
+        cleanups.callback(self._failover.close)
         self._observers: list[Observer] = [
             self._reporter,  # logs, metrics, health, status and Kubernetes Events
             self._ports,  # opens health check node ports
@@ -204,7 +205,7 @@ class _Agent:
         return Failover(
             self._config,
             self._families,
-            runner=CancellableRunner(self._signals),
+            runner=SubprocessRunner(),
             metrics=self._metrics,
             report=self._publish,
             submit=self._events.put,

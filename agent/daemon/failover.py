@@ -6,13 +6,15 @@ import functools
 import time
 from typing import TYPE_CHECKING
 
+from agent.config.settings import node_settings
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.resetter import Resetter
-from agent.failover.kernel.table import FailoverTable, fast_open_connects
+from agent.failover.kernel.table import fast_open_connects
+from agent.failover.kernel.writer import TableWriter
 from agent.failover.table_syncer import TableSyncer
 from agent.kernel.unanswered_cleaner import UnansweredCleaner
 from agent.state.model import FailoverLevel, Family
-from agent.sync.events import DestinationsChanged
+from agent.sync.events import DestinationsChanged, DestinationsChanging
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 class Failover:
     """Follows the events of the controller. The main loop calls ``observe`` and ``step``.
 
+    ``submit`` puts an event on the queue of the main loop. None only wakes the loop.
+
     Attributes:
         threads: for the agent to start and stop.
     """
@@ -39,14 +43,20 @@ class Failover:
         runner: Runner,
         metrics: Metrics,
         report: ReportEvent,
-        submit: Callable[[OutliersChanged], None],
+        submit: Callable[[OutliersChanged | None], None],
     ) -> None:
         level = config.failover_level
         self._metrics = metrics
-        self._tables = [FailoverTable(family, runner) for family in families]
+        self._wake = functools.partial(submit, None)
+        self._tables = [TableWriter(family, runner, self._wake) for family in families]
         self._syncers = {
             table.family: TableSyncer(
-                table, level, report=report, clock=time.monotonic, audit_period=config.sync_period
+                table,
+                level,
+                masquerade_bit=node_settings(config).masquerade_bit,
+                report=report,
+                clock=time.monotonic,
+                audit_period=config.sync_period,
             )
             for table in self._tables
         }
@@ -71,6 +81,8 @@ class Failover:
 
     def observe(self, event: SyncEvent) -> None:
         """Follow an event of the controller."""
+        if isinstance(event, DestinationsChanging):
+            self._syncers[event.family].withdraw(event)
         if not isinstance(event, DestinationsChanged):
             return
         is_first = event.family not in self._synced
@@ -84,7 +96,14 @@ class Failover:
     def step(self) -> None:
         """Check and repair the tables if that is due."""
         for syncer in self._syncers.values():
-            syncer.step()
+            if syncer.step():
+                self._wake()
+
+    def close(self) -> None:
+        """Delete the spare endpoints, which no agent would keep up to date."""
+        for table in self._tables:
+            self._syncers[table.family].stop()
+            table.close()
 
     def _has_table(self, family: Family) -> bool:
         return self._syncers[family].is_intact

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.failover import rules
-from agent.failover.elements import Element, node_elements, service_elements
+from agent.failover import rules, sets, spares
+from agent.failover.elements import element_text, node_elements, service_elements
+from agent.failover.refusals import Refusals
+from agent.failover.sets import Element
 from agent.inspect.findings import Finding, FindingKind
 from agent.nft.chain import comment_of
 from agent.state.addresses import is_loopback
@@ -20,34 +22,42 @@ from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from agent.state.destinations import Destination
+    from agent.state.destinations import Destinations
     from agent.state.store import Store
 
 
 class ActualTable(msgspec.Struct, frozen=True, kw_only=True):
-    """The table of one IP family. ``comments`` are those of the rules, by chain."""
+    """The table of one IP family.
+
+    ``comments`` are those of the rules, by chain. ``has_agent`` is true if an agent is known to
+    run. Only then must the table have spare endpoints, because an agent deletes them when it stops.
+    ``refusals`` are those of the last minute; a saved table has none.
+    """
 
     family: Family
     sets: frozenset[str]
     comments: Mapping[str, list[str]]
     elements: frozenset[Element]
     is_dormant: bool = False
+    has_agent: bool = False
+    refusals: Refusals = Refusals()
 
     @property
     def level(self) -> FailoverLevel:
         """The level that the agent has written the table for."""
-        ejects = rules.EJECTED in self.sets or rules.SILENT.name in self.sets
+        ejects = sets.EJECTED in self.sets or sets.SILENT.name in self.sets
         return FailoverLevel.EJECT if ejects else FailoverLevel.RETRY
 
     def ejected(self) -> dict[str, list[str]]:
         """Return the addresses of the ejected endpoints by cluster IP, sorted."""
-        return by_cluster_ip(key for name, key in self.elements if name == rules.EJECTED)
+        return by_cluster_ip(key for name, key in self.elements if name == sets.EJECTED)
 
     def level_at(self, protocol: str, address: str, port: int) -> FailoverLevel:
         """Return the level of a destination. The address of a node port is empty."""
         key = (address, port) if address else (port,)
         for level in (FailoverLevel.EJECT, FailoverLevel.RETRY):
-            if (rules.set_of(level, protocol, node_port=not address), key) in self.elements:
+            name = sets.set_of(level, protocol)
+            if (name if address else sets.for_node_ports(name), key) in self.elements:
                 return level
         return FailoverLevel.NONE
 
@@ -74,7 +84,7 @@ def compare_rules(table: ActualTable) -> Iterator[Finding]:
     family = table.family
     if table.is_dormant:
         yield table_finding(family, "the table is dormant, so failover is off")
-    for name in rules.static_sets(table.level):
+    for name in sets.static_sets(table.level):
         if name not in table.sets:
             yield _finding(FindingKind.CHAIN_MISSING, family, name, "the set is missing")
     chains = rules.chains(family, table.level)
@@ -109,7 +119,7 @@ def _compare_chain(
 
 
 def compare_elements(
-    table: ActualTable, destinations: Iterable[Destination], node_ips: Iterable[str] | None
+    table: ActualTable, destinations: Destinations, node_ips: Iterable[str] | None
 ) -> Iterator[Finding]:
     """Yield the missing and the unexpected elements.
 
@@ -117,13 +127,18 @@ def compare_elements(
     not compared, because they depend on the privileges of the agent.
     """
     services = dict.fromkeys(node_elements(node_ips or ()), "")
+    present = spares.by_destination(table.elements)
     for destination in destinations:
-        elements = service_elements([destination], table.level)
+        elements = service_elements(
+            [destination], table.level, present, node=destinations.node_name
+        )
+        if not table.has_agent or destination.port.source_ranges:  # see HOLD_SECONDS
+            elements = {e for e in elements if e[0] not in sets.SPARE_MAPS or e in table.elements}
         services |= dict.fromkeys(elements, destination.port.name)
     for element in sorted(services.keys() ^ table.elements):
-        name, key = element
-        text = " . ".join(map(str, key))
-        if name == rules.NODE_IPS and (node_ips is None or is_loopback(text)):
+        name = element[0]
+        text = element_text(element)
+        if name == sets.NODE_IPS and (node_ips is None or is_loopback(text)):
             continue
         if element in services:
             text = f"the element {text} is missing"

@@ -1,23 +1,18 @@
-"""The elements that the agent writes to the sets of the table ``onenth-failover``.
-
-They name Service ports, not their endpoints. So most changes of endpoints change no element.
-"""
+"""The elements that the agent writes to the sets and maps of the table ``onenth-failover``."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.failover import rules
-from agent.state.model import FailoverLevel
+from agent.failover import rules, sets, spares
+from agent.state.model import Algorithm, FailoverLevel
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
+    from agent.failover.sets import Element, SetKey
     from agent.state.destinations import Destination, Destinations
     from agent.state.model import Family
-
-#: The name of a set, and a key of addresses and ports.
-Element = tuple[str, tuple[str | int, ...]]
 
 #: The levels that have sets, by protocol.
 _LEVELS = {"tcp": (FailoverLevel.RETRY, FailoverLevel.EJECT), "udp": (FailoverLevel.EJECT,)}
@@ -25,56 +20,111 @@ _LEVELS = {"tcp": (FailoverLevel.RETRY, FailoverLevel.EJECT), "udp": (FailoverLe
 _FEWEST_ENDPOINTS = 2
 
 
-def all_elements(destinations: Destinations, level: FailoverLevel) -> set[Element]:
-    """Return the elements for all Services and for the node."""
-    return service_elements(destinations, level) | node_elements(destinations.node_ips)
+def all_elements(
+    destinations: Destinations, level: FailoverLevel, present: Iterable[Element] = ()
+) -> set[Element]:
+    """Return the elements for all Services and for the node. Valid spares in ``present`` stay."""
+    of_services = service_elements(
+        destinations, level, spares.by_destination(present), node=destinations.node_name
+    )
+    return of_services | node_elements(destinations.node_ips)
 
 
 def node_elements(node_ips: Iterable[str]) -> set[Element]:
     """Return the elements for the addresses of node ports."""
-    return {(rules.NODE_IPS, (ip,)) for ip in node_ips}
+    return {(sets.NODE_IPS, (ip,)) for ip in node_ips}
 
 
-def service_elements(destinations: Iterable[Destination], level: FailoverLevel) -> set[Element]:
-    """Return the elements for some Service ports. ``level`` is the setting."""
+def service_elements(
+    destinations: Iterable[Destination],
+    level: FailoverLevel,
+    present: Mapping[SetKey, Mapping[str, str | int]],
+    *,
+    node: str,
+) -> set[Element]:
+    """Return the elements for some Service ports.
+
+    Args:
+        destinations: the Service ports.
+        level: the setting.
+        present: the spares so far, from ``spares.by_destination``. The valid ones stay.
+        node: its name. Nodes choose different spares, so that no endpoint gets all detours.
+    """
     elements: set[Element] = set()
     for destination in destinations:
         port = destination.port
-        for included in _LEVELS.get(port.protocol, ()):
-            if included <= min(level, port.failover):
-                elements.update(_port_elements(destination, included))
         if port.cluster_ip:
-            elements.update((rules.EJECTED, (port.cluster_ip, ip)) for ip in destination.ejected)
+            elements.update((sets.EJECTED, (port.cluster_ip, ip)) for ip in destination.ejected)
+        names = _set_names(destination, level)
+        if not names:
+            continue
+        for key, candidates, choices in _keys(destination, node):
+            if choices >= _FEWEST_ENDPOINTS:
+                is_node_port = len(key) == 1
+                elements.update((sets.for_node_ports(n) if is_node_port else n, key) for n in names)
+                if port.protocol == "tcp":
+                    elements.update(candidates.fill(key, present.get(key, {})))
     return elements
 
 
-def _port_elements(destination: Destination, level: FailoverLevel) -> Iterator[Element]:
+def lost_spares(written: Iterable[Element], destinations: Iterable[Destination]) -> set[Element]:
+    """Return the elements of a Service's spares that are invalid once it has these ports."""
+    lost = {element for element in written if element[0] in sets.SPARE_MAPS}
+    present = spares.by_destination(lost)
+    for destination in destinations if lost else ():
+        if destination.port.protocol == "tcp":
+            for key, candidates, _ in _keys(destination, ""):
+                lost.difference_update(candidates.keep(key, present.get(key, {})))
+    return lost
+
+
+def _set_names(destination: Destination, level: FailoverLevel) -> list[str]:
+    """Return the sets that contain the addresses of a Service port."""
     port = destination.port
-    name = rules.set_of(level, port.protocol)
-    if port.cluster_ip and destination.choices >= _FEWEST_ENDPOINTS:
-        yield name, (port.cluster_ip, port.port)
-    if len(destination.usable) >= _FEWEST_ENDPOINTS:
+    levels = (each for each in _LEVELS.get(port.protocol, ()) if each <= min(level, port.failover))
+    names = [sets.set_of(each, port.protocol) for each in levels]
+    # With session affinity, one lost packet must not move a connection to another endpoint.
+    is_random = port.algorithm is Algorithm.RANDOM
+    if names and port.protocol == "tcp" and not is_random and not port.affinity_seconds:
+        names.append(sets.NOT_RANDOM)
+    return names
+
+
+def _keys(destination: Destination, node: str) -> Iterator[tuple[SetKey, spares.Candidates, int]]:
+    """Yield the key of each address and node port, its candidates, and its number of endpoints."""
+    port = destination.port
+    # With source-hash, a client expects the same endpoint from all nodes.
+    seed = port.name if port.algorithm is Algorithm.SOURCE_HASH else f"{port.name} {node}"
+    if port.cluster_ip:
+        internal = spares.Candidates(destination.internal, seed)
+        yield (port.cluster_ip, port.port), internal, destination.choices
+    if port.externally_accessible:
+        external = spares.Candidates(destination.external, seed)
         for ip in (*port.external_ips, *port.load_balancer_ips):
-            yield name, (ip, port.port)
+            yield (ip, port.port), external, len(destination.usable)
         if port.node_port:
-            yield rules.set_of(level, port.protocol, node_port=True), (port.node_port,)
+            yield (port.node_port,), external, len(destination.usable)
 
 
-def by_set(elements: Iterable[Element]) -> dict[str, list[tuple[str | int, ...]]]:
-    """Return the keys of the elements by the names of their sets."""
-    keys: dict[str, list[tuple[str | int, ...]]] = {}
-    for name, key in elements:
-        keys.setdefault(name, []).append(key)
-    return keys
+def element_text(element: Element) -> str:
+    """Return an element as nft(8) reads it, such as ``10.96.0.1 . 80 : 10.1.0.2``."""
+    name, fields = element
+    if name in sets.SPARE_MAPS:
+        return f"{' . '.join(map(str, fields[:-1]))} : {fields[-1]}"
+    return " . ".join(map(str, fields))
 
 
 def render(
-    family: Family, level: FailoverLevel, timeouts: Mapping[str, int], elements: Iterable[Element]
+    family: Family,
+    level: FailoverLevel,
+    timeouts: Mapping[str, int],
+    elements: Iterable[Element],
+    masquerade_bit: int = 14,
 ) -> str:
     """Return the input of ``nft --file`` that replaces the table by one with these elements."""
     table = rules.table_name(family)
     lines = [
-        f"add element {table} {name} {{ {' . '.join(map(str, key))} }}\n"
-        for name, key in sorted(elements)
+        f"add element {table} {element[0]} {{ {element_text(element)} }}\n"
+        for element in sorted(elements)
     ]
-    return rules.replace_table(family, level, timeouts) + "".join(lines)
+    return rules.replace_table(family, level, timeouts, masquerade_bit) + "".join(lines)

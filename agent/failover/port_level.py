@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.cluster.objects import ANNOTATION_FAILOVER
-from agent.state.model import FAILOVER_LEVELS, FAILOVER_TABLE, Algorithm, FailoverLevel
+from agent.state.addresses import bracketed
+from agent.state.model import FAILOVER_LEVELS, FAILOVER_TABLE, FailoverLevel
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -25,7 +26,8 @@ class PortLevel(msgspec.Struct, frozen=True):
         node_level: of the table.
         reason: why the level is lower than the node's, or why the node has none.
         ejected: addresses of the Service's ejected endpoints.
-        notes: settings of the Service that have no effect, or that defeat retries.
+        notes: that it refuses all connects, and settings of the Service that have no effect or that
+            limit retries.
     """
 
     level: str
@@ -71,7 +73,13 @@ def port_level(
     if level < table.level:
         usable = endpoints + len(ejected)
         reason = _why_lower(level, table.level, protocol, endpoints=usable, allowed=allowed)
-    return PortLevel(str(level), str(table.level), reason, tuple(ejected))
+    refusing = [
+        f"{bracketed(ip)}:{port} refuses all connects from this node: check that the endpoints"
+        f" listen on the target port, on their {table.family.value} address"
+        for ip, port in sorted(table.refusals.destinations)
+        if (protocol, port) == ("tcp", destination.port) and destination.address in {ip, ""}
+    ]
+    return PortLevel(str(level), str(table.level), reason, tuple(ejected), tuple(refusing))
 
 
 def with_notes(
@@ -80,7 +88,6 @@ def with_notes(
     has_affinity: bool,
     annotation: str,
     ignored: Iterable[str],
-    algorithm: Algorithm = Algorithm.RANDOM,
 ) -> PortLevel:
     """Add the notes about the settings of the Service.
 
@@ -89,22 +96,19 @@ def with_notes(
         has_affinity: the Service has session affinity.
         annotation: the value of its annotation; empty if it has none, or if that is unknown.
         ignored: the problems of its invalid annotations.
-        algorithm: of the Service.
     """
-    notes = [f"ignored: {text}" for text in ignored]
+    notes = [*port.notes, *(f"ignored: {text}" for text in ignored)]
     if FAILOVER_LEVELS.get(annotation, FailoverLevel.NONE) > FAILOVER_LEVELS[port.node_level]:
         notes.append(
             f"the annotation {ANNOTATION_FAILOVER}: {annotation} has no effect, because it cannot"
             f" raise the node's level {port.node_level}"
         )
     level = FAILOVER_LEVELS[port.level]
-    is_sticky = has_affinity or algorithm is Algorithm.SOURCE_HASH
-    if is_sticky and level is not FailoverLevel.NONE:
+    if has_affinity and level is not FailoverLevel.NONE:
         remedy = "only the level eject avoids a dead one"
         if level is FailoverLevel.EJECT:
             remedy = "that ends when the endpoint is ejected"
-        cause = "session affinity" if has_affinity else algorithm
-        notes.append(f"with {cause}, a retry selects the same endpoint; {remedy}")
+        notes.append(f"with session affinity, a connect waits for a silent endpoint; {remedy}")
     return msgspec.structs.replace(port, notes=tuple(notes))
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from itertools import starmap
 from typing import TYPE_CHECKING
 
-from agent.failover import rules
+from agent.failover import rules, sets
 from agent.failover.actual_table import ActualTable
 from agent.nft.chain import comment_of
 from agent.nft.json_parser import parse_tables
@@ -15,7 +16,7 @@ from agent.state.model import FAILOVER_TABLE
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from agent.failover.elements import Element
+    from agent.failover.sets import Element
     from agent.nft.listing import Listing
     from agent.nft.rule import Expression, ListedTable
     from agent.state.model import Family
@@ -38,23 +39,27 @@ def _from_text(listing: Listing, family: Family) -> ActualTable:
         name: [comment_of(rule) for rule in lines if rule and not rule.startswith("type ")]
         for name, lines in listing.chains.items()
     }
-    keys = {name: map(_text_fields, texts) for name, texts in listing.elements.items()}
+    keys = {name: starmap(_text_fields, texts.items()) for name, texts in listing.elements.items()}
     return _table(family, keys, comments, is_dormant=listing.is_dormant)
 
 
-def _text_fields(key: str) -> tuple[str | int, ...]:
-    return tuple(int(field) if field.isdecimal() else field for field in key.split(" . "))
+def _text_fields(key: str, value: str) -> tuple[str | int, ...]:
+    fields = filter(None, (*key.split(" . "), value))
+    return tuple(int(field) if field.isdecimal() else field for field in fields)
 
 
 def _from_json(table: ListedTable, family: Family) -> ActualTable:
     comments = {name: [rule.comment for rule in listed] for name, listed in table.chains.items()}
-    keys = {name: [_json_fields(each.key) for each in table.elements(name)] for name in table.sets}
+    keys = {
+        name: [_json_fields(each.key, each.data) for each in table.elements(name)]
+        for name in table.sets
+    }
     return _table(family, keys, comments, is_dormant=table.is_dormant)
 
 
-def _json_fields(key: Expression) -> tuple[str | int, ...]:
+def _json_fields(key: Expression, value: Expression | None) -> tuple[str | int, ...]:
     fields = key.parts if isinstance(key, Concatenation) else (key,)
-    return tuple(field for field in fields if isinstance(field, str | int))
+    return tuple(field for field in (*fields, value) if isinstance(field, str | int))
 
 
 def _table(
@@ -67,9 +72,9 @@ def _table(
     """Keep the elements of the sets that the agent fills, if they have the right types."""
     elements: frozenset[Element] = frozenset(
         (name, key)
-        for name, fields in rules.STATIC_SETS.items()
+        for name, fields in sets.STATIC_SETS.items()
         for key in keys.get(name, ())
-        if tuple(map(type, key)) == fields
+        if tuple(map(type, key)) == fields.key + fields.value
     )
     return ActualTable(
         family=family,

@@ -1,8 +1,14 @@
 """Keep the table ``onenth-failover`` of one IP family in the kernel.
 
-No failure of this table fails a sync of the Service rules. It is reported, and the whole table is
-written again after a delay. The delay also grows while another program keeps changing the table.
-A table that cannot be written is deleted, because its elements would not follow the Services.
+**No change of a Service waits for this table.** nft writes its rules in the background. The main
+loop only exchanges elements with the kernel, and does long tasks in short steps. A failure is
+reported, and the whole table is written again after a delay. The delay also grows while another
+program keeps changing the table.
+
+**Spares are always endpoints that the Service's rules select.** A spare is deleted before the sync
+that removes its endpoint, and added after the kernel has accepted a sync. If the content of the
+table is in doubt, all spares are deleted, or else the table. So they are when the agent stops,
+because the next proxy may not know this table.
 """
 
 from __future__ import annotations
@@ -13,17 +19,16 @@ from typing import TYPE_CHECKING, Protocol
 
 from agent.backoff import backoff_delay
 from agent.errors import KernelError
-from agent.failover import rules
-from agent.failover.elements import Element, all_elements, node_elements, service_elements
+from agent.failover import rules, sets
+from agent.failover.element_syncer import ElementKernel, ElementSyncer
 from agent.state.model import FailoverLevel
 from agent.sync.events import FailoverChecked
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
-    from agent.state.destinations import Destinations
     from agent.state.model import Family
-    from agent.sync.events import DestinationsChanged, ReportEvent
+    from agent.sync.events import DestinationsChanged, DestinationsChanging, ReportEvent
 
 #: Seconds between two checks of the rules. A check costs nothing if no table has changed.
 _CHECK_PERIOD = 1.0
@@ -34,27 +39,27 @@ _LONGEST_DELAY = 60.0
 _QUIET = 10.0
 
 
-class TableKernel(Protocol):
+class TableKernel(ElementKernel, Protocol):
     """The table of one family in the kernel. All methods raise KernelError."""
 
     @property
     def family(self) -> Family:
         """The IP family."""
 
-    def replace(self, commands: str) -> None:
-        """Apply the input of ``nft --file`` in one transaction."""
+    def start_replace(self, commands: str) -> None:
+        """Begin to apply the input of ``nft --file`` in one transaction, and return at once."""
 
-    def change(self, *, added: Collection[Element], removed: Collection[Element]) -> None:
-        """Add and delete elements."""
+    def is_replaced(self) -> bool:
+        """Return whether that transaction has ended. Raise its error, if it has one."""
+
+    def delete_spares(self) -> None:
+        """Empty the maps of spare endpoints, if they exist."""
 
     def delete(self) -> None:
         """Delete the table if it exists."""
 
     def rules_hash(self) -> bytes | None:
         """Return a hash of the rules; None if the table is missing or dormant."""
-
-    def elements(self) -> set[Element]:
-        """Return the elements of the sets that the agent fills."""
 
     def generation(self) -> int | None:
         """Return the number that rises with each change of any table."""
@@ -64,72 +69,83 @@ class TableKernel(Protocol):
 
 
 class TableSyncer:
-    """Writes the table after the first sync, follows changes, and repairs drift."""
+    """Writes the table after the first sync, follows changes, and repairs drift.
+
+    Attributes:
+        is_intact: the last write of the rules succeeded, and no drift was found since.
+    """
 
     def __init__(
         self,
         kernel: TableKernel,
         level: FailoverLevel,
         *,
+        masquerade_bit: int,
         report: ReportEvent,
         clock: Callable[[], float],
         audit_period: float,
     ) -> None:
+        self.is_intact = False
         self._kernel = kernel
         self._level = level
+        self._masquerade_bit = masquerade_bit
         self._report = report
         self._clock = clock
         self._audit_period = audit_period
-        self._destinations: Destinations | None = None  # None before the first sync
-        self._node_ips = frozenset[str]()
+        self._elements = ElementSyncer(kernel, level, clock)
+        self._is_synced = False  # the kernel has accepted the rules of the Services
+        self._is_writing = False  # from the start of nft until all elements are written
+        self._has_unknown_spares = True  # such as those of an agent that was killed
         self._timeouts: Mapping[str, int] = {}
         self._hash: bytes | None = None
         self._generation: int | None = None  # at the last check of the rules
         self._audited_generation: int | None = None  # at the last check of the elements
-        self.is_intact = False  # the last write succeeded, and no drift was found since
+        self._unaudited: list[str] = []  # the sets that the running audit has not read yet
         self._drift = ""
         self._writes = 0  # of the whole table, in a row
         self._written_at = self._write_at = self._check_at = self._audit_at = -math.inf
 
+    def withdraw(self, event: DestinationsChanging) -> None:
+        """Delete the spares that the next sync makes invalid."""
+        if self._level is not FailoverLevel.NONE:
+            with self._repairing():
+                self._elements.withdraw(event.changes)
+        self._delete_unknown_spares()
+
     def update(self, event: DestinationsChanged) -> None:
         """Write the elements that changed in a sync."""
-        self._destinations = event.destinations
-        if not self.is_intact:
-            self.step()
-        elif self._level is not FailoverLevel.NONE:
-            self._write_changes(event)
+        self._is_synced = True
+        if self._level is not FailoverLevel.NONE:
+            with self._repairing():
+                self._elements.update(event.destinations, event.changes)
 
-    def step(self) -> None:
-        """Check or write the table if that is due."""
-        if self._destinations is None:
-            return
-        if self.is_intact and self._level is not FailoverLevel.NONE:
-            try:
-                drift = self._find_drift(self._destinations)
-            except KernelError as error:
-                drift = str(error)
-            if drift:
-                self._invalidate(drift)
-        if not self.is_intact and self._clock() >= self._write_at:
-            self._write_all(self._destinations)
+    def step(self) -> bool:
+        """Do a short part of the work that is due. Return whether more can be done at once."""
+        if not self._is_synced:
+            return False
+        if self.is_intact and not self._is_writing and self._level is not FailoverLevel.NONE:
+            with self._repairing():
+                self._elements.write_pending()
+                if drift := self._find_drift():
+                    self._invalidate(drift)
+        if self._is_writing or (not self.is_intact and self._clock() >= self._write_at):
+            self._write()
+        return self.is_intact and (self._elements.has_pending or bool(self._unaudited))
 
-    def _write_changes(self, event: DestinationsChanged) -> None:
-        before = (destination for change in event.changes for destination in change.before)
-        after = (destination for change in event.changes for destination in change.after)
-        old = service_elements(before, self._level)
-        new = service_elements(after, self._level)
-        if event.destinations.node_ips != self._node_ips:
-            old |= node_elements(self._node_ips)
-            self._node_ips = event.destinations.node_ips
-            new |= node_elements(self._node_ips)
-        if old != new:
-            try:
-                self._kernel.change(added=new - old, removed=old - new)
-            except KernelError as error:
-                self._invalidate(str(error))
-                self.step()
+    def stop(self) -> None:
+        """Delete all spares. The rules stay, and still give each connect further attempts."""
+        if self._is_synced and self._level is not FailoverLevel.NONE:
+            self._forget_table()
 
-    def _find_drift(self, destinations: Destinations) -> str:
+    @contextlib.contextmanager
+    def _repairing(self) -> Iterator[None]:
+        """Treat an error as drift, because the content of the table is unknown after it."""
+        try:
+            yield
+        except KernelError as error:
+            self._invalidate(str(error))
+
+    def _find_drift(self) -> str:
         """Return what differs from the last write, or nothing. Elements wait for the audit."""
         now = self._clock()
         if now >= self._check_at:
@@ -147,42 +163,73 @@ class TableSyncer:
             generation = self._kernel.generation()
             if generation is None or generation != self._audited_generation:
                 self._audited_generation = generation
-                if self._kernel.elements() != all_elements(destinations, self._level):
-                    return "elements changed"
+                self._unaudited = self._unaudited or sets.static_sets(self._level)
+        if self._unaudited and self._elements.differs(self._unaudited.pop()):
+            return "elements changed"
         return ""
 
     def _invalidate(self, drift: str) -> None:
-        self.is_intact = False
+        self._forget_table()
         self._drift = drift
         if self._clock() - self._written_at >= _QUIET:
             self._writes = 0
             self._write_at = self._clock()
 
-    def _write_all(self, destinations: Destinations) -> None:
+    def _forget_table(self) -> None:
+        self.is_intact = self._is_writing = False
+        self._elements.forget_table()
+        self._has_unknown_spares = True
+        self._delete_unknown_spares()
+
+    def _delete_unknown_spares(self) -> None:
+        """Try both ways. If the kernel rejects both, the next write fails too, and is reported."""
+        for delete in (self._kernel.delete_spares, self._kernel.delete):
+            if self._has_unknown_spares:
+                with contextlib.suppress(KernelError):
+                    delete()
+                    self._has_unknown_spares = False
+
+    def _write(self) -> None:
+        """Begin or continue to write the whole table, and report the result at the end."""
         error = ""
         try:
-            if self._level is FailoverLevel.NONE:
-                self._kernel.delete()
-            else:
-                self._replace(destinations)
+            if not self._continue_writing():
+                return
         except KernelError as failure:
             error = str(failure)
             with contextlib.suppress(KernelError):  # the first error is the cause
                 self._kernel.delete()
-        self.is_intact = not error
+            self._forget_table()
+        self._is_writing = False
+        self._report(FailoverChecked(self._kernel.family, error=error, drift=self._drift))
+        self._drift = ""
         self._written_at = self._clock()
+        self._audit_at = self._written_at + self._audit_period
         delay = backoff_delay(self._writes, first=_FIRST_DELAY, longest=_LONGEST_DELAY)
         self._write_at = self._written_at + delay
         self._writes += 1
-        self._audit_at = self._written_at + self._audit_period
-        self._report(FailoverChecked(self._kernel.family, error=error, drift=self._drift))
-        self._drift = ""
 
-    def _replace(self, destinations: Destinations) -> None:
-        self._timeouts = self._kernel.timeouts()
-        self._kernel.replace(rules.replace_table(self._kernel.family, self._level, self._timeouts))
-        self._hash = self._kernel.rules_hash()
-        if self._hash is None:
-            raise KernelError("another program deleted the table after it was written")
-        self._node_ips = destinations.node_ips
-        self._kernel.change(added=all_elements(destinations, self._level), removed=())
+    def _continue_writing(self) -> bool:
+        """Return whether the table is complete."""
+        kernel = self._kernel
+        if self._level is FailoverLevel.NONE:
+            kernel.delete()
+            self.is_intact = True
+            return True
+        if not self._is_writing:
+            self._is_writing = True
+            self._timeouts = kernel.timeouts()
+            bit = self._masquerade_bit
+            kernel.start_replace(
+                rules.replace_table(kernel.family, self._level, self._timeouts, bit)
+            )
+        if not self.is_intact:
+            if not kernel.is_replaced():
+                return False
+            self._hash = kernel.rules_hash()
+            if self._hash is None:
+                raise KernelError("another program deleted the table after it was written")
+            self.is_intact = True
+            self._elements.fill_new_table()
+        self._elements.write_pending()
+        return not self._elements.has_pending

@@ -25,7 +25,7 @@ from agent.state.model import Algorithm
 from agent.trace.packet import split_endpoint
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from agent.state.model import SocketAddress
 
@@ -150,6 +150,7 @@ class Row(msgspec.Struct, frozen=True):
         fair: whether the split is as even as a random one; None without ``p``.
         established: connections now; None if unknown.
         unanswered: connections that wait for the first answer of an endpoint; None if unknown.
+        refusing_addresses: the addresses that refuse all connects, such as ``10.96.0.1:80``.
     """
 
     family: str
@@ -165,6 +166,7 @@ class Row(msgspec.Struct, frozen=True):
     endpoints: tuple[EndpointRow, ...]
     unanswered: int | None = None
     algorithm: Algorithm = Algorithm.RANDOM
+    refusing_addresses: tuple[str, ...] = ()
 
 
 class ConnectionStats:
@@ -185,7 +187,8 @@ class ConnectionStats:
         self._unanswered: _Connections | None = None
         self._recent: _Connections = Counter()  # a part of the unanswered ones
         self._ejected: dict[str, Sequence[str]] = {}
-        self._refusing: Container[object] = ()
+        self._refusing: set[tuple[str, str]] = set()  # service port, and address of an endpoint
+        self._refusing_addresses: dict[str, list[str]] = {}
 
     def update(self, counters: TableCounters) -> None:
         """Take a reading."""
@@ -223,19 +226,34 @@ class ConnectionStats:
             if ip in by_cluster_ip
         }
 
-    def set_refusing(self, endpoints: Container[object]) -> None:
-        """Take address and port of the endpoints that have just refused a TCP connect."""
-        self._refusing = endpoints
+    def set_refusals(
+        self, endpoints: Iterable[tuple[str, int, str]], destinations: Iterable[tuple[str, int]]
+    ) -> None:
+        """Take the recent refusals of TCP connects.
+
+        Args:
+            endpoints: address and port of a Service, and the address of an endpoint that refuses.
+            destinations: addresses and ports of Services that refuse all connects.
+        """
+        self._refusing = {
+            (self._service_at(("tcp", ip, port)), endpoint) for ip, port, endpoint in endpoints
+        }
+        self._refusing_addresses = {}
+        for ip, port in sorted(destinations):
+            service = self._service_at(("tcp", ip, port))
+            self._refusing_addresses.setdefault(service, []).append(f"{bracketed(ip)}:{port}")
+
+    def _service_at(self, destination: SocketAddress) -> str:
+        """Return the name of the service port at an address or node port, or nothing."""
+        protocol, _, port = destination
+        return self._services.get(destination) or self._services.get((protocol, "", port), "")
 
     def _by_endpoint(
         self, connections: Iterable[tuple[SocketAddress, SocketAddress]]
     ) -> _Connections:
-        services = self._services
         numbers: _Connections = Counter()
         for destination, endpoint in connections:
-            protocol, _, port = destination
-            service = services.get(destination) or services.get((protocol, "", port))
-            if service:
+            if service := self._service_at(destination):
                 numbers[service, *endpoint] += 1
         return numbers
 
@@ -304,6 +322,7 @@ class ConnectionStats:
             endpoints=endpoints,
             unanswered=unanswered,
             algorithm=chain.algorithm,
+            refusing_addresses=tuple(self._refusing_addresses.get(chain.service, ())),
         )
 
     def _endpoint_rows(self, chain: ChainCounters, seconds: float) -> Iterator[EndpointRow]:
@@ -319,7 +338,7 @@ class ConnectionStats:
                 proportion=tested[position] / all_tested if all_tested else None,
                 established=_count(self._established, chain, [endpoint]),
                 unanswered=_count(self._unanswered, chain, [endpoint]),
-                refusing=chain.protocol == "tcp" and split_endpoint(endpoint) in self._refusing,
+                refusing=(chain.service, split_endpoint(endpoint)[0]) in self._refusing,
             )
 
     def _ejected_rows(self, chain: ChainCounters) -> Iterator[EndpointRow]:

@@ -91,13 +91,18 @@ class Channel:
         """Close the socket."""
         self._socket.close()
 
-    def commit(self, action: str, family: int, kind: int, body: bytes) -> None:
-        """Send a request that changes nftables, as a transaction of its own."""
+    def commit(self, action: str, family: int, requests: Sequence[tuple[int, bytes]]) -> None:
+        """Send requests that change nftables, each with its kind, as one transaction.
+
+        After an error the socket is unusable, because further errors can follow.
+        """
+        *first, (kind, body) = requests
         subsystem = kind >> 8
         in_resource_id = subsystem << 24  # behind family and version, big-endian
         self._send(
             action,
             _message(in_resource_id, _BATCH_BEGIN, _REQUEST, b"")
+            + b"".join(_message(family, kind, _REQUEST, body) for kind, body in first)
             + _message(family, kind, _REQUEST | _ACK, body)
             + _message(in_resource_id, _BATCH_END, _REQUEST, b""),
         )

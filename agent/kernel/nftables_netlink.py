@@ -268,7 +268,7 @@ def delete_table(family: Family, table: str) -> None:
     """Delete a table with everything in it. It must exist."""
     action = f"deleting the {family.value} table {table}"
     with Channel() as channel:
-        channel.commit(action, FAMILIES[family], _DELETE_TABLE, string(_TABLE_NAME, table))
+        channel.commit(action, FAMILIES[family], [(_DELETE_TABLE, string(_TABLE_NAME, table))])
 
 
 def table_hash(family: Family, table: str, base_chains: Iterable[str]) -> bytes | None:

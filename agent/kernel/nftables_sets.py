@@ -42,35 +42,69 @@ _SET = 2
 _ELEMENTS = 3
 _ELEMENT = 1
 _KEY = 1
+_DATA = 2
 _EXPIRATION = 5
 _VALUE = 1
 #: Each part of a concatenation is padded to the size of a register.
 _PORT_SIZE = 4
-#: Elements in one transaction. An attribute has at most 64 KiB.
+#: Elements in one request. An attribute has at most 64 KiB.
 _BATCH = 1000
+#: A transaction must fit into the buffer of the socket, which has 208 KiB by default.
+_TRANSACTION_BYTES = 1 << 16
+
+
+class Request(NamedTuple):
+    """A change of one set, for ``commit``."""
+
+    kind: int
+    body: bytes
+
+
+def commit(channel: Channel, family: Family, table: str, requests: Iterable[Request]) -> None:
+    """Apply requests in their order. A few hundred elements are one transaction."""
+    action = f"changing elements of the {family.value} table {table}"
+    transaction: list[Request] = []
+    size = 0
+    for request in requests:
+        if transaction and size + len(request.body) > _TRANSACTION_BYTES:
+            channel.commit(action, FAMILIES[family], transaction)
+            transaction, size = [], 0
+        transaction.append(request)
+        size += len(request.body)
+    if transaction:
+        channel.commit(action, FAMILIES[family], transaction)
 
 
 class NftSet(NamedTuple):
-    """A set in the kernel. ``fields`` has ``str`` for each address and ``int`` for each port."""
+    """A set or map in the kernel.
+
+    ``fields`` are those of a key, and ``value`` is that of a map: ``str`` for an address and
+    ``int`` for a port. An element of a map is its key with the value as one more field.
+    """
 
     family: Family
     table: str
     name: str
     fields: Sequence[type]
+    value: Sequence[type] = ()
 
-    def add(self, channel: Channel, keys: Iterable[SetKey]) -> None:
-        """Add elements, in one or more transactions. They may exist."""
-        self._commit(channel, _NEW_ELEMENTS, keys, "adding to")
+    def adding(self, elements: Iterable[SetKey]) -> Iterator[Request]:
+        """Yield the requests that add elements. They may exist."""
+        return self._requests(_NEW_ELEMENTS, elements)
 
-    def delete(self, channel: Channel, keys: Iterable[SetKey]) -> None:
-        """Delete elements, in one or more transactions. They must exist."""
-        self._commit(channel, _DELETE_ELEMENTS, keys, "deleting from")
+    def deleting(self, elements: Iterable[SetKey]) -> Iterator[Request]:
+        """Yield the requests that delete elements. They must exist."""
+        return self._requests(_DELETE_ELEMENTS, (each[: len(self.fields)] for each in elements))
+
+    def flushing(self) -> Request:
+        """Return the request that deletes all elements."""
+        return Request(_DELETE_ELEMENTS, self._names())
 
     def read(self, channel: Channel) -> dict[SetKey, float]:
         """Return the elements, each with the seconds until it expires. A missing set is empty."""
         try:
             data = channel.dump_whole(
-                self._action("reading"), FAMILIES[self.family], _GET_ELEMENTS, self._names()
+                self._action(), FAMILIES[self.family], _GET_ELEMENTS, self._names()
             )
         except NetlinkError as error:
             if error.number != errno.ENOENT:
@@ -82,33 +116,33 @@ class NftSet(NamedTuple):
         """Return the seconds until an element expires; None if it does not exist."""
         body = self._names() + self._encode([key])
         try:
-            answers = channel.request(
-                self._action("reading"), FAMILIES[self.family], _GET_ELEMENTS, body
-            )
+            answers = channel.request(self._action(), FAMILIES[self.family], _GET_ELEMENTS, body)
         except NetlinkError as error:
             if error.number != errno.ENOENT:
                 raise
             return None
         return dict(self._decode(answers)).get(key)
 
-    def _commit(self, channel: Channel, kind: int, keys: Iterable[SetKey], verb: str) -> None:
-        remaining = iter(keys)
+    def _requests(self, kind: int, elements: Iterable[SetKey]) -> Iterator[Request]:
+        remaining = iter(elements)
         while batch := list(islice(remaining, _BATCH)):
-            body = self._names() + self._encode(batch)
-            channel.commit(self._action(verb), FAMILIES[self.family], kind, body)
+            yield Request(kind, self._names() + self._encode(batch))
 
-    def _action(self, verb: str) -> str:
-        return f"{verb} the {self.family.value} set {self.table} {self.name}"
+    def _action(self) -> str:
+        return f"reading the {self.family.value} set {self.table} {self.name}"
 
     def _names(self) -> bytes:
         return string(_TABLE, self.table) + string(_SET, self.name)
 
-    def _encode(self, keys: Iterable[SetKey]) -> bytes:
-        elements = []
-        for key in keys:
-            value = attribute(_KEY, attribute(_VALUE, self._pack(key)), nested=True)
-            elements.append(attribute(_ELEMENT, value, nested=True))
-        return attribute(_ELEMENTS, *elements, nested=True)
+    def _encode(self, elements: Iterable[SetKey]) -> bytes:
+        encoded = []
+        size = len(self.fields)
+        for element in elements:
+            parts = attribute(_KEY, attribute(_VALUE, self._pack(element[:size])), nested=True)
+            if value := element[size:]:
+                parts += attribute(_DATA, attribute(_VALUE, self._pack(value)), nested=True)
+            encoded.append(attribute(_ELEMENT, parts, nested=True))
+        return attribute(_ELEMENTS, *encoded, nested=True)
 
     def _pack(self, key: SetKey) -> bytes:
         padding = bytes(2 if len(key) > 1 else 0)
@@ -124,13 +158,16 @@ class NftSet(NamedTuple):
             for element in listed_values(values(answer).get(_ELEMENTS, b"")):
                 attributes = values(element, 0)
                 packed = values(attributes.get(_KEY, b""), 0).get(_VALUE, b"")
+                if self.value:
+                    packed = packed.ljust(_PORT_SIZE, b"\0")  # a key of one port has no padding
+                    packed += values(attributes.get(_DATA, b""), 0).get(_VALUE, b"")
                 milliseconds = int.from_bytes(attributes.get(_EXPIRATION, b""), "big")
                 yield self._unpack(packed), milliseconds / 1000
 
     def _unpack(self, packed: bytes) -> SetKey:
-        """Return a key. It is empty if another program has declared the set with other fields."""
+        """Return an element. It is empty if another program has declared other fields."""
         parts: list[str | int] = []
-        for field in self.fields:
+        for field in (*self.fields, *self.value):
             size = self.family.host_bits // 8 if field is str else _PORT_SIZE
             part = packed[:size]
             packed = packed[size:]

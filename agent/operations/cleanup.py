@@ -75,11 +75,8 @@ def clean_beside_kube_proxy(*, dry_run: bool) -> list[Removed]:
 
 
 def _clean_failover(*, dry_run: bool, only_unused: bool) -> list[Removed]:
-    runner = SubprocessRunner()
     return [
-        list_failover_table(family, runner, only_unused=only_unused).clean(
-            family.value, dry_run=dry_run
-        )
+        list_failover_table(family, only_unused=only_unused).clean(family.value, dry_run=dry_run)
         for family in Family
     ]
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.errors import KernelError
-from agent.failover.kernel.table import ejected_endpoints, refusing_endpoints, retried_connects
+from agent.failover.kernel.table import ejected_endpoints, read_refusals, retried_connects
 from agent.inspect.connection_stats import ConnectionStats, Row
 from agent.kernel import sysctl
 from agent.kernel.conntrack import client_of, seconds_left, translated, unanswered_translated
@@ -22,7 +22,8 @@ Connections = Callable[[Family], Iterable[tuple[SocketAddress, SocketAddress]]]
 
 #: A connection counts as unanswered after so many seconds. A retry replaces it after one second.
 _PATIENCE = 0.2
-#: An unanswered entry can outlast its client by minutes. It marks its endpoint for so many seconds.
+#: An unanswered entry can outlast its client by minutes. It marks its endpoint for so many seconds,
+#: as a refusal does.
 _RECENT = 10
 #: The sysctls with the timeout that an unanswered entry starts with.
 _TIMEOUTS = {
@@ -86,7 +87,7 @@ class ConnectionMeter:
             stats.update(self._mode.counters(family))
             if self._with_failures:
                 stats.set_ejected(ejected_endpoints(family))
-                stats.set_refusing(refusing_endpoints(family))
+                stats.set_refusals(*read_refusals(family, _RECENT))
         now = time.monotonic()
         seconds = 0.0 if self._last is None else now - self._last
         self._last = now

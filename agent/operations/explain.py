@@ -285,7 +285,6 @@ class _Explainer:
         return with_notes(
             level,
             has_affinity=any(isinstance(s, Condition) and s.affinity_seconds for s in steps),
-            algorithm=self._services.algorithm_of(destination.service),
             annotation=annotations.get(str(record.key), "") if record else "",
             ignored=[problem.text for problem in problems if problem.event == INVALID_ANNOTATION],
         )

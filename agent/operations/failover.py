@@ -19,7 +19,6 @@ from agent.failover.actual_table import (
 from agent.failover.kernel.table import FailoverTable
 from agent.kernel.agent_socket import agent_is_running
 from agent.kernel.local_http import NoAnswerError, fetch, local_url
-from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.destinations import Destinations
 from agent.state.model import FAILOVER_TABLE, FailoverLevel
 from agent.state.node import node_port_ips
@@ -62,9 +61,10 @@ def read_failover_table(family: Family, objects: Objects | None = None) -> Actua
 
     Ejections count only while an agent runs, because nothing else returns the endpoints.
     """
-    table = FailoverTable(family, SubprocessRunner()).read()
+    table = FailoverTable(family).read()
     if table and objects and agent_is_running():
         adopt_ejections(table, objects.store)
+        return msgspec.structs.replace(table, has_agent=True)
     return table
 
 

@@ -54,12 +54,12 @@ def list_unused(
     return LeftoverList(read)
 
 
-def list_failover_table(family: Family, runner: Runner, *, only_unused: bool) -> LeftoverList:
+def list_failover_table(family: Family, *, only_unused: bool) -> LeftoverList:
     """Return the table of failover if it exists.
 
     It is unused only if kube-proxy runs and no agent does. Without either, the agent may restart.
     """
-    table = FailoverTable(family, runner)
+    table = FailoverTable(family)
 
     def read() -> Iterator[Leftover]:
         if table.exists() and (not only_unused or kube_proxy_is_running()):

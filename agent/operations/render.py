@@ -73,4 +73,5 @@ def _render_failover(config: Config, desired: DesiredState, facts: KernelFacts) 
     }
     timeouts = {state: int(seconds) for state, seconds in configured.items() if seconds > 0}
     wanted = elements.all_elements(destinations_of(desired, facts), level)
-    return f"# {family.value}: for nft --file\n{elements.render(family, level, timeouts, wanted)}"
+    commands = elements.render(family, level, timeouts, wanted, desired.node.masquerade_bit)
+    return f"# {family.value}: for nft --file\n{commands}"

@@ -357,7 +357,7 @@ def _check_leftovers(
             for family in options.families
             for name in sorted(
                 list_unused(config, family, runner, unused).find()
-                | list_failover_table(family, runner, only_unused=True).find()
+                | list_failover_table(family, only_unused=True).find()
             )
         }
     except LeftoverError as error:

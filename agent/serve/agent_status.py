@@ -99,6 +99,7 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     kernel_problems: tuple[str, ...] = ()  # settings and missing routes that stop connections
     firewall_rules: dict[str, str] = {}  # rules of other programs, with the connections they stop
     failover: str = ""  # the level
+    failover_pending: bool = False  # the first write of its table has not ended
     failover_error: str = ""  # why its table cannot be written
     ejected: dict[str, tuple[str, ...]] = {}  # addresses of the ejected endpoints, by Service
 

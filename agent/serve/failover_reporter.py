@@ -51,11 +51,13 @@ class FailoverReporter:
         self._suppressed = 0  # lines since the last one that was logged
         for status in statuses.values():
             status.failover = str(level)
+            status.failover_pending = level is not FailoverLevel.NONE
 
     def checked(self, event: events.FailoverChecked) -> None:
         """Report a repair of the table, and when it fails or works again."""
         family = event.family.value
         status = self._statuses[event.family]
+        status.failover_pending = False
         before = status.failover_error
         status.failover_error = error = event.error[:LONGEST_ERROR]
         self._metrics.failover_available.labels(family).set(not error)

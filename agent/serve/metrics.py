@@ -320,7 +320,7 @@ class Metrics(MetricSet):
             self.failover_available.labels(family).set(1)
         self.failover_retries = self._scraped_counter(
             "onenth_failover_retries_total",
-            "Total number of times that a TCP connect selected an endpoint again.",
+            "Total number of further attempts of TCP connects, after a refusal or no answer.",
             ("ip_family",),
         )
         self.failover_ejections = self._counter(

@@ -109,7 +109,9 @@ class Reporter:
         raise TypeError(event)
 
     @_report.register
-    def _not_reported(self, event: events.HealthPortsChanged | events.FlowsChanged) -> None:
+    def _not_reported(
+        self, event: events.HealthPortsChanged | events.FlowsChanged | events.DestinationsChanging
+    ) -> None:
         """Ignore the events that are only for other observers."""
 
     def _record(self, write: Callable[..., None], event: str, **fields: Any) -> None:

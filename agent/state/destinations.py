@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.state.model import NodeConfig, SocketAddress
     from agent.state.store import Record, Store
+    from agent.state.topology import Selection
 
 _NOT_EJECTED = frozenset[str]()
 
@@ -34,6 +35,9 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
         serving: its endpoints that are ready or serving, whatever the policies select.
         usable: the endpoints that this node selects if it ejects none.
         selected: the endpoints that this node selects.
+        internal: those of them for traffic to the cluster IP.
+        external: those that all clients of the other addresses can get. A Local policy restricts
+            external clients, but not this node and its pods.
         choices: number of usable endpoints for traffic to the cluster IP.
         ejected: addresses of the ejected endpoints.
     """
@@ -42,6 +46,8 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
     serving: tuple[Endpoint, ...]
     usable: tuple[Endpoint, ...]
     selected: tuple[Endpoint, ...]
+    internal: tuple[Endpoint, ...]
+    external: tuple[Endpoint, ...]
     choices: int
     ejected: frozenset[str]
 
@@ -73,15 +79,27 @@ class DestinationChange(NamedTuple):
     after: tuple[Destination, ...]
 
 
+class PendingChanges(NamedTuple):
+    """The changes up to a generation of the store, compiled for a node."""
+
+    changes: list[DestinationChange]
+    generation: int
+    node: NodeConfig
+
+
 class Destinations:
     """The Service ports of one IP family.
 
     Attributes:
         node_ips: the addresses of node ports.
+        node_name: of this node.
+        quarantined: the Services that have no rules, although their ports are here.
     """
 
     def __init__(self) -> None:
         self.node_ips = frozenset[str]()
+        self.node_name = ""
+        self.quarantined: frozenset[Key] = frozenset()
         self._by_service: dict[Key, tuple[Destination, ...]] = {}
         self._by_address: dict[SocketAddress, Destination] = {}
         self._generation = 0
@@ -91,6 +109,10 @@ class Destinations:
         """Yield all Service ports. Only the sync thread may do this."""
         for destinations in self._by_service.values():
             yield from destinations
+
+    def services(self) -> Iterable[Key]:
+        """Return the Services that have ports. Only the sync thread may do this."""
+        return self._by_service.keys()
 
     def at(self, protocol: str, address: tuple[str, int]) -> Destination | None:
         """Return the Service port at an address and port, or None."""
@@ -106,16 +128,25 @@ class Destinations:
 
     def update(self, store: Store, node: NodeConfig) -> list[DestinationChange]:
         """Follow the Services that changed since the last call, and return the changes."""
+        return self.apply(self.pending(store, node))
+
+    def pending(self, store: Store, node: NodeConfig) -> PendingChanges:
+        """Return the changes that are not applied yet."""
         snapshot = store.snapshot(self._generation if node.zone == self._zone else 0)
-        self._generation = snapshot.generation
-        self._zone = node.zone
         changes = [
             DestinationChange(record.key, self.of_service(record.key), _compile(record, node))
             for record in snapshot.records
         ]
-        for change in changes:
+        return PendingChanges(changes, snapshot.generation, node)
+
+    def apply(self, pending: PendingChanges) -> list[DestinationChange]:
+        """Apply the result of the last call of ``pending``, and return its changes."""
+        self._generation = pending.generation
+        self._zone = pending.node.zone
+        self.node_name = pending.node.name
+        for change in pending.changes:
             self._replace(change)
-        return changes
+        return pending.changes
 
     def _replace(self, change: DestinationChange) -> None:
         """Add the new ports first, so that no reader misses an address that stays."""
@@ -139,11 +170,12 @@ def _compile(record: Record, node: NodeConfig) -> tuple[Destination, ...]:
         port_id = port.port_name, port.protocol
         endpoints = listed.get(port_id, ())
         selection = select(port, endpoints, node.name, node.zone)
-        usable = selected = selection.reachable
+        usable = selection.reachable
+        choices = len(selection.local if port.internal_local else selection.cluster)
         ejected = _NOT_EJECTED
         if record.outliers:
             ejected = ejected_ips(port, endpoints, record.outliers)
-            selected = select(port, after_ejection.get(port_id, ()), node.name, node.zone).reachable
+            selection = select(port, after_ejection.get(port_id, ()), node.name, node.zone)
         serving = usable
         if len(usable) < len(endpoints):
             serving = tuple(
@@ -154,12 +186,19 @@ def _compile(record: Record, node: NodeConfig) -> tuple[Destination, ...]:
                 port=port,
                 serving=serving,
                 usable=usable,
-                selected=selected,
-                choices=len(selection.local if port.internal_local else selection.cluster),
+                selected=selection.reachable,
+                internal=selection.local if port.internal_local else selection.cluster,
+                external=_for_all_clients(selection) if port.external_local else selection.cluster,
+                choices=choices,
                 ejected=ejected,
             )
         )
     return tuple(destinations)
+
+
+def _for_all_clients(selection: Selection) -> tuple[Endpoint, ...]:
+    in_cluster = {endpoint.address for endpoint in selection.cluster if endpoint.local}
+    return tuple(endpoint for endpoint in selection.local if endpoint.address in in_cluster)
 
 
 def _addresses(port: ServicePort) -> Iterable[SocketAddress]:

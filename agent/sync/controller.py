@@ -412,6 +412,8 @@ class Controller:
         scheduler.started()
         self.report(events.SyncRequested(family.name))
         started = self.clock()
+        pending = family.destinations.pending(self.store, syncer.node)
+        self.report(events.DestinationsChanging(family.name, pending.changes))
         try:
             outcome = syncer.sync(self.store, full=full)
         except (RestoreError, ReadError) as error:
@@ -429,7 +431,8 @@ class Controller:
         if not family.takeover.started:
             self._take_over(family)
         family.is_synced = True
-        changes = family.destinations.update(self.store, syncer.node)
+        changes = family.destinations.apply(pending)
+        family.destinations.quarantined = frozenset(syncer.quarantine.entries)
         self.report(events.DestinationsChanged(family.name, family.destinations, changes))
         seconds = self.clock() - started
         triggers = family.triggers.take()

@@ -153,6 +153,13 @@ class FlowsChanged(NamedTuple):
     table: UdpTable
 
 
+class DestinationsChanging(NamedTuple):
+    """A sync with these changes begins. If it fails, the kernel may have accepted a part."""
+
+    family: Family
+    changes: Sequence[DestinationChange]
+
+
 class DestinationsChanged(NamedTuple):
     """The kernel accepted rules with these changes, or the addresses of node ports changed."""
 
@@ -205,6 +212,7 @@ SyncEvent = (
     | FirewallsChecked
     | HealthPortsChanged
     | FlowsChanged
+    | DestinationsChanging
     | DestinationsChanged
     | OutliersChanged
     | FailoverChecked

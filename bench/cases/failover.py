@@ -1,4 +1,4 @@
-"""Measure what failover adds to a new TCP connection, to the first sync, and to one change.
+"""Measure what failover adds to a new TCP connection, to syncs, and to the agent's memory.
 
 Syncs are measured with ``eject``, which includes all work of ``retry``.
 """
@@ -14,6 +14,8 @@ from agent import logs
 from agent.state.model import FailoverLevel
 from bench import limits
 from bench.harness import changes
+from bench.harness.daemon import Cluster, resident
+from bench.harness.figures import Figure
 from bench.harness.variants import (
     VariantNode,
     change_rounds,
@@ -21,12 +23,12 @@ from bench.harness.variants import (
     connection_rounds,
     one_round,
 )
+from tests.support.netns.running import NFTABLES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from bench.harness.daemon import Clusters
-    from bench.harness.figures import Figure
     from bench.harness.scale import Scale
 
 _NONE, _RETRY, _EJECT = FailoverLevel
@@ -40,6 +42,19 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
     for mode in ("nftables", "iptables"):
         yield from _connections(scale, mode)
         yield from _syncs(scale, mode)
+    yield _memory(scale)
+
+
+def _memory(scale: Scale) -> Figure:
+    """Compare two agents. What failover needs does not depend on the mode."""
+    megabytes = {}
+    for level in (_NONE, _RETRY):
+        flags = ("--failover", str(level))
+        with contextlib.closing(Cluster(scale.services, scale.endpoints, NFTABLES, flags)) as node:
+            megabytes[level] = resident(node.agent())
+    name = f"resident memory, {scale.services} x {scale.endpoints}, retry minus none"
+    added = megabytes[_RETRY] - megabytes[_NONE]
+    return Figure(name, added, "MB", limits.FAILOVER_MEMORY, note=f"over {megabytes[_NONE]:.0f} MB")
 
 
 def _connections(scale: Scale, mode: str) -> Iterator[Figure]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import io
+import threading
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -26,6 +27,7 @@ from agent.state.model import Algorithm, Family
 from agent.state.node import KernelFacts, NodeSettings
 from agent.state.store import Store
 from agent.sync.controller import Controller, FamilySync
+from agent.sync.events import FailoverChecked
 from agent.sync.scheduler import SyncPeriods, SyncScheduler
 from agent.sync.takeover import Takeover
 from bench.harness import objects
@@ -91,13 +93,15 @@ class InProcessController:
             node=objects.NODE,
             watches_node=True,
         )
+        self._woken = threading.Event()
+        self._has_table = False
         self._failover = failover and Failover(
             failover.config(),
             families,
             runner=failover.runner,
             metrics=metrics,
             report=self._report,
-            submit=lambda _event: None,
+            submit=lambda _event: self._woken.set(),
         )
         # An audit would delay the measured change. bench.cases.audit measures audits separately.
         periods = SyncPeriods(min_period=0.0, audit_period=_NEVER, full_period=_NEVER)
@@ -117,6 +121,7 @@ class InProcessController:
     def _report(self, event: SyncEvent) -> None:
         self._reporter.observe(event)
         self._ports.observe(event)
+        self._has_table |= isinstance(event, FailoverChecked)
         if self._failover:
             self._failover.observe(event)
 
@@ -142,6 +147,8 @@ class InProcessController:
     def stop(self) -> None:
         """Stop the health check server."""
         self._ports.stop()
+        if self._failover:
+            self._failover.close()
 
     def take_in(self, line: tuple[Kind, bytes]) -> None:
         """Handle a watch event without syncing."""
@@ -150,10 +157,14 @@ class InProcessController:
             self.controller.handle(decoded.event)
 
     def settle(self) -> None:
-        """Sync the pending changes."""
+        """Sync the pending changes, and wait for the table of failover."""
         self.controller.step()
         if self._failover:
             self._failover.step()
+            while not self._has_table:  # nft writes it in the background
+                self._woken.wait()
+                self._woken.clear()
+                self._failover.step()
 
     def handle(self, event: Event) -> None:
         """Handle an event and sync the resulting changes."""

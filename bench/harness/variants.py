@@ -51,7 +51,7 @@ class VariantNode:
         self._writer = writer
         self._agent = InProcessController(writer, FailoverSetup(level, testbed.runner), algorithm)
         self._agent.start()
-        stack.callback(self._agent.stop)
+        stack.callback(testbed.call, self._agent.stop)
 
     def first_sync(self, services: int, endpoints: int) -> float:
         """Write the rules of the generated cluster. Return the CPU seconds.

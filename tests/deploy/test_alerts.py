@@ -96,6 +96,12 @@ CASES = (
         {f"onenth_blocking_firewall_rules{{{V4}}}": "1x30"},
         ("1x5 0x25",), 14, 16, f"{V4}, {WARNING}",
     ),
+    # Quiet: a rollout of ten minutes, and then a lost packet every few minutes.
+    Case(
+        "OnenthConnectsRetried",
+        {f"onenth_failover_retries_total{{{V4}}}": "0+60x40"},
+        ("0+60x10 600+0.5x30",), 29, 32, f"{V4}, {WARNING}",
+    ),
     # The endpoint returns every five minutes. Quiet: Kubernetes removes it after two minutes.
     Case(
         "OnenthEndpointsEjected",

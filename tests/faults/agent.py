@@ -14,7 +14,7 @@ import agent.daemon.agent
 import agent.modes.iptables.mode
 from agent.cli.main import main
 from agent.cluster import api_source
-from agent.failover import outliers, table_syncer
+from agent.failover import element_syncer, outliers, table_syncer
 from agent.failover.kernel import table as failover_table
 from agent.modes.iptables.kernel import iptables, legacy_hashes
 from agent.nft import runner as nft_runner
@@ -46,6 +46,7 @@ def shorten_timeouts() -> None:
         (quarantine, "FIRST_DELAY", 1.0),
         (failover_table, "TIMEOUT", TOOL_TIMEOUT),
         (table_syncer, "_LONGEST_DELAY", 1.0),
+        (element_syncer, "HOLD_SECONDS", 1),
         (outliers, "BASE_EJECTION_TIME", 1.0),
         (outliers, "_FAILING_PAUSE", 0.5),
     ):

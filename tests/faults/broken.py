@@ -106,7 +106,7 @@ def _keeps_quiet() -> None:
 
 def _forgets_to_repair_failover() -> None:
     """Disable drift detection for the table of failover."""
-    _replace(TableSyncer, "_find_drift", lambda _self, _destinations: "")
+    _replace(TableSyncer, "_find_drift", lambda _self: "")
 
 
 def _never_returns_endpoints() -> None:

@@ -17,6 +17,8 @@ from agent.config.click_options import default_config
 from agent.config.settings import algorithm_policy
 from agent.failover import elements
 from agent.failover import rules as failover_rules
+from agent.failover.kernel.table import FailoverTable
+from agent.failover.sets import STATIC_SETS
 from agent.kernel.facts import FactsReader
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
 from agent.modes.registry import configured_reader
@@ -126,7 +128,10 @@ class Oracle:
         return by_family
 
     def expected_failover(self, settings: Settings, api: FakeAPIServer) -> dict[Family, Tables]:
-        """Return the expected table of failover in each family. Nothing is ejected in it."""
+        """Return the expected table of failover in each family. Nothing is ejected in it.
+
+        Any endpoint can be a spare, so the valid spares in the node's table are expected.
+        """
         if settings.failover is FailoverLevel.NONE:
             return {family: {} for family in settings.families}
         store, info = _read_cluster(settings, api)
@@ -138,8 +143,9 @@ class Oracle:
             destinations = Destinations()
             destinations.node_ips = frozenset(node_port_ips(node, facts))
             destinations.update(store, node)
-            wanted = elements.all_elements(destinations, settings.failover)
-            text = elements.render(family, settings.failover, timeouts, wanted)
+            present = self._node.call(FailoverTable(family).elements)
+            wanted = elements.all_elements(destinations, settings.failover, present)
+            text = elements.render(family, settings.failover, timeouts, wanted, node.masquerade_bit)
             self._restore(NFTABLES, family, text)
             by_family[family] = failover_table(self._scratch, family)
         return by_family
@@ -187,7 +193,7 @@ def _without_turns(objects: dict[str, list[str]]) -> dict[str, list[str]]:
 def failover_table(namespace: Namespace, family: Family) -> Tables:
     """Return the table of failover, if it exists, without the elements that packets have added."""
     objects = nftables_objects(namespace, FAILOVER_TABLE, family.value)
-    written = {*failover_rules.STATIC_SETS, *failover_rules.chains(family, FailoverLevel.EJECT)}
+    written = {*STATIC_SETS, *failover_rules.chains(family, FailoverLevel.EJECT)}
     kept = {name: items if name in written else [] for name, items in objects.items()}
     return {FAILOVER_TABLE: kept} if kept else {}
 

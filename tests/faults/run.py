@@ -318,9 +318,9 @@ class Run:
         Raises:
             GuaranteeError: the timeout expired or the agent exited.
         """
-        wanted = self.stage.oracle.expected_failover(self.settings, self.api)
 
         def find_differences() -> list[str]:
+            wanted = self.stage.oracle.expected_failover(self.settings, self.api)
             lines = []
             for family, should in wanted.items():
                 status = self.status(family)

@@ -24,7 +24,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.errors import KernelError
-from agent.failover import rules
+from agent.failover.eject_rules import WAKE_SEQUENCE
 from agent.failover.kernel.prober import Prober
 from agent.failover.kernel.raw_sender import RawSender
 from agent.failover.kernel.table import Sensor
@@ -227,9 +227,7 @@ class Resetter(Worker):
             conntrack.delete(family, entries)
             for entry in entries:
                 client = conntrack.client_of(family, entry)
-                sender.send(
-                    entry.destination, client, flags=SYN | ACK, sequence=rules.WAKE_SEQUENCE
-                )
+                sender.send(entry.destination, client, flags=SYN | ACK, sequence=WAKE_SEQUENCE)
         self._report(ConnectionsReset(family, removed.service, removed.ip, len(connections)))
 
 

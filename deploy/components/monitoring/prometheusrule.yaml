@@ -93,6 +93,15 @@ spec:
             summary: A firewall blocks traffic of Services at {{ $labels.instance }} ({{ $labels.ip_family }}).
             description: Connections to some Services fail on this node. onenth status names the rules and the ports. Accept these connections in the firewall.
             runbook_url: https://github.com/example/onenth/blob/main/docs/monitoring.md#onenthfirewallblocksservices
+        - alert: OnenthConnectsRetried
+          # One retry per minute. Packet loss causes some, too.
+          expr: increase(onenth_failover_retries_total{job="onenth"}[5m]) >= 5
+          for: 30m
+          labels: {severity: warning}
+          annotations:
+            summary: Connects keep needing further attempts at {{ $labels.instance }} ({{ $labels.ip_family }}).
+            description: Failover probably hides a pod that is ready, but refuses connections or does not answer. onenth top names it.
+            runbook_url: https://github.com/example/onenth/blob/main/docs/monitoring.md#onenthconnectsretried
         - alert: OnenthEndpointsEjected
           # An endpoint returns for a moment every five minutes, even if it is still dead.
           expr: max_over_time(onenth_failover_ejected_endpoints{job="onenth"}[3m]) > 0

@@ -177,7 +177,7 @@ def test_explain_notes_affinity_and_an_annotation_without_effect(
     (explanation,) = as_json(namespace, "explain", "default/web", *flags)
     about_annotation, about_affinity = explanation["failover"]["notes"]
     assert note in about_annotation
-    assert "a retry selects the same endpoint" in about_affinity
+    assert "a connect waits for a silent endpoint" in about_affinity
 
 
 def test_dry_run_names_the_guard_that_cleanup_would_write(namespace: Namespace) -> None:

@@ -11,11 +11,16 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.failover.kernel.prober import CLOSED_PORT
-from agent.failover.kernel.table import refusing_endpoints
 from agent.failover.packets import ACK, SYN, tcp_segment
-from agent.state.model import Family
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
-from tests.support.netns.endpoints import PENDING, REFUSED, Clients, Endpoint, failures
+from tests.support.netns.endpoints import (
+    PENDING,
+    REFUSED,
+    Clients,
+    Endpoint,
+    failures,
+    retransmissions,
+)
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios, Service
 from tests.support.netns.running import BACKENDS, NFTABLES, flows
 from tests.support.objects import TARGET
@@ -37,15 +42,11 @@ OTHER_PATHS = (
     *("pod node-port", "pod load-balancer", "host node-port", "host external-ip"),
     *("external cluster-ip", "external external-ip", "external load-balancer"),
 )
-#: The offset of ``tcpi_total_retrans`` in ``struct tcp_info`` (linux/tcp.h).
-TOTAL_RETRANSMISSIONS = 100
 
 
 def break_endpoint(cluster: FailoverCluster, endpoint: Endpoint, fault: str) -> None:
     if fault == "silent":
         endpoint.die()
-    elif fault == "refusing":
-        endpoint.refuse()
     elif fault == "unreachable":
         kind = "icmpv6 type addr" if ":" in endpoint.ip else "icmp type host"
         endpoint.filter(f"reject with {kind}-unreachable")
@@ -63,78 +64,67 @@ def assert_retried(cluster: FailoverCluster, service: Service, paths: Sequence[s
             assert failures(outcomes.elements()) <= SPARE, (path, outcomes)
 
 
-def retransmissions(sock: socket.socket) -> int:
-    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TOTAL_RETRANSMISSIONS + 4)
-    return memoryview(info)[TOTAL_RETRANSMISSIONS:].cast("I")[0]
-
-
 @scenarios.add(
     {"fault": "silent", "family": V4},
-    {"fault": "refusing", "family": V6},
     {"fault": "unreachable", "family": V4},
     {"fault": "silent", "family": V6, "place": "host"},
-    {"fault": "refusing", "family": V4, "place": "host"},
     everywhere=True,
 )
 @scenarios.add(
     {"fault": "silent", "family": V6},
-    {"fault": "refusing", "family": V4},
     {"fault": "unreachable", "family": V6},
     {"fault": "no-route", "family": V4},
     {"fault": "no-route", "family": V6},
     {"fault": "silent", "family": V4, "place": "host"},
-    {"fault": "refusing", "family": V6, "place": "host"},
 )
 def connect_selects_another_endpoint(
     cluster: FailoverCluster, fault: str, family: int, place: str = "remote"
 ) -> None:
     endpoints = cluster.endpoints(2, family, place=place)
+    service = cluster.service(endpoints)
+    for path in PATHS:  # ICMP errors are retried only for an address that has worked
+        cluster.outcomes(service, 1, path)
     break_endpoint(cluster, endpoints[0], fault)
-    assert_retried(cluster, cluster.service(endpoints), PATHS)
+    assert_retried(cluster, service, PATHS)
 
 
-@scenarios.add({"fault": "silent", "family": V6}, {"fault": "refusing", "family": V4})
-def all_clients_and_addresses_are_retried(
-    cluster: FailoverCluster, fault: str, family: int
-) -> None:
+@scenarios.add({"family": V6})
+def all_clients_and_addresses_are_retried(cluster: FailoverCluster, family: int) -> None:
     endpoints = cluster.endpoints(2, family)
-    break_endpoint(cluster, endpoints[0], fault)
+    endpoints[0].die()
     assert_retried(cluster, cluster.service(endpoints), OTHER_PATHS)
     assert cluster.agent.metric("onenth_failover_retries_total", ip_family=f"IPv{4 + 2 * family}")
 
 
 @scenarios.add({"family": V4}, {"family": V6})
-def refusing_endpoint_is_recorded(cluster: FailoverCluster, family: int) -> None:
-    endpoints = cluster.endpoints(2, family)
-    endpoints[0].refuse()
-    service = cluster.service(endpoints)
-    ip_family = list(Family)[family]
-
-    def refusing() -> list[bool]:
-        recorded = cluster.node.call(lambda: refusing_endpoints(ip_family))
-        return [(endpoint.ip, TARGET) in recorded for endpoint in endpoints]
-
-    cluster.use_until(service, lambda: refusing() == [True, False])
-
-
-@scenarios.add(
-    {"fault": "refusing", "family": V4, "error": REFUSED},
-    {"fault": "refusing", "family": V6, "error": REFUSED},
-    {"fault": "unreachable", "family": V4, "error": "EHOSTUNREACH"},
-    {"fault": "unreachable", "family": V6, "error": "EHOSTUNREACH"},
-)
-def third_attempt_gets_the_error_of_all_endpoints(
-    cluster: FailoverCluster, fault: str, family: int, error: str
+def icmp_errors_are_dropped_twice_once_the_address_has_worked(
+    cluster: FailoverCluster, family: int
 ) -> None:
-    """Clients make it after 2 s, or after 3 s before Linux 6.5."""
     endpoints = cluster.endpoints(2, family)
+    worked, never_worked = cluster.service(endpoints), cluster.service(endpoints)
+    assert failures(cluster.outcomes(worked, 1).elements()) == 0
     for endpoint in endpoints:
-        break_endpoint(cluster, endpoint, fault)
-    service = cluster.service(endpoints)
+        break_endpoint(cluster, endpoint, "unreachable")
+    time.sleep(1.5)  # until the address no longer counts as accepting
+    assert cluster.passes_first_icmp_error(never_worked, endpoints)
+    with cluster.connect(worked, 2) as clients:
+        assert clients.wait() == {"EHOSTUNREACH": 2}
+        assert {retransmissions(sock) for sock in clients.sockets} == {2}
+
+
+@scenarios.add({"algorithm": "round-robin"}, everywhere=True)
+@scenarios.add({"algorithm": "source-hash"})
+def connect_tries_each_endpoint_with_other_algorithms(
+    cluster: FailoverCluster, algorithm: str
+) -> None:
+    """Random selection would leave 13 % of the connects without an answer after five attempts."""
+    *silent, healthy = endpoints = cluster.endpoints(3)
+    for endpoint in silent:
+        endpoint.die()
+    service = cluster.service(endpoints, algorithm=algorithm)
     with contextlib.ExitStack() as stack:
-        for clients in [stack.enter_context(cluster.connect(service, 2, path)) for path in PATHS]:
-            assert clients.wait() == {error: 2}
-            assert {retransmissions(sock) for sock in clients.sockets} == {2}
+        for clients in [stack.enter_context(cluster.connect(service, 15, path)) for path in PATHS]:
+            assert clients.wait() == {healthy.ip: 15}
 
 
 @scenarios.add({"count": 1}, {"count": 2, "failover": "none"})

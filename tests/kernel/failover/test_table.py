@@ -10,7 +10,6 @@ import pytest
 
 from agent.failover import elements, rules
 from agent.failover.kernel.table import FailoverTable
-from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.model import FailoverLevel, Family
 from agent.testbed.testbed import NODE_IPS
 from tests.support import objects, programs
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
+    from agent.failover.sets import Element
     from agent.testbed.namespaces import Namespace
     from tests.support.netns.running import Host
 
@@ -98,9 +98,8 @@ def test_stop_and_restart_leave_nothing_ejected_and_keep_connections() -> None:
         assert cluster.outcomes(service, 8) == {healthy.ip: 8}
 
 
-def fill_sets(cluster: FailoverCluster, names: Iterable[str]) -> None:
+def fill_sets(cluster: FailoverCluster, present: Iterable[Element], names: Iterable[str]) -> None:
     """Write the table again, with some sets that are full with one element."""
-    present = cluster.node.call(FailoverTable(Family.V4, SubprocessRunner()).elements)
     text = elements.render(Family.V4, FailoverLevel.RETRY, {}, present)
     for name in names:
         declaration = re.search(rf"set {name} {{ typeof (.*?);.*", text)
@@ -119,10 +118,17 @@ def test_services_stay_reachable_with_full_sets() -> None:
         for endpoint in groups[2]:
             endpoint.refuse()
         healthy, slow, refusing = map(cluster.service, groups)
+        present = cluster.node.call(FailoverTable(Family.V4).elements)
         cluster.agent.stop()  # it would restore the table
         path = "external node-port"
-        for names in ("connecting", "attempts", "endpoints refusals", "slow accepting"):
-            fill_sets(cluster, names.split())
+        for names in (
+            "connecting",
+            "attempts nudged",
+            "endpoints clients repeated",
+            "slow accepting masqueraded",
+            "refusing refused worked dropped detour-0 tried-1",
+        ):
+            fill_sets(cluster, present, names.split())
             with (
                 cluster.connect(slow, 3, path) as to_slow,
                 cluster.connect(refusing, 3, path) as to_refusing,
@@ -139,6 +145,7 @@ def test_services_stay_reachable_with_full_sets() -> None:
         f"flush chain {TABLE} refusal",
         f"add table {TABLE} {{ flags dormant; }}",
         f"flush set {TABLE} retry-tcp",
+        f"flush map {TABLE} spare-1",
     ],
 )
 def test_drift_is_repaired(host: Host, command: str) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from agent.errors import NetlinkError
 from agent.kernel.netlink import Channel
-from agent.kernel.nftables_sets import NftSet, SetKey
+from agent.kernel.nftables_sets import NftSet, SetKey, commit
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -32,15 +32,37 @@ def test_element_is_added_read_and_deleted(
     namespace.run(["nft", f"table {table} {{ set s {{ typeof {expression}; timeout 1h; }}; }}"])
     elements = NftSet(family, "t", "s", [type(part) for part in key])
     with namespace.call(Channel) as channel:
-        elements.add(channel, [key])
-        elements.add(channel, [key])
+        commit(channel, family, "t", elements.adding([key]))
+        commit(channel, family, "t", elements.adding([key]))
         assert " . ".join(map(str, key)) in namespace.run(["nft", "list ruleset"]).stdout
         assert elements.read(channel) == {key: pytest.approx(3600, abs=300)}
         assert elements.expiration(channel, key) == pytest.approx(3600, abs=300)
-        elements.delete(channel, [key])
+        commit(channel, family, "t", elements.deleting([key]))
         assert elements.expiration(channel, key) is None
-        with pytest.raises(NetlinkError, match="deleting from"):
-            elements.delete(channel, [key])
+        with pytest.raises(NetlinkError, match="changing elements"):
+            commit(channel, family, "t", elements.deleting([key]))
+
+
+@pytest.mark.parametrize(
+    ("declaration", "old", "new", "listed"),
+    [
+        ("ip daddr . tcp dport : tcp dport", ("10.0.0.1", 80, 1), ("10.0.0.1", 80, 81), "80 : 81"),
+        ("tcp dport : ip daddr", (80, "10.0.0.1"), (80, "10.0.0.2"), "80 : 10.0.0.2"),
+    ],
+)
+def test_value_in_a_map_is_replaced_and_flushed(
+    namespace: Namespace, declaration: str, old: SetKey, new: SetKey, listed: str
+) -> None:
+    namespace.run(["nft", f"table ip t {{ map m {{ typeof {declaration}; }}; }}"])
+    *fields, value = map(type, old)
+    elements = NftSet(Family.V4, "t", "m", fields, [value])
+    with namespace.call(Channel) as channel:
+        commit(channel, Family.V4, "t", elements.adding([old]))
+        commit(channel, Family.V4, "t", [*elements.deleting([old]), *elements.adding([new])])
+        assert listed in namespace.run(["nft", "list ruleset"]).stdout
+        assert elements.read(channel).keys() == {new}
+        commit(channel, Family.V4, "t", [elements.flushing()])
+        assert elements.read(channel) == {}
 
 
 def test_more_elements_than_one_message_holds(namespace: Namespace) -> None:
@@ -48,7 +70,7 @@ def test_more_elements_than_one_message_holds(namespace: Namespace) -> None:
     elements = NftSet(Family.V6, "t", "s", [str, str])
     keys = {("fd00::1", f"fd00::{number:x}") for number in range(1, 2500)}
     with namespace.call(Channel) as channel:
-        elements.add(channel, keys)
+        commit(channel, Family.V6, "t", elements.adding(keys))
         assert elements.read(channel).keys() == keys
 
 
@@ -56,5 +78,5 @@ def test_missing_set_is_empty_but_cannot_be_written(namespace: Namespace) -> Non
     elements = NftSet(Family.V4, "t", "s", [int])
     with namespace.call(Channel) as channel:
         assert elements.read(channel) == {}
-        with pytest.raises(NetlinkError, match="adding to"):
-            elements.add(channel, [(80,)])
+        with pytest.raises(NetlinkError, match="changing elements"):
+            commit(channel, Family.V4, "t", elements.adding([(80,)]))

@@ -126,7 +126,7 @@ def round_robin_places_only_new_clients_of_session_affinity(cluster: FailoverClu
 
 
 @scenarios.add(everywhere=True)
-def retry_takes_the_next_turn(cluster: FailoverCluster) -> None:
+def refused_connect_reaches_another_endpoint(cluster: FailoverCluster) -> None:
     refusing, healthy = endpoints = cluster.endpoints(2)
     refusing.refuse()
     service = cluster.service(endpoints, algorithm=ROUND_ROBIN, failover="retry")

@@ -39,6 +39,8 @@ _TTL_OPTIONS = {
 }
 _SO_RCVBUFFORCE = 33
 _IP_FREEBIND = 15
+#: The offset of ``tcpi_total_retrans`` in ``struct tcp_info`` (linux/tcp.h).
+_TOTAL_RETRANSMISSIONS = 100
 #: Closing sends an RST, so that no port stays in TIME_WAIT.
 _NO_LINGER = struct.pack("ii", 1, 0)
 
@@ -284,6 +286,12 @@ class Clients(contextlib.AbstractContextManager["Clients"]):
         except OSError as error:
             self._outcomes[sock] = errno.errorcode[error.errno or 0]
         self._selector.unregister(sock)
+
+
+def retransmissions(sock: socket.socket) -> int:
+    """Return how many packets a TCP socket has repeated, including SYNs."""
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TOTAL_RETRANSMISSIONS + 4)
+    return memoryview(info)[_TOTAL_RETRANSMISSIONS:].cast("I")[0]
 
 
 def failures(outcomes: Iterable[str]) -> int:

@@ -78,6 +78,7 @@ class FailoverCluster(contextlib.ExitStack):
         self._flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS), "--failover", level, *flags)
         self._service_numbers = itertools.count(1)
         self._endpoint_numbers = itertools.count(1)
+        self._objects: dict[Service, dict[str, Any]] = {}
         self._changes = itertools.count()
         self._settled = -1  # the kernel has all changes up to this one
         self._settling = threading.Lock()
@@ -148,9 +149,16 @@ class FailoverCluster(contextlib.ExitStack):
         )
         annotations = {"onenth.dev/failover": failover, "onenth.dev/algorithm": algorithm}
         obj["metadata"]["annotations"] = {key: text for key, text in annotations.items() if text}
+        self._objects[service] = obj
         self.api.put(obj)
         self.set_endpoints(service, endpoints)
         return service
+
+    def change_service(self, service: Service, **spec: Any) -> None:
+        """Change fields of a Service's spec, and wait for its rules."""
+        obj = self._objects[service]
+        self.api.put({**obj, "spec": obj["spec"] | spec})
+        self.settle()
 
     def set_endpoints(self, service: Service, endpoints: Sequence[Endpoint]) -> None:
         """Replace the endpoints of a Service, and wait for its rules."""
@@ -193,6 +201,21 @@ class FailoverCluster(contextlib.ExitStack):
         """Connect, wait for at most so many seconds, and close the connections."""
         with self.connect(service, count, path, **options) as clients:
             return clients.wait(seconds)
+
+    def passes_first_icmp_error(self, service: Service, endpoints: Sequence[Endpoint]) -> bool:
+        """Connect, and return whether the pod receives the ICMP error for its first SYN.
+
+        The socket cannot tell, because it ignores an error that arrives before connect() returns.
+        """
+        ip, icmp = ("ip6", "icmpv6") if service.family == V6 else ("ip", "icmp")
+        rule = f"{ip} saddr {service.address()[0]} {icmp} type destination-unreachable counter"
+        chain = f"chain errors {{ type filter hook input priority 0; {rule}; }}"
+        table = f"table {ip} {service.name}"
+        self.clients["pod"].run(["nft", f"{table} {{ {chain}; }}"])
+        before = sum(endpoint.syns[TARGET] for endpoint in endpoints)
+        with self.connect(service, 1):
+            until(lambda: sum(endpoint.syns[TARGET] for endpoint in endpoints) > before)
+        return "packets 0" not in self.clients["pod"].run(["nft", f"list {table}"]).stdout
 
     def use_until(self, service: Service, condition: Callable[[], object], **options: Any) -> None:
         """Open a few connections again and again, until a condition is true."""

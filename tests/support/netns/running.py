@@ -191,13 +191,18 @@ class RunningAgent:
         return self
 
     def wait_ready(self, seconds: float = DEADLINE) -> None:
-        """Wait until ``/readyz`` answers 200."""
+        """Wait until ``/readyz`` answers 200, and for the table of failover, which follows."""
 
         def ready() -> bool:
             assert self.running, f"it ended with {self.wait(1)}: {self.recent_log()}"
-            return self.get("/readyz").status == 200
+            return self.get("/readyz").status == 200 and not self._is_failover_pending()
 
         until(ready, seconds, self.recent_log)
+
+    def _is_failover_pending(self) -> bool:
+        reply = self.get("/statusz", 10249)
+        families = json.loads(reply.body)["families"] if reply.status == 200 else []
+        return any(family["failoverPending"] and family["lastSync"] for family in families)
 
     @property
     def running(self) -> bool:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.cluster.objects import Kind
-from agent.failover import rules
+from agent.failover import rules, sets
 from agent.failover.actual_table import (
     ActualTable,
     adopt_ejections,
@@ -52,7 +52,7 @@ def written(level: FailoverLevel) -> ActualTable:
     chains = rules.chains(Family.V4, level)
     return ActualTable(
         family=Family.V4,
-        sets=frozenset(rules.static_sets(level)),
+        sets=frozenset(sets.static_sets(level)),
         comments={
             name: [comment_of(rule) for rule in chain.rules] for name, chain in chains.items()
         },
@@ -121,4 +121,24 @@ def test_ejections_are_adopted_within_their_limit() -> None:
 
     assert table.ejected() == {WEB: list(PODS[1:])}
     assert [endpoint.ip for endpoint in web.selected] == [PODS[0], PODS[2]]
-    assert kinds(compare_elements(table, desired, ())) == [("rule-unexpected", "ejected")]
+    assert kinds(compare_elements(table, desired, ())) == [
+        ("rule-unexpected", "ejected"),
+        *(
+            ("rule-unexpected", name)
+            for name, fields in sorted(table.elements)
+            if name in sets.SPARE_MAPS and fields[-1] == PODS[1]
+        ),
+    ]
+
+
+@pytest.mark.parametrize(("has_agent", "missing"), [(True, ["spare-port"]), (False, [])])
+def test_spares_are_missing_only_while_an_agent_runs(
+    *, has_agent: bool, missing: list[str]
+) -> None:
+    table = written(FailoverLevel.RETRY)
+    elements = table.elements - {("spare-port", (WEB, 80, 8080))}
+    elements -= {(name, fields) for name, fields in elements if name in sets.SPARES}
+    table = replace(table, elements=elements, has_agent=has_agent)
+
+    findings = kinds(compare_elements(table, destinations(web_store()), ()))
+    assert [name for _, name in findings if name not in sets.SPARES] == missing

@@ -2,20 +2,34 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections import Counter
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.failover.elements import Element, all_elements, by_set, render
+from agent.failover.elements import all_elements, render
+from agent.failover.sets import SPARE_MAPS, SPARES, Element
 from agent.state.model import FailoverLevel, Family
-from tests.support.destinations import A, B, IndexedStore, local
+from tests.support import decoded
+from tests.support.destinations import A, B, C, IndexedStore, local
 
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+MANY = [f"10.1.1.{number}" for number in range(1, 101)]
 RETRY = FailoverLevel.RETRY
 EJECT = FailoverLevel.EJECT
 
 
 def elements(level: FailoverLevel, *endpoints: Any, **service: Any) -> set[Element]:
-    return all_elements(IndexedStore().put(*endpoints, **service).destinations, level)
+    """Return the elements of the sets, without those of the maps."""
+    written = all_elements(IndexedStore().put(*endpoints, **service).destinations, level)
+    return {element for element in written if element[0] not in SPARE_MAPS}
+
+
+def spares(written: Iterable[Element], ip: str = "10.96.0.1") -> dict[str, object]:
+    """Return the spare endpoints of an address, by the name of their map."""
+    return {name: fields[2] for name, fields in written if name in SPARES and fields[0] == ip}
 
 
 @pytest.mark.parametrize(
@@ -45,17 +59,67 @@ def test_addresses_need_two_usable_endpoints() -> None:
     assert elements(RETRY, local(A), B, internalTrafficPolicy="Local", **service) == external
 
 
-def test_ejection_adds_an_element_and_removes_none() -> None:
+def test_ejected_endpoint_is_no_spare_but_its_address_keeps_its_level() -> None:
     indexed = IndexedStore()
     before = all_elements(indexed.put(A, B).destinations, EJECT)
-    after = all_elements(indexed.set_outliers([A]).destinations, EJECT)
-    assert after == {*before, ("ejected", ("10.96.0.1", A))}
+    after = all_elements(indexed.set_outliers([A]).destinations, EJECT, before)
+    assert after - before == {("ejected", ("10.96.0.1", A))}
+    assert [fields for _, fields in before - after] == [("10.96.0.1", 80, A)]
 
 
-def test_elements_are_grouped_and_rendered() -> None:
-    some: list[Element] = [("retry-tcp", ("fd00::1", 80)), ("node-ips", ("fd00::2",))]
-    assert by_set(some) == {"retry-tcp": [("fd00::1", 80)], "node-ips": [("fd00::2",)]}
-    assert render(Family.V6, RETRY, {}, some).splitlines()[-2:] == [
+def test_spares_are_the_endpoints_that_the_rules_select() -> None:
+    event = IndexedStore().put(A, B, decoded.endpoint(C, ready=False))
+    assert sorted(map(str, spares(all_elements(event.destinations, RETRY)).values())) == [A, B]
+
+
+def test_external_addresses_of_a_local_policy_have_only_local_spares() -> None:
+    service: dict[str, Any] = {
+        "type": "LoadBalancer",
+        "node_port": 30080,
+        "ingress": ["203.0.113.1"],
+    }
+    event = IndexedStore().put(local(A), B, externalTrafficPolicy="Local", **service)
+    written = all_elements(event.destinations, RETRY)
+    assert set(spares(written).values()) == {A, B}
+    assert set(spares(written, "203.0.113.1").values()) == {A}
+    assert ("spare-0-node-ports", (30080, A)) in written
+
+
+def test_five_spares_keep_their_slots_until_they_are_removed() -> None:
+    indexed = IndexedStore()
+    first = all_elements(indexed.put(*MANY[:50]).destinations, RETRY)
+    assert len(set(spares(first).values())) == 5
+    assert all_elements(indexed.put(*MANY).destinations, RETRY, first) == first
+    remaining = [ip for ip in MANY if ip != spares(first)["spare-2"]]
+    second = all_elements(indexed.put(*remaining).destinations, RETRY, first)
+    assert [name for name, _ in first ^ second] == ["spare-2", "spare-2"]
+    assert len(set(spares(second).values())) == 5
+
+
+def test_nodes_choose_different_spares() -> None:
+    destinations = IndexedStore().put(*MANY).destinations
+    chosen: Counter[object] = Counter()
+    for number in range(200):
+        destinations.node_name = f"node-{number}"
+        chosen.update(spares(all_elements(destinations, RETRY)).values())
+    assert max(chosen.values()) < 25  # the mean is 10
+
+
+def test_spares_with_a_former_target_port_are_replaced() -> None:
+    former: set[Element] = {("spare-port", ("10.96.0.1", 80, 1)), ("spare-4", ("10.96.0.1", 80, A))}
+    written = all_elements(IndexedStore().put(A, B).destinations, RETRY, former)
+    assert ("spare-port", ("10.96.0.1", 80, 8080)) in written
+    assert not written & former
+
+
+def test_elements_are_rendered() -> None:
+    some: list[Element] = [
+        ("retry-tcp", ("fd00::1", 80)),
+        ("node-ips", ("fd00::2",)),
+        ("spare-0", ("fd00::1", 80, "fd00::3")),
+    ]
+    assert render(Family.V6, RETRY, {}, some).splitlines()[-3:] == [
         "add element ip6 onenth-failover node-ips { fd00::2 }",
         "add element ip6 onenth-failover retry-tcp { fd00::1 . 80 }",
+        "add element ip6 onenth-failover spare-0 { fd00::1 . 80 : fd00::3 }",
     ]

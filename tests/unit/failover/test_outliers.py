@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.failover import rules
+from agent.failover import sets
 from agent.failover.outliers import (
     BASE_EJECTION_TIME,
     MAX_EJECTION_TIME,
@@ -106,7 +106,7 @@ class Network:
         self._silent = dict.fromkeys(sorted(self.used & self.mute - self.ejected), now) | {
             ip: since
             for ip, since in self._silent.items()
-            if ip not in answering and now - since < rules.SILENT.seconds
+            if ip not in answering and now - since < sets.SILENT.seconds
         }
         silent = {ip: now - since for ip, since in self._silent.items()}
         for target in [target for target, (end, _) in self._running.items() if end <= now]:

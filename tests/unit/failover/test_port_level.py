@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from agent.failover import rules
 from agent.failover.actual_table import ActualTable
 from agent.failover.port_level import port_level
+from agent.failover.sets import static_sets
 from agent.inspect.explain_target import ServiceDestination
 from agent.inspect.service_index import ServiceIndex
 from agent.state.model import FailoverLevel, Family
@@ -76,7 +76,7 @@ def test_reason_for_a_lower_level(
 ) -> None:
     table = ActualTable(
         family=Family.V4,
-        sets=frozenset(rules.static_sets(node)),
+        sets=frozenset(static_sets(node)),
         comments={},
         elements=frozenset((f"{level}-{protocol}-node-ports", (30080,)) for level in sets),
     )

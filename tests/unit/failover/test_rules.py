@@ -7,6 +7,7 @@ import re
 import pytest
 
 from agent.failover import rules
+from agent.failover.sets import EJECTED, STATIC_SETS
 from agent.state.model import FailoverLevel, Family
 
 
@@ -16,16 +17,16 @@ def test_all_sets_are_bounded_used_and_readable_by_an_old_nft(
     family: Family, level: FailoverLevel
 ) -> None:
     text = rules.replace_table(family, level, {})
-    sets = dict(re.findall(r"^  set (\S+) {(.*)}", text, re.MULTILINE))
-    assert set(re.findall(r"@([\w-]+)", text)) == sets.keys() - {rules.EJECTED}
+    sets = dict(re.findall(r"^  (?:set|map) (\S+) {(.*)}", text, re.MULTILINE))
+    assert set(re.findall(r"@(?!th,)([\w-]+)", text)) == sets.keys() - {EJECTED}
     for name, declaration in sets.items():
         assert re.match(r" typeof (?!.*\b(ct|th) )", declaration), name
-        assert ("size" in declaration) is (name not in rules.STATIC_SETS), name
+        assert ("size" in declaration) is (name not in STATIC_SETS), name
 
 
 def test_level_retry_has_no_rules_of_ejection() -> None:
     text = rules.replace_table(Family.V4, FailoverLevel.RETRY, {})
-    assert not re.search(r"@(silent|woken|eject)|reject", text)
+    assert not re.search(r"@(silent|woken|eject)|reject with", text)
 
 
 def test_policy_has_the_timeouts_of_the_node_except_for_the_handshake() -> None:

@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.errors import KernelError
-from agent.failover.elements import Element, all_elements
+from agent.failover.element_syncer import HOLD_SECONDS
+from agent.failover.elements import all_elements
+from agent.failover.sets import SPARE_MAPS, SPARES, Element
 from agent.failover.table_syncer import TableSyncer
 from agent.state.model import FailoverLevel, Family
-from agent.sync.events import FailoverChecked
+from agent.sync.events import DestinationsChanged, DestinationsChanging, FailoverChecked
 from tests.support.clock import Clock
-from tests.support.destinations import A, B, C, IndexedStore
+from tests.support.destinations import WEB, A, B, C, IndexedStore
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -30,32 +32,46 @@ class FakeTable:
         self.present: set[Element] = set()
         self.sysctls = {"established": 86400}
         self.error = ""
+        self.hangs = False
+        self.rejects_elements = False
+        self._commands = ""
         self.writes: list[float] = []  # times of the attempts to replace it
         self.changes = 0
         self.reads = 0  # of the elements
 
-    def replace(self, commands: str) -> None:
+    def start_replace(self, commands: str) -> None:
         self.writes.append(self._clock())
+        self._commands = commands
+
+    def is_replaced(self) -> bool:
         if self.error:
             raise KernelError(self.error)
-        self.text = commands
-        self.present = set()
+        if not self.hangs:
+            self.text = self._commands
+            self.present = set()
+        return not self.hangs
+
+    def delete_spares(self) -> None:
+        if self.rejects_elements:
+            raise KernelError("out of memory")
+        self.present = {element for element in self.present if element[0] not in SPARE_MAPS}
 
     def change(self, *, added: Collection[Element], removed: Collection[Element]) -> None:
         self.changes += 1
-        if not self.text or not self.present.issuperset(removed):
+        if self.rejects_elements or not self.text or not self.present.issuperset(removed):
             raise KernelError("no such element")
         self.present = self.present.union(added).difference(removed)
 
     def delete(self) -> None:
         self.text = ""
+        self.present = set()
 
     def rules_hash(self) -> bytes | None:
         return self.text.encode() or None
 
-    def elements(self) -> set[Element]:
-        self.reads += 1
-        return self.present
+    def elements_of(self, name: str) -> set[Element]:
+        self.reads += name == "retry-tcp"
+        return {element for element in self.present if element[0] == name}
 
     def generation(self) -> int:
         return hash((self.text, len(self.writes), frozenset(self.present)))
@@ -70,9 +86,12 @@ class Harness(IndexedStore):
         self.clock = Clock()
         self.table = FakeTable(self.clock)
         self.events: list[object] = []
+        self.spares_in_sync: set[object] = set()  # while the last sync wrote the Service rules
+        self.sync_fails = False
         self.syncer = TableSyncer(
             self.table,
             level,
+            masquerade_bit=14,
             report=self.events.append,
             clock=self.clock,
             audit_period=AUDIT_PERIOD,
@@ -81,10 +100,26 @@ class Harness(IndexedStore):
     def later(self, seconds: float) -> None:
         for _ in range(round(2 * seconds)):
             self.clock.now += 0.5
-            self.syncer.step()
+            while self.syncer.step():
+                pass
+
+    def sync(self) -> DestinationsChanged:
+        """Do what the main loop does."""
+        pending = self.destinations.pending(self.store, self.node)
+        self.syncer.withdraw(DestinationsChanging(Family.V4, pending.changes))
+        self.spares_in_sync = self.spares()
+        event = DestinationsChanged(Family.V4, self.destinations, pending.changes)
+        if not self.sync_fails:
+            self.destinations.apply(pending)
+            self.syncer.update(event)
+        self.syncer.step()
+        return event
+
+    def spares(self, ip: str = "10.96.0.1") -> set[object]:
+        return {key[2] for name, key in self.table.present if name in SPARES and key[0] == ip}
 
     def is_complete(self) -> bool:
-        desired = all_elements(self.destinations, FailoverLevel.RETRY)
+        desired = all_elements(self.destinations, FailoverLevel.RETRY, self.table.present)
         return bool(self.table.text) and self.table.present == desired
 
 
@@ -92,7 +127,7 @@ class Harness(IndexedStore):
 def harness() -> Harness:
     """A table that was written a minute ago."""
     harness = Harness()
-    harness.syncer.update(harness.put(A, B))
+    harness.put(A, B)
     harness.later(60)
     return harness
 
@@ -104,13 +139,13 @@ def test_nothing_is_written_before_the_first_sync() -> None:
 
 
 def test_changes_write_only_elements_that_differ(harness: Harness) -> None:
-    harness.syncer.update(harness.put(A, B, C))
-    assert harness.table.changes == 1
+    harness.put(A, B, C)
+    assert harness.table.changes == 2
     harness.destinations.node_ips = frozenset({"192.0.2.1"})
-    harness.syncer.update(harness.put(A, B, name="other", ip="10.96.0.2"))
+    harness.put(A, B, name="other", ip="10.96.0.2")
     assert harness.is_complete()
     harness.destinations.node_ips = frozenset({"192.0.2.2"})
-    harness.syncer.update(harness.delete())
+    harness.delete()
     assert harness.is_complete()
     harness.later(60)
     assert harness.table.writes == [0]
@@ -143,7 +178,7 @@ def test_audit_reads_no_elements_while_no_table_changes(harness: Harness) -> Non
 
 def test_failed_change_writes_the_whole_table_at_once(harness: Harness) -> None:
     harness.table.present = set()
-    harness.syncer.update(harness.put(A, B, ip="10.96.0.2"))
+    harness.put(A, B, ip="10.96.0.2")
     assert harness.is_complete()
 
 
@@ -151,7 +186,7 @@ def test_failures_are_reported_and_retried_with_a_growing_delay() -> None:
     harness = Harness()
     harness.table.error = "no nft"
     for _ in range(200):
-        harness.syncer.update(harness.put(A, B))
+        harness.put(A, B)
         harness.later(1)
     delays = [after - before for before, after in itertools.pairwise(harness.table.writes)]
     assert delays == [0.5, 1, 2, 4, 8, 16, 32, 60, 60]
@@ -172,8 +207,8 @@ def test_repairs_slow_down_while_another_program_keeps_deleting_the_table(harnes
 def test_level_none_deletes_the_table() -> None:
     harness = Harness(FailoverLevel.NONE)
     harness.table.text = "of an earlier agent"
-    harness.syncer.update(harness.put(A, B))
-    harness.syncer.update(harness.put(A))
+    harness.put(A, B)
+    harness.put(A)
     harness.later(60)
     assert (harness.table.text, harness.table.writes, harness.table.changes) == ("", [], 0)
 
@@ -182,5 +217,93 @@ def test_old_table_is_deleted_if_it_cannot_be_replaced() -> None:
     harness = Harness()
     harness.table.text = "of an earlier agent"
     harness.table.error = "no nft"
-    harness.syncer.update(harness.put(A, B))
+    harness.put(A, B)
     assert (harness.table.text, harness.events) == ("", [FailoverChecked(Family.V4, "no nft")])
+
+
+def test_spare_is_deleted_before_the_sync_and_added_after_it(harness: Harness) -> None:
+    harness.put(B, C)
+    assert (harness.spares_in_sync, harness.spares()) == ({B}, {B, C})
+    harness.put(C)
+    assert (harness.spares_in_sync, harness.spares()) == ({C}, set())
+
+
+def test_deleted_service_has_no_spares_during_its_sync(harness: Harness) -> None:
+    harness.delete()
+    assert harness.spares_in_sync == set()
+
+
+def test_repair_after_a_failed_sync_does_not_restore_its_spares(harness: Harness) -> None:
+    """The kernel may have accepted the part of the sync that removes them."""
+    harness.sync_fails = True
+    harness.put(B, C)
+    harness.table.delete()
+    harness.later(5)
+    assert harness.table.text
+    assert harness.spares() == set()
+    harness.sync_fails = False
+    harness.sync()
+    assert harness.spares() == {B, C}
+
+
+def test_quarantined_service_has_no_spares(harness: Harness) -> None:
+    harness.destinations.quarantined = frozenset({WEB})
+    harness.sync()
+    assert harness.spares() == set()
+    harness.destinations.quarantined = frozenset()
+    harness.sync()
+    assert harness.spares() == {A, B}
+
+
+def test_address_has_no_spares_for_a_while_after_its_source_ranges_change(harness: Harness) -> None:
+    ip = "203.0.113.1"
+    for ranges, spares in ((["10.0.0.0/8"], {A, B}), (["10.0.0.0/9"], set())):
+        harness.put(A, B, type="LoadBalancer", ingress=[ip], loadBalancerSourceRanges=ranges)
+        assert (harness.spares(ip), harness.spares()) == (spares, {A, B})
+    harness.later(HOLD_SECONDS - 1)
+    assert harness.spares(ip) == set()
+    harness.later(1)
+    assert harness.spares(ip) == {A, B}
+
+
+def test_spares_of_an_earlier_agent_are_deleted_before_the_first_sync() -> None:
+    harness = Harness()
+    harness.table.present = {("spare-0", ("10.96.0.1", 80, C))}
+    harness.put(A, B)
+    assert harness.spares_in_sync == set()
+
+
+def test_table_has_no_spares_while_nft_hangs_and_is_current_afterwards(harness: Harness) -> None:
+    harness.table.text = "other rules"
+    harness.table.hangs = True
+    harness.later(5)
+    harness.put(B, C)
+    assert (harness.spares(), len(harness.table.writes)) == (set(), 2)
+    harness.table.hangs = False
+    harness.later(0.5)
+    assert harness.spares() == {B, C}
+
+
+def test_table_is_deleted_before_the_sync_if_its_spares_cannot_be(harness: Harness) -> None:
+    harness.table.rejects_elements = True
+    harness.put(B, C)
+    assert harness.spares_in_sync == set()
+    assert harness.events[-1] == FailoverChecked(Family.V4, "no such element", "no such element")
+
+
+def test_new_table_is_filled_in_steps_and_reported_at_the_end() -> None:
+    harness = Harness()
+    harness.table.hangs = True
+    for number in range(250):
+        harness.put(A, B, name=f"web-{number}", ip=f"10.96.1.{number}")
+    harness.table.hangs = False
+    assert harness.syncer.step()
+    assert not harness.events
+    assert not harness.syncer.step()
+    assert harness.is_complete()
+    assert harness.events == [FailoverChecked(Family.V4)]
+
+
+def test_stop_deletes_only_the_spares(harness: Harness) -> None:
+    harness.syncer.stop()
+    assert harness.table.present == {("retry-tcp", ("10.96.0.1", 80))}

@@ -220,7 +220,8 @@ def row_with_failures(protocol: str, *, answered: str, unanswered: str, ejected:
     stats.count_established((address, (protocol, f"10.64.0.{n}", 81)) for n in answered)
     stats.count_unanswered((address, (protocol, f"10.64.0.{n}", 81), True) for n in unanswered)
     stats.set_ejected({"10.96.0.1": [f"10.64.0.{n}" for n in ejected]})
-    stats.set_refusing({("10.64.0.1", 81), ("10.64.0.2", 82)})
+    refusing = {("10.96.0.1", 80, "10.64.0.1"), ("10.96.0.1", 81, "10.64.0.2")}
+    stats.set_refusals(refusing, {("10.96.0.1", 80), ("10.96.0.2", 80)})
     return stats.rows(1.0)[0]
 
 
@@ -247,6 +248,7 @@ def test_refusal_marks_only_its_tcp_port(protocol: str, refusing: list[bool]) ->
     row = row_with_failures(protocol, answered="", unanswered="")
 
     assert [endpoint.refusing for endpoint in row.endpoints] == refusing
+    assert row.refusing_addresses == (("10.96.0.1:80",) if protocol == "tcp" else ())
 
 
 def test_ejected_endpoint_has_a_row_but_no_share() -> None:

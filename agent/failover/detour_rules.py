@@ -1,0 +1,163 @@
+"""The rules that send a further attempt to a spare endpoint, in place of the Service's selection.
+
+The agent writes a few endpoints of each destination into the maps ``spare-0`` to ``spare-4``. At a
+refusal, rules choose one of these slots and note it for the connect. A nat chain before those of
+the proxy mode translates the next SYN. After an attempt without an answer, only destinations in
+``not-random`` take a detour, because their algorithm could select the same endpoint each time.
+
+**Safety.** Rules remember a slot, never an address. So a detour reaches only what the maps contain
+at that moment, and ``table_syncer`` deletes a spare before the Service's rules lose it. If the slot
+is empty, the Service's rules select. Only a connect that these rules have admitted gets a detour.
+
+A policy can reject one client, which then fills ``refusing``. So that set only orders the spares of
+other clients. It never affects a first attempt, and never rules out a spare.
+"""
+
+from __future__ import annotations
+
+from agent.failover import sets
+from agent.failover.sets import ANSWER, CLIENT, CONNECTION, ENDPOINT, SERVICE, SLOTS, SYN
+from agent.nft.chain import NftChain, commented
+
+#: Rules have no variables. While they choose a spare, its address is the source of the RST.
+RESTORE_SOURCE = commented(f"ip saddr set {ENDPOINT}", "restore the source")
+#: The rules for the last answer of a connect.
+FORGET = tuple(
+    commented(
+        f"meta l4proto tcp delete @tried-{slot} {{ {CONNECTION} }}"
+        f" delete @detour-{slot} {{ {ANSWER} }}",
+        f"detours to spare {slot}",
+    )
+    for slot in SLOTS
+)
+
+_HAS_FAILED = f"{CLIENT} . {CLIENT} @clients"
+_NODE_PORT = "ct original proto-dst"
+_TO_NODE = f"ct original ip daddr @{sets.NODE_IPS}"
+
+
+def chains(masquerade_bit: int) -> dict[str, NftChain]:
+    """Return the chains by name. Those of ``rules`` jump to ``choose`` and ``masquerading``."""
+    return {
+        **_choice_chains(),
+        **_translation_chains(),
+        "masquerading": NftChain(_masquerading(f"{1 << masquerade_bit:#x}")),
+    }
+
+
+def _choice_chains() -> dict[str, NftChain]:
+    """Return the chains that choose a spare at a refusal. They return if there is none."""
+    choose = (
+        commented(f"{CLIENT} . {CLIENT} != @clients return", "that set is full"),
+        commented(
+            f"meta l4proto tcp {CLIENT} . {ENDPOINT} @clients delete @masqueraded {{ {ANSWER} }}",
+            "a pod that met itself was masqueraded for that reason",
+        ),
+        commented("jump search", "addresses"),
+        commented(f"{_TO_NODE} jump search-node-port", "node ports"),
+        RESTORE_SOURCE,
+    )
+    return {
+        "choose": NftChain(choose),
+        "search": NftChain(_search(SERVICE, sets.SPARES)),
+        "search-node-port": NftChain(
+            _search(_NODE_PORT, tuple(map(sets.for_node_ports, sets.SPARES)))
+        ),
+    }
+
+
+def _search(key: str, maps: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the rules that take the first spare that has not refused this client.
+
+    A hash decides where they begin. It spreads the load of several endpoints, and gives a client
+    with session affinity the same spare each time.
+    """
+
+    def step(slot: int, condition: str, verdict: str) -> str:
+        return (
+            f"meta l4proto tcp ip saddr set {key} map @{maps[slot]} {condition}"
+            f" {SERVICE} . {CLIENT} . ip saddr != @refused {CONNECTION} != @tried-{slot}"
+            f" add @detour-{slot} {{ {ANSWER} }} goto {verdict}"
+        )
+
+    is_good = f"{SERVICE} . ip saddr != @refusing"
+    good = (
+        commented(step(slot, f"{share} {is_good}".lstrip(), "good-spare"), f"spare {slot}")
+        for slot, share in _fair_order(f"jhash {CLIENT} . {ENDPOINT} mod {{n}} seed {{n}}")
+    )
+    doubtful = (
+        commented(step(slot, "", "doubtful-spare"), f"spare {slot}, which refuses others")
+        for slot in SLOTS
+    )
+    return (*good, *doubtful)
+
+
+def _fair_order(number: str) -> list[tuple[int, str]]:
+    """Return slots, each with a match, so that all of the filled ones are first equally often.
+
+    The n-th slot matches one in n of the packets that reach it, beginning with the last slot. A
+    second round has no matches. ``number`` is an expression for a number below ``{n}``.
+    """
+    shares = [(slot, f"{number.format(n=slot + 1)} == 0") for slot in reversed(SLOTS[1:])]
+    return [*shares, *((slot, "") for slot in SLOTS)]
+
+
+def _translation_chains() -> dict[str, NftChain]:
+    """Return the chains that translate a SYN with a detour. Others reach the Service's rules."""
+    entry = (commented("tcp flags & (syn | ack | rst) == syn goto detour", "connects"),)
+    detour = (
+        commented(f"{_HAS_FAILED} jump after-refusal", "an attempt of this client has failed"),
+        commented(f"meta l4proto tcp {CONNECTION} != @connecting return", "first attempt"),
+        *sets.for_destinations(sets.NOT_RANDOM, "goto after-silence"),
+    )
+    after_refusal = tuple(
+        commented(
+            f"meta l4proto tcp {SYN} @detour-{slot} delete @detour-{slot} {{ {SYN} }}"
+            f" goto to-spare-{slot}",
+            f"spare {slot} was chosen",
+        )
+        for slot in SLOTS
+    )
+    after_silence = (
+        commented(f"update @clients {{ {CLIENT} . {CLIENT} }}", "an attempt has failed"),
+        commented(f"{CLIENT} . {CLIENT} != @clients return", "that set is full"),
+        *(
+            commented(
+                f"meta l4proto tcp {CONNECTION} != @tried-{slot} {share} jump to-spare-{slot}",
+                f"spare {slot}",
+            )
+            for slot, share in _fair_order("numgen random mod {n}")
+        ),
+    )
+    return {
+        "detour-prerouting": NftChain(entry, hook="type nat hook prerouting priority -101"),
+        "detour-output": NftChain(entry, hook="type nat hook output priority -101"),
+        "detour": NftChain(detour),
+        "after-refusal": NftChain(after_refusal),
+        "after-silence": NftChain(after_silence),
+        **{f"to-spare-{slot}": NftChain(_translate(slot)) for slot in SLOTS},
+    }
+
+
+def _translate(slot: int) -> tuple[str, ...]:
+    def dnat(key: str, addresses: str, ports: str) -> str:
+        return f"tcp flags & syn == syn dnat ip to {key} map @{addresses} : {key} map @{ports}"
+
+    maps = (sets.SPARES[slot], sets.SPARE_PORT)
+    return (
+        commented(f"meta l4proto tcp add @tried-{slot} {{ {CONNECTION} }}", "only once"),
+        commented(dnat(SERVICE, *maps), "addresses"),
+        commented(f"{_TO_NODE} {dnat(_NODE_PORT, *map(sets.for_node_ports, maps))}", "node ports"),
+    )
+
+
+def _masquerading(bit: str) -> tuple[str, ...]:
+    """Return the rules that carry the mark of the Service's rules over to a detour."""
+    is_marked = f"meta l4proto tcp meta mark & {bit} != 0"
+    mark = f"meta mark set meta mark | {bit}"
+    return (
+        commented(f"meta l4proto tcp {_HAS_FAILED} {SYN} @masqueraded {mark}", "as before"),
+        commented(f"{is_marked} update @masqueraded {{ {SYN} }}", "remember the mark"),
+        commented(f"{is_marked} {SYN} != @masqueraded accept", "that set is full: no retry"),
+        commented(f"ip saddr . ip daddr @clients {mark}", "the endpoint is the client itself"),
+    )

@@ -1,0 +1,159 @@
+"""Keep the elements of the table ``onenth-failover`` in step with the rules of the Services.
+
+``table_syncer`` has the safety argument, and handles all errors.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import islice
+from typing import TYPE_CHECKING, Protocol
+
+from agent.failover import sets, spares
+from agent.failover.elements import lost_spares, node_elements, service_elements
+from agent.state.destinations import Destinations
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Sequence
+
+    from agent.cluster.objects import Key
+    from agent.failover.sets import Element, SetKey
+    from agent.state.destinations import Destination, DestinationChange
+    from agent.state.model import FailoverLevel
+
+#: Services that one step writes to a new table.
+_SERVICES_PER_STEP = 200
+#: A detour does not pass the source ranges again. So after they change, an address has no spares
+#: for so many seconds, until the rules have forgotten all connects that the old ranges admitted.
+HOLD_SECONDS = sets.CONNECT_SECONDS + sets.DETOUR_SECONDS
+
+
+class ElementKernel(Protocol):
+    """The sets and maps that the agent fills. All methods raise KernelError."""
+
+    def change(self, *, added: Collection[Element], removed: Collection[Element]) -> None:
+        """Delete elements, and then add others."""
+
+    def elements_of(self, name: str) -> set[Element]:
+        """Return the elements of a set or map."""
+
+
+class ElementSyncer:
+    """Follows all syncs, but writes only between ``fill_new_table`` and ``forget_table``."""
+
+    def __init__(
+        self, kernel: ElementKernel, level: FailoverLevel, clock: Callable[[], float]
+    ) -> None:
+        self._kernel = kernel
+        self._level = level
+        self._clock = clock
+        self._destinations = Destinations()
+        self._has_table = False
+        self._written: dict[Key, tuple[Element, ...]] = {}
+        self._node_elements: set[Element] = set()
+        self._pending: set[Key] = set()  # Services that ``write_pending`` must write
+        self._changing: set[Key] = set()  # the kernel may have their old or their new rules
+        self._quarantined: frozenset[Key] = frozenset()
+        self._held: dict[SetKey, float] = {}  # addresses and ports, with the end of HOLD_SECONDS
+
+    @property
+    def has_pending(self) -> bool:
+        """True if ``write_pending`` has more to write."""
+        return bool(self._pending)
+
+    def fill_new_table(self) -> None:
+        """Begin to write to a table with empty sets."""
+        self._has_table = True
+        self._pending = set(self._destinations.services())
+        self._write(())
+
+    def forget_table(self) -> None:
+        """Stop writing, because the content of the table is unknown."""
+        self._has_table = False
+        self._written = {}
+        self._node_elements = set()
+        self._pending = set()
+
+    def withdraw(self, changes: Sequence[DestinationChange]) -> None:
+        """Delete the spares that are invalid after these changes."""
+        removed: set[Element] = set()
+        for change in changes:
+            self._changing.add(change.service)
+            held = {key for key, _ in _ranges(change.before) - _ranges(change.after)}
+            self._held |= dict.fromkeys(held, math.inf)
+            if written := self._written.get(change.service):
+                lost = lost_spares(written, change.after) | _spares_at(held, written)
+                self._written[change.service] = tuple(set(written) - lost)
+                removed |= lost
+        if removed:
+            self._kernel.change(added=(), removed=removed)
+
+    def update(self, destinations: Destinations, changes: Sequence[DestinationChange]) -> None:
+        """Write the elements for changes that the kernel has accepted."""
+        self._destinations = destinations
+        services = {change.service for change in changes}
+        self._changing -= services
+        if not self._changing:
+            end = self._clock() + HOLD_SECONDS
+            self._held = {key: min(until, end) for key, until in self._held.items()}
+        services |= self._quarantined ^ destinations.quarantined
+        self._quarantined = destinations.quarantined
+        if self._has_table:
+            self._write(services)
+
+    def write_pending(self) -> None:
+        """Write some of the Services that a new table lacks, or whose addresses were held."""
+        now = self._clock()
+        for key in [key for key, until in self._held.items() if until <= now]:
+            del self._held[key]
+            if destination := self._destinations.at("tcp", (str(key[0]), int(key[1]))):
+                self._pending.add(destination.port.service)
+        if self._pending:
+            self._write(list(islice(self._pending, _SERVICES_PER_STEP)))
+
+    def differs(self, name: str) -> bool:
+        """Return whether a set or map in the kernel has other elements than were written."""
+        groups = (self._node_elements, *self._written.values())
+        written = {element for group in groups for element in group if element[0] == name}
+        return self._kernel.elements_of(name) != written
+
+    def _write(self, services: Collection[Key]) -> None:
+        """Write all differences together, because an address can move between Services."""
+        old = self._node_elements
+        self._node_elements = node_elements(self._destinations.node_ips)
+        new = set(self._node_elements)
+        for service in services:
+            written = self._written.pop(service, ())
+            old.update(written)
+            if desired := self._desired(service, written):
+                self._written[service] = tuple(desired)
+                new |= desired
+        self._pending.difference_update(services)
+        if old != new:
+            self._kernel.change(added=new - old, removed=old - new)
+
+    def _desired(self, service: Key, written: Iterable[Element]) -> set[Element]:
+        ports = self._destinations.of_service(service)
+        node = self._destinations.node_name
+        elements = service_elements(ports, self._level, spares.by_destination(written), node=node)
+        if service in self._changing or service in self._quarantined:
+            return {element for element in elements if element[0] not in sets.SPARE_MAPS}
+        if any(destination.port.source_ranges for destination in ports):
+            return elements - _spares_at(self._held, elements)
+        return elements
+
+
+def _ranges(destinations: Iterable[Destination]) -> set[tuple[SetKey, tuple[str, ...]]]:
+    """Return each address and port that can get source ranges, with those that it has."""
+    ports = [destination.port for destination in destinations if destination.port.protocol == "tcp"]
+    return {((ip, port.port), ()) for port in ports for ip in port.external_ips} | {
+        ((ip, port.port), port.source_ranges) for port in ports for ip in port.load_balancer_ips
+    }
+
+
+def _spares_at(keys: Collection[SetKey], elements: Iterable[Element]) -> set[Element]:
+    return {
+        (name, fields)
+        for name, fields in elements
+        if name in sets.SPARE_MAPS and fields[:-1] in keys
+    }

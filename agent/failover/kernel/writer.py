@@ -1,0 +1,137 @@
+"""Write the table ``onenth-failover`` of one IP family: rules with nft, elements over netlink."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import Future, wait
+from typing import TYPE_CHECKING
+
+from agent.errors import KernelError, ToolMissingError
+from agent.failover import rules, sets
+from agent.failover.kernel.table import FailoverTable
+from agent.kernel import nftables_netlink, nftables_sets, sysctl
+from agent.kernel.netlink import Channel
+from agent.kernel.tool_failures import find_cause
+from agent.nft.runner import NftRunner, is_installed
+from agent.state.model import FAILOVER_TABLE, FailoverLevel
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+    from agent.failover.sets import Element, SetKey
+    from agent.kernel.nftables_sets import Request
+    from agent.kernel.subprocess_runner import Runner
+    from agent.state.model import Family
+
+#: Seconds for which nft may run, and for which a stopping agent waits for it.
+TIMEOUT = 20.0
+_PATIENCE = 1.0
+_REQUIREMENTS = (
+    "failover needs nft 1.0.6, and Linux 5.13 with CONFIG_NF_CONNTRACK_TIMEOUT: upgrade them, or"
+    " set failover to none"
+)
+
+
+class TableWriter(FailoverTable):
+    """Implements ``TableKernel``. The thread that runs nft calls ``wake`` when nft has exited."""
+
+    def __init__(self, family: Family, runner: Runner, wake: Callable[[], None]) -> None:
+        super().__init__(family)
+        self._runner = runner
+        self._wake = wake
+        self._replaced: Future[None] = Future()
+        # Closing a socket waits until the kernel has freed deleted elements, which takes longer
+        # than a sync. So this one stays open.
+        self._channel: Channel | None = None
+        chains = rules.chains(family, FailoverLevel.EJECT)
+        self._base_chains = [name for name, chain in chains.items() if chain.hook]
+
+    def start_replace(self, commands: str) -> None:
+        """Begin to apply the input of ``nft --file`` in one transaction, and return at once."""
+        replaced = self._replaced = Future[None]()
+        replaced.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                self._run_nft(commands)
+            except KernelError as error:
+                replaced.set_exception(error)
+            else:
+                replaced.set_result(None)
+            self._wake()
+
+        # The interpreter would wait for the thread of an executor, and so for an nft that hangs.
+        threading.Thread(target=run, name="failover-table", daemon=True).start()
+
+    def is_replaced(self) -> bool:
+        """Return whether that transaction has ended. Raises KernelError if it has failed."""
+        if not self._replaced.done():
+            return False
+        self._replaced.result()
+        return True
+
+    def change(self, *, added: Collection[Element], removed: Collection[Element]) -> None:
+        """Delete elements, and then add others. Raises KernelError."""
+        requests: list[Request] = []
+        for name, elements in _by_set(removed).items():
+            requests += self._set(name).deleting(elements)
+        for name, elements in _by_set(added).items():
+            requests += self._set(name).adding(elements)
+        self._commit(requests)
+
+    def delete_spares(self) -> None:
+        """Empty the maps of spare endpoints, if they exist. Raises KernelError."""
+        if self.exists():
+            names = sets.SPARE_MAPS & nftables_netlink.set_names(self.family, FAILOVER_TABLE)
+            self._commit(self._set(name).flushing() for name in names)
+
+    def rules_hash(self) -> bytes | None:
+        """Return a hash of the rules; None if the table is missing or dormant."""
+        return nftables_netlink.table_hash(self.family, FAILOVER_TABLE, self._base_chains)
+
+    def generation(self) -> int | None:
+        """Return the number that rises with each change of any table."""
+        return nftables_netlink.generation()
+
+    def timeouts(self) -> dict[str, int]:
+        """Return conntrack's timeouts for TCP in seconds."""
+        return sysctl.tcp_timeouts()
+
+    def close(self) -> None:
+        """Close the socket, and give a running nft a moment to finish."""
+        self._close_channel()
+        if self._replaced.running():
+            wait([self._replaced], _PATIENCE)
+
+    def _run_nft(self, commands: str) -> None:
+        if not is_installed():
+            raise ToolMissingError(
+                "nft is not installed: install the package nftables, or set failover to none"
+            )
+        finished = NftRunner(self._runner).run("--file", "-", stdin=commands, timeout=TIMEOUT)
+        if finished.status != 0:
+            cause = find_cause(finished.status, finished.err)
+            reason = finished.err.strip().partition("\n")[0][:200] or "no error message"
+            advice = cause.advice if cause else _REQUIREMENTS
+            table = rules.table_name(self.family)
+            raise KernelError(f"nft cannot write the table {table}: {reason}; {advice}")
+
+    def _commit(self, requests: Iterable[Request]) -> None:
+        self._channel = self._channel or Channel()
+        try:
+            nftables_sets.commit(self._channel, self.family, FAILOVER_TABLE, requests)
+        except KernelError:
+            self._close_channel()
+            raise
+
+    def _close_channel(self) -> None:
+        if self._channel:
+            self._channel.close()
+            self._channel = None
+
+
+def _by_set(elements: Iterable[Element]) -> dict[str, list[SetKey]]:
+    by_name: dict[str, list[SetKey]] = {}
+    for name, fields in elements:
+        by_name.setdefault(name, []).append(fields)
+    return by_name

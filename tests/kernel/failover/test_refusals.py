@@ -1,0 +1,294 @@
+"""Nudges and detours, with real packets. Tests count SYNs; ``make bench`` measures times."""
+
+from __future__ import annotations
+
+import functools
+import time
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from agent.failover.kernel.table import read_refusals
+from agent.failover.rules import NUDGE_NUMBER
+from agent.state.model import Family
+from agent.testbed.testbed import CLIENT_IPS
+from tests.support.netns.endpoints import PENDING, REFUSED, Endpoint, failures, retransmissions
+from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios, Service
+from tests.support.netns.running import BACKENDS, NFTABLES, flows
+from tests.support.objects import NODE, TARGET
+from tests.support.wait import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+scenarios = Scenarios(
+    {
+        name: functools.partial(FailoverCluster, name, "retry", "--iptables-masquerade-bit", "9")
+        for name in (NFTABLES, *BACKENDS)
+    }
+)
+
+PATHS = tuple(
+    f"{client} {kind}"
+    for client in ("pod", "host", "external")
+    for kind in ("cluster-ip", "node-port", "load-balancer")
+)
+COUNT = 16
+
+
+def refuse(endpoints: Iterable[Endpoint]) -> None:
+    for endpoint in endpoints:
+        endpoint.refuse()
+
+
+def attempts(
+    cluster: FailoverCluster, service: Service, path: str = PATHS[0], **options: Any
+) -> tuple[str, int]:
+    """Connect once. Return the outcome and the number of SYNs."""
+    with cluster.connect(service, 1, path, **options) as clients:
+        (outcome,) = clients.wait()
+        return outcome, 1 + retransmissions(clients.sockets[0])
+
+
+def peers(cluster: FailoverCluster, service: Service, path: str) -> set[str]:
+    """Connect, and return the source addresses that the endpoints see."""
+    ip, port = service.address(path.split()[1])
+    with cluster.connect(service, COUNT, path) as clients:
+        assert failures(clients.wait().elements()) == 0
+        ports = {f"sport={sock.getsockname()[1]}" for sock in clients.sockets}
+        entries = flows(cluster.node, "-p", "tcp", "--orig-dst", ip, "--orig-port-dst", str(port))
+    fields = [entry.split() for entry in entries if "ESTABLISHED" in entry]
+    return {
+        [field for field in entry if field.startswith("dst=")][1].removeprefix("dst=")
+        for entry in fields
+        if ports.intersection(entry)
+    }
+
+
+def ignore_nudges(cluster: FailoverCluster, service: Service) -> None:
+    """Let the external client behave like macOS for an IPv4 Service."""
+    rule = f"ip saddr {service.address()[0]} tcp ackseq {NUDGE_NUMBER} drop"
+    chain = f"chain {service.name} {{ type filter hook input priority 0; {rule}; }}"
+    cluster.clients["external"].run(["nft", f"table ip deaf {{ {chain}; }}"])
+
+
+@scenarios.add({"family": V4}, {"family": V6}, {"family": V4, "place": "host"}, everywhere=True)
+def second_syn_of_each_client_succeeds(
+    cluster: FailoverCluster, family: int, place: str = "remote"
+) -> None:
+    refusing, *healthy = endpoints = cluster.endpoints(3, family, place=place)
+    refusing.refuse()
+    service = cluster.service(endpoints)
+    for path in PATHS:
+        with cluster.connect(service, COUNT, path) as clients:
+            assert clients.wait().keys() <= {endpoint.ip for endpoint in healthy}, path
+            assert max(map(retransmissions, clients.sockets)) <= 1, path
+
+
+@scenarios.add({"family": V4}, {"family": V6})
+def nudge_makes_linux_repeat_its_syn_without_the_timeout(
+    cluster: FailoverCluster, family: int
+) -> None:
+    """Without a nudge, no connect with two SYNs can take less than a second."""
+    endpoints = cluster.endpoints(2, family)
+    endpoints[0].refuse()
+    service = cluster.service(endpoints)
+
+    def is_hastened() -> bool:
+        started = time.monotonic()
+        return attempts(cluster, service)[1] == 2 and time.monotonic() - started < 0.9
+
+    until(is_hastened)
+
+
+@scenarios.add({"sessionAffinity": "ClientIP"}, everywhere=True)
+@scenarios.add({"algorithm": "source-hash"})
+def client_of_a_refusing_endpoint_gets_one_other(cluster: FailoverCluster, **options: Any) -> None:
+    endpoints = cluster.endpoints(8)
+    service = cluster.service(endpoints, **options)
+    own, _ = attempts(cluster, service)
+    refuse(endpoint for endpoint in endpoints if endpoint.ip == own)
+    (other,) = cluster.outcomes(service, COUNT)
+    assert other in {endpoint.ip for endpoint in endpoints}
+
+
+@scenarios.add()
+def third_syn_follows_a_second_refusal_if_the_address_has_worked(cluster: FailoverCluster) -> None:
+    """Then the node knows that all refuse, and nothing is dropped."""
+    endpoints = cluster.endpoints(5)
+    service = cluster.service(endpoints)
+    attempts(cluster, service)
+    refuse(endpoints)
+    assert attempts(cluster, service) == (REFUSED, 3)
+    attempts(cluster, service)
+    assert attempts(cluster, service) == (REFUSED, 2)
+
+
+@scenarios.add({"family": V4}, {"family": V6})
+def no_refusal_is_dropped_for_an_address_that_has_never_worked(
+    cluster: FailoverCluster, family: int
+) -> None:
+    """Once all endpoints have refused a client, it gets no nudge either."""
+    endpoints = cluster.endpoints(3, family)
+    refuse(endpoints)
+    service = cluster.service(endpoints)
+    assert attempts(cluster, service) == (REFUSED, 2)
+    until(lambda: attempts(cluster, service) == (REFUSED, 1))
+
+
+@scenarios.add()
+def detours_avoid_endpoints_that_have_refused(cluster: FailoverCluster) -> None:
+    *refusing, healthy = endpoints = cluster.endpoints(4)
+    refuse(refusing)
+    service = cluster.service(endpoints)
+    cluster.use_until(service, lambda: all(endpoint.syns[TARGET] for endpoint in endpoints))
+    with cluster.connect(service, COUNT) as clients:
+        assert clients.wait() == {healthy.ip: COUNT}
+        assert max(map(retransmissions, clients.sockets)) <= 1
+
+
+@scenarios.add()
+def silent_spare_is_tried_only_once(cluster: FailoverCluster) -> None:
+    """With session affinity, each other attempt goes to the endpoint that refuses."""
+    endpoints = cluster.endpoints(3)
+    service = cluster.service(endpoints, sessionAffinity="ClientIP")
+    by_ip = {endpoint.ip: endpoint for endpoint in endpoints}
+    by_ip.pop(attempts(cluster, service)[0]).refuse()
+    by_ip.pop(attempts(cluster, service)[0]).die()
+    assert attempts(cluster, service) == (*by_ip, 4)
+
+
+@scenarios.add()
+def rejected_client_does_not_break_the_detours_of_another(cluster: FailoverCluster) -> None:
+    refusing, healthy = endpoints = cluster.endpoints(2, place="local")
+    refusing.refuse()
+    healthy.filter(f"ip saddr {CLIENT_IPS[V4]} meta l4proto tcp reject with tcp reset")
+    service = cluster.service(endpoints, externalTrafficPolicy="Local")
+    for _ in range(COUNT):
+        assert attempts(cluster, service, "external load-balancer")[0] == REFUSED
+        assert attempts(cluster, service, "pod load-balancer")[0] == healthy.ip
+
+
+@scenarios.add({"family": V4}, {"family": V6})
+def rejection_with_icmp_passes_and_blames_no_endpoint(
+    cluster: FailoverCluster, family: int
+) -> None:
+    endpoints = cluster.endpoints(2, family)
+    service = cluster.service(endpoints)
+    attempts(cluster, service)
+    for endpoint in endpoints:
+        endpoint.filter("reject")
+    assert cluster.passes_first_icmp_error(service, endpoints)
+    refusals = cluster.node.call(lambda: read_refusals(list(Family)[family], 60))
+    assert service.address() not in {key[:2] for key in refusals.endpoints}
+
+
+@scenarios.add({"family": V4, "count": 1}, {"family": V6, "count": 2})
+def address_that_refuses_all_connects_is_recorded(
+    cluster: FailoverCluster, family: int, count: int
+) -> None:
+    *refusing, healthy = endpoints = cluster.endpoints(count + 1, family)
+    refuse(refusing)
+    closed, mixed = cluster.service(refusing), cluster.service(endpoints)
+    cluster.outcomes(closed, COUNT)
+    cluster.use_until(mixed, lambda: all(endpoint.syns[TARGET] > COUNT for endpoint in endpoints))
+    refusals = cluster.node.call(lambda: read_refusals(list(Family)[family], 60))
+    assert refusals.destinations & {closed.address(), mixed.address()} == {closed.address()}
+    assert (*mixed.address(), refusing[0].ip) in refusals.endpoints
+    assert (*mixed.address(), healthy.ip) not in refusals.endpoints
+
+
+@scenarios.add(everywhere=True)
+def detour_has_the_source_address_of_a_first_attempt(cluster: FailoverCluster) -> None:
+    refusing, healthy = endpoints = cluster.endpoints(2, place="local")
+    refusing.refuse()
+    for policy in ("Cluster", "Local"):
+        with_detours = cluster.service(endpoints, externalTrafficPolicy=policy)
+        without = cluster.service([healthy], externalTrafficPolicy=policy)
+        for path in ("pod cluster-ip", "pod load-balancer", "external load-balancer"):
+            (expected,) = peers(cluster, without, path)
+            assert peers(cluster, with_detours, path) == {expected}, (policy, path)
+
+
+@scenarios.add(everywhere=True)
+def detour_reaches_the_client_itself(cluster: FailoverCluster) -> None:
+    pod = cluster.testbed.pods[1]
+    itself = Endpoint(pod.ips[V4], pod.namespace, NODE)
+    cluster.servers.serve(itself)
+    (refusing,) = cluster.endpoints(1)
+    refusing.refuse()
+    assert cluster.outcomes(cluster.service([refusing, itself]), COUNT) == {itself.ip: COUNT}
+
+
+@scenarios.add(everywhere=True)
+def detour_stays_on_the_node_under_a_local_policy(cluster: FailoverCluster) -> None:
+    refusing, healthy = local = cluster.endpoints(2, place="local")
+    remote = cluster.endpoints(3)
+    refusing.refuse()
+    service = cluster.service(
+        [*local, *remote], internalTrafficPolicy="Local", externalTrafficPolicy="Local"
+    )
+    for path in ("pod cluster-ip", "external node-port", "external load-balancer"):
+        assert cluster.outcomes(service, COUNT, path) == {healthy.ip: COUNT}, path
+
+
+@scenarios.add()
+def client_that_ignores_the_nudge_succeeds_with_its_second_syn(cluster: FailoverCluster) -> None:
+    refusing, healthy = endpoints = cluster.endpoints(2)
+    refusing.refuse()
+    service = cluster.service(endpoints)
+    ignore_nudges(cluster, service)
+    with cluster.connect(service, COUNT, "external cluster-ip") as clients:
+        assert clients.wait() == {healthy.ip: COUNT}
+        assert max(map(retransmissions, clients.sockets)) <= 1
+
+
+def hold_second_syns(cluster: FailoverCluster, service: Service) -> Callable[[], object]:
+    """Drop the external client's SYNs to the load balancer after the first. Return how to stop."""
+    table = f"ip hold-{service.name}"
+    match = f"ip daddr {service.address('load-balancer')[0]} tcp flags == syn"
+    rule = f"{match} add @seen {{ tcp sport limit rate over 1/hour burst 1 packets }} drop"
+    seen = "set seen { typeof tcp sport; flags dynamic; }"
+    chain = f"chain c {{ type filter hook prerouting priority -400; {rule}; }}"
+    cluster.nft(f"table {table} {{ {seen}; {chain}; }}")
+    return lambda: cluster.nft(f"delete table {table}")
+
+
+@scenarios.add(everywhere=True)
+def waiting_detour_does_not_reach_a_removed_endpoint(cluster: FailoverCluster) -> None:
+    refusing, removed, added = cluster.endpoints(3)
+    refusing.refuse()
+    service = cluster.service([refusing, removed])
+    release = hold_second_syns(cluster, service)
+    with cluster.connect(service, 32, "external load-balancer") as clients:
+        until(lambda: refusing.syns[TARGET] + removed.syns[TARGET] == 32)
+        at_once = removed.syns[TARGET]
+        cluster.set_endpoints(service, [added])
+        release()
+        assert clients.wait() == {removed.ip: at_once, added.ip: 32 - at_once}
+
+
+@scenarios.add(everywhere=True)
+def waiting_connect_does_not_pass_new_source_ranges(cluster: FailoverCluster) -> None:
+    endpoints = cluster.endpoints(2)
+    refuse(endpoints)
+    service = cluster.service(endpoints, algorithm="round-robin")
+    release = hold_second_syns(cluster, service)
+    with cluster.connect(service, 1, "external load-balancer") as clients:
+        until(lambda: any(endpoint.syns[TARGET] for endpoint in endpoints))
+        cluster.change_service(service, loadBalancerSourceRanges=["172.31.0.0/16"])
+        release()
+        before = retransmissions(clients.sockets[0])
+        until(lambda: retransmissions(clients.sockets[0]) > before, min_pause=0.2)
+        assert clients.wait(0.2) == {PENDING: 1}
+    assert sum(endpoint.syns[TARGET] for endpoint in endpoints) == 1
+
+
+@pytest.fixture(scope="module")
+def check(request: pytest.FixtureRequest) -> Callable[[str, str], None]:
+    return scenarios.results(request)
+
+
+@pytest.mark.parametrize(("backend", "scenario"), scenarios.cases)
+def test_refusals(check: Callable[[str, str], None], backend: str, scenario: str) -> None:
+    check(backend, scenario)
