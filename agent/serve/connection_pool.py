@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 import socket
 import struct
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
 #: Connections that the kernel queues for a port: the default of net.core.somaxconn.
 BACKLOG = 4096
+#: Connections of one round. Beyond them, each port gets the same share of its queue.
+_MOST_PER_ROUND = 2 * BACKLOG
 #: ``struct tcp_info`` up to ``tcpi_unacked``, which is the queue length of a listening socket.
 _QUEUE_LENGTH = struct.Struct("=24xI")
 
@@ -86,10 +89,11 @@ class ConnectionPool:
         """
         ports = [key.data for key, _ in self._ports.select(0)]
         # Only those that are queued now: a client can connect again as fast as it is closed.
-        queued = {port: min(_queue_length(port), 1 + BACKLOG // len(ports)) for port in ports}
+        queued = {port: _queue_length(port) for port in ports}
+        share = min(1.0, _MOST_PER_ROUND / (sum(queued.values()) or 1))
         try:
-            for port, number in queued.items():
-                for _ in range(number):
+            for port, length in queued.items():
+                for _ in range(math.ceil(share * length)):
                     await self._accept_one(port)
         finally:
             for connection in self._connections():

@@ -77,6 +77,18 @@ def test_one_round_reaches_a_probe_behind_a_flood(server: Server) -> None:
     assert len(server.tasks) == 4
 
 
+def test_one_round_empties_a_long_queue_beside_short_ones(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With an equal share of the round for each port, the probe would wait for six rounds."""
+    monkeypatch.setattr("agent.serve.connection_pool._MOST_PER_ROUND", 120)
+    for port in [1, 2, 3, 4, 5] + [0] * 110:
+        server.connect(FLOODER, port)
+    server.connect(PROBER)
+
+    assert 115 in server.run_round()
+
+
 def test_a_new_connection_displaces_the_oldest_of_its_address(server: Server) -> None:
     """Clients can share an address, for example behind NAT. Idle ones must not keep a probe out."""
     for _ in range(3):
