@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from agent.cluster.objects import REQUIRED_KINDS
 from agent.cluster.source import WORKING_AFTER, ApiError, ApiFailure, WatchEnd, WatchObserver
@@ -15,6 +15,18 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Kind
     from agent.serve.metrics import Metrics
 
+#: Failures with less time between them are one, even if a watch has worked in the meantime.
+_RELAPSE_SECONDS = 60.0
+
+
+class _Failure(NamedTuple):
+    """A series of failed requests for one kind."""
+
+    since: float
+    latest: float
+    error: ApiError
+    is_over: bool = False  # a watch has worked after the latest one
+
 
 class WatchMetrics(WatchObserver):
     """Counts requests to the API server, and what they deliver."""
@@ -23,7 +35,7 @@ class WatchMetrics(WatchObserver):
         self._metrics = metrics
         self._clock = clock
         self._contacts: dict[Kind, float] = {}
-        self._failures: dict[Kind, tuple[float, ApiError]] = {}
+        self._failures: dict[Kind, _Failure] = {}
         self._open_since: dict[Kind, float] = {}  # of the watches
         metrics.source_failure.read_from(self._failure_seconds)
         metrics.source_last_contact.read_from(self._last_contacts)
@@ -59,8 +71,8 @@ class WatchMetrics(WatchObserver):
 
     def watch_ended(self, kind: Kind, end: WatchEnd) -> None:
         """Count the end of a watch."""
-        if self._is_watched(kind):
-            self._failures.pop(kind, None)
+        if kind in self._failures and self._is_watched(kind):
+            self._failures[kind] = self._failures[kind]._replace(is_over=True)
         self._open_since.pop(kind, None)
         self._metrics.source_watch_ends.labels(kind.value, end.value).inc()
 
@@ -70,10 +82,12 @@ class WatchMetrics(WatchObserver):
 
     def retrying(self, kind: Kind, error: ApiError) -> None:
         """Note a failure. Denied access is another failure than an outage before it."""
-        since, before = self._failures.get(kind, (0.0, None))
-        if before is None or before.is_denied != error.is_denied:
-            since = self._clock()
-        self._failures[kind] = since, error
+        now = since = self._clock()
+        before = self._failures.get(kind)
+        if before is not None and before.error.is_denied == error.is_denied:
+            has_ended = before.is_over and now - before.latest > _RELAPSE_SECONDS
+            since = now if has_ended else before.since
+        self._failures[kind] = _Failure(since, now, error)
 
     def api_failure(self) -> ApiFailure | None:
         """Return why changes do not arrive at present. Denied access comes first."""
@@ -83,9 +97,9 @@ class WatchMetrics(WatchObserver):
         """Return the failures that no working watch has ended. A list does not end one."""
         now = self._clock()
         return {
-            kind: ApiFailure(error.is_denied, now - since, str(error))
-            for kind, (since, error) in self._failures.copy().items()
-            if not self._is_watched(kind)
+            kind: ApiFailure(failure.error.is_denied, now - failure.since, str(failure.error))
+            for kind, failure in self._failures.copy().items()
+            if not failure.is_over and not self._is_watched(kind)
         }
 
     def _is_watched(self, kind: Kind) -> bool:

@@ -121,7 +121,7 @@ CASES = (
     Case(
         "OnenthAPIServerSilent",
         {f'onenth_source_failure_seconds{{{NODE}, kind="Service"}}': "0+60x40"},
-        ("0x2 0+60x6 0x20",), 7, 9, f'{NODE}, kind="Service", {WARNING}',
+        ("0x2 0+60x5 0x20",), 7, 9, f'{NODE}, kind="Service", {WARNING}',
     ),
     Case(
         "OnenthUnusableObjects",

@@ -121,7 +121,7 @@ spec:
             runbook_url: https://github.com/example/onenth/blob/main/docs/monitoring.md#onenthfailoverunavailable
         - alert: OnenthAPIServerSilent
           expr: >-
-            onenth_source_failure_seconds{job="onenth"} > 120
+            max_over_time(onenth_source_failure_seconds{job="onenth"}[2m]) > 120
             or onenth_source_last_contact_seconds{job="onenth"} > 600
           for: 5m
           labels: {severity: warning}

@@ -161,11 +161,14 @@ def test_rejected_credentials_metric_counts_seconds_since_the_first_denial(
 
 
 def test_failure_metric_grows_until_a_watch_stays_open(metrics: Metrics) -> None:
-    """Complete lists, and watches that the server ends at once, do not end the failure."""
+    """Complete lists, and watches that the server ends at once, do not end the failure.
+
+    After a watch of 1 s the next failure continues the series, and after a minute it begins one.
+    """
     now = [50.0]
     source = WatchMetrics(metrics, lambda: now[0])
     ages = []
-    for watch_seconds in (0.5, 0.5, 0.5, 1.0, 0.5):
+    for watch_seconds in (0.5, 0.5, 1.0, 0.5, 60.0, 0.5):
         source.retrying(Kind.SERVICE, UnreachableError("broken"))
         now[0] += 10
         source.contact(Kind.SERVICE)
@@ -174,7 +177,7 @@ def test_failure_metric_grows_until_a_watch_stays_open(metrics: Metrics) -> None
         ages.append(value(metrics, "onenth_source_failure_seconds", kind="Service"))
         source.watch_ended(Kind.SERVICE, WatchEnd.BROKEN)
 
-    assert ages == [10.5, 21, 31.5, 0, 10.5]
+    assert ages == [10.5, 21, 0, 42.5, 0, 10.5]
 
 
 def test_some_metrics_are_read_at_each_scrape(metrics: Metrics) -> None:
