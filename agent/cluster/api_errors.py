@@ -16,6 +16,13 @@ class UnreachableError(ApiError):
     """The server cannot be reached, or the connection broke."""
 
     watch_end = WatchEnd.BROKEN
+    is_resumable = True
+
+
+class ResetError(UnreachableError):
+    """The server does not know the connection any more: it has restarted, unnoticed."""
+
+    is_resumable = False
 
 
 class UntrustedServerError(UnreachableError):
@@ -28,6 +35,7 @@ class ReadTimeoutError(ApiError):
     """The server did not send anything in time."""
 
     watch_end = WatchEnd.SILENT
+    is_resumable = True
 
 
 class MalformedResponseError(ApiError):

@@ -60,8 +60,6 @@ log = logs.get(component=__name__)
 
 _CHUNK_BYTES = 256 * 1024
 _PLURALS = {Kind.SERVICE: "services", Kind.SLICE: "endpointslices", Kind.NODE: "nodes"}
-#: Ends of a watch that say nothing against its version.
-_RESUMABLE = {WatchEnd.CLOSED, WatchEnd.BROKEN, WatchEnd.SILENT}
 #: Growth of delays. With client-go's factor of 2, the end of an outage of 10 s is noticed after 8 s
 #: instead of 4 s (median), for one request less.
 _BACKOFF_FACTOR = 1.5
@@ -242,20 +240,21 @@ class _Reflector:
             return
         end = failure.watch_end if failure else WatchEnd.CLOSED
         self._observer.watch_ended(self.kind, end)
+        event = f"watch {end.value}"
         seconds = time.monotonic() - self._opened_at
-        has_worked = end in _RESUMABLE and (
-            self._has_line or seconds >= self._settings.working_after
-        )
+        has_worked = self._has_line or seconds >= self._settings.working_after
         is_healthy = seconds >= self._settings.healthy_after
         if is_healthy:
             self._failures = 0
-        self._is_version_in_doubt = not (is_healthy and end is WatchEnd.CLOSED)
-        if not has_worked and status != HTTPStatus.TOO_MANY_REQUESTS:  # a list adds to an overload
-            self._version = ""
-        if end is WatchEnd.SILENT and seconds > 0:
-            self._log.info("watch silent", seconds=round(seconds))
+        self._is_version_in_doubt = failure is not None or not is_healthy
+        if not has_worked or (failure and not failure.is_resumable):
+            if status != HTTPStatus.TOO_MANY_REQUESTS:  # a list adds to an overload
+                self._version = ""
+            self._pause(event, failure or ClosedWatchError(self.kind))
         elif self._is_version_in_doubt:
-            self._pause(f"watch {end.value}", failure or ClosedWatchError(self.kind))
+            self._log.info(event, error=str(failure or ""), lists_again=False)
+            first = self._settings.backoff_first
+            self._source.stopping.wait(self._source.rng.uniform(first, 2 * first))
 
     def _refusal(self, failure: ApiError, status: int) -> SourceError:
         server = f"the API server at {self._source.client.url}"

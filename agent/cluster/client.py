@@ -39,6 +39,7 @@ from urllib3.util import parse_url
 from agent import __version__, logs
 from agent.cluster.api_errors import (
     ReadTimeoutError,
+    ResetError,
     StatusError,
     UnreachableError,
     UntrustedServerError,
@@ -204,7 +205,8 @@ class Client:
         except (exceptions.HTTPError, http.client.HTTPException, OSError) as error:
             if problem := describe_failure(error):
                 raise UntrustedServerError(problem) from error
-            raise UnreachableError(self._describe(error)) from error
+            is_reset = isinstance(error_chain(error)[-1], ConnectionResetError)
+            raise (ResetError if is_reset else UnreachableError)(self._describe(error)) from error
 
     def _describe(self, error: Exception) -> str:
         """Return where a connection failed, and why."""
@@ -322,7 +324,10 @@ def _call_raw(method: Any, timeouts: Timeouts, **parameters: object) -> BaseHTTP
 
 def _first_cause(error: BaseException) -> str:
     """Return the text of the error that urllib3's errors wrap, such as "Connection refused"."""
-    cause = error_chain(error)[-1]
+    chain = error_chain(error)
+    if any(isinstance(link, http.client.IncompleteRead) for link in chain):
+        return "it was closed in the middle of a response"
+    cause = chain[-1]
     return getattr(cause, "strerror", None) or str(cause) or repr(cause)
 
 

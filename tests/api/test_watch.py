@@ -92,7 +92,7 @@ def test_a_watch_asks_for_bookmarks_and_a_random_timeout(
 
 
 def test_a_broken_watch_resumes_from_the_last_event(
-    server: FakeAPIServer, source: Start, notes: Notes
+    server: FakeAPIServer, source: Start, notes: Notes, logs: list[Any]
 ) -> None:
     """After a cut the watch resumes from the last event: nothing is lost, nothing is listed."""
     _, sink = source()
@@ -109,6 +109,7 @@ def test_a_broken_watch_resumes_from_the_last_event(
     assert sink.lists() == 1
     assert int(server.seen("watch", "services")[-1].query["resourceVersion"]) >= version
     assert WatchEnd.BROKEN in notes.ends()
+    assert any(entry.get("error", "").endswith("in the middle of a response") for entry in logs)
 
 
 def test_a_silent_watch_is_reconnected_after_the_read_timeout(
@@ -378,6 +379,17 @@ def test_a_rejected_watch_causes_a_new_list_unless_the_server_is_overloaded(
 
     sink.wait(lambda: sink.names() == {"s"})
     assert sink.lists() == lists
+
+
+def test_a_connection_that_is_reset_causes_a_new_list(
+    server: FakeAPIServer, source: Start, notes: Notes
+) -> None:
+    """A server that returns from a silent outage resets it, and may have the data of a backup."""
+    _, sink = source()
+    sink.wait(lambda: Kind.SERVICE in notes.started)
+    server.cut(reset=True)
+
+    sink.wait(lambda: sink.lists() == 2)
 
 
 def test_a_watch_that_is_closed_at_once_causes_a_new_list(

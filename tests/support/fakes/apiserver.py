@@ -13,6 +13,7 @@ import contextlib
 import difflib
 import socket
 import ssl
+import struct
 import sys
 import threading
 import time
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 __all__ = ["FakeAPIServer", "Fault", "Request", "write_kubeconfig"]
+
+_NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class FakeAPIServer(State):
@@ -133,12 +136,16 @@ class FakeAPIServer(State):
         """Expire all earlier resourceVersions and all continue tokens."""
         self.store.compact()
 
-    def cut(self) -> None:
-        """Abort all connections."""
+    def cut(self, *, reset: bool = False) -> None:
+        """Abort all connections, with a FIN or with an RST."""
         for connection in list(self.connections):
             self.connections.discard(connection)
             with contextlib.suppress(OSError):
-                socket.socket.shutdown(connection, socket.SHUT_RDWR)
+                if reset:
+                    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                    socket.socket.close(connection)
+                else:
+                    socket.socket.shutdown(connection, socket.SHUT_RDWR)
         self._wake()
 
     def silence(self) -> None:
