@@ -79,7 +79,8 @@ log = logs.get()
 RESPONSE_SECONDS = 60.0
 #: A syncPeriod's worth of waiting is normal; twice that is not (as in kube-proxy).
 _LATE = 2
-_MAX_EVENTS = 10_000
+#: Seconds of events after which the loop continues, so that they do not delay their own sync.
+_EVENT_SECONDS = 1.0
 
 
 def find_objects(config: Config) -> Client | None:
@@ -355,16 +356,17 @@ class _Agent:
             yield HttpServer("metrics", address, routes, hard_fail=hard, limits=limits)
 
     def _take_events(self) -> None:
-        """Wait for an event or for work, at most ``STEP_PERIOD``, and process all events."""
+        """Wait for an event or for work, at most ``STEP_PERIOD``, and process the events."""
         timeout = min(max(self._controller.wait_until() - time.monotonic(), 0.0), STEP_PERIOD)
         with contextlib.suppress(queue.Empty):
-            # The limit ensures that many events do not delay the sync that they require.
-            for count in range(_MAX_EVENTS):
-                event = self._events.get(0.0 if count else timeout)
+            event = self._events.get(timeout)
+            end = time.monotonic() + _EVENT_SECONDS
+            while self._signals.stop is None:
                 if event is not None:
                     self._controller.handle(event)
-                elif self._signals.stop is not None:
-                    return
+                if time.monotonic() > end:
+                    break
+                event = self._events.get(0.0)
         if self._signals.log_status:
             self._signals.log_status = False
             log.info("status", status=msgspec.to_builtins(self._reporter.status()))

@@ -1,14 +1,15 @@
-"""At most one list of objects is in the queue of the main loop."""
+"""The queue of the main loop has at most one list, and is fair between namespaces."""
 
 from __future__ import annotations
 
+import contextlib
 import queue
 import threading
 
 import pytest
 
 from agent.cluster.objects import Key, Kind
-from agent.cluster.source import Deleted, ListReplaced
+from agent.cluster.source import Deleted, ListReplaced, ObjectRejected
 from agent.daemon.event_queue import EventQueue
 
 DELETED = Deleted(Kind.SERVICE, Key("default", "web"))
@@ -52,3 +53,38 @@ def test_a_closed_queue_blocks_no_thread() -> None:
     threads = [put(events, *LISTS * 3) for _ in range(3)]
     events.close()
     assert all(done.wait(5.0) for done in threads)
+
+
+def taken_after(*items: object) -> list[object]:
+    """Add items to a new queue, and return all that it hands out."""
+    events = EventQueue()
+    for item in items:
+        events.put(item)
+    taken = []
+    with contextlib.suppress(queue.Empty):
+        while True:
+            taken.append(events.get(0.0))
+    return taken
+
+
+def test_only_the_latest_event_of_an_object_is_kept() -> None:
+    """A slice with the name of the Service is another object."""
+    rejected = ObjectRejected(Kind.SERVICE, DELETED.key, "invalid")
+    of_slice = Deleted(Kind.SLICE, DELETED.key)
+
+    assert taken_after(rejected, of_slice, DELETED) == [DELETED, of_slice]
+
+
+def test_namespaces_take_turns() -> None:
+    """A change waits for one of the three earlier changes in another namespace."""
+    first, second, third = (Deleted(Kind.SERVICE, Key("tenant", name)) for name in "abc")
+
+    assert taken_after(first, second, third, DELETED) == [first, DELETED, second, third]
+
+
+def test_a_list_replaces_the_earlier_changes_of_its_kind() -> None:
+    """The list comes first, so an older change must not follow it."""
+    of_slice = Deleted(Kind.SLICE, DELETED.key)
+    later = Deleted(Kind.SERVICE, Key("default", "later"))
+
+    assert taken_after(DELETED, of_slice, LISTS[0], later) == [LISTS[0], of_slice, later]
