@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import http.client
+import socket
 import threading
 import time
 from http import HTTPStatus
@@ -56,7 +57,6 @@ from agent.cluster.source import SourceError, WatchObserver
 from agent.cluster.tls import describe_failure, error_chain
 
 if TYPE_CHECKING:
-    import socket
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
@@ -122,6 +122,16 @@ class Client:
     def url(self) -> str:
         """URL of the API server."""
         return str(self._api.configuration.host)
+
+    def addresses(self) -> frozenset[tuple[str, int]]:
+        """Return IP address and TCP port of the API server; none if its name is unknown."""
+        url = urlsplit(self.url)
+        port = url.port or (443 if url.scheme == "https" else 80)
+        try:
+            answers = socket.getaddrinfo(url.hostname, port, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError):  # each request reports that, unless a proxy knows the name
+            return frozenset()
+        return frozenset((str(address[0]), port) for *_, address in answers)
 
     def list(
         self, kind: Kind, timeouts: Timeouts, **parameters: object

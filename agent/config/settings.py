@@ -36,6 +36,8 @@ from agent.state.node import ALL, LOCALHOST, PRIMARY, NodeSettings, names_loopba
 from agent.state.services import AddressPolicy
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     import click
 
 #: A value of ``allowedExternalIPs`` and ``allowedLoadBalancerIPs``: no address is allowed.
@@ -412,14 +414,15 @@ def node_settings(config: Config) -> NodeSettings:
     )
 
 
-def address_policy(config: Config) -> AddressPolicy:
-    """Return the addresses that a Service may claim."""
+def address_policy(config: Config, api_server: Iterable[tuple[str, int]] = ()) -> AddressPolicy:
+    """Return the addresses that a Service may claim. ``api_server`` has addresses with ports."""
     servers = filter(None, (config.healthz_bind_address, config.metrics_bind_address))
     own_ports = [split_host_port(address)[1] for address in servers]
     return AddressPolicy(
         external=_ranges(config.allowed_external_ips),
         load_balancer=_ranges(config.allowed_load_balancer_ips),
         host_ports=frozenset({_SSH_PORT, _KUBELET_PORT, *own_ports}),
+        api_server=frozenset(api_server),
     )
 
 

@@ -200,7 +200,7 @@ class _Agent:
             self._firewalls,  # checks the firewalls again
             self._failover,  # writes its table, and watches endpoints
         ]
-        self._controller, self._kernel_check = self._make_loop_parts()
+        self._controller, self._kernel_check = self._make_loop_parts(client)
 
     def _make_failover(self) -> Failover:
         return Failover(
@@ -212,10 +212,11 @@ class _Agent:
             submit=self._events.put,
         )
 
-    def _make_loop_parts(self) -> tuple[Controller, KernelCheck]:
+    def _make_loop_parts(self, client: Client | None) -> tuple[Controller, KernelCheck]:
         """Return the two parts that the main loop runs. They share the store."""
         settings = self._settings
-        store = Store(settings.name, address_policy(self._config), algorithm_policy(self._config))
+        addresses = address_policy(self._config, client.addresses() if client else ())
+        store = Store(settings.name, addresses, algorithm_policy(self._config))
         family_syncs = [self._family_sync(family) for family in self._families]
         controller = Controller(
             store=store,

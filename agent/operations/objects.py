@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 
 from agent import logs
+from agent.cluster.api_source import ApiSource
 from agent.cluster.manifest_parser import ManifestError
 from agent.cluster.manifest_source import load
 from agent.cluster.objects import (
@@ -34,6 +35,7 @@ from agent.state.store import Store
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from agent.cluster.client import Client
     from agent.cluster.source import ObjectRejected
 
 #: Seconds that the API server has for each list, and seconds until a note says that it is slow.
@@ -101,9 +103,11 @@ def read_objects(config: Config, notify: Notify, mode: Callable[[], str] | None 
         NoAnswerError: the API server does not answer within ``LIST_TIMEOUT`` seconds.
         InspectionError: the manifests or the API server cannot be read.
     """
-    lists = {} if config.manifests else _list_cluster(config, notify)
+    client = None if config.manifests else _make_client(config)
+    lists = _list_cluster(client, config, notify) if client else {}
     algorithms = algorithm_policy(config.with_mode(mode()) if mode else config)
-    store = Store(node_name(config), address_policy(config), algorithms)
+    addresses = address_policy(config, client.addresses() if client else ())
+    store = Store(node_name(config), addresses, algorithms)
     if config.manifests:
         objects = read_manifests(config.manifests, store)
         if objects.unreadable:  # their objects would count as deleted
@@ -199,22 +203,24 @@ class _LastError(WatchObserver):
         self.error = error
 
 
-def _list_cluster(config: Config, notify: Notify) -> dict[Kind, ListReplaced]:
-    """Return the first list of each kind from the API server; optional ones may be missing.
-
-    ServiceCIDRs are always requested, because the mode of the node's rules is not known yet.
-    """
-    from agent.cluster.api_source import ApiSource  # noqa: PLC0415  40 MB that manifests do not need
+def _make_client(config: Config) -> Client:
     from agent.cluster.client import make_client  # noqa: PLC0415  40 MB that manifests do not need
 
     try:
-        client = make_client(
+        return make_client(
             config.client_connection.kubeconfig,
             api_server=config.api_server,
             tls_server_name=config.tls_server_name,
         )
     except SourceError as error:
         raise InspectionError(str(error)) from error
+
+
+def _list_cluster(client: Client, config: Config, notify: Notify) -> dict[Kind, ListReplaced]:
+    """Return the first list of each kind from the API server; optional ones may be missing.
+
+    ServiceCIDRs are always requested, because the mode of the node's rules is not known yet.
+    """
     events: queue.SimpleQueue[Event] = queue.SimpleQueue()
     last = _LastError()
     server = f"the API server at {client.url}"

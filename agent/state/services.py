@@ -18,7 +18,7 @@ from agent.cluster.objects import (
     Key,
     key_of,
 )
-from agent.state.addresses import contains, parse_cidr, parse_ip, prefix_length
+from agent.state.addresses import contains, is_loopback, parse_cidr, parse_ip, prefix_length
 from agent.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy, choose_algorithm
 from agent.state.limits import MOST_ADDRESSES, MOST_PARSED, MOST_PORTS, MOST_RANGES
 from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, Family, ServicePort
@@ -63,6 +63,8 @@ class AddressPolicy(msgspec.Struct, frozen=True):
     load_balancer: tuple[str, ...] | None = None
     #: TCP ports of the node's own programs. A Service that covers one of them is reported.
     host_ports: frozenset[int] = frozenset()
+    #: Address and TCP port at which this node reaches the API server.
+    api_server: frozenset[tuple[str, int]] = frozenset()
 
 
 ANY_ADDRESS = AddressPolicy()
@@ -128,6 +130,19 @@ def proxy_ips(service: Service, policy: AddressPolicy) -> list[str]:
 
 def _is_allowed(ip: str, ranges: tuple[str, ...] | None) -> bool:
     return ranges is None or any(contains(cidr, ip) for cidr in ranges)
+
+
+def _api_server_ips(service: Service, policy: AddressPolicy) -> set[str]:
+    """Return the addresses with which a Service would cut this node off from the API server.
+
+    An agent could not even notice the deletion of such a Service. An administrator's Services may
+    have these addresses, because some clusters provide the API server's address in this way.
+    """
+    key = key_of(service)
+    if key.namespace == "kube-system" or key == Key("default", "kubernetes"):
+        return set()
+    ports = {port.port for port in service.spec.ports or () if port.protocol in {None, "TCP"}}
+    return {ip for ip, port in policy.api_server if port in ports}
 
 
 def _is_proxied(service: Service) -> bool:
@@ -211,6 +226,7 @@ class _ServiceReader:
         self._ranges = self._parse(ranges, "load balancer source range", parse_cidr)
         self._has_unread_ranges = len(ranges) > MOST_PARSED
         self._external = self._parse(spec.external_ips or (), "external IP", parse_ip)
+        self._api_server_ips = _api_server_ips(service, policy)
 
     def ports(self, family: Family) -> tuple[ServicePort, ...]:
         """Return the service ports of one of the Service's families."""
@@ -314,7 +330,11 @@ class _ServiceReader:
         """Return the addresses within the limit that the configuration allows."""
         allowed = []
         for ip in self._first(ips, MOST_ADDRESSES // self._copies, f"{what}s"):
-            if _is_allowed(ip, ranges):
+            if is_loopback(ip):
+                self.invalid.append(f"{what} {ip} is a loopback address")
+            elif ip in self._api_server_ips:
+                self.invalid.append(f"{what} {ip} would receive the connections to the API server")
+            elif _is_allowed(ip, ranges):
                 allowed.append(ip)
             else:
                 self.invalid.append(f"{what} {ip} is not one that the configuration allows")

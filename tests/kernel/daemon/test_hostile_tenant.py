@@ -10,6 +10,7 @@ import itertools
 import json
 import os
 import random
+import socket
 from typing import TYPE_CHECKING
 
 import pytest
@@ -22,7 +23,7 @@ from tests.support.extreme_objects import TENANT, Extreme, ordinary
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import HOST_IPS, NFTABLES, RunningAgent
 from tests.support.objects import FAMILIES, NODE, endpoint_slice, service
-from tests.support.real_api_server import RealApiServer, collection_of, path_of
+from tests.support.real_api_server import PORT, RealApiServer, collection_of, path_of
 from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
@@ -36,11 +37,13 @@ BATCHES = 30
 SAMPLE = range(BATCHES if os.environ.get("ALL_EXTREMES") else 2)
 KINDS = ("Service", "EndpointSlice", "Node")
 PROTOBUF = "application/vnd.kubernetes.protobuf"
+API_SERVER_IP = "192.0.2.1"
 NETWORK = f"""
 link set lo up
 link add eth0 up type veth peer name peer
 link set peer up
 address add {HOST_IPS[0]} dev eth0
+address add {API_SERVER_IP} dev eth0
 route add 0.0.0.0/0 dev eth0
 route add ::/0 dev eth0
 """
@@ -55,7 +58,8 @@ class Cluster:
         self.api = api
         self.agent: RunningAgent
         self._folder = folder
-        self._flags = ("--kubeconfig", str(api.kubeconfig()), "--cluster-cidr", "10.0.0.0/16")
+        self._kubeconfig = api.kubeconfig(address=f"{API_SERVER_IP}:{PORT}")
+        self._flags = ("--kubeconfig", str(self._kubeconfig), "--cluster-cidr", "10.0.0.0/16")
 
     def start_agent(self, backend: str) -> None:
         """Start an agent on a node without rules, and wait until it is ready."""
@@ -121,6 +125,7 @@ class Cluster:
 
     def _assert_agent_works(self) -> None:
         self.change_harmless_service()
+        self.api.namespace.call(socket.create_connection, (API_SERVER_IP, PORT), DEADLINE).close()
         errors = {line["event"] for line in self.agent.logs() if line["level"] == "error"}
         assert errors <= EXPECTED_ERRORS, self.agent.recent_log()
         assert self.agent.metrics()
@@ -142,7 +147,7 @@ class Cluster:
 
     def render_saved_objects(self) -> str:
         """Return the rules for a file with the objects, as kubectl prints them."""
-        argv = [programs.require("kubectl"), f"--kubeconfig={self.api.kubeconfig()}", "get", "-A"]
+        argv = [programs.require("kubectl"), f"--kubeconfig={self._kubeconfig}", "get", "-A"]
         argv += [f"--cache-dir={self._folder}", "services,endpointslices,nodes", "-o", "json"]
         path = self._folder / "objects.json"
         path.write_text(self.api.namespace.run(argv).stdout, "utf-8")
@@ -194,6 +199,17 @@ def test_extreme_values_affect_no_other_service(cluster: Cluster, batch: int) ->
     assert {extreme.kind for extreme in accepted} == set(KINDS)
     cluster.assert_others_are_served()
     assert "default/harmless" in cluster.render_saved_objects()
+
+
+def test_a_service_cannot_cut_the_agent_off_from_the_api_server(cluster: Cluster) -> None:
+    """Its external IP and its port are those of the API server."""
+    cluster.start_agent("nft")
+    claim = service("claim", "10.96.0.66", namespace=TENANT, ports=[{"port": PORT}])
+    claim["spec"]["externalIPs"] = [API_SERVER_IP]
+    assert cluster.send(claim)
+    assert cluster.send(endpoint_slice("claim", "10.0.9.1", namespace=TENANT))
+
+    cluster.assert_others_are_served()
 
 
 def test_deeply_nested_objects_are_served(cluster: Cluster) -> None:

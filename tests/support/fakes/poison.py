@@ -156,7 +156,7 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
         "spec.sessionAffinityConfig.clientIP.timeoutSeconds": Cases(
             REJECTED, (0, 86401, -1, 2**31, 2**63, 10**30), (1, 86400)
         ),
-        "status.loadBalancer.ingress[].ip": Cases("load balancer IP", NO_ADDRESS, (*BLANK, "::1")),
+        "status.loadBalancer.ingress[].ip": Cases("load balancer IP", (*NO_ADDRESS, "::1"), BLANK),
         "status.loadBalancer.ingress[].ipMode": Cases(_WORD, (" ", "\t\n", "vip"), ("", "Proxy")),
     },
     Kind.SLICE: {

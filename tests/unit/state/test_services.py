@@ -569,3 +569,30 @@ def test_addresses_are_normalized_before_the_policy_is_applied() -> None:
     claims = service(externalIPs=[" 008.8.8.8", "::ffff:8.8.4.4", "198.51.100.010"])
     (port,) = service_ports(claims, AddressPolicy(external=("198.51.100.0/24",)))[0][V4]
     assert port.external_ips == ("198.51.100.10",)
+
+
+@pytest.mark.parametrize(
+    ("namespace", "port", "served"),
+    [
+        ("tenant", {"port": 6443}, ("192.0.2.2",)),
+        ("tenant", {"port": 443}, ("192.0.2.1", "192.0.2.2")),
+        ("tenant", {"port": 6443, "protocol": "UDP"}, ("192.0.2.1", "192.0.2.2")),
+        ("kube-system", {"port": 6443}, ("192.0.2.1", "192.0.2.2")),
+    ],
+)
+def test_a_tenant_cannot_claim_the_api_server(
+    namespace: str, port: dict[str, Any], served: tuple[str, ...]
+) -> None:
+    """Other ports of its address, and the Services of an administrator, work as in kube-proxy."""
+    claims = service(namespace=namespace, ports=[port], externalIPs=["192.0.2.1", "192.0.2.2"])
+    policy = AddressPolicy(api_server=frozenset({("192.0.2.1", 6443)}))
+
+    assert service_ports(claims, policy)[0][V4][0].external_ips == served
+
+
+def test_a_loopback_address_of_a_load_balancer_is_invalid() -> None:
+    """It would receive the liveness probes of the agent, on all nodes."""
+    claims = service(type="LoadBalancer", ingress=["127.0.0.1"])
+
+    assert only_port(claims).load_balancer_ips == ()
+    assert problems(claims) == ["load balancer IP 127.0.0.1 is a loopback address"]
