@@ -15,9 +15,10 @@ from agent.failover.outliers import EndpointIndex
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.state import limits
+from agent.state.algorithms import AlgorithmPolicy
 from agent.state.destinations import Destinations
 from agent.state.limits import MOST_ENDPOINTS, MOST_PORTS
-from agent.state.model import FailoverLevel, Family, NodeConfig
+from agent.state.model import Algorithm, FailoverLevel, Family, NodeConfig
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, key, service
 
@@ -298,11 +299,15 @@ def nftables_text(state: Store, node: NodeConfig) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("text", "affinity", "external"),
-    [(iptables_text, "None", 1), (nftables_text, "ClientIP", 80_000)],
+    ("text", "affinity", "external", "algorithm"),
+    [
+        (iptables_text, "None", 1, Algorithm.RANDOM),
+        (nftables_text, "ClientIP", 80_000, Algorithm.RANDOM),
+        (nftables_text, "None", 1, Algorithm.SOURCE_HASH),
+    ],
 )
 def test_the_costliest_services_need_less_than_50_mb(
-    text: Callable[[Store, NodeConfig], str], affinity: str, external: int
+    text: Callable[[Store, NodeConfig], str], affinity: str, external: int, algorithm: Algorithm
 ) -> None:
     """State, failover, rules and text, for the longest names and 1,000 ports x 1,000 endpoints."""
     name = "n" * 63
@@ -317,7 +322,7 @@ def test_the_costliest_services_need_less_than_50_mb(
     slice_ = endpoint_slice(*local, service=name, name="s", namespace=name, ports=specs)
     tracemalloc.start()
     try:
-        state = Store(NODE)
+        state = Store(NODE, algorithms=AlgorithmPolicy(algorithm))
         state.put_service(obj)
         state.put_slice(slice_)
         destinations = Destinations()

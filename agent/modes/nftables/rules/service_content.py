@@ -7,7 +7,8 @@ that drops all other sources.
 
 The maps list the endpoints again for each address. So a Service port with many addresses also has
 chains of its own, and needs the sum of addresses and endpoints instead of their product.
-So does a Service port with source-hash, which has a rule for each endpoint (``source_hash``).
+So does a Service port with source-hash, which has a rule for each endpoint (``source_hash``), and
+one with round robin and a Local policy for external traffic.
 """
 
 from __future__ import annotations
@@ -94,6 +95,8 @@ def _slot(endpoint: Endpoint) -> str:
 
 def _has_own_chains(port: ServicePort) -> bool:
     """Return whether a port has a rule for each endpoint, instead of elements in a map."""
+    if port.algorithm is Algorithm.ROUND_ROBIN and port.external_local:
+        return True  # each of its entry chains would need four costly rules with a lookup
     return port.algorithm is Algorithm.SOURCE_HASH or has_costly_endpoints(port)
 
 

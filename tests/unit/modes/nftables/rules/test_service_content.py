@@ -234,3 +234,17 @@ def test_source_hash_has_a_rule_for_each_endpoint() -> None:
         ),
         f"cluster-{ID}/source-hash": (f"ip saddr != 10.64.0.0/16 {MARK}", f"goto everywhere-{ID}"),
     }
+
+
+@pytest.mark.parametrize(("policy", "has_maps"), [("Cluster", True), ("Local", False)])
+def test_round_robin_has_rules_instead_of_maps_under_a_local_policy(
+    policy: str, *, has_maps: bool
+) -> None:
+    ports = [port(node_port=30080)]
+    web = service("a", "10.96.0.1", ports=ports, type="NodePort", externalTrafficPolicy=policy)
+    web["metadata"]["annotations"] = {"onenth.dev/algorithm": "round-robin"}
+
+    content = compiled(web, endpoint_slice("a", REMOTE, LOCAL))
+
+    assert ("round-robin-0-tcp-node-port-endpoints" in content.elements) is has_maps
+    assert (f"everywhere-{ID}" in content.chains) is not has_maps
