@@ -129,8 +129,9 @@ ALGORITHM_COMMAND = 4
 
 # Algorithms, with the largest Services that docs/security.md allows
 
-#: Writing them, relative to the algorithm random. Any tenant can select an algorithm.
-ALGORITHM_COSTLY = 5
+#: Writing them, relative to the algorithm random. Any tenant can select an algorithm. The worst
+#: case is between 3.3 and 4.8 from run to run.
+ALGORITHM_COSTLY = 6
 
 # Failover, relative to the level none
 

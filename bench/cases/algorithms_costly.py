@@ -36,17 +36,18 @@ _MOST_FOR_IPTABLES = 2500
 class _Shape(NamedTuple):
     """Equal Services, whose endpoints are on this node.
 
-    With external IPs, they also have node ports and a Local policy, which needs most rules.
+    With external IPs, they also have node ports. ``policy`` is that for external traffic.
     """
 
     services: int
     ports: int
     endpoints: int
     external_ips: int = 0
+    policy: str = "Cluster"
     affinity: bool = False
 
     def __str__(self) -> str:
-        external = f", {self.external_ips} IPs" if self.external_ips else ""
+        external = f", {self.external_ips} IPs, {self.policy}" if self.external_ips else ""
         affinity = ", affinity" if self.affinity else ""
         return f"{self.services} x {self.ports} ports x {self.endpoints}{external}{affinity}"
 
@@ -57,10 +58,11 @@ _SHAPES = (
     _Shape(1, ports=1000, endpoints=10),
     _Shape(3, ports=1000, endpoints=2),
     _Shape(1, ports=1000, endpoints=2, external_ips=1),
+    _Shape(1, ports=1000, endpoints=2, external_ips=1, policy="Local"),
     _Shape(1, ports=PORTS_PER_MAP, endpoints=10_000 // PORTS_PER_MAP, external_ips=3),
-    _Shape(1, ports=1, endpoints=2500, external_ips=2000),
+    _Shape(1, ports=1, endpoints=2500, external_ips=2000, policy="Local"),
     _Shape(1, ports=1, endpoints=2500, affinity=True),
-    _Shape(1, ports=1000, endpoints=2, external_ips=2, affinity=True),
+    _Shape(1, ports=1000, endpoints=2, external_ips=2, policy="Local", affinity=True),
 )
 
 
@@ -119,7 +121,7 @@ def _service(number: int, shape: _Shape) -> objects.Object:
         objects.cluster_ip(number),
         ports=_ports(shape),
         externalIPs=[f"198.18.{n // 250}.{n % 250 + 1}" for n in range(shape.external_ips)],
-        externalTrafficPolicy="Local",
+        externalTrafficPolicy=shape.policy,
         sessionAffinity="ClientIP" if shape.affinity else "None",
     )
 
