@@ -15,7 +15,7 @@ import agent.modes.iptables.mode
 from agent.cli.main import main
 from agent.cluster import api_source
 from agent.failover import element_syncer, outliers, table_syncer
-from agent.failover.kernel import table as failover_table
+from agent.failover.kernel import writer as failover_writer
 from agent.modes.iptables.kernel import iptables, legacy_hashes
 from agent.nft import runner as nft_runner
 from agent.sync import quarantine
@@ -44,7 +44,7 @@ def shorten_timeouts() -> None:
         (nft_runner, "TIMEOUT", TOOL_TIMEOUT),
         (legacy_hashes, "_TIMEOUT", TOOL_TIMEOUT),
         (quarantine, "FIRST_DELAY", 1.0),
-        (failover_table, "TIMEOUT", TOOL_TIMEOUT),
+        (failover_writer, "TIMEOUT", TOOL_TIMEOUT),
         (table_syncer, "_LONGEST_DELAY", 1.0),
         (element_syncer, "HOLD_SECONDS", 1),
         (outliers, "BASE_EJECTION_TIME", 1.0),

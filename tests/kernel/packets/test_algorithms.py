@@ -177,18 +177,15 @@ def ejection_moves_clients_as_a_removal_does(cluster: FailoverCluster) -> None:
 
 
 @scenarios.add()
-def retry_bridges_the_time_until_a_removal(cluster: FailoverCluster) -> None:
-    """Each attempt selects the same endpoint, until it is removed."""
+def retry_leaves_the_silent_endpoint_of_a_client(cluster: FailoverCluster) -> None:
+    """The hash alone would select the same endpoint for each attempt."""
     endpoints = cluster.endpoints(3)
     service = cluster.service(endpoints, algorithm=SOURCE_HASH, failover="retry")
     (ip,) = cluster.outcomes(service, 1)
     (own,) = [endpoint for endpoint in endpoints if endpoint.ip == ip]
     own.die()
     with cluster.connect(service, 8) as clients:
-        assert clients.wait(2.5) == {PENDING: 8}
-        others = [endpoint for endpoint in endpoints if endpoint is not own]
-        cluster.set_endpoints(service, others)
-        assert clients.wait() in [{other.ip: 8} for other in others]
+        assert clients.wait().keys() <= {endpoint.ip for endpoint in endpoints} - {ip}
 
 
 @scenarios.add(everywhere=True)
