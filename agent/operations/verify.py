@@ -179,7 +179,9 @@ def _check(
         if node.kernel:
             findings += _check_kernel(node.kernel, rules.in_use, config, notes)
         notes.not_checked += rules.warnings
-    if not options.file:
+    if options.file:
+        notes.not_checked += _gaps_of_file(actual)
+    else:
         findings += _check_leftovers(options, config, actual, notes)
     return Verification(
         families=tuple(
@@ -204,6 +206,15 @@ def _missing_inputs(
         yield f"what depends on the Node {node_name(config)}, which is not in {objects.source}"
     if options.file:
         yield "kernel settings, routes, and rules that are not in the file"
+
+
+def _gaps_of_file(actual: Sequence[FamilyRules]) -> Iterator[str]:
+    """Yield what saved rules lack."""
+    indexes = [rules.services for rules in actual if rules.services.proxy]
+    if any(services.lacks_refusals for services in indexes):
+        yield "firewalls and Services without endpoints, which are in the table filter"
+    if indexes and not any(services.entries for services in indexes):
+        yield "any Service, because the file has none; it may be of an unused IP family or mode"
 
 
 def _families_to_check(

@@ -96,6 +96,12 @@ class NftablesReader:
         if "KUBE-SERVICES" in dump.text and service_table(tables) is None:
             reason = "the Services are in tables of iptables, which nft prints incompletely"
             raise dump.error(reason, command="iptables-save")
+        if service_table(tables) and not any(table.elements(*table.sets) for table in tables):
+            reason = (
+                "its sets and maps have no elements. Either it is terse output (nft -t), or the"
+                " node has no Services"
+            )
+            raise dump.error(reason, command="nft -j list ruleset")
         return results
 
     def cleanup(self, *, backend: str | None, dry_run: bool) -> list[Removed]:

@@ -12,7 +12,9 @@ from agent.modes.iptables.sync.planner import render
 from agent.modes.iptables.syntax.dump_formats import read_attached
 from agent.modes.iptables.syntax.rule_parser import canonical
 from agent.state.model import Family
+from agent.state.store import Store
 from tests.support.commands import SOUND, onenth
+from tests.support.fakes import dumps
 from tests.support.kube_proxy_dumps import KUBE_PROXY_DUMPS, SERVICES
 from tests.support.netns.other_programs import FIREWALLD
 from tests.support.parity_cases import build, golden_file, load_cases
@@ -101,6 +103,8 @@ def test_listed_rules_of_docker_and_firewalld_have_the_same_outcomes(
         ("iptables-nft -t nat -L -n", "without -v"),
         ("iptables-nft -t nat -L POSTROUTING -v", "without -n"),
         ("iptables-nft -t nat -S KUBE-SERVICES", "a part of a table"),
+        ("iptables-nft-save -t filter", "are in the table nat"),
+        ("iptables-nft -S", "are in the table nat"),
         ("nft list ruleset", "the Services are in tables of iptables"),
     ],
 )
@@ -114,6 +118,36 @@ def test_incomplete_output_is_rejected_with_the_right_command(
     assert result.exit_code == 2
     assert reason in result.output
     assert "'iptables-save > rules.txt'" in result.output
+
+
+@pytest.mark.parametrize("argv", [("verify",), ("verify", *SERVICES), ("explain", "shop/web")])
+@pytest.mark.parametrize("listing", ["-t list ruleset", "-t -j list ruleset", "list chains"])
+def test_output_of_nft_without_elements_is_rejected(
+    namespace: Namespace, listing: str, argv: tuple[str, ...]
+) -> None:
+    """It would look like a sound node without Services, or like one that lacks them all."""
+    namespace.run(["nft", "-f", "-"], stdin=(KUBE_PROXY_DUMPS / "nftables-1.34.txt").read_text())
+    listed = namespace.run(["nft", *listing.split()]).stdout
+
+    result = onenth(*argv, "--from-file", "-", stdin=listed)
+
+    assert result.exit_code == 2
+    assert "terse output (nft -t)" in " ".join(result.output.split())
+
+
+def test_verify_names_what_a_file_lacks(namespace: Namespace) -> None:
+    """The table nat of a node without Services has neither firewalls nor a Service."""
+    namespace.run(
+        ["iptables-nft-restore"], stdin=dumps.saved(dumps.rules_for(Store(node_name="node-a")))
+    )
+    nat = namespace.run(["iptables-nft-save", "-t", "nat"]).stdout
+
+    result = onenth("verify", "--from-file", "-", "-o", "json", stdin=nat)
+
+    assert json.loads(result.stdout)["not_checked"][-2:] == [
+        "firewalls and Services without endpoints, which are in the table filter",
+        "any Service, because the file has none; it may be of an unused IP family or mode",
+    ]
 
 
 @pytest.mark.parametrize("flags", [(), ("-a",), ("-j",)])

@@ -141,10 +141,19 @@ class IptablesRules:
         )
 
     def verify(self, desired: DesiredState | None) -> list[Finding]:
-        """Compare the rules one by one. Raises InspectionError for those of an old kube-proxy."""
+        """Compare the rules one by one.
+
+        Raises:
+            InspectionError: they are those of an old kube-proxy, or from a file without table nat.
+        """
         index = self._index
         if not index.has_proxy_rules:
             return []
+        if self._tables.is_partial and "nat" not in self._tables.tables:
+            raise InspectionError(
+                f"{self.where}: the rules of Services are in the table nat."
+                " 'iptables-save > rules.txt' on the node writes all tables"
+            )
         if index.has_old_layout:
             raise InspectionError(
                 f"{self.where}: the chain KUBE-MARK-DROP indicates kube-proxy 1.25 or older, whose"
