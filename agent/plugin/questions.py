@@ -16,7 +16,7 @@ from agent.plugin.reports.node_traces import NodeTraces, decode_traces
 from agent.plugin.reports.nodes import ClusterNode, NodeCommand
 from agent.plugin.reports.status_report import status_report
 from agent.plugin.reports.top_report import NodeConnections, top_report
-from agent.plugin.reports.verify_report import NodeVerification, verify_report
+from agent.plugin.reports.verify_report import NodeVerification, decode_verification, verify_report
 from agent.serve.agent_status import Status
 from agent.state.addresses import parse_ip
 
@@ -167,8 +167,7 @@ def _read_services(
 
 def verify_nodes(survey: Survey, nodes: Sequence[ClusterNode], namespace: str) -> VerifyReport:
     """Check the rules of each node. An empty namespace stands for all."""
-    decode = functools.partial(decode_json, kind=NodeVerification)
-    answers = _ask(survey, nodes, ["verify", _JSON], decode)
+    answers = _ask(survey, nodes, ["verify", _JSON], decode_verification)
     _require_access(answers.values())
     return verify_report(answers, namespace)
 
@@ -178,10 +177,9 @@ def status_of_nodes(survey: Survey, nodes: Sequence[ClusterNode]) -> StatusRepor
     agents = [node for node in nodes if not (node.agent and node.agent.is_observer)]
     observers = [node for node in nodes if node.agent and node.agent.is_observer]
     decode_status = functools.partial(decode_json, kind=Status)
-    decode_findings = functools.partial(decode_json, kind=NodeVerification)
     answers: dict[str, Status | NodeVerification | NoAnswer] = {
         **_ask(survey, agents, ["status", _JSON], decode_status),
-        **_ask(survey, observers, ["verify", _JSON], decode_findings),
+        **_ask(survey, observers, ["verify", _JSON], decode_verification),
     }
     _require_access(answers.values())
     return status_report([(node, answers[node.name]) for node in nodes])

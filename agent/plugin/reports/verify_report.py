@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.inspect.findings import Finding
-from agent.plugin.reports.answers import answered
+from agent.plugin.reports.answers import InvalidAnswerError, answered, decode_json
 from agent.plugin.reports.cluster_report import (
     ClusterReport,
     Remark,
@@ -32,7 +32,7 @@ from agent.text import counted
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from agent.plugin.reports.answers import NoAnswer
+    from agent.plugin.reports.answers import CommandOutput, NoAnswer
 
 
 class NodeVerification(msgspec.Struct, frozen=True):
@@ -42,6 +42,15 @@ class NodeVerification(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     not_checked: tuple[str, ...] = ()
+
+
+def decode_verification(output: CommandOutput) -> NodeVerification:
+    """Return the answer of a node. Raises InvalidAnswerError, also if the command has crashed."""
+    result = decode_json(output, NodeVerification)
+    if output.exit_code and not result.findings:
+        reason = output.message or "it exited with status 1, but printed no finding"
+        raise InvalidAnswerError(f"the command failed: {reason}")
+    return result
 
 
 class SharedFinding(msgspec.Struct, frozen=True):

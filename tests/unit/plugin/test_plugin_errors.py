@@ -231,6 +231,20 @@ def test_an_answer_has_a_maximum_size(
     assert unchecked(cluster) == {"odd": ("Error", "the answer is larger than 1 MiB")}
 
 
+@pytest.mark.parametrize("command", ["verify", "status"])
+def test_a_verify_that_fails_without_findings_is_not_sound(
+    cluster: ExecCluster, command: str
+) -> None:
+    """Beside kube-proxy, ``status`` runs ``verify``, too."""
+    output = CommandOutput(1, b'{"findings": []}')
+    cluster.reset([FakeNode("odd", lambda _: output, args=("verify", "--watch"))])
+
+    result = kubectl_onenth(cluster, command)
+
+    assert "odd: the command failed: it exited with status 1, but printed no" in result.stdout
+    assert result.exit_code == 2
+
+
 def test_a_node_cannot_control_the_terminal(cluster: ExecCluster) -> None:
     """Escape sequences become visible, markup stays text, and a line break starts no line."""
     warning = "\x1b[2J\x9b\u202e[red]\nsound"
