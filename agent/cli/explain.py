@@ -120,7 +120,7 @@ def _heading(explanation: Explanation) -> Iterator[str]:
         yield from indented(sender.assumed, 0, 2)
     if explanation.other_addresses:
         yield from indented(f"also reached by {', '.join(explanation.other_addresses)}", 0, 2)
-    if destination.service:
+    if destination.service and not destination.is_health_check:
         yield from indented(_algorithm_text(explanation.algorithm), 0, 2)
     if failover := explanation.failover:
         reason = f", because {failover.reason}" if failover.reason else ""

@@ -60,6 +60,7 @@ class ServiceDestination(msgspec.Struct, frozen=True):
 
     ``service`` is ``namespace/name:port`` according to the rules, or empty. ``address`` is empty
     for a node port, which has any address of the node. Clients outside use an ``is_external`` one.
+    The proxy itself answers a port that ``is_health_check``.
     """
 
     service: str
@@ -67,12 +68,14 @@ class ServiceDestination(msgspec.Struct, frozen=True):
     port: int
     protocol: str
     is_external: bool = False
+    is_health_check: bool = False
 
     @property
     def label(self) -> str:
         """The destination as text."""
         host = f"{bracketed(self.address)}:" if self.address else "node port "
-        return f"{host}{self.port}/{self.protocol}"
+        kind = "health check " if self.is_health_check else ""
+        return f"{kind}{host}{self.port}/{self.protocol}"
 
 
 class TargetWithoutRules(msgspec.Struct, frozen=True, tag="no-rules"):
@@ -184,6 +187,7 @@ def _by_protocol(
             protocol=protocol,
             is_external=not target.address
             or any(entry.is_external or entry.is_node_port for entry in matching),
+            is_health_check={entry.treatment for entry in matching} == {Treatment.ACCEPT},
         )
         destinations.append(destination)
     return destinations
@@ -241,12 +245,3 @@ def destinations_of(service: str, services: ServiceIndex) -> list[str]:
         if entry.service == service and entry.port and entry.treatment is not Treatment.ACCEPT
     )
     return list(dict.fromkeys(texts))
-
-
-def is_health_check(destination: ServiceDestination, services: ServiceIndex) -> bool:
-    """Return whether a destination is a health check node port, which the proxy itself answers."""
-    return destination.is_external and any(
-        (entry.service, entry.port) == (destination.service, destination.port)
-        for entry in services.entries
-        if entry.treatment is Treatment.ACCEPT
-    )

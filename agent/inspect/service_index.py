@@ -90,6 +90,7 @@ class ServiceIndex(msgspec.Struct, frozen=True, kw_only=True):
         is_attached: a chain at a hook leads packets to the rules that translate.
         masquerade_all: all traffic to cluster IPs is masqueraded; None if that is unknown.
         lacks_refusals: the rules are from a file without those of Services without endpoints.
+        lacks_health_checks: the rules do not show health check node ports.
     """
 
     family: Family
@@ -105,6 +106,7 @@ class ServiceIndex(msgspec.Struct, frozen=True, kw_only=True):
     is_attached: bool = False
     masquerade_all: bool | None = None
     lacks_refusals: bool = False
+    lacks_health_checks: bool = False
 
     @property
     def pod_ranges(self) -> tuple[str, ...]:

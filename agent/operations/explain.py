@@ -16,7 +16,6 @@ from agent.inspect.explain_target import (
     TargetWithoutRules,
     destinations_of,
     find_destinations,
-    is_health_check,
 )
 from agent.inspect.findings import Finding
 from agent.inspect.kernel_settings import check_bridges, check_hairpin, check_kernel_settings
@@ -222,7 +221,25 @@ class _Explainer:
         if not (self._services.proxy or target.address):
             return []
         destinations = find_destinations(target, self._services, self._node_addresses)
-        return [self._explain(target, destination) for destination in destinations]
+        return [self._explain(target, self._with_health_check(each)) for each in destinations]
+
+    def _can_be_health_check(self, destination: ServiceDestination) -> bool:
+        """Return whether the proxy could listen there for health checks, without a rule."""
+        ips = self._services.node_port_ips
+        addresses = {"", *(self._host.addresses if ips is None else ips)}
+        is_free_port = not destination.service and destination.protocol == "tcp"
+        is_hidden = self._services.lacks_health_checks
+        return is_hidden and is_free_port and destination.address in addresses
+
+    def _with_health_check(self, destination: ServiceDestination) -> ServiceDestination:
+        """Add the Service of a health check node port that only the objects show."""
+        if self._cluster and self._can_be_health_check(destination):
+            for _, port in self._cluster.ports():
+                if port.health_check_node_port == destination.port:
+                    return msgspec.structs.replace(
+                        destination, service=port.name, is_external=True, is_health_check=True
+                    )
+        return destination
 
     def connection(self, endpoint: str, result: ConnectResult) -> Connection:
         """Return a connection of this node. For a failed one, look for a rule that stops it."""
@@ -240,8 +257,7 @@ class _Explainer:
         sender = self._sender(destination, address)
         result = self._trace(sender, destination, address)
         faults = self._kernel_faults(self._kernel, sender, address, result) if self._kernel else []
-        needs_endpoint = not is_health_check(destination, self._services)
-        summary = reachability(result, needs_endpoint=needs_endpoint)
+        summary = self._reachability(destination, result)
         if summary is Reachability.PASSES and (faults or not sender.has_route):
             summary = Reachability.KERNEL
         addresses = destinations_of(destination.service, self._services)
@@ -266,7 +282,19 @@ class _Explainer:
             explanation, hints=tuple(self._hints(target, explanation, address))
         )
 
+    def _reachability(self, destination: ServiceDestination, result: Trace) -> Reachability:
+        without_endpoint = reachability(result, needs_endpoint=False)
+        if destination.is_health_check:
+            return without_endpoint
+        summary = reachability(result)
+        is_unanswered = (summary, without_endpoint) == (Reachability.FAILS, Reachability.PASSES)
+        if is_unanswered and not self._cluster and self._can_be_health_check(destination):
+            return Reachability.DEPENDS
+        return summary
+
     def _port_level(self, destination: ServiceDestination, result: Trace) -> PortLevel | None:
+        if destination.is_health_check:
+            return None
         can_have_table = self._kernel is not None and self._rules.kube_proxy_mode is None
         if not destination.service or not (self._failover or can_have_table):
             return None
@@ -329,11 +357,15 @@ class _Explainer:
         destination = explanation.destination
         result = explanation.trace
         passed = (outcome for outcome in result.outcomes if outcome.end is End.PASSED)
-        if not explanation.has_rules:
+        if destination.is_health_check:
+            yield explain_hints.HEALTH_CHECK
+        elif not explanation.has_rules:
             is_file = self._kernel is None
             yield from explain_hints.for_address(target, destination, self._rules, is_file=is_file)
             if self._cluster is not None:
                 yield from explain_hints.for_owner(destination, self._cluster)
+            elif self._can_be_health_check(destination):
+                yield explain_hints.POSSIBLE_HEALTH_CHECK
         elif not any(outcome.endpoint for outcome in passed):
             if self._cluster is not None and destination.service:
                 yield from explain_hints.for_endpoints(destination, self._cluster)

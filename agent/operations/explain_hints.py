@@ -22,6 +22,14 @@ if TYPE_CHECKING:
     from agent.state.store import Record
 
 _SUGGESTIONS = 3
+HEALTH_CHECK = (
+    "The proxy itself answers load balancers at this port: 200 if the node has a ready endpoint,"
+    " and otherwise 503"
+)
+POSSIBLE_HEALTH_CHECK = (
+    "It can be a health check node port, which these rules do not show; set --kubeconfig or"
+    " --manifests"
+)
 
 
 class Cluster(NamedTuple):

@@ -74,6 +74,8 @@ def diagnose(node: NodeTrace, expectations: Sequence[Expectation]) -> Diagnosis:
         return caused
     if _depends_on_client(node) and not (outdated or ejected or node.faults):
         return DEPENDS_ON_CLIENT
+    if node.destination.is_health_check and node.result is Reachability.PASSES:
+        return Diagnosis(node.result, "passes to the proxy, which answers load balancers")
     notes = [*node.kernel_faults.values(), *_conditions(node.trace), *node.hints]
     if endpoints:  # otherwise a firewall may have ended the trace before the rules of the Service
         notes += outdated
@@ -95,7 +97,7 @@ def _depends_on_client(node: NodeTrace) -> bool:
 
 def _caused_by_service(node: NodeTrace, met: Expectation) -> Diagnosis | None:
     """Return the diagnosis if the Service or its endpoints explain it; None if the node does."""
-    fails = node.result is Reachability.FAILS  # a health check port passes without endpoints
+    fails = node.result is Reachability.FAILS
     if fails and not met.endpoints and met.intent:
         return Diagnosis(node.result, "dropped: no endpoint on the node", met.intent)
     if fails and not met.endpoints:

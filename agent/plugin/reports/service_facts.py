@@ -114,11 +114,11 @@ class ServiceFacts:
     def expectations(
         self, destination: ServiceDestination, family: Family, node: ClusterNode
     ) -> list[Expectation]:
-        """Return the correct sets of endpoints for a node; none if the Service lacks the port.
+        """Return the correct sets of endpoints for a node; none for a port without endpoints.
 
         An external Local policy has two, because it does not apply to clients in the cluster.
         """
-        if (family, destination.service) not in self._ports:
+        if destination.is_health_check or (family, destination.service) not in self._ports:
             return []
         port, endpoints = self._ports[family, destination.service]
         if not ready_or_draining(endpoints):

@@ -213,3 +213,26 @@ def test_a_redacted_address_in_json_is_an_error(namespace: Namespace) -> None:
     assert result.exit_code == 2
     assert "x.x.x.x" in result.output
     assert "'nft -j list ruleset > rules.txt'" in result.output
+
+
+@pytest.mark.parametrize(
+    ("policy", "objects", "result", "hint"),
+    [
+        ("accept", SERVICES, "passes", "The proxy itself answers"),
+        ("drop", SERVICES, "fails", "The proxy itself answers"),
+        ("accept", (), "depends", "It can be a health check node port"),
+    ],
+)
+def test_explain_knows_health_check_ports_that_have_no_rule(
+    policy: str, objects: tuple[str, ...], result: str, hint: str
+) -> None:
+    """In nftables mode, only the Service shows the port."""
+    chain = f"chain input {{\ntype filter hook input priority 0; policy {policy};\n\t}}"
+    rules = (KUBE_PROXY_DUMPS / "nftables-1.34.txt").read_text() + f"table ip wall {{\n{chain}\n}}"
+
+    output = onenth("explain", "32000", "-4", "--from-file=-", "-o", "json", *objects, stdin=rules)
+
+    (explanation,) = json.loads(output.stdout)
+    assert explanation["result"] == result
+    assert explanation["destination"]["is_health_check"] == bool(objects)
+    assert explanation["hints"][-1].startswith(hint)

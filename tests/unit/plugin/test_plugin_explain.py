@@ -280,6 +280,16 @@ def test_a_health_check_port_needs_no_endpoint(cluster: ExecCluster) -> None:
     assert (diagnosis["result"], diagnosis["intent"]) == ("passes", "")
 
 
+def test_a_firewall_in_front_of_a_health_check_port_is_not_intended(cluster: ExecCluster) -> None:
+    """The Local policy drops other connections on a node without endpoints, but not this one."""
+    rules = SOUND.replace("-A INPUT ", "-A INPUT -p tcp --dport 32000 -j DROP\n-A INPUT ", 1)
+    cluster.reset([FakeNode("node-3", with_rules(rules))], *api_objects())
+
+    ((_, diagnosis),) = groups(cluster, "32000")
+
+    assert (diagnosis["text"], diagnosis["intent"]) == ("dropped by filter INPUT rule 1", "")
+
+
 def test_differences_by_topology_are_labelled_as_intended(cluster: ExecCluster) -> None:
     """Zone a has two endpoints, and zone b one."""
     service, endpoint_slice = web_objects()

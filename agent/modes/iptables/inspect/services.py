@@ -39,6 +39,7 @@ def index_services(index: RuleIndex) -> ServiceIndex:
     """Return the Services and the node's settings in the rules."""
     tables = index.tables
     node = node_from(tables)
+    lacks_filter = tables.is_partial and "filter" not in tables.tables
     return ServiceIndex(
         family=tables.family,
         proxy=Proxy.EITHER if index.has_proxy_rules else None,
@@ -56,7 +57,8 @@ def index_services(index: RuleIndex) -> ServiceIndex:
         masquerade_bit=node.masquerade_bit,
         is_attached=_is_attached(tables),
         masquerade_all=node.masquerade_all,
-        lacks_refusals=tables.is_partial and "filter" not in tables.tables,
+        lacks_refusals=lacks_filter,
+        lacks_health_checks=lacks_filter,
     )
 
 

@@ -98,6 +98,7 @@ def index_services(family: Family, table: ListedTable) -> ServiceIndex:
         localhost_hint=_LOCALHOST_HINT,
         masquerade_bit=_masquerade_bit(table),
         is_attached=_is_attached(table),
+        lacks_health_checks=True,
     )
 
 
