@@ -22,6 +22,8 @@ class Reachability(enum.Enum):
     DEPENDS = "depends"
     #: The rules let connections pass, but a kernel setting or a missing route stops some or all.
     KERNEL = "kernel"
+    #: The rules lead to endpoints, but no Service has their address and port any more.
+    STALE = "stale"
     FAILS = "fails"
 
 

@@ -290,6 +290,9 @@ class _Explainer:
         is_unanswered = (summary, without_endpoint) == (Reachability.FAILS, Reachability.PASSES)
         if is_unanswered and not self._cluster and self._can_be_health_check(destination):
             return Reachability.DEPENDS
+        if self._cluster and destination.service and summary is not Reachability.FAILS:
+            owner = self._cluster.owner(destination, is_node_port=destination.is_external)
+            return summary if owner else Reachability.STALE
         return summary
 
     def _port_level(self, destination: ServiceDestination, result: Trace) -> PortLevel | None:
@@ -359,6 +362,8 @@ class _Explainer:
         passed = (outcome for outcome in result.outcomes if outcome.end is End.PASSED)
         if destination.is_health_check:
             yield explain_hints.HEALTH_CHECK
+        elif self._cluster and explanation.result is Reachability.STALE:
+            yield self._cluster.states(explain_hints.STALE)
         elif not explanation.has_rules:
             is_file = self._kernel is None
             yield from explain_hints.for_address(target, destination, self._rules, is_file=is_file)

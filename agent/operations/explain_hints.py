@@ -26,6 +26,10 @@ HEALTH_CHECK = (
     "The proxy itself answers load balancers at this port: 200 if the node has a ready endpoint,"
     " and otherwise 503"
 )
+STALE = (
+    "no Service has this address and port, but the rules remain. If that lasts, 'onenth status'"
+    " shows why"
+)
 POSSIBLE_HEALTH_CHECK = (
     "It can be a health check node port, which these rules do not show; set --kubeconfig or"
     " --manifests"
@@ -42,6 +46,17 @@ class Cluster(NamedTuple):
         """Yield all Service ports of the family, each with its Service."""
         for record in self.objects.store:
             yield from ((record, port) for port in record.service_ports(self.node.family))
+
+    def owner(
+        self, destination: ServiceDestination, *, is_node_port: bool
+    ) -> tuple[Record, ServicePort] | None:
+        """Return the port with a destination's address, or with its number as a node port."""
+        for record, port in self.ports():
+            has_number = is_node_port and port.node_port == destination.port
+            has_address = port.port == destination.port and destination.address in port.addresses
+            if port.protocol == destination.protocol and (has_number or has_address):
+                return record, port
+        return None
 
     def states(self, fact: str) -> str:
         """Return a sentence with a fact and its source."""
@@ -93,13 +108,10 @@ def for_address(
 
 def for_owner(destination: ServiceDestination, cluster: Cluster) -> Iterator[str]:
     """Yield which Service should have rules for an address or a node port."""
-    for record, port in cluster.ports():
-        is_node_port = not destination.address and port.node_port == destination.port
-        is_address = port.port == destination.port and destination.address in port.addresses
-        if port.protocol == destination.protocol and (is_node_port or is_address):
-            yield from _missing_rules(record, port, cluster)
-            return
-    yield cluster.states("no Service has it")
+    if owner := cluster.owner(destination, is_node_port=not destination.address):
+        yield from _missing_rules(*owner, cluster)
+    else:
+        yield cluster.states("no Service has it")
 
 
 def for_endpoints(destination: ServiceDestination, cluster: Cluster) -> Iterator[str]:

@@ -51,8 +51,8 @@ def explain_on_nodes(
     """Trace a packet on each node. ``sender`` is as in ``onenth explain --from``."""
     answers = _ask(survey, nodes, _explain_arguments(target, sender), decode_traces)
     _require_access(answers.values())
-    services = _read_services(survey, target, answered(answers).values())
-    evidence = Evidence(target, {node.name: node for node in nodes}, answers, services)
+    services, deleted = _read_services(survey, target, answered(answers).values())
+    evidence = Evidence(target, {node.name: node for node in nodes}, answers, services, deleted)
     return _report(survey, evidence, connect=connect)
 
 
@@ -68,7 +68,7 @@ def explain_from_pod(
     _require_access([answer])
     answers = {node_name: answer}
     results = list(answered(answers).values())
-    services = _read_services(survey, target, results)
+    services, deleted = _read_services(survey, target, results)
     arrivals = find_arrivals(node, (t for result in results for t in result.traces), services)
     commands = [
         NodeCommand(
@@ -78,7 +78,7 @@ def explain_from_pod(
         for arrival in arrivals
     ]
     second_half = list(zip(arrivals, survey.ask(commands, decode_traces), strict=True))
-    evidence = Evidence(target, nodes, answers, services, f"pod {pod.name}", second_half)
+    evidence = Evidence(target, nodes, answers, services, deleted, f"pod {pod.name}", second_half)
     return _report(survey, evidence, connect=connect)
 
 
@@ -157,12 +157,16 @@ def _joined(answers: Iterable[NodeTraces | NoAnswer]) -> NodeTraces | NoAnswer:
 
 def _read_services(
     survey: Survey, target: ExplainTarget, answers: Iterable[NodeTraces]
-) -> dict[str, ServiceFacts]:
-    """Return the Service of the target, or those that the rules name for an address."""
+) -> tuple[dict[str, ServiceFacts], set[str]]:
+    """Return the Service of the target, or those that the rules name for an address.
+
+    The second result has the names of those that do not exist.
+    """
     ports = {trace.destination.service for answer in answers for trace in answer.traces}
     names = {target.service} if target.service else {port.partition(":")[0] for port in ports}
     services = {name: survey.client.service_facts(name) for name in sorted(names)[:_MAX_SERVICES]}
-    return {name: service for name, service in services.items() if service}
+    existing = {name: service for name, service in services.items() if service}
+    return existing, services.keys() - existing.keys() - {""}
 
 
 def verify_nodes(survey: Survey, nodes: Sequence[ClusterNode], namespace: str) -> VerifyReport:

@@ -61,6 +61,12 @@ DEPENDS_ON_CLIENT = Diagnosis(
     "rules select the clients by an IP set, as network policies do",
     notes=("--from pod/NAME shows the result for one client",),
 )
+#: For the rules of a Service that the API server does not have.
+DELETED = Diagnosis(
+    Reachability.STALE,
+    "the Service does not exist, but its rules remain",
+    notes=("If that lasts, 'kubectl onenth status' shows why the rules are out of date",),
+)
 
 
 def diagnose(node: NodeTrace, expectations: Sequence[Expectation]) -> Diagnosis:

@@ -23,7 +23,13 @@ from agent.plugin.reports.cluster_report import (
 )
 from agent.plugin.reports.conclusion import Conclusion
 from agent.plugin.reports.connect_report import ConnectReport, conclude
-from agent.plugin.reports.diagnosis import DEPENDS_ON_CLIENT, Diagnosis, diagnose, diagnose_arrival
+from agent.plugin.reports.diagnosis import (
+    DELETED,
+    DEPENDS_ON_CLIENT,
+    Diagnosis,
+    diagnose,
+    diagnose_arrival,
+)
 from agent.plugin.reports.lines import (
     MAX_ITEMS,
     MAX_NAMES,
@@ -42,7 +48,7 @@ from agent.trace.result import Step, TableTrace, Trace
 from agent.trace.text import trace_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from agent.inspect.explain_target import ExplainTarget, ServiceDestination
     from agent.plugin.reports.arrivals import Arrival
@@ -127,6 +133,7 @@ class Evidence(NamedTuple):
         nodes: the nodes of the clients, by name.
         answers: of these nodes.
         services: the Services that their rules name, by ``namespace/name``.
+        deleted: the names of those that the API server does not have.
         client: the pod of ``--from pod/NAME``; empty without that option.
         arrivals: the answers of the endpoints' nodes about the packets of that pod.
         pods: of the Services with a selector.
@@ -139,6 +146,7 @@ class Evidence(NamedTuple):
     nodes: Mapping[str, ClusterNode]
     answers: Mapping[str, NodeTraces | NoAnswer]
     services: Mapping[str, ServiceFacts]
+    deleted: Collection[str] = ()
     client: str = ""
     arrivals: Sequence[tuple[Arrival, NodeTraces | NoAnswer]] = ()
     pods: Mapping[str, ServicePods] = {}
@@ -213,10 +221,14 @@ def _client_side(evidence: Evidence, answers: Mapping[str, NodeTraces]) -> list[
     reports = []
     for example, traces in _by_destination(evidence, answers):
         destination = example.destination
-        service = evidence.services.get(destination.service.partition(":")[0])
+        name = destination.service.partition(":")[0]
+        service = evidence.services.get(name)
         diagnoses: list[tuple[str, Diagnosis, Trace | None]] = []
         for node, answer in answers.items():
-            if trace := traces.get(node):
+            trace = traces.get(node)
+            if trace and trace.has_rules and name in evidence.deleted:
+                diagnoses.append((node, DELETED, None))
+            elif trace:
                 where = evidence.nodes[node]
                 expected = service.expectations(destination, trace.family, where) if service else ()
                 diagnoses.append((node, diagnose(trace, expected), trace.trace))
@@ -339,10 +351,11 @@ def _verdict(groups: Sequence[NodeGroup], total: int) -> str:
 
     failing = nodes(lambda each: each.result in _FAILING and not each.intent)
     uncertain = nodes(lambda each: each.result is Reachability.DEPENDS and not each.intent)
-    outdated = nodes(lambda each: each.is_outdated)
+    outdated = nodes(lambda each: each.is_outdated or each.result is Reachability.STALE)
     others = (uncertain | outdated) - failing
     more = f", and may fail on {len(others):,} more" if others else ""
     verdicts = (
+        (nodes(lambda each: each == DELETED), "the rules of a deleted Service remain on {}"),
         (failing, "connections fail on {}" + more),
         (uncertain, "connections may fail on {}"),
         (outdated, "the rules differ from the EndpointSlices on {}"),

@@ -120,3 +120,15 @@ def test_verify_names_a_setting_that_differs_from_the_rules(tmp_path: Path) -> N
     _, text = run(SOUND, "verify", *flags)
 
     assert "detectLocalMode differs: the IPv4 rules have 10.64.0.0/16" in text
+
+
+@pytest.mark.parametrize("target", ["shop/web", "30080"])
+def test_explain_does_not_pass_rules_that_no_service_has(tmp_path: Path, target: str) -> None:
+    """The Service was deleted, and created again with another cluster IP and no node port."""
+    ports = [{"name": "http", "port": 80}]
+    folder = manifests(tmp_path, type="ClusterIP", clusterIP="10.96.0.77", ports=ports)
+
+    code, text = run(SOUND, "explain", target, *agent_flags(folder))
+
+    assert "no Service has this address and port, but the rules remain" in text
+    assert code == 1

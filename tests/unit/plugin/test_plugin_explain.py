@@ -271,6 +271,22 @@ def test_an_external_local_policy_applies_only_to_external_clients(
     assert (bool(diagnosis["intent"]), diagnosis["is_outdated"]) == (intent, False)
 
 
+@pytest.mark.parametrize("target", ["shop/web", "10.96.0.1:80", "30080"])
+def test_a_deleted_service_whose_rules_remain_does_not_pass(
+    cluster: ExecCluster, target: str
+) -> None:
+    """The other node has removed the rules."""
+    cluster.reset([*sound_nodes(1), FakeNode("up-to-date", with_rules("*nat\nCOMMIT\n"))])
+
+    result = kubectl_onenth(cluster, "explain", target)
+
+    assert result.stdout.startswith(
+        f"{target}: the rules of a deleted Service remain on 1 of 2 nodes\n"
+    )
+    assert "node-1: the Service does not exist, but its rules remain" in result.stdout
+    assert result.exit_code == 1
+
+
 def test_a_health_check_port_needs_no_endpoint(cluster: ExecCluster) -> None:
     """The proxy itself answers, also on a node without endpoints."""
     cluster.reset([FakeNode("node-3", with_rules())], *api_objects())
