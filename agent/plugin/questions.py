@@ -14,10 +14,9 @@ from agent.plugin.reports.connect_plan import plan_connections
 from agent.plugin.reports.explain_report import Evidence, explain_report
 from agent.plugin.reports.node_traces import NodeTraces, decode_traces
 from agent.plugin.reports.nodes import ClusterNode, NodeCommand
-from agent.plugin.reports.status_report import status_report
+from agent.plugin.reports.status_report import NodeStatus, status_report
 from agent.plugin.reports.top_report import NodeConnections, top_report
 from agent.plugin.reports.verify_report import NodeVerification, decode_verification, verify_report
-from agent.serve.agent_status import Status
 from agent.state.addresses import parse_ip
 
 if TYPE_CHECKING:
@@ -180,8 +179,8 @@ def status_of_nodes(survey: Survey, nodes: Sequence[ClusterNode]) -> StatusRepor
     """Read the status of each agent. One beside kube-proxy has none, and checks the rules."""
     agents = [node for node in nodes if not (node.agent and node.agent.is_observer)]
     observers = [node for node in nodes if node.agent and node.agent.is_observer]
-    decode_status = functools.partial(decode_json, kind=Status)
-    answers: dict[str, Status | NodeVerification | NoAnswer] = {
+    decode_status = functools.partial(decode_json, kind=NodeStatus)
+    answers: dict[str, NodeStatus | NodeVerification | NoAnswer] = {
         **_ask(survey, agents, ["status", _JSON], decode_status),
         **_ask(survey, observers, ["verify", _JSON], decode_verification),
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import math
 import re
 from fractions import Fraction
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -21,6 +22,8 @@ T = TypeVar("T")
 
 #: Fraction() also accepts exponents, with which a short text takes hours to convert.
 _PROBABILITY = re.compile(r"[01]|[0-9]{1,1000}/[1-9][0-9]{0,1000}")
+_MAX_DENOMINATOR_BITS = 10_000
+_MAX_COUNT = 2**64
 _ENDPOINT = re.compile(r"[\[\]0-9A-Fa-f:.]{0,53}")
 _VERSION = re.compile(r"onenth, version (\S{1,40})\s*")
 
@@ -85,6 +88,21 @@ def check_endpoints(endpoints: Iterable[str]) -> None:
     """Raise ValueError for a text that is neither empty nor an address, with or without a port."""
     if not all(map(_ENDPOINT.fullmatch, endpoints)):
         raise ValueError("invalid endpoint")
+
+
+def check_counts(numbers: Iterable[float | None]) -> None:
+    """Raise ValueError for a number that no counter has. Its sum could be too large to print."""
+    if not all(0 <= number < _MAX_COUNT for number in numbers if number):
+        raise ValueError("invalid number")
+
+
+def check_probabilities(probabilities: Iterable[Fraction]) -> None:
+    """Raise ValueError for fractions without a short common denominator. Their sum takes hours."""
+    denominator = 1
+    for probability in probabilities:
+        denominator = math.lcm(denominator, probability.denominator)
+        if denominator.bit_length() > _MAX_DENOMINATOR_BITS:
+            raise ValueError("invalid probabilities")
 
 
 def answered(answers: Mapping[str, T | NoAnswer]) -> dict[str, T]:

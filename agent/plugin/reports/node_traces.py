@@ -14,6 +14,7 @@ from agent.plugin.reports.answers import (
     CommandOutput,
     InvalidAnswerError,
     check_endpoints,
+    check_probabilities,
     decode_json,
 )
 from agent.plugin.reports.lines import shortened
@@ -42,6 +43,7 @@ class NodeTrace(msgspec.Struct, frozen=True, tag="trace"):
         if not all(table.paths for table in self.trace.tables):
             raise ValueError("a table of the trace has no path")
         check_endpoints(outcome.endpoint for outcome in self.trace.outcomes)
+        check_probabilities(outcome.probability for outcome in self.trace.outcomes)
 
     @property
     def family(self) -> Family:

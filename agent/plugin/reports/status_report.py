@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import __version__
-from agent.plugin.reports.answers import NoAnswer
+from agent.plugin.reports.answers import NoAnswer, check_counts
 from agent.plugin.reports.cluster_report import (
     ClusterReport,
     Remark,
@@ -20,20 +20,28 @@ from agent.plugin.reports.cluster_report import (
 )
 from agent.plugin.reports.lines import Line, share_of_nodes, shortened, some_names, table
 from agent.plugin.reports.verify_report import NodeVerification
-from agent.serve.agent_status import AgentState
+from agent.serve.agent_status import AgentState, Status
 from agent.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
     from agent.plugin.reports.nodes import ClusterNode
-    from agent.serve.agent_status import Status
 
 HEALTHY = "Healthy"
 _COLUMNS = ("NODE", "MODE", "VERSION", "HEALTH", "SYNCED", "PENDING", "QUARANTINED", "EJECTED")
 _WIDE_COLUMNS = ("SERVICES", "ENDPOINTS", "FAILOVER", "POD")
 #: Units of an age with their seconds. As in kubectl, a unit is used from two of it.
 _UNITS = (("d", 86_400), ("h", 3600), ("m", 60))
+
+
+class NodeStatus(Status, frozen=True):
+    """The output of ``onenth status -o json``."""
+
+    def __post_init__(self) -> None:
+        check_counts(self.pending.values())
+        for family in self.families:
+            check_counts((family.services, family.endpoints))
 
 
 class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +132,7 @@ def _with_status(row: NodeRow, status: Status) -> NodeRow:
     ages = (_seconds_between(family.last_sync, status.at) for family in families)
     return msgspec.structs.replace(
         row,
-        mode=status.mode,
+        mode=shortened(status.mode),
         sync_age=min((age for age in ages if age is not None), default=None),
         pending=sum(status.pending.values()),
         quarantined=len(quarantined),

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.inspect.connection_stats import EndpointRow, Row
-from agent.plugin.reports.answers import answered, check_endpoints
+from agent.plugin.reports.answers import answered, check_counts, check_endpoints
 from agent.plugin.reports.cluster_report import (
     ClusterReport,
     Remark,
@@ -54,7 +54,10 @@ class NodeConnections(msgspec.Struct, frozen=True):
     connections: str = ""
 
     def __post_init__(self) -> None:
-        check_endpoints(part.endpoint for row in self.rows for part in row.endpoints)
+        parts = [part for row in self.rows for part in row.endpoints]
+        check_endpoints(part.endpoint for part in parts)
+        for part in parts:
+            check_counts((part.per_second, part.total, part.established, part.unanswered))
 
 
 class EndpointSum(msgspec.Struct, kw_only=True):

@@ -1,0 +1,176 @@
+"""No answer of one node crashes a command of the plugin."""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import threading
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from agent.inspect.connection_stats import EndpointRow
+from agent.inspect.findings import Finding, FindingKind
+from agent.plugin.api import survey
+from agent.plugin.api.cluster_client import ClusterClient
+from agent.plugin.api.kubeconfig import load_context
+from agent.plugin.api.pod_exec import PodExec
+from agent.plugin.reports.answers import CommandOutput
+from agent.state.model import Family
+from tests.support.fakes.exec_cluster import FakeNode, pod
+from tests.support.plugin import (
+    agent_status,
+    connections,
+    kubectl_onenth,
+    sound_nodes,
+    synced_family,
+    web_objects,
+    with_firewall,
+)
+from tests.support.wait import DEADLINE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from tests.support.fakes.exec_cluster import ExecCluster
+
+_FINDING = Finding(kind=FindingKind.NO_RULES, family=Family.V4, text="none", service="shop/web")
+_ENDPOINT = EndpointRow("10.64.0.1:8080", 1.0, 5, 0.5, 2, 1, refusing=True)
+_ANSWERS = {
+    "verify": {"findings": [_FINDING], "warnings": ["a"], "not_checked": ["b"]},
+    "top": {"rows": [connections(_ENDPOINT, _ENDPOINT, fair=False)], "connections": "c"},
+    "status": agent_status(synced_family(ejected={"shop/web": ["10.64.0.1"]}), services=1),
+}
+#: A command replaces the standard output of this process.
+_ONE_COMMAND = threading.Lock()
+_NUMBERS = (0, -1, 2**64, 10**400, int("9" * 4300), -int("9" * 4300), 1e308, -1e308, 5e-324)
+_TEXTS = (
+    *("", "a" * 5000, "\x1b[2J\0\n", "%s{0}[/]", "/", ":", "²", "0001-01-01T00:00:00+23:59"),
+    *("::", "[", "[::1]:", "1:1", "1.2.3.4:0", "[fd00::1]:99999", "10.64.1.3", "shop/other:http"),
+    *("0", "1", f"1/{'7' * 999}", "passes", "fails", "passed", "unknown", "udp", "IPv6"),
+)
+
+
+def places(value: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield each list or object within a JSON value, with each of its keys."""
+    keys = range(len(value)) if isinstance(value, list) else value
+    for key in keys if isinstance(value, list | dict) else ():
+        yield value, key
+        yield from places(value[key])
+
+
+def replacements(old: Any, others: Sequence[Any]) -> st.SearchStrategy[Any]:
+    """Return values of the same type, because decoding rejects the others, or null."""
+    if isinstance(old, bool):
+        return st.just(not old)
+    if isinstance(old, list):
+        return st.sampled_from([[], old[1:], old[::-1], old + old[:1]])
+    if isinstance(old, dict):
+        return st.sampled_from([None, {}])
+    values = st.sampled_from([None, *(other for other in others if type(other) is type(old))])
+    if isinstance(old, str):
+        return st.sampled_from(_TEXTS) | st.text(max_size=5) | values
+    return st.sampled_from(_NUMBERS) | values
+
+
+@st.composite
+def changed(draw: st.DrawFn, output: CommandOutput) -> CommandOutput:
+    """Return an output in which some values are replaced, in one object or in all with the key."""
+    text = output.stdout
+    for _ in range(draw(st.integers(1, 3))):
+        root = [json.loads(text)]
+        candidates = list(places(root))
+        parent, key = candidates[draw(st.integers(0, len(candidates) - 1))]
+        new = draw(replacements(parent[key], [each[name] for each, name in candidates]))
+        is_shared = isinstance(key, str) and not isinstance(new, list) and draw(st.booleans())
+        for each, name in candidates if is_shared else [(parent, key)]:
+            if name == key:
+                each[name] = new
+        text = json.dumps(root[0]).encode()
+    return CommandOutput(draw(st.integers(0, 1)), text)
+
+
+def valid_answer(arguments: Sequence[str]) -> CommandOutput:
+    if arguments[0] == "explain":
+        with _ONE_COMMAND:
+            node = with_firewall("-d 10.64.0.1 -m set --match-set s src -j DROP")
+            output = node([word for word in arguments if word != "--connect"])
+        connected = [{"endpoint": _ENDPOINT.endpoint, "result": "refused", "is_local": True}]
+        traces = [trace | {"connections": connected} for trace in json.loads(output.stdout)]
+        return CommandOutput(output.exit_code, json.dumps(traces).encode())
+    return CommandOutput(0, msgspec.json.encode(_ANSWERS[arguments[0]]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "command",
+    [
+        "top web",
+        "status",
+        "verify",
+        "explain web",
+        "explain 30080 --connect",
+        "explain web --from pod/client",
+    ],
+)
+def test_no_answer_of_a_node_crashes_a_command(
+    cluster: ExecCluster, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    """node-1 changes values of a valid answer. For speed, lists are cached and exec is a call."""
+    cluster.reset(sound_nodes(2), *web_objects(), pod("client", "node-1", "10.64.0.7"))
+    client = ClusterClient(load_context(str(cluster.kubeconfig), ""), DEADLINE, pytest.fail)
+    for name in ("nodes", "pods", "service_facts", "service_pods"):
+        monkeypatch.setattr(client, name, functools.cache(getattr(client, name)))
+    monkeypatch.setattr(survey, "ClusterClient", lambda *_: client)
+    answers: list[CommandOutput] = []
+
+    def run(_: PodExec, pod: str, argv: Sequence[str], **_limits: float) -> CommandOutput:
+        if argv[1] == "--version":
+            return CommandOutput(0)
+        if pod != "onenth-node-1" or not answers:
+            answer = valid_answer(argv[1:])
+            answers.extend([answer] if pod == "onenth-node-1" else [])
+            return answer
+        return answers[-1]
+
+    monkeypatch.setattr(PodExec, "run", run)
+    kubectl_onenth(cluster, *command.split())
+
+    @settings(max_examples=40)
+    @given(changed(answers[0]), st.sampled_from(["text", "wide", "json", "yaml"]))
+    def check(answer: CommandOutput, output: str) -> None:
+        answers[:] = [answer]
+
+        result = kubectl_onenth(cluster, *command.split(), "-o", output)
+
+        assert result.stdout.replace("\n", "").isprintable()
+        assert result.stdout
+
+    check()
+
+
+@pytest.mark.parametrize(("command", "key"), [("top", "total"), ("status", "endpoints")])
+def test_a_number_whose_sum_is_too_long_to_print_is_no_answer(
+    cluster: ExecCluster, command: str, key: str
+) -> None:
+    """Python converts at most 4,300 digits."""
+    answer = re.sub(
+        rf'"{key}":\d+'.encode(), f'"{key}":{"9" * 4300}'.encode(), valid_answer([command]).stdout
+    )
+    cluster.reset([FakeNode("odd", lambda _: CommandOutput(0, answer))])
+
+    assert "odd: the answer is invalid" in kubectl_onenth(cluster, command).stdout
+
+
+def test_probabilities_whose_sum_takes_long_are_no_answer(cluster: ExecCluster) -> None:
+    """Each further denominator adds 1,000 digits to the sum."""
+    (trace,) = json.loads(valid_answer(["explain", "--output=json", "shop/web"]).stdout)
+    shares = (f"1/{10**999 + number}" for number in range(10))
+    trace["trace"]["outcomes"] = [{"end": "dropped", "probability": share} for share in shares]
+    cluster.reset([FakeNode("odd", lambda _: CommandOutput(0, json.dumps([trace]).encode()))])
+
+    assert "invalid probabilities" in kubectl_onenth(cluster, "explain", "web").stdout
