@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.failover.kernel.prober import CLOSED_PORT
 from tests.support.netns.endpoints import RESET
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios
 from tests.support.netns.running import NFTABLES
-from tests.support.wait import until
+from tests.support.wait import stays, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -127,13 +128,28 @@ def only_a_confirmed_death_resets_connections(cluster: FailoverCluster) -> None:
         clients = [stack.enter_context(cluster.connect(service, 2)) for service in services]
         for group in clients:
             group.wait()
-        reused.filter("tcp dport != 1 drop")  # as another pod with this address
+        reused.filter(f"tcp dport != {CLOSED_PORT} drop")  # as another pod with this address
         for endpoint in (annotated, cut_off, witness, control):
             endpoint.die()
         for endpoint, service in zip(endpoints, services, strict=True):
             cluster.set_endpoints(service, [witness] if endpoint is cut_off else [])
         until(lambda: cluster.logged(LOGGED, services[-1]), min_pause=0.3)
         assert [cluster.logged(LOGGED, service) for service in services[:-1]] == [[], [], []]
+
+
+@scenarios.add()
+def witness_of_another_service_resets_only_its_connections(cluster: FailoverCluster) -> None:
+    shared, cut_off, witness = cluster.endpoints(3)
+    victim, other = services = [cluster.service([shared]) for _ in range(2)]
+    with contextlib.ExitStack() as stack:
+        for service in services:
+            assert stack.enter_context(cluster.connect(service, 2)).wait() == {shared.ip: 2}
+        shared.die()
+        cut_off.die()
+        cluster.set_endpoints(victim, [cut_off])
+        cluster.set_endpoints(other, [witness])
+        until(lambda: cluster.logged(LOGGED, other), min_pause=0.3)
+        assert stays(lambda: not cluster.logged(LOGGED, victim), 0.5)
 
 
 @pytest.fixture(scope="module")
