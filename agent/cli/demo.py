@@ -41,11 +41,10 @@ _NODE = "demo-node"
 _BAR_WIDTH = 30
 #: The cluster IPs of two more Services, which are named after their level of failover.
 _FAILOVER_IPS = {"none": "10.96.0.11", "retry": "10.96.0.12"}
-#: Connections that begin together after a pod was killed.
+#: Connections at each level, after a pod was killed.
 _BURST = 300
-#: Seconds until the endpoint of a killed pod is removed. Without a removal, a connect could select
-#: this endpoint in all of its six attempts.
-_REMOVAL_DELAY = 0.5
+#: Seconds. A client with this timeout gives up before it would repeat its SYN by itself.
+_CONNECT_TIMEOUT = 0.25
 
 
 @click.command
@@ -68,7 +67,8 @@ def demo(*, backend: str, connections: int) -> None:
 
     The client connects to the cluster IP, to the node port, while a pod is removed, and after
     that. The command compares each distribution with the expected 1/n. Then it kills a pod without
-    warning, once with the failover level none and once with retry, and counts failed connections.
+    warning, and counts the connections that fail with the failover levels none and retry. Their
+    connect timeout is 250 ms.
 
     Needs root. The exit status is 0 only if every result is as expected. Nothing outside the
     namespaces changes, and they are removed at the end, also after Ctrl-C.
@@ -136,7 +136,7 @@ class _Demo:
             count=connections,
         )
         self._show_removal(pods, connections)
-        self._show_failover(pods, servers[-1])
+        self._show_failover(pods[-1], servers[-1])
         self._stop_agent()
 
     def _start_agent(self) -> None:
@@ -223,18 +223,17 @@ class _Demo:
         rules = self._bed.node.run([f"iptables-{self._backend}-save", "-t", "nat"]).stdout
         return f'"demo/web -> {pod.ips[0]}:' in rules
 
-    def _show_failover(self, pods: Sequence[Pod], server: Child) -> None:
-        """Kill the last pod's server once for each level, and show how many connections fail."""
-        killed = pods[-1]
-        self._heading(
-            f"{killed.name} is killed, and its endpoint is removed {_REMOVAL_DELAY} s later"
-        )
+    def _show_failover(self, killed: Pod, server: Child) -> None:
+        """Kill a pod's server, and show how many connections fail at each level."""
+        timeout = f"{1000 * _CONNECT_TIMEOUT:.0f} ms"
+        self._heading(f"{killed.name} is killed but stays listed; the connect timeout is {timeout}")
         if not self._has_failover():
             self._console.out("  skipped: this machine lacks a requirement of docs/failover.md")
             return
-        without_retry = self._connect_after_kill("none", pods, server)
-        (restarted,) = self._bed.serve([killed])
-        with_retry = self._connect_after_kill("retry", pods, restarted)
+        server.process.kill()
+        server.process.wait()
+        without_retry = self._count_failures("none")
+        with_retry = self._count_failures("retry")
         self._check(
             "with retry, the other pods answered instead",
             passed=with_retry.answered == _BURST and without_retry.failed > 0,
@@ -244,17 +243,11 @@ class _Demo:
         _, metrics = self._bed.node.call(fetch, "http://127.0.0.1:10249", "/metrics", 30.0)
         return b'onenth_failover_available{ip_family="IPv4"} 1' in metrics
 
-    def _connect_after_kill(self, level: str, pods: Sequence[Pod], server: Child) -> Tally:
-        server.process.kill()
-        server.process.wait()
-        resets = _sent_resets(pods[-1])
-        client = self._bed.start_client(
-            self._bed.client, _FAILOVER_IPS[level], PORT, count=_BURST, concurrency=_BURST
+    def _count_failures(self, level: str) -> Tally:
+        address = _FAILOVER_IPS[level]
+        tally = self._bed.connect(
+            self._bed.client, address, PORT, count=_BURST, connect_timeout=_CONNECT_TIMEOUT
         )
-        self._wait("no connection was refused", lambda: _sent_resets(pods[-1]) > resets)
-        time.sleep(_REMOVAL_DELAY)
-        self._write_endpoints(level, pods[:-1])
-        tally = client.tally()
         self._console.out(
             f"  failover: {level:<5} {tally.failed:>4} of {_BURST} connections failed"
         )
@@ -281,13 +274,6 @@ class _Demo:
     def _check_answers(self, tally: Tally, count: int) -> None:
         claim = f"{tally.answered:,} of {counted(count, 'connection')} were answered"
         self._check(claim, passed=tally.answered == count)
-
-
-def _sent_resets(pod: Pod) -> int:
-    """Return the number of RSTs that a pod's kernel has sent."""
-    lines = pod.namespace.run(["cat", "/proc/net/snmp"]).stdout.splitlines()
-    names, values = (line.split() for line in lines if line.startswith("Tcp:"))
-    return int(values[names.index("OutRsts")])
 
 
 def _bar(share: float, expected: float) -> str:

@@ -41,7 +41,7 @@ _FAILURES = {
 
 def _connect(options: argparse.Namespace, connection: socket.socket, number: int) -> str:
     """Connect, send a line, and return the answer or the failure."""
-    connection.settimeout(options.timeout)
+    connection.settimeout(options.connect_timeout or options.timeout)
     try:
         if options.source or options.source_port:
             port = options.source_port + number if options.source_port else 0
@@ -49,6 +49,7 @@ def _connect(options: argparse.Namespace, connection: socket.socket, number: int
         connection.connect((options.address, options.port))
     except OSError as error:
         return _failure(error)
+    connection.settimeout(options.timeout)
     return _ask(connection)
 
 
@@ -111,6 +112,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=1, help="number of connections")
     parser.add_argument("--concurrency", type=int, default=64, help="connections at the same time")
     parser.add_argument("--timeout", type=float, default=15.0, help="seconds per step")
+    parser.add_argument("--connect-timeout", type=float, help="replaces --timeout for the connect")
     parser.add_argument("--interval", type=float, default=0.0, help="seconds between connections")
     parser.add_argument("--source", default="", help="source address")
     parser.add_argument("--source-port", type=int, default=0, help="of the first; others follow")

@@ -49,6 +49,7 @@ def test_demo_passes_all_checks(backend: str) -> None:
     assert output.count("evenly distributed") == 3
     assert output.count("600 of 600 connections were answered") == 4
     assert "90 established connections continue" in output
+    assert "the connect timeout is 250 ms" in output
     assert re.search(r"failover: none +[1-9]\d* of 300 connections failed", output)
     assert re.search(r"failover: retry +0 of 300 connections failed", output)
     assert f"with iptables-{backend}" in output
