@@ -111,10 +111,14 @@ class FailoverCluster(contextlib.ExitStack):
         self.servers = self.enter_context(Servers(server.namespace))
         self.api = self.enter_context(serve_api(self.node))
         self.api.put(objects.node(*NODE_IPS))
-        self.agent = RunningAgent(self.node, folder, self.api, *self._flags, backend=self._backend)
+        self.agent = self.new_agent(folder)
         self.callback(self.agent.close)
         self.agent.start()
         self._marker = Marker(self.api, self.agent)
+
+    def new_agent(self, folder: Path) -> RunningAgent:
+        """Return the proxy of the node, which has not started yet."""
+        return RunningAgent(self.node, folder, self.api, *self._flags, backend=self._backend)
 
     def endpoints(
         self, count: int, family: int = V4, *, place: str = "remote", accepts: bool = True
