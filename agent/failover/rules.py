@@ -247,7 +247,7 @@ def _refusal_chains() -> dict[str, NftChain]:
             f"tcp flags & ack == ack {CONNECT} @dropped goto finish", "the third refusal passes"
         ),
         commented("jump choose", "continues in good-spare or doubtful-spare if it finds one"),
-        commented(f"meta l4proto tcp {SERVICE} @worked goto nudge", "the Service selects again"),
+        commented(f"meta l4proto tcp {SERVICE} @worked goto doubtful", "the Service selects again"),
         commented("goto finish", "nothing suggests that another endpoint accepts"),
     )
     good_spare = (
@@ -259,7 +259,12 @@ def _refusal_chains() -> dict[str, NftChain]:
         ),
         commented("goto nudge", "otherwise"),
     )
-    doubtful_spare = (detour_rules.RESTORE_SOURCE, commented("goto nudge", "but never drop"))
+    doubtful_spare = (detour_rules.RESTORE_SOURCE, commented("goto doubtful", "but never drop"))
+    # An old socket of the endpoint, in TIME_WAIT, can use up the client's one fast repetition.
+    doubtful = (
+        commented("tcp dport . @th,64,16 @repeated goto finish", "a nudge would take a second"),
+        commented("goto nudge", "otherwise"),
+    )
     nudge = (
         commented(
             f"tcp flags == rst | ack {CONNECT} != @nudged add @nudged {{ {CONNECT} }} goto rewrite",
@@ -281,6 +286,7 @@ def _refusal_chains() -> dict[str, NftChain]:
         "refusal": NftChain(refusal),
         "good-spare": NftChain(good_spare),
         "doubtful-spare": NftChain(doubtful_spare),
+        "doubtful": NftChain(doubtful),
         "nudge": NftChain(nudge),
         "rewrite": NftChain(rewrite),
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import socket
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +13,14 @@ from agent.failover.kernel.table import read_refusals
 from agent.failover.rules import NUDGE_NUMBER
 from agent.state.model import Family
 from agent.testbed.testbed import CLIENT_IPS
-from tests.support.netns.endpoints import PENDING, REFUSED, Endpoint, failures, retransmissions
+from tests.support.netns.endpoints import (
+    CLOSE,
+    PENDING,
+    REFUSED,
+    Endpoint,
+    failures,
+    retransmissions,
+)
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios, Service
 from tests.support.netns.running import BACKENDS, NFTABLES, flows
 from tests.support.objects import NODE, TARGET
@@ -122,6 +130,25 @@ def third_syn_follows_a_second_refusal_if_the_address_has_worked(cluster: Failov
     assert attempts(cluster, service) == (REFUSED, 3)
     attempts(cluster, service)
     assert attempts(cluster, service) == (REFUSED, 2)
+
+
+@scenarios.add({"family": V4}, {"family": V6})
+def refusal_passes_if_an_old_socket_has_made_the_client_repeat_its_syn(
+    cluster: FailoverCluster, family: int
+) -> None:
+    """A socket in TIME_WAIT answers with a wrong ACK, and Linux obeys only one such ACK."""
+    endpoints = cluster.endpoints(2, family)
+    service = cluster.service(endpoints, sessionAffinity="ClientIP")
+    port = 20_000 + family
+    with cluster.connect(service, 1, source_port=port) as clients:
+        clients.wait()
+        clients.expect(clients.sockets, ask=False)
+        clients.sockets[0].send(CLOSE)
+        assert clients.wait() == {"EOF": 1}
+        clients.sockets[0].shutdown(socket.SHUT_WR)
+    refuse(endpoints)
+    attempts(cluster, service)  # now the node knows that both refuse
+    assert attempts(cluster, service, source_port=port) == (REFUSED, 2)
 
 
 @scenarios.add({"family": V4}, {"family": V6})

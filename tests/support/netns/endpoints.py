@@ -31,6 +31,8 @@ RESET = "ECONNRESET"
 #: The outcome of a request that has neither an answer nor an error.
 PENDING = "pending"
 REQUEST = b"who\n"
+#: Makes the server close the connection first, so that its socket stays in TIME_WAIT.
+CLOSE = b"close\n"
 
 _ETHERNET_TYPES = {socket.AF_INET: 0x0800, socket.AF_INET6: 0x86DD}
 _TTL_OPTIONS = {
@@ -181,7 +183,7 @@ class Servers(contextlib.ExitStack):
 
     def _answer(self, answer: bytes, connection: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            if connection.recv(100):
+            if connection.recv(100) not in {b"", CLOSE}:
                 connection.send(answer)
                 return
         self._selector.unregister(connection)
