@@ -19,7 +19,14 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from e2e.framework.connects import most_failures, streams_from, streams_to
+from e2e.framework.connects import (
+    CONNECT_TIMEOUTS,
+    LONG_TIMEOUT,
+    SHORT_TIMEOUT,
+    most_failures,
+    streams_from,
+    streams_to,
+)
 from e2e.framework.kube_proxy import kube_proxy
 from e2e.framework.kubectl import NAMESPACE
 from e2e.framework.rules import wait_programmed
@@ -62,7 +69,7 @@ class Results:
         """Record the sums over all clients."""
         for stream in streams:
             counts = self.figures[scenario].setdefault(stream.service, collections.Counter())
-            counts.update({key: stream.counts[key] for key in ("total", "failed", "lost", "slow")})
+            counts.update(stream.counts)
 
     def add_seconds(self, scenario: str, stream: Stream, seconds: float) -> None:
         """Record the maximum over all clients."""
@@ -146,16 +153,24 @@ def expose_at_each_level(
     return services
 
 
-def assert_connects_are_retried(stream: Stream) -> None:
-    """Assert that a connect failed only if each of its attempts selected a closed server.
+def assert_refusals_are_hidden(streams: list[Stream]) -> None:
+    """Assert that at most 0.1 % of the connects fail, also with a connect timeout of 250 ms.
 
-    That takes a server that stays listed for seconds, so the usual number of failures is 0.
+    A node that is short of CPU time can still use a pod whose network is gone, and a connect then
+    needs a second. The same client's connects with the level ``none`` show how often that happens.
     """
+    for control in streams_to(streams, "none"):
+        unanswered = sum(connect.needed > SHORT_TIMEOUT for connect in control.connects)
+        for stream in streams_to(streams, "retry", "eject"):
+            if stream.node == control.node:
+                assert_few_failures(stream, unanswered / len(control.connects))
+
+
+def assert_few_failures(stream: Stream, unanswered_rate: float) -> None:
     counts = stream.counts
-    assert [c for c in stream.connects if c.outcome == "failed" and not c.is_slow] == [], stream
-    # After the first refusal, a connect has at least two more attempts.
-    retried = counts["failed"] + counts["slow"]
-    assert counts["failed"] <= most_failures(retried, 1 / ENDPOINTS**2), stream
+    for timeout in CONNECT_TIMEOUTS:
+        rate = 0.001 + (unanswered_rate if timeout < LONG_TIMEOUT else 0)
+        assert stream.failed(timeout) <= most_failures(counts["total"], rate), stream
     # No proxy can save a connection that the server had accepted. A busy server has more of them.
     assert counts["lost"] <= most_failures(counts["total"], 0.01), stream
 
@@ -171,9 +186,7 @@ def test_rollouts_need_no_pre_stop_hook(
             assert not old_pods & web.pod_names()
 
     results.add_counts("rollouts", streams)
-    for stream in streams_to(streams, "retry", "eject"):
-        assert_connects_are_retried(stream)
-        assert stream.counts["failed"] <= most_failures(stream.counts["total"], 0.001), stream
+    assert_refusals_are_hidden(streams)
 
 
 def test_connects_avoid_a_killed_server(
@@ -189,10 +202,9 @@ def test_connects_avoid_a_killed_server(
             cluster.kill(pod)
 
     results.add_counts("killed server", streams)
-    for stream in streams_to(streams, "retry", "eject"):
-        assert_connects_are_retried(stream)
+    assert_refusals_are_hidden(streams)
     if unprotected := streams_to(streams, "none"):
-        assert any(stream.counts["failed"] for stream in unprotected)
+        assert any(stream.failed(LONG_TIMEOUT) for stream in unprotected)
 
 
 @pytest.fixture(scope="module", name="failure")
@@ -239,24 +251,24 @@ def responders(client: Host, service: Service) -> set[str]:
 def test_few_connects_fail_until_kubernetes_notices_a_dead_node(
     failure: NodeFailure, results: Results
 ) -> None:
-    """Half of the connects fail with ``none``, and at most 4 % with ``retry``."""
+    """Half of the connects fail with ``none``, and at most 4 % with ``retry`` and 5 s to wait."""
     streams = [stream.between(failure.cut_off, failure.noticed) for stream in failure.streams]
 
     results.add_counts("dead node", streams)
     for stream in streams:
         results.add_seconds("seconds until noticed", stream, failure.noticed - failure.cut_off)
     for stream in streams_to(streams, "none"):
-        assert stream.counts["failed"] > 0.4 * stream.counts["total"], stream
+        assert stream.failed(LONG_TIMEOUT) > 0.4 * stream.counts["total"], stream
     for stream in streams_to(streams, "retry"):
         limit = most_failures(stream.counts["total"], DEAD_NODE_FAILURE_RATE)
-        assert stream.counts["failed"] + stream.counts["lost"] <= limit, stream
+        assert stream.failed(LONG_TIMEOUT) + stream.counts["lost"] <= limit, stream
 
 
 def test_the_endpoints_of_a_dead_node_are_ejected(failure: NodeFailure, results: Results) -> None:
     """With ``eject``, no connect fails or is slow after the first seconds."""
     for stream in streams_to(failure.streams, "eject"):
         connects = stream.between(failure.cut_off, failure.removed).connects
-        affected = [c.start for c in connects if c.is_slow or c.outcome != "answered"]
+        affected = [c.start for c in connects if c.fails(SHORT_TIMEOUT) or c.outcome == "lost"]
         seconds = max(affected, default=failure.cut_off) - failure.cut_off
 
         results.add_seconds("seconds until the last slow connect", stream, seconds)
@@ -272,7 +284,7 @@ def test_no_connect_fails_after_the_removal_of_a_dead_node(
 
     results.add_counts("after the removal", streams)
     for stream in streams_to(streams, *LEVELS):
-        assert stream.counts["answered"] == stream.counts["total"] > 0, stream
+        assert {connect.outcome for connect in stream.connects} == {"answered"}, stream
 
 
 def test_idle_connections_to_a_dead_node_are_reset(failure: NodeFailure, results: Results) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import dataclasses
 import math
@@ -20,7 +19,8 @@ if TYPE_CHECKING:
 _SCRIPT = ROOT / "e2e/pods/connects.py"
 #: New connections per second from one client to one Service.
 RATE = 50
-CONNECT_SECONDS = 5
+#: Seconds. A client waits for the longest connect timeout, and notes which others have passed.
+SHORT_TIMEOUT, _, LONG_TIMEOUT = CONNECT_TIMEOUTS = (0.25, 1, 5)
 #: The accepted probability that random selection fails an assertion.
 _FALSE_ALARM = 1e-7
 
@@ -32,12 +32,16 @@ class Connect(NamedTuple):
         start: the Unix time of the first SYN.
         outcome: ``failed`` if the connect failed, ``lost`` if a server accepted the connection and
             sent no response.
-        is_slow: the client had to repeat the SYN.
+        needed: the shortest of ``CONNECT_TIMEOUTS`` in which the connect ended, or infinity.
     """
 
     start: float
     outcome: Literal["answered", "failed", "lost"]
-    is_slow: bool
+    needed: float
+
+    def fails(self, timeout: float) -> bool:
+        """Return whether the connect fails for a client with this connect timeout."""
+        return self.outcome == "failed" or self.needed > timeout
 
 
 class IdleConnection(NamedTuple):
@@ -66,16 +70,21 @@ class Stream:
         connects = [connect for connect in self.connects if start <= connect.start < end]
         return dataclasses.replace(self, connects=connects)
 
+    def failed(self, timeout: float) -> int:
+        """Return the number of connects that fail with a connect timeout."""
+        return sum(connect.fails(timeout) for connect in self.connects)
+
     @property
-    def counts(self) -> collections.Counter[str]:
-        """The number of connects: ``total``, by outcome, and ``slow`` among the answered ones."""
-        counts = collections.Counter[str](connect.outcome for connect in self.connects)
-        counts["total"] = len(self.connects)
-        counts["slow"] = sum(c.is_slow and c.outcome == "answered" for c in self.connects)
-        return counts
+    def counts(self) -> dict[str, int]:
+        """The number of connects: ``total``, ``lost``, and ``failed in 1 s`` for each timeout."""
+        return {
+            "total": len(self.connects),
+            **{f"failed in {seconds} s": self.failed(seconds) for seconds in CONNECT_TIMEOUTS},
+            "lost": sum(connect.outcome == "lost" for connect in self.connects),
+        }
 
     def __repr__(self) -> str:
-        return f"<from {self.node} to {self.service}: {dict(self.counts)}>"
+        return f"<from {self.node} to {self.service}: {self.counts}>"
 
 
 @contextlib.contextmanager
@@ -93,7 +102,7 @@ def streams_from(
         services={name: list(service.ips.values()) for name, service in services.items()},
         rate=RATE,
         idle=idle,
-        connect_timeout=CONNECT_SECONDS,
+        connect_timeouts=CONNECT_TIMEOUTS,
         timeout=ANSWER_SECONDS,
     ) as reports:
         yield streams

@@ -7,7 +7,8 @@ The options are one JSON object:
     services: the cluster IPs by any name. Connections use the addresses of a name in turn.
     rate: new connections per second to each Service.
     idle: number of connections to each Service that send one request and then wait.
-    connect_timeout, timeout: the limits for a connect and for a response, in seconds.
+    connect_timeouts: rising limits for a connect, in seconds. It is given up after the last one.
+    timeout: the limit for a response, in seconds.
 
 The report is one JSON object. Both members have a list for each name, with Unix times:
     connects: the fields of ``e2e.framework.connects.Connect``.
@@ -15,11 +16,12 @@ The report is one JSON object. Both members have a list for each name, with Unix
 """
 
 import contextlib
+import errno
 import itertools
 import json
+import math
 import select
 import socket
-import struct
 import sys
 import threading
 import time
@@ -27,8 +29,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 OPTIONS = json.loads(sys.argv[1])
 PORT = 80
-#: The field tcpi_total_retrans of struct tcp_info.
-RETRANSMISSIONS = struct.Struct("100xI")
 
 
 def new_socket(address: str) -> socket.socket:
@@ -45,24 +45,37 @@ def ask(connection: socket.socket) -> str:
     return answer.decode().split()[0]
 
 
-def use_new_connection(address: str) -> tuple[float, str, bool]:
+def wait_for_connect(connection: socket.socket) -> float:
+    """Return the shortest connect timeout that is long enough; infinity if none is.
+
+    Elapsed time would also count the delays of this thread, which cause no timeout.
+    """
+    poll = select.poll()
+    poll.register(connection, select.POLLOUT)
+    started = time.monotonic()
+    for seconds in OPTIONS["connect_timeouts"]:
+        if poll.poll(1000 * max(0, started + seconds - time.monotonic())):
+            return float(seconds)
+    return math.inf
+
+
+def use_new_connection(address: str) -> tuple[float, str, float]:
     with new_socket(address) as connection:
-        connection.settimeout(OPTIONS["connect_timeout"])
+        connection.settimeout(0)
         start = time.time()
-        try:
-            connection.connect((address, PORT))
-        except (ConnectionResetError, BrokenPipeError):  # the handshake was complete
-            return start, "lost", False
-        except OSError:
-            return start, "failed", time.time() - start >= 1
-        # The elapsed time would also count the delays of a busy machine.
-        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, RETRANSMISSIONS.size)
-        is_slow = RETRANSMISSIONS.unpack(info) != (0,)
+        error = connection.connect_ex((address, PORT))
+        needed = wait_for_connect(connection)
+        if error == errno.EINPROGRESS:
+            error = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if error in {errno.ECONNRESET, errno.EPIPE}:  # the handshake was complete
+            return start, "lost", needed
+        if error or needed == math.inf:
+            return start, "failed", needed
         try:
             ask(connection)
         except OSError:
-            return start, "lost", is_slow
-        return start, "answered", is_slow
+            return start, "lost", needed
+        return start, "answered", needed
 
 
 def open_idle_connection(address: str) -> dict[str, object]:
