@@ -77,6 +77,8 @@ FAILOVER_SCENARIOS = {
     "dead node": "A node with half of the endpoints dies",
     "after the removal": "The 110 s after Kubernetes notices the dead node",
 }
+#: The count in failover-results.json that the chart shows, with the lost connections.
+FAILED = "failed in 0.25 s"
 #: Labels and colors by the name of a level in failover-results.json.
 FAILOVER_BARS = {
     "kube-proxy": ("kube-proxy", "#9aa1ab"),
@@ -214,12 +216,13 @@ def chart(result: dict[str, Any]) -> str:
 def failover_chart(results: dict[str, Any]) -> str:
     """Return the share of failed connections as SVG, with one panel for each scenario."""
     heading = 'font-family="sans-serif" font-size="17" font-weight="bold"'
-    parts = [f'<text x="16" y="30" {heading}>Failed connections, lower is better</text>']
+    title = "Failed connections with a connect timeout of 250 ms, lower is better"
+    parts = [f'<text x="16" y="30" {heading}>{title}</text>']
     for number, (scenario, title) in enumerate(FAILOVER_SCENARIOS.items()):
         x, y = 16 + number % 2 * 390, 64 + number // 2 * 116
         parts.append(f'<text x="{x}" y="{y}" {FONT} font-weight="bold">{title}</text>')
         counts = {level: results[scenario][level] for level in FAILOVER_BARS}
-        failures = {level: count["failed"] + count["lost"] for level, count in counts.items()}
+        failures = {level: count[FAILED] + count["lost"] for level, count in counts.items()}
         shares = {level: 100 * failures[level] / counts[level]["total"] for level in counts}
         for level, (label, color) in FAILOVER_BARS.items():
             y += 25
