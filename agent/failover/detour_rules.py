@@ -31,7 +31,8 @@ FORGET = tuple(
     for slot in SLOTS
 )
 
-_HAS_FAILED = f"{CLIENT} . {CLIENT} @clients"
+#: Every SYN passes this match. Fields of the packet are faster to read than those of conntrack.
+_HAS_FAILED = "ip saddr . ip saddr @clients"
 _NODE_PORT = "ct original proto-dst"
 _TO_NODE = f"ct original ip daddr @{sets.NODE_IPS}"
 
@@ -41,7 +42,7 @@ def chains(masquerade_bit: int) -> dict[str, NftChain]:
     return {
         **_choice_chains(),
         **_translation_chains(),
-        "masquerading": NftChain(_masquerading(f"{1 << masquerade_bit:#x}")),
+        **_masquerade_chains(f"{1 << masquerade_bit:#x}"),
     }
 
 
@@ -107,7 +108,9 @@ def _translation_chains() -> dict[str, NftChain]:
     entry = (commented("tcp flags & (syn | ack | rst) == syn goto detour", "connects"),)
     detour = (
         commented(f"{_HAS_FAILED} jump after-refusal", "an attempt of this client has failed"),
-        commented(f"meta l4proto tcp {CONNECTION} != @connecting return", "first attempt"),
+        commented(
+            "ip saddr . tcp sport . ip daddr . tcp dport != @connecting return", "first attempt"
+        ),
         *sets.for_destinations(sets.NOT_RANDOM, "goto after-silence"),
     )
     after_refusal = tuple(
@@ -151,13 +154,23 @@ def _translate(slot: int) -> tuple[str, ...]:
     )
 
 
-def _masquerading(bit: str) -> tuple[str, ...]:
-    """Return the rules that carry the mark of the Service's rules over to a detour."""
-    is_marked = f"meta l4proto tcp meta mark & {bit} != 0"
+def _masquerade_chains(bit: str) -> dict[str, NftChain]:
+    """Return the chains that carry the mark of the Service's rules over to a detour."""
     mark = f"meta mark set meta mark | {bit}"
-    return (
-        commented(f"meta l4proto tcp {_HAS_FAILED} {SYN} @masqueraded {mark}", "as before"),
-        commented(f"{is_marked} update @masqueraded {{ {SYN} }}", "remember the mark"),
-        commented(f"{is_marked} {SYN} != @masqueraded accept", "that set is full: no retry"),
+    masquerading = (
+        commented(f"meta mark & {bit} != 0 goto remember-mark", "marked by the Service"),
+        commented(f"{_HAS_FAILED} goto restore-mark", "it may be a detour"),
+    )
+    remember = (
+        commented(f"meta l4proto tcp update @masqueraded {{ {SYN} }} return", "for a detour"),
+        commented("accept", "that set is full: no retry"),
+    )
+    restore = (
+        commented(f"meta l4proto tcp {SYN} @masqueraded {mark} goto remember-mark", "as before"),
         commented(f"ip saddr . ip daddr @clients {mark}", "the endpoint is the client itself"),
     )
+    return {
+        "masquerading": NftChain(masquerading),
+        "remember-mark": NftChain(remember),
+        "restore-mark": NftChain(restore),
+    }

@@ -174,13 +174,14 @@ def _answer_chains(family: Family) -> dict[str, NftChain]:
     )
     accepted = (
         commented(
-            f"meta l4proto tcp delete @refusing {{ {SERVICE} . {ENDPOINT} }}"
-            f" update @worked {{ {SERVICE} }} update @accepting {{ {SERVICE} }}",
+            f"meta l4proto tcp delete @refusing {{ {SERVICE} . ip saddr }}"
+            f" {SERVICE} != @accepting update @worked {{ {SERVICE} }}"
+            f" add @accepting {{ {SERVICE} }}",
             "the endpoint and its destination work",
         ),
         commented(
-            f"meta l4proto tcp {CONNECTION} @timed"
-            f" delete @slow {{ {ENDPOINT} . ct reply proto-src }}",
+            f"ip saddr . tcp sport @slow {CONNECTION} @timed"
+            " delete @slow { ip saddr . tcp sport }",
             "a fast answer: the late one was lost or forged",
         ),
         commented("goto finish", "the client is connected"),
@@ -202,8 +203,8 @@ def _answer_chains(family: Family) -> dict[str, NftChain]:
     )
     finish = (
         commented(f"ct protocol tcp delete @connecting {{ {CONNECTION} }}", "no attempt follows"),
-        commented(f"meta l4proto tcp delete @masqueraded {{ {ANSWER} }}", "no detour follows"),
-        commented(f"{CLIENT} . {CLIENT} @clients jump forget", "an attempt may have failed"),
+        commented(f"ct status snat meta l4proto tcp delete @masqueraded {{ {ANSWER} }}", "mark"),
+        commented("ip daddr . ip daddr @clients jump forget", "an attempt may have failed"),
         commented("accept", "also ends the chains that have jumped here"),
     )
     forget = (

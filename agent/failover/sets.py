@@ -120,14 +120,16 @@ CONNECTING = DynamicSet("connecting", _CONNECTION, CONNECT_SECONDS)
 FAST_OPEN = DynamicSet("fast-open", _CONNECTION, 130)
 #: Destinations, each with an endpoint whose last answer to any client was a refusal.
 REFUSING = DynamicSet("refusing", f"{_ADDRESS_AND_PORT} . ip saddr", 60)
-#: Destinations that have accepted a connection. The remaining time of an element shows when.
+#: Destinations that have just accepted a connection. An element is not renewed before it expires.
+ACCEPTING = DynamicSet("accepting", _ADDRESS_AND_PORT, 1.5)
+#: The same for longer. The remaining time of an element shows when it entered ``accepting``.
 WORKED = DynamicSet("worked", _ADDRESS_AND_PORT, 600)
 _RETRY_SETS = (
     CONNECTING,
     FAST_OPEN,
     REFUSING,
     WORKED,
-    DynamicSet("accepting", _ADDRESS_AND_PORT, 1.5),  # destinations that have just worked
+    ACCEPTING,
     # Attempts without an answer
     DynamicSet("attempts", "ip saddr . tcp sequence", CONNECT_SECONDS),  # counts them
     DynamicSet("repeated", "tcp sport . tcp window", CONNECT_SECONDS),  # connects with several

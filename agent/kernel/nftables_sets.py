@@ -9,6 +9,7 @@ Messages and attributes: ``linux/netfilter/nf_tables.h``.
 from __future__ import annotations
 
 import errno
+import functools
 import socket
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
@@ -45,6 +46,8 @@ _KEY = 1
 _DATA = 2
 _EXPIRATION = 5
 _VALUE = 1
+#: The length and type of an attribute.
+_HEADER_SIZE = 4
 #: Each part of a concatenation is padded to the size of a register.
 _PORT_SIZE = 4
 #: Elements in one request. An attribute has at most 64 KiB.
@@ -134,24 +137,21 @@ class NftSet(NamedTuple):
     def _names(self) -> bytes:
         return string(_TABLE, self.table) + string(_SET, self.name)
 
-    def _encode(self, elements: Iterable[SetKey]) -> bytes:
-        encoded = []
+    def _encode(self, elements: Sequence[SetKey]) -> bytes:
+        """Encode elements of the same shape. They have the same headers, which are built once."""
         size = len(self.fields)
-        for element in elements:
-            parts = attribute(_KEY, attribute(_VALUE, self._pack(element[:size])), nested=True)
-            if value := element[size:]:
-                parts += attribute(_DATA, attribute(_VALUE, self._pack(value)), nested=True)
-            encoded.append(attribute(_ELEMENT, parts, nested=True))
+        pack = functools.partial(_pack, FAMILIES[self.family])
+        key, value = pack(elements[0][:size]), pack(elements[0][size:])
+        key_part = attribute(_KEY, attribute(_VALUE, key), nested=True)
+        data_part = attribute(_DATA, attribute(_VALUE, value), nested=True) if value else b""
+        before_key = attribute(_ELEMENT, key_part, data_part, nested=True)[: 3 * _HEADER_SIZE]
+        before_value = bytes(-len(key) % 4) + data_part[: 2 * _HEADER_SIZE]
+        end = bytes(-len(value) % 4)
+        encoded = [
+            before_key + pack(element[:size]) + before_value + pack(element[size:]) + end
+            for element in elements
+        ]
         return attribute(_ELEMENTS, *encoded, nested=True)
-
-    def _pack(self, key: SetKey) -> bytes:
-        padding = bytes(2 if len(key) > 1 else 0)
-        return b"".join(
-            socket.inet_pton(FAMILIES[self.family], part)
-            if isinstance(part, str)
-            else part.to_bytes(2, "big") + padding
-            for part in key
-        )
 
     def _decode(self, answers: Iterable[bytes]) -> Iterator[tuple[SetKey, float]]:
         for answer in answers:
@@ -178,3 +178,14 @@ class NftSet(NamedTuple):
             else:
                 return ()
         return tuple(parts)
+
+
+def _pack(family: int, fields: SetKey) -> bytes:
+    """Return a key or a value. Only in a concatenation is a port padded."""
+    packed = b""
+    for field in fields:
+        if isinstance(field, str):
+            packed += socket.inet_pton(family, field)
+        else:
+            packed += field.to_bytes(2, "big") + (b"\0\0" if len(fields) > 1 else b"")
+    return packed
