@@ -13,7 +13,7 @@ import pytest
 from agent.failover.saved_table import parse_table
 from agent.operations.failover import read_failover_table
 from agent.state.model import Family
-from agent.testbed.testbed import CLUSTER_CIDRS
+from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS
 from tests.support.commands import onenth
 from tests.support.fakes.apiserver import write_kubeconfig
 from tests.support.netns.running import NFTABLES
@@ -178,6 +178,25 @@ def test_explain_notes_affinity_and_an_annotation_without_effect(
     about_annotation, about_affinity = explanation["failover"]["notes"]
     assert note in about_annotation
     assert "a connect waits for a silent endpoint" in about_affinity
+
+
+def test_top_and_explain_name_an_address_whose_only_endpoint_refuses() -> None:
+    with SmallCluster(NFTABLES) as cluster:
+        node = cluster.testbed.node
+        server, _, client = cluster.testbed.pods
+        closed = [{"name": SERVICE["spec"]["ports"][0]["name"], "port": 1, "protocol": "TCP"}]
+        cluster.api.put(SERVICE, endpoint_slice("web", server.ips[0], ports=closed))
+        cluster.settle()
+        text = f"{WEB}:80 refuses all connects"
+
+        def is_named(*command: str) -> bool:
+            with pytest.raises(ConnectionRefusedError):
+                client.namespace.call(socket.create_connection, (WEB, 80))
+            return text in output(node, *command)
+
+        until(lambda: is_named("top", "--once", "--interval", "0.1"))  # it shows the last 10 s
+        assert is_named("explain", f"{WEB}:80")
+        assert "refuses all" not in output(node, "explain", f"{NODE_IPS[0]}:30080")
 
 
 def test_dry_run_names_the_guard_that_cleanup_would_write(namespace: Namespace) -> None:

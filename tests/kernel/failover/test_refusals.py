@@ -248,6 +248,29 @@ def detour_reaches_the_client_itself(cluster: FailoverCluster) -> None:
 
 
 @scenarios.add(everywhere=True)
+def pod_that_refuses_itself_keeps_its_address(cluster: FailoverCluster) -> None:
+    pod = cluster.testbed.pods[0]
+    cluster.clients["endpoint"] = pod.namespace
+    itself = Endpoint(pod.ips[V4], pod.namespace, NODE)
+    service = cluster.service([itself, *cluster.endpoints(1, place="host")])
+    assert peers(cluster, service, "endpoint cluster-ip") == {itself.ip}
+
+
+@scenarios.add()
+def connect_keeps_its_detour_if_a_nat_changes_its_port(cluster: FailoverCluster) -> None:
+    """The client's answer to the nudge ends the entry of that NAT."""
+    refusing, healthy = endpoints = cluster.endpoints(2)
+    refusing.refuse()
+    service = cluster.service(endpoints)
+    rule = f"ip daddr {service.address('load-balancer')[0]} masquerade fully-random"
+    chain = f"chain nat {{ type nat hook postrouting priority 100; {rule}; }}"
+    cluster.clients["external"].run(["nft", f"table ip gateway {{ {chain}; }}"])
+    with cluster.connect(service, COUNT, "external load-balancer") as clients:
+        assert clients.wait() == {healthy.ip: COUNT}
+        assert max(map(retransmissions, clients.sockets)) <= 1
+
+
+@scenarios.add(everywhere=True)
 def detour_stays_on_the_node_under_a_local_policy(cluster: FailoverCluster) -> None:
     refusing, healthy = local = cluster.endpoints(2, place="local")
     remote = cluster.endpoints(3)

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.failover import elements, rules
-from agent.failover.kernel.table import FailoverTable
+from agent.failover.kernel.table import FailoverTable, read_refusals
+from agent.failover.refusals import Refusals
 from agent.state.model import FailoverLevel, Family
 from agent.testbed.testbed import NODE_IPS
 from tests.support import objects, programs
@@ -55,6 +56,25 @@ def test_level_none_deletes_the_table_of_an_earlier_agent(host: Host) -> None:
     host.namespace.run(["nft", "--file", "-"], stdin=text)
     host.agent("--failover", "none", backend=NFTABLES).start()
     until(lambda: not listing(host.namespace))
+
+
+def test_table_with_another_layout_is_replaced(host: Host) -> None:
+    """That of an earlier version lacks the maps of spares, and has a set with another key."""
+    earlier = "set refusing { typeof ip daddr . tcp dport; elements = { 10.1.0.1 . 80 }; }"
+    host.namespace.run(["nft", f"table {TABLE} {{ {earlier}; chain gone {{ }}; }}"])
+    assert host.namespace.call(lambda: read_refusals(Family.V4, 60)) == Refusals()
+    host.api.put(*WEB)
+    agent = host.agent().start()
+    assert "gone" not in listing(host.namespace)
+    assert "10.96.0.1 . 80 : 10.1.0.2" in listing(host.namespace)
+    assert not agent.logged("failover unavailable")
+
+
+def test_stopped_agent_leaves_the_rules_but_no_spares(host: Host) -> None:
+    host.api.put(*WEB)
+    assert host.agent().start().stop() == 0
+    assert "10.96.0.1 . 80" in listing(host.namespace)
+    assert "10.1.0.2" not in listing(host.namespace)
 
 
 def test_stop_and_restart_leave_nothing_ejected_and_keep_connections() -> None:
@@ -158,17 +178,35 @@ def test_drift_is_repaired(host: Host, command: str) -> None:
     until(lambda: listing(host.namespace) == intact)
 
 
+def with_fake_nft(folder: Path, commands: str, mode: int = 0o755) -> list[str]:
+    """Return the prefix of a command that finds a shell script in place of nft."""
+    fake = folder / "nft"
+    fake.write_text(f"#!/bin/sh\n{commands}\n")
+    fake.chmod(mode)
+    script = f'mount --bind {fake} {programs.require("nft")} && exec "$@"'
+    return ["unshare", "--mount", "--propagation", "private", "sh", "-c", script, "sh"]
+
+
+def test_neither_changes_nor_the_stop_wait_for_nft(host: Host, tmp_path: Path) -> None:
+    """The fake runs until the agent has exited, so the agent never gets its result."""
+    hang = 'test "$1" = --file || exit 1; while kill -0 $PPID; do sleep 0.2; done'
+    host.api.put(*WEB)
+    agent = host.agent(prefix=with_fake_nft(tmp_path, hang))
+    agent.launch()
+    agent.wait_rules("10.1.0.2")
+    host.api.put(objects.endpoint_slice("web", "10.1.0.3"))
+    agent.wait_rules("10.1.0.3")
+    assert agent.stop() == 0
+    assert not agent.logged("failover unavailable")
+
+
 @pytest.mark.parametrize(
     ("mode", "error"), [(0o644, "nft is not installed"), (0o755, "Operation not supported")]
 )
 def test_services_work_without_a_working_nft(
     host: Host, tmp_path: Path, mode: int, error: str
 ) -> None:
-    fake = tmp_path / "nft"
-    fake.write_text("#!/bin/sh\necho 'Error: Operation not supported' >&2\nexit 1\n")
-    fake.chmod(mode)
-    script = f'mount --bind {fake} {programs.require("nft")} && exec "$@"'
-    prefix = ["unshare", "--mount", "--propagation", "private", "sh", "-c", script, "sh"]
+    prefix = with_fake_nft(tmp_path, "echo 'Error: Operation not supported' >&2; exit 1", mode)
     host.api.put(*WEB)
     agent = host.agent(prefix=prefix).start()
 
