@@ -29,13 +29,10 @@ HOLD_SECONDS = sets.CONNECT_SECONDS + sets.DETOUR_SECONDS
 
 
 class ElementKernel(Protocol):
-    """The sets and maps that the agent fills. All methods raise KernelError."""
+    """The sets and maps that the agent fills."""
 
     def change(self, *, added: Collection[Element], removed: Collection[Element]) -> None:
-        """Delete elements, and then add others."""
-
-    def elements_of(self, name: str) -> set[Element]:
-        """Return the elements of a set or map."""
+        """Delete elements, and then add others. Raises KernelError."""
 
 
 class ElementSyncer:
@@ -73,12 +70,15 @@ class ElementSyncer:
         self._written = {}
         self._node_elements = set()
         self._pending = set()
+        self._held = {}  # a new table remembers no connect
 
     def withdraw(self, changes: Sequence[DestinationChange]) -> None:
         """Delete the spares that are invalid after these changes."""
+        self._changing.update(change.service for change in changes)
+        if not self._has_table:
+            return
         removed: set[Element] = set()
         for change in changes:
-            self._changing.add(change.service)
             held = {key for key, _ in _ranges(change.before) - _ranges(change.after)}
             self._held |= dict.fromkeys(held, math.inf)
             if written := self._written.get(change.service):
@@ -111,11 +111,10 @@ class ElementSyncer:
         if self._pending:
             self._write(list(islice(self._pending, _SERVICES_PER_STEP)))
 
-    def differs(self, name: str) -> bool:
-        """Return whether a set or map in the kernel has other elements than were written."""
+    def written(self, name: str) -> set[Element]:
+        """Return the elements that were written to a set or map."""
         groups = (self._node_elements, *self._written.values())
-        written = {element for group in groups for element in group if element[0] == name}
-        return self._kernel.elements_of(name) != written
+        return {element for group in groups for element in group if element[0] == name}
 
     def _write(self, services: Collection[Key]) -> None:
         """Write all differences together, because an address can move between Services."""

@@ -27,6 +27,7 @@ from agent.sync.events import FailoverChecked
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from agent.failover.sets import Element
     from agent.state.model import Family
     from agent.sync.events import DestinationsChanged, DestinationsChanging, ReportEvent
 
@@ -37,6 +38,8 @@ _FIRST_DELAY = 0.5
 _LONGEST_DELAY = 60.0
 #: Seconds that the table must stay intact, so that the next write begins a new row.
 _QUIET = 10.0
+#: An audit reads one set in each step, until it has read so many elements.
+_AUDITED_ELEMENTS = 5000
 
 
 class TableKernel(ElementKernel, Protocol):
@@ -60,6 +63,9 @@ class TableKernel(ElementKernel, Protocol):
 
     def rules_hash(self) -> bytes | None:
         """Return a hash of the rules; None if the table is missing or dormant."""
+
+    def elements_of(self, name: str) -> set[Element]:
+        """Return the elements of a set or map that the agent fills."""
 
     def generation(self) -> int | None:
         """Return the number that rises with each change of any table."""
@@ -100,7 +106,8 @@ class TableSyncer:
         self._hash: bytes | None = None
         self._generation: int | None = None  # at the last check of the rules
         self._audited_generation: int | None = None  # at the last check of the elements
-        self._unaudited: list[str] = []  # the sets that the running audit has not read yet
+        self._unaudited: list[str] = []  # the sets that audits have not read since that check
+        self._audit_budget = 0  # elements
         self._drift = ""
         self._writes = 0  # of the whole table, in a row
         self._written_at = self._write_at = self._check_at = self._audit_at = -math.inf
@@ -130,7 +137,7 @@ class TableSyncer:
                     self._invalidate(drift)
         if self._is_writing or (not self.is_intact and self._clock() >= self._write_at):
             self._write()
-        return self.is_intact and (self._elements.has_pending or bool(self._unaudited))
+        return self.is_intact and (self._elements.has_pending or self._is_auditing)
 
     def stop(self) -> None:
         """Delete all spares. The rules stay, and still give each connect further attempts."""
@@ -160,13 +167,26 @@ class TableSyncer:
             self._audit_at = now + self._audit_period
             if self._kernel.timeouts() != self._timeouts:
                 return "conntrack timeouts changed"
-            generation = self._kernel.generation()
-            if generation is None or generation != self._audited_generation:
-                self._audited_generation = generation
-                self._unaudited = self._unaudited or sets.static_sets(self._level)
-        if self._unaudited and self._elements.differs(self._unaudited.pop()):
-            return "elements changed"
+            self._begin_audit()
+        if self._is_auditing:
+            name = self._unaudited.pop()
+            written = self._elements.written(name)
+            self._audit_budget -= len(written)
+            if self._kernel.elements_of(name) != written:
+                return "elements changed"
         return ""
+
+    def _begin_audit(self) -> None:
+        """Continue with the sets that the last audit has left, or else start again."""
+        self._audit_budget = _AUDITED_ELEMENTS
+        generation = self._kernel.generation()
+        if not self._unaudited and (generation is None or generation != self._audited_generation):
+            self._audited_generation = generation
+            self._unaudited = sets.static_sets(self._level)
+
+    @property
+    def _is_auditing(self) -> bool:
+        return bool(self._unaudited) and self._audit_budget > 0
 
     def _invalidate(self, drift: str) -> None:
         self._forget_table()

@@ -176,6 +176,18 @@ def test_audit_reads_no_elements_while_no_table_changes(harness: Harness) -> Non
     assert harness.table.reads == 1
 
 
+def test_audits_of_a_large_table_take_turns_with_its_sets(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The sets with elements are read in this order: spare-1, spare-0, spare-port, retry-tcp."""
+    monkeypatch.setattr("agent.failover.table_syncer._AUDITED_ELEMENTS", 1)
+    harness.table.present.remove(("retry-tcp", ("10.96.0.1", 80)))
+    harness.later(3 * AUDIT_PERIOD)
+    assert not harness.is_complete()
+    harness.later(AUDIT_PERIOD)
+    assert harness.is_complete()
+
+
 def test_failed_change_writes_the_whole_table_at_once(harness: Harness) -> None:
     harness.table.present = set()
     harness.put(A, B, ip="10.96.0.2")
