@@ -19,7 +19,7 @@ def test_address_refuses_all_if_it_has_not_worked_since_or_shortly_before(
 ) -> None:
     """The numbers are ages in seconds. An acceptance can be 1.5 s newer than its element."""
     refusals = find_refusals({ENDPOINT: 60 - refused}, {WEB: 600 - worked} if worked else {}, 10)
-    assert (refusals.endpoints, refusals.destinations) == ({ENDPOINT}, destinations)
+    assert refusals == Refusals(frozenset({ENDPOINT}), frozenset(destinations))
 
 
 def test_older_refusals_are_ignored() -> None:
