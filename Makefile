@@ -14,13 +14,17 @@ TIME ?= 60
 RUNS ?= 20
 REPOSITORY ?= example/onenth
 CHILDREN ?= $(shell nproc)
+VM_TESTS ?= $(addprefix tests/kernel/,failover/test_refusals.py takeover/test_takeover.py \
+  linux/test_conntrack.py linux/test_testbed.py packets/test_services.py) \
+  -k 'ipvs_mode or virtual_servers or nft-ipvs or sctp or all_protocols \
+  or nftables-second_syn or nftables-nudge or nftables-third_syn or nftables-silent_spare'
 BIN := .venv/bin
 export PATH := $(CURDIR)/.tools/bin:$(PATH)
 # Without this, agents that tests and benchmarks start would be compiled at each start.
 export PYTHONDONTWRITEBYTECODE =
 VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' agent/__init__.py)
 
-.PHONY: help setup demo test test-quick kill fuzz mutants faults faults-check soak flood e2e conformance bench bench-quick image release install-yaml pictures lock lint audit format clean
+.PHONY: help setup demo test test-quick kill fuzz mutants faults faults-check soak flood vm e2e conformance bench bench-quick image release install-yaml pictures lock lint audit format clean
 
 help:
 	@sed -nE -e 's/^##@ (.*)/\n\1/p' -e 's/^([a-z0-9-]+):[^#]*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -91,6 +95,10 @@ soak: ## check that nothing grows in an hour of changes (BACKEND=nft|legacy|nfta
 flood: ## measure the delay of changes and probes while all ports are flooded (BACKEND=nft|legacy|nftables; root)
 	@hack/setup.sh test
 	@$(BIN)/python -m tests.soak.flood --backend $(BACKEND)
+
+vm: ## run tests on Debian 12's kernel in QEMU: IPVS, SCTP and failover (VM_TESTS=arguments of pytest)
+	@hack/setup.sh vm
+	@hack/vm.sh $(VM_TESTS) $(PYTEST_ARGS)
 
 fuzz: ## decode arbitrary bytes with atheris for TIME seconds (default 60), and send all extreme objects through kube-apiserver (root)
 	@hack/setup.sh fuzz

@@ -8,5 +8,5 @@ cd "$(dirname "$0")/.."
 hack/uv.sh pip compile --quiet --generate-hashes --universal --python-version 3.11 \
   --no-emit-index-url --no-annotate --custom-compile-command hack/lock.sh \
   --group install --group build --group test --group lint \
-  --group fuzz --group mutants --group audit \
+  --group fuzz --group mutants --group vm --group audit \
   --output-file requirements.lock "$@" pyproject.toml

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what a purpose needs, if it is missing: system packages with apt, the locked Python
 # packages in .venv, and programs for tests in .tools.
-# Usage: hack/setup.sh run|test|e2e|fuzz|mutants|audit
+# Usage: hack/setup.sh run|test|e2e|fuzz|mutants|vm|audit
 set -euo pipefail
 trap 'exit 130' INT TERM # an interrupted question is not answered with "missing"
 cd "$(dirname "$0")/.."
@@ -127,16 +127,16 @@ unpack_prometheus() { # installing Debian's package would start a service
   fi
 }
 
-download_etcd_of_debian_13() ( # through the Debian mirror of this machine
+download_from_debian() ( # download_from_debian RELEASE PACKAGE: through the mirror of this machine
   cd "$scratch"
   local mirror options=(-o Dir::Etc::SourceList="$scratch/sources.list" -o Dir::Etc::SourceParts=-
     -o Dir::State::Lists="$scratch/lists" -o Dir::Cache="$scratch")
-  mkdir lists
+  mkdir -p lists
   apt-get update
   # shellcheck disable=SC2016 # apt replaces the field
   mirror="$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1)"
-  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >sources.list
-  apt-get "${options[@]}" update && apt-get "${options[@]}" download etcd-server
+  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $1 main" >sources.list
+  apt-get "${options[@]}" update && apt-get "${options[@]}" download "$2"
 )
 
 # For lists from the watch cache, the benchmark needs a newer etcd than that of Debian 12.
@@ -145,12 +145,40 @@ unpack_etcd() {
     return
   fi
   echo "installing etcd in .tools"
-  if download_etcd_of_debian_13 >/dev/null 2>&1 || quietly download etcd-server; then
+  if download_from_debian trixie etcd-server >/dev/null 2>&1 || quietly download etcd-server; then
     dpkg-deb --extract "$scratch"/etcd-server_*.deb "$scratch"
     install -D --target-directory "$tools/bin" "$scratch/usr/bin/etcd"
   else
     echo "tests that need etcd will be skipped" >&2
   fi
+}
+
+install_qemu() {
+  local missing=()
+  has qemu-system-x86_64 || missing+=(qemu-system-x86)
+  has busybox || missing+=(busybox-static)
+  has depmod || missing+=(kmod)
+  has file || missing+=(file) # tells virtme-ng the kernel's version
+  [ "${#missing[@]}" -eq 0 ] || apt_install "${missing[@]}" || exit 3
+}
+
+download_linux() (
+  download_from_debian bookworm linux-image-amd64 # only depends on the latest kernel
+  local depends
+  depends="$(dpkg-deb --field "$scratch"/linux-image-amd64_*.deb Depends)"
+  download_from_debian bookworm "${depends%% *}"
+)
+
+unpack_linux() { # installing the package would change how this machine boots
+  if [ -d "$tools/linux" ]; then
+    return
+  fi
+  echo "installing Debian 12's kernel in .tools"
+  quietly download_linux || exit 3
+  dpkg-deb --extract "$scratch"/linux-image-[0-9]*.deb "$scratch/linux"
+  depmod --basedir "$scratch/linux" "$(basename "$scratch"/linux/lib/modules/*)"
+  mkdir -p "$tools"
+  mv "$scratch/linux" "$tools"
 }
 
 uv_install() { # uv_install ARGUMENT...: uv pip install in .venv, with the locked versions
@@ -197,12 +225,17 @@ case "$purpose" in
   fuzz | mutants)
     install_for_tests --group "$purpose"
     ;;
+  vm)
+    install_for_tests --group vm
+    install_qemu
+    unpack_linux
+    ;;
   audit)
     install_required_packages
     install_python_packages --group audit
     ;;
   *)
-    echo "usage: hack/setup.sh run|test|e2e|fuzz|mutants|audit" >&2
+    echo "usage: hack/setup.sh run|test|e2e|fuzz|mutants|vm|audit" >&2
     exit 2
     ;;
 esac
