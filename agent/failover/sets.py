@@ -111,8 +111,8 @@ _CONNECT = f"ip saddr . {_ADDRESS_AND_PORT} . tcp sequence"
 _SYN = f"ip saddr . {_ADDRESS_AND_PORT} . tcp window"
 #: Before Linux 6.5, a client waits 16 s before its sixth attempt.
 CONNECT_SECONDS = 20
-#: Before Linux 6.5, a client waits 2 s before its third attempt.
-DETOUR_SECONDS = 4
+#: Before Linux 6.5, a client can wait 4 s before the attempt after a dropped refusal.
+DETOUR_SECONDS = 6
 
 #: Connects that get a further attempt if the present one fails.
 CONNECTING = DynamicSet("connecting", _CONNECTION, CONNECT_SECONDS)
