@@ -9,7 +9,7 @@ from agent.errors import InspectionError
 from agent.inspect.connections import CONNECT_SECONDS
 from agent.inspect.explain_target import service_argument
 from agent.plugin.reports.answers import Cause, NoAnswer, answered, decode_json
-from agent.plugin.reports.arrivals import find_arrivals
+from agent.plugin.reports.arrivals import find_arrivals, group_arrivals
 from agent.plugin.reports.connect_plan import plan_connections
 from agent.plugin.reports.explain_report import Evidence, explain_report
 from agent.plugin.reports.node_traces import NodeTraces, decode_traces
@@ -20,12 +20,13 @@ from agent.plugin.reports.verify_report import NodeVerification, decode_verifica
 from agent.state.addresses import parse_ip
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from agent.cluster.objects import Key
     from agent.inspect.explain_target import ExplainTarget
     from agent.plugin.api.survey import Survey
     from agent.plugin.reports.answers import CommandOutput
+    from agent.plugin.reports.arrivals import Arrival
     from agent.plugin.reports.explain_report import ExplainReport
     from agent.plugin.reports.service_facts import ServiceFacts
     from agent.plugin.reports.status_report import StatusReport
@@ -69,22 +70,36 @@ def explain_from_pod(
     results = list(answered(answers).values())
     services, deleted = _read_services(survey, target, results)
     arrivals = find_arrivals(node, (t for result in results for t in result.traces), services)
-    commands = [
-        NodeCommand(
-            nodes.get(arrival.node, ClusterNode(name=arrival.node)),
-            ["explain", _JSON, f"--from={arrival.source}", "--", arrival.endpoint],
+    second_half = _trace_arrivals(survey, nodes, arrivals)
+    not_checked = []
+    if len(second_half) < len(arrivals):
+        not_checked.append(
+            f"The second half was checked for {len(second_half)} of {len(arrivals):,} endpoints."
         )
-        for arrival in arrivals
-    ]
-    second_half = list(zip(arrivals, survey.ask(commands, decode_traces), strict=True))
-    evidence = Evidence(target, nodes, answers, services, deleted, f"pod {pod.name}", second_half)
-    return _report(survey, evidence, connect=connect)
+    client = f"pod {pod.name}"
+    evidence = Evidence(target, nodes, answers, services, deleted, client, second_half)
+    return _report(survey, evidence._replace(not_checked=not_checked), connect=connect)
+
+
+def _trace_arrivals(
+    survey: Survey, nodes: Mapping[str, ClusterNode], arrivals: Sequence[Arrival]
+) -> list[tuple[Arrival, NodeTraces | NoAnswer]]:
+    """Return some arrivals, each with the answer of its node about all arrivals of its group."""
+    groups = group_arrivals(arrivals)
+    commands = []
+    for group in groups:
+        first = group[0]
+        node = nodes.get(first.node, ClusterNode(name=first.node))
+        arguments = ["explain", _JSON, f"--from={first.source}", "--"]
+        commands.append(NodeCommand(node, [*arguments, *(each.endpoint for each in group)]))
+    answers = zip(groups, survey.ask(commands, decode_traces), strict=True)
+    return [(arrival, answer) for group, answer in answers for arrival in group]
 
 
 def _report(survey: Survey, evidence: Evidence, *, connect: bool) -> ExplainReport:
     """Add pods and real connections to what the rules show, and return the report."""
     pods = {}
-    not_checked = []
+    not_checked = [*evidence.not_checked]
     for name in evidence.services:
         try:
             if service := survey.client.service_pods(name):

@@ -17,6 +17,11 @@ if TYPE_CHECKING:
     from agent.plugin.reports.service_facts import ServiceFacts
     from agent.trace.result import Outcome
 
+#: Commands for the second half, and the endpoints in each. They also bound what the objects of a
+#: tenant and the answer of a node can cause.
+_MAX_COMMANDS = 32
+_MAX_TARGETS = 20
+
 
 class Arrival(NamedTuple):
     """A packet from ``source`` to ``endpoint`` (``ip:port/protocol``), which runs on ``node``."""
@@ -30,6 +35,10 @@ class Arrival(NamedTuple):
     def label(self) -> str:
         """The endpoint with the name of its pod."""
         return f"{self.endpoint} (pod {self.pod})" if self.pod else self.endpoint
+
+    def is_traced_by(self, trace: NodeTrace) -> bool:
+        """Return whether a trace has the endpoint as its destination."""
+        return trace.destination.label.removeprefix("health check ") == self.endpoint
 
 
 def find_arrivals(
@@ -52,6 +61,14 @@ def find_arrivals(
             if outcome.end is End.PASSED and node not in {"", client_node.name} and source:
                 arrivals.add(Arrival(node, f"{bracketed(ip)}:{port}/{protocol}", source, pod))
     return sorted(arrivals)
+
+
+def group_arrivals(arrivals: Iterable[Arrival]) -> list[list[Arrival]]:
+    """Return the first arrivals, in groups with one node and one source: one for each command."""
+    groups: dict[tuple[str, str], list[Arrival]] = {}
+    for arrival in arrivals:
+        groups.setdefault((arrival.node, arrival.source), []).append(arrival)
+    return [group[:_MAX_TARGETS] for group in groups.values()][:_MAX_COMMANDS]
 
 
 def _source(outcome: Outcome, trace: NodeTrace, node: ClusterNode) -> str:

@@ -137,7 +137,7 @@ class Evidence(NamedTuple):
         client: the pod of ``--from pod/NAME``; empty without that option.
         arrivals: the answers of the endpoints' nodes about the packets of that pod.
         pods: of the Services with a selector.
-        not_checked: why the pods of a Service are missing.
+        not_checked: sentences about what is missing here, and why.
         plan: of ``--connect``; None without that option.
         connected: the answers of the nodes in that plan.
     """
@@ -304,7 +304,8 @@ def _endpoint_side(evidence: Evidence) -> list[DestinationReport]:
     by_source: dict[str, list[tuple[Arrival, NodeTrace]]] = {}
     for arrival, answer in evidence.arrivals:
         for trace in () if isinstance(answer, NoAnswer) else answer.traces:
-            by_source.setdefault(arrival.source, []).append((arrival, trace))
+            if arrival.is_traced_by(trace):
+                by_source.setdefault(arrival.source, []).append((arrival, trace))
     reports = []
     for source, pairs in by_source.items():
         diagnoses = [(arrival, diagnose_arrival(trace), trace.trace) for arrival, trace in pairs]

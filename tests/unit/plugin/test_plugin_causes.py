@@ -19,6 +19,7 @@ from tests.support.plugin import (
     kubectl_onenth,
     sound_nodes,
     web_objects,
+    with_firewall,
     with_rules,
 )
 
@@ -213,3 +214,47 @@ def test_the_own_node_decides_what_a_refusal_means(
     cluster.reset(nodes(connecting("refused"), own_node), service, endpoint_slice)
 
     assert explain(cluster, "--connect")[0] == f"shop/web: {verdict}"
+
+
+def test_one_command_traces_the_second_half_for_all_endpoints_of_a_node(
+    cluster: ExecCluster,
+) -> None:
+    """node-1 has two endpoints, and drops the packets to one of them."""
+    runs = with_firewall("-d 10.64.0.2/32 -j DROP"), with_rules()
+    cluster.reset(nodes(*runs), *web_objects(), pod("client", "node-2", "10.64.0.77"))
+
+    lines = explain(cluster, "--from", "pod/client")
+
+    assert [argv[4:] for node, argv in cluster.commands if node == "node-1" and argv[1:]] == [
+        ["10.64.0.1:8080/tcp", "10.64.0.2:8080/tcp"]
+    ]
+    assert [line for line in lines if "affects" in line] == [
+        "      affects 10.64.0.2:8080/tcp (pod web-2)"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("field", "pattern", "commands", "checked"),
+    [("endpoint", "10.64.1.3:{}", 1, 20), ("source", "10.64.9.{}", 32, 32)],
+)
+def test_the_answer_of_the_clients_node_causes_few_commands(
+    cluster: ExecCluster, field: str, pattern: str, commands: int, checked: int
+) -> None:
+    """It has 200 packets to the endpoint on node-2, with different ports or sources."""
+
+    def hostile(arguments: Sequence[str]) -> CommandOutput:
+        (explanation,) = json.loads(with_rules()(arguments).stdout)
+        passed = {"end": "passed", "endpoint": "10.64.1.3:8080", "probability": "1/200"}
+        outcomes = [passed | {field: pattern.format(number)} for number in range(1, 201)]
+        explanation["trace"]["outcomes"] = outcomes
+        return CommandOutput(0, json.dumps([explanation]).encode())
+
+    client = pod("client", "node-1", "10.64.0.77")
+    cluster.reset(nodes(hostile, with_rules()), *web_objects(), client)
+
+    lines = explain(cluster, "--from", "pod/client")
+
+    assert (
+        sum(node == "node-2" and "explain" in argv for node, argv in cluster.commands) == commands
+    )
+    assert f"The second half was checked for {checked} of 200 endpoints." in lines
