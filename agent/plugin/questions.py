@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from agent.plugin.reports.answers import CommandOutput
     from agent.plugin.reports.arrivals import Arrival
     from agent.plugin.reports.explain_report import ExplainReport
-    from agent.plugin.reports.service_facts import ServiceFacts
     from agent.plugin.reports.status_report import StatusReport
     from agent.plugin.reports.top_report import TopReport
     from agent.plugin.reports.verify_report import VerifyReport
@@ -51,9 +50,8 @@ def explain_on_nodes(
     """Trace a packet on each node. ``sender`` is as in ``onenth explain --from``."""
     answers = _ask(survey, nodes, _explain_arguments(target, sender), decode_traces)
     _require_access(answers.values())
-    services, deleted = _read_services(survey, target, answered(answers).values())
-    evidence = Evidence(target, {node.name: node for node in nodes}, answers, services, deleted)
-    return _report(survey, evidence, connect=connect)
+    evidence = Evidence(target, {node.name: node for node in nodes}, answers)
+    return _report(survey, _with_services(survey, evidence), connect=connect)
 
 
 def explain_from_pod(
@@ -66,19 +64,18 @@ def explain_from_pod(
     commands = [NodeCommand(node, _explain_arguments(target, source)) for source in sources]
     answer = _joined(survey.ask(commands, decode_traces))
     _require_access([answer])
-    answers = {node_name: answer}
-    results = list(answered(answers).values())
-    services, deleted = _read_services(survey, target, results)
-    arrivals = find_arrivals(node, (t for result in results for t in result.traces), services)
+    evidence = Evidence(target, nodes, {node_name: answer}, client=f"pod {pod.name}")
+    evidence = _with_services(survey, evidence)
+    traces = () if isinstance(answer, NoAnswer) else answer.traces
+    arrivals = find_arrivals(node, traces, evidence.services)
     second_half = _trace_arrivals(survey, nodes, arrivals)
-    not_checked = []
+    not_checked = [*evidence.not_checked]
     if len(second_half) < len(arrivals):
         not_checked.append(
             f"The second half was checked for {len(second_half)} of {len(arrivals):,} endpoints."
         )
-    client = f"pod {pod.name}"
-    evidence = Evidence(target, nodes, answers, services, deleted, client, second_half)
-    return _report(survey, evidence._replace(not_checked=not_checked), connect=connect)
+    evidence = evidence._replace(arrivals=second_half, not_checked=not_checked)
+    return _report(survey, evidence, connect=connect)
 
 
 def _trace_arrivals(
@@ -169,18 +166,28 @@ def _joined(answers: Iterable[NodeTraces | NoAnswer]) -> NodeTraces | NoAnswer:
     return NodeTraces(traces, message)
 
 
-def _read_services(
-    survey: Survey, target: ExplainTarget, answers: Iterable[NodeTraces]
-) -> tuple[dict[str, ServiceFacts], set[str]]:
-    """Return the Service of the target, or those that the rules name for an address.
+def _with_services(survey: Survey, evidence: Evidence) -> Evidence:
+    """Add the Service of the target, or those that the rules name for an address.
 
-    The second result has the names of those that do not exist.
+    A node can name any Service, so one that cannot be read is no error.
     """
-    ports = {trace.destination.service for answer in answers for trace in answer.traces}
-    names = {target.service} if target.service else {port.partition(":")[0] for port in ports}
-    services = {name: survey.client.service_facts(name) for name in sorted(names)[:_MAX_SERVICES]}
-    existing = {name: service for name, service in services.items() if service}
-    return existing, services.keys() - existing.keys() - {""}
+    target = evidence.target
+    traces = (trace for answer in answered(evidence.answers).values() for trace in answer.traces)
+    named = {trace.destination.service.partition(":")[0] for trace in traces} - {""}
+    services = {}
+    deleted = set()
+    not_checked = []
+    for name in [target.service] if target.service else sorted(named)[:_MAX_SERVICES]:
+        try:
+            if service := survey.client.service_facts(name):
+                services[name] = service
+            else:
+                deleted.add(name)
+        except InspectionError as error:
+            if target.service:
+                raise
+            not_checked.append(f"The rules were not compared with {name}: {error}")
+    return evidence._replace(services=services, deleted=deleted, not_checked=not_checked)
 
 
 def verify_nodes(survey: Survey, nodes: Sequence[ClusterNode], namespace: str) -> VerifyReport:

@@ -103,24 +103,37 @@ class ClusterClient(Client):
             **selectors,
         )
 
-    def services(self, namespace: str, **selectors: str) -> list[Service]:
-        """Return the Services of a namespace that match a ``field_selector``."""
+    def services(self, namespace: str) -> list[Service]:
+        """Return the Services of a namespace."""
         return self._list(
             f"the Services in {namespace}",
             lambda api: CoreV1Api(api).list_namespaced_service,
             Service,
             namespace=namespace,
-            **selectors,
         )
 
     def service_facts(self, service: str) -> ServiceFacts | None:
-        """Return a Service (``namespace/name``) with its endpoints; None if it does not exist."""
+        """Return a Service (``namespace/name``) with its endpoints; None if it does not exist.
+
+        An invalid Service is an error.
+        """
         if not (match := _SERVICE_NAME.fullmatch(service)):  # it can come from a node
             return None
         namespace, name = match.groups()
-        services = self.services(namespace, field_selector=f"metadata.name={name}")
-        if not services:
+        items = self._list(
+            f"the Services in {namespace}",
+            lambda api: CoreV1Api(api).list_namespaced_service,
+            msgspec.Raw,
+            namespace=namespace,
+            field_selector=f"metadata.name={name}",
+        )
+        if not items:
             return None
+        try:
+            decoded = decode_json(msgspec.json.Decoder(Service).decode, items[0])
+        except ValueError as error:
+            problem = f"Service {service} is invalid: {shortened(str(error))}"
+            raise InspectionError(f"{problem}. Correct it with 'kubectl edit'.") from error
         slices = self._list(
             f"the EndpointSlices in {namespace}",
             lambda api: DiscoveryV1Api(api).list_namespaced_endpoint_slice,
@@ -128,7 +141,7 @@ class ClusterClient(Client):
             namespace=namespace,
             label_selector=f"{LABEL_SERVICE_NAME}={name}",
         )
-        return ServiceFacts(services[0], slices)
+        return ServiceFacts(decoded, slices)
 
     def service_pods(self, service: str) -> ServicePods | None:
         """Return a Service (``namespace/name``) with its pods; None if it has no selector."""

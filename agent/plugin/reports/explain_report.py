@@ -145,7 +145,7 @@ class Evidence(NamedTuple):
     target: ExplainTarget
     nodes: Mapping[str, ClusterNode]
     answers: Mapping[str, NodeTraces | NoAnswer]
-    services: Mapping[str, ServiceFacts]
+    services: Mapping[str, ServiceFacts] = {}
     deleted: Collection[str] = ()
     client: str = ""
     arrivals: Sequence[tuple[Arrival, NodeTraces | NoAnswer]] = ()

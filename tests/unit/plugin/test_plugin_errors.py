@@ -71,6 +71,26 @@ def test_an_invalid_object_is_named_and_affects_no_other(cluster: ExecCluster) -
     assert result.stderr.startswith("Warning: invalid object shop/web-bad ignored: ")
 
 
+@pytest.mark.parametrize("command", ["explain", "top"])
+def test_an_invalid_service_does_not_count_as_deleted(cluster: ExecCluster, command: str) -> None:
+    service, endpoint_slice = web_objects()
+    service["spec"]["ports"][0]["port"] = -1
+    cluster.reset([FakeNode("node-1", with_rules())], service, endpoint_slice)
+
+    assert error_of(cluster, command, "svc/web").startswith("Error: Service shop/web is invalid: ")
+
+
+def test_a_service_that_only_a_node_names_need_not_be_readable(cluster: ExecCluster) -> None:
+    """Otherwise one node could end the command, with a namespace that the user may not read."""
+    cluster.reset([FakeNode("node-1", with_rules())], *web_objects())
+    cluster.forbidden = {"shop/services"}
+
+    lines = kubectl_onenth(cluster, "explain", "10.96.0.1:80").stdout.splitlines()
+
+    assert lines[0] == "10.96.0.1:80: connections pass on node-1"
+    assert lines[5].startswith("The rules were not compared with shop/web: cannot list")
+
+
 def test_a_cluster_without_agents_is_an_error_with_the_remedy(cluster: ExecCluster) -> None:
     """A pod with the agents' label in a user's namespace is no agent."""
     _, impostor = sound_nodes(1)[0].objects()
