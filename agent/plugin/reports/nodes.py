@@ -97,6 +97,11 @@ class PodObject(Struct, frozen=True):
         return [port for container in containers for port in container.ports or ()]
 
     @property
+    def declares_ports(self) -> bool:
+        """Whether each container has ports. A service mesh adds ports to a pod without any."""
+        return all(container.ports for container in self.spec.containers or ())
+
+    @property
     def has_ended(self) -> bool:
         """Whether its containers have exited for good, so that it cannot be an endpoint."""
         return self.status.phase in {"Succeeded", "Failed"}

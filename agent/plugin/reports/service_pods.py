@@ -130,20 +130,25 @@ def _unknown_name(port: _Port, pods: Sequence[PodObject]) -> Conclusion:
 def _undeclared_number(
     port: _Port, lacking: Sequence[PodObject], total: int, attempts: Sequence[Attempt]
 ) -> Iterator[Conclusion]:
-    """Report pods that declare other ports. Only a connection shows where they listen."""
-    names = {pod.metadata.name for pod in lacking if pod.ports}
+    """Report pods that declare other ports. Only a connection shows where they listen.
+
+    After a change of the port, the terminating pods rightly have the old one.
+    """
+    suspects = [pod for pod in lacking if pod.ports and not pod.metadata.deletion_timestamp]
+    names = {pod.metadata.name for pod in suspects}
     is_tcp = port.protocol == "TCP"
     tried = [each for each in attempts if is_tcp and each.pod in names and each.port == port.target]
-    if not names or any(each.is_accepted for each in tried):
-        return
     is_certain = any(each.connection.shows_no_listener for each in tried)
+    is_likely = any(pod.declares_ports for pod in suspects)
+    if not (is_certain or is_likely) or any(each.is_accepted for each in tried):
+        return
     pods = "the pods declare"
     if len(names) < total:
         pods = f"{len(names):,} of {total:,} pods declare"
     elif total == 1:
         pods = "the pod declares"
     target = port.target if is_tcp else f"{port.target}/{port.protocol}"
-    declared = _declared(each for pod in lacking for each in pod.ports)
+    declared = _declared(each for pod in suspects for each in pod.ports)
     note = "A pod can listen on a port that it does not declare."
     if is_certain:
         note = "Set targetPort to the port on which the server listens."

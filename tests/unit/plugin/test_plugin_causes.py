@@ -77,6 +77,31 @@ def test_only_a_pod_that_declares_other_ports_is_suspect(
     assert explain(cluster)[0] == verdict
 
 
+@pytest.mark.parametrize(
+    ("options", "verdict"),
+    [([], PASSES), (["--connect"], "shop/web: targetPort is 8080, but the pod declares 15090")],
+)
+def test_the_ports_of_a_sidecar_make_a_pod_suspect_only_after_a_refusal(
+    cluster: ExecCluster, options: list[str], verdict: str
+) -> None:
+    """The server's container declares no port."""
+    meshed = web_pod(1)
+    meshed["spec"]["containers"].append({"name": "proxy", "ports": [{"containerPort": 15090}]})
+    runs = connecting("refused", is_local=True), connecting("refused")
+    cluster.reset(nodes(*runs), *web_objects(selector=SELECTOR), meshed)
+
+    assert explain(cluster, *options)[0] == verdict
+
+
+def test_a_terminating_pod_may_declare_the_old_port(cluster: ExecCluster) -> None:
+    old = web_pod(1, {"containerPort": 80})
+    old["metadata"]["deletionTimestamp"] = "2026-01-31T12:00:00Z"
+    new = web_pod(2, {"containerPort": 8080})
+    cluster.reset(sound_nodes(2), *web_objects(selector=SELECTOR), old, new)
+
+    assert explain(cluster)[0] == PASSES
+
+
 def test_an_accepted_connection_clears_an_undeclared_port(cluster: ExecCluster) -> None:
     """The pod declares only the port of its metrics."""
     others = (*web_objects(selector=SELECTOR), web_pod(1, {"containerPort": 9090}))
