@@ -50,24 +50,29 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 class ConnectPlan(NamedTuple):
-    """The selected ``endpoints`` (``ip:port``) of ``total`` ones, and the nodes of ``clients``."""
+    """The selected ``endpoints`` (``ip:port``) of ``total`` ones, and the nodes of ``clients``.
+
+    The clients connect only to the ``shared`` endpoints: those without a Local traffic policy.
+    """
 
     endpoints: Mapping[str, Location]
     total: int
     clients: Sequence[str]
+    shared: Collection[str]
 
     def by_node(self, usable: Collection[str]) -> dict[str, list[str]]:
         """Return the endpoints that each of the usable nodes connects to."""
         own_nodes = (location.node for location in self.endpoints.values())
-        return {
+        by_node = {
             node: [
                 endpoint
                 for endpoint, location in self.endpoints.items()
-                if node in self.clients or node == location.node
+                if node == location.node or (node in self.clients and endpoint in self.shared)
             ]
             for node in (*self.clients, *own_nodes)
-            if node in usable and self.endpoints
+            if node in usable
         }
+        return {node: endpoints for node, endpoints in by_node.items() if endpoints}
 
     def attempts(self, answers: Mapping[str, NodeTraces | NoAnswer]) -> list[Attempt]:
         """Return the planned connections that the nodes report, and no others."""
@@ -88,11 +93,15 @@ def plan_connections(
 ) -> ConnectPlan:
     """Select TCP endpoints of the traced Service ports, on many nodes, and some of ``nodes``."""
     locations: dict[str, Location] = {}
+    shared: set[str] = set()
     of_ports = []
-    for name, family in dict.fromkeys((each.destination.service, each.family) for each in traces):
+    examples = {(each.destination.service, each.family): each for each in traces}
+    for (name, family), trace in examples.items():
         if service := services.get(name.partition(":")[0]):
             of_port = service.tcp_endpoints(name, family)
             locations |= of_port
+            if not service.is_local(trace):
+                shared.update(of_port)
             by_node: dict[str, list[str]] = {}
             for endpoint, location in of_port.items():
                 by_node.setdefault(location.node, []).append(endpoint)
@@ -100,4 +109,4 @@ def plan_connections(
     endpoints = {endpoint: locations[endpoint] for endpoint in some_endpoints(of_ports)}
     count = min(len(nodes), MAX_CLIENT_NODES)
     clients = [nodes[number * len(nodes) // count] for number in range(count)]
-    return ConnectPlan(endpoints, len(locations), clients)
+    return ConnectPlan(endpoints, len(locations), clients, shared)

@@ -8,6 +8,7 @@ import msgspec
 
 from agent.cluster.objects import EndpointSlice, SliceEndpoint, key_of
 from agent.inspect.explain_target import ServiceDestination, matching_ports
+from agent.inspect.sender import Origin
 from agent.state.addresses import parse_ip
 from agent.state.model import Family
 from agent.state.store import Store
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
     from agent.cluster.objects import Service
     from agent.inspect.explain_target import ExplainTarget
+    from agent.plugin.reports.node_traces import NodeTrace
     from agent.plugin.reports.nodes import ClusterNode
     from agent.state.model import Endpoint, ServicePort
 
@@ -94,6 +96,15 @@ class ServiceFacts:
         if port is None or port.protocol != "tcp":
             return {}
         return {each.address: self.location(each.ip) for each in ready_or_draining(endpoints)}
+
+    def is_local(self, trace: NodeTrace) -> bool:
+        """Return whether a Local traffic policy keeps the packet of a trace on its node."""
+        port, _ = self._ports.get((trace.family, trace.destination.service), (None, ()))
+        if port is None:
+            return False
+        if trace.destination.is_external:
+            return port.external_local and trace.sender.origin is Origin.OUTSIDE
+        return port.internal_local
 
     def has_cluster_ip(self, destination: ServiceDestination) -> bool:
         """Return whether address and port of a destination are those of the Service."""

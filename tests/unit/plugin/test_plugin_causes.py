@@ -185,6 +185,28 @@ def test_a_large_service_on_many_nodes_gets_few_connections(cluster: ExecCluster
     assert any(line.endswith(" of 50 nodes to 10 of 239 endpoints") for line in lines)
 
 
+@pytest.mark.parametrize(
+    ("policy", "arguments", "count"),
+    [
+        ("internalTrafficPolicy", ["svc/web"], 3),
+        ("internalTrafficPolicy", ["30080"], 9),
+        ("externalTrafficPolicy", ["30080"], 3),
+        ("externalTrafficPolicy", ["30080", "--from=pod"], 9),
+        ("externalTrafficPolicy", ["svc/web"], 9),
+    ],
+)
+def test_with_a_local_policy_only_its_own_node_connects_to_an_endpoint(
+    cluster: ExecCluster, policy: str, arguments: list[str], count: int
+) -> None:
+    """Other nodes need not reach it. There are three nodes and three endpoints."""
+    cluster.reset(nodes(*[connecting()] * 3), *web_objects(**{policy: "Local"}))
+
+    result = kubectl_onenth(cluster, "explain", *arguments, "--connect")
+
+    assert len(connections(cluster)) == count
+    assert "not checked" not in result.stdout
+
+
 def test_the_answer_of_a_node_selects_no_endpoint(cluster: ExecCluster) -> None:
     """Its rules have another endpoint, and it reports a connection that was not planned."""
 
