@@ -138,13 +138,22 @@ class Survey:
             return self._dead_nodes.setdefault(node.name, silent(node, seconds))
 
     def _check_versions(self, responsive: Iterable[ClusterNode]) -> None:
-        """Ask for the version once for each image, on a node that has just answered."""
-        by_image = {node.agent.image: node for node in responsive if node.agent}
-        images = [image for image in by_image if image not in self._versions]
-        commands = [NodeCommand(by_image[image], ["--version"]) for image in images]
-        for image, output in zip(images, self._run_all(commands, self._timeout), strict=True):
-            if version := parse_version(output):  # without it, decoding is the only check
-                self._versions[image] = version
+        """Ask for the version once for each image, on a node that has just answered.
+
+        A second node confirms another version, so that one node cannot silence the others.
+        """
+        by_image: dict[str, dict[str, ClusterNode]] = {}
+        for node in responsive:
+            if node.agent and node.agent.image not in self._versions:
+                by_image.setdefault(node.agent.image, {})[node.name] = node
+        for _ in range(2):
+            asked = {image: nodes.popitem()[1] for image, nodes in by_image.items() if nodes}
+            commands = [NodeCommand(node, ["--version"]) for node in asked.values()]
+            for image, output in zip(asked, self._run_all(commands, self._timeout), strict=True):
+                if version := parse_version(output):  # without it, decoding is the only check
+                    self._versions[image] = version
+                if version in {"", __version__}:
+                    del by_image[image]
 
     def _decode(
         self,

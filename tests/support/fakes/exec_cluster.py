@@ -44,6 +44,7 @@ class FakeNode:
 
     Attributes:
         run: runs a command other than ``--version``; None for a node without an agent.
+        image: of the agent; by default, one for each ``version``.
         state: ``running``, or why the container waits.
         delay: seconds that a command takes; ``--version`` at most one.
         fault: the node is dead before the ``handshake`` or the ``output``, or ``cut`` sends no exit
@@ -57,6 +58,7 @@ class FakeNode:
     ip: str = "192.0.2.10"
     labels: dict[str, str] = dataclasses.field(default_factory=dict)
     version: str = __version__
+    image: str = ""
     args: Sequence[str] = ("run",)
     state: str = "running"
     is_ready: bool = True
@@ -74,7 +76,7 @@ class FakeNode:
             return [node]
         agent = pod(f"onenth-{self.name}", self.name, self.ip, namespace="kube-system")
         agent["metadata"]["labels"] = {"app.kubernetes.io/name": "onenth"}
-        container = {"name": "onenth", "image": f"onenth:{self.version}"}
+        container = {"name": "onenth", "image": self.image or f"onenth:{self.version}"}
         agent["spec"]["containers"] = [container | {"args": list(self.args)}]
         state = {"running": {}} if self.state == "running" else {"waiting": {"reason": self.state}}
         agent["status"]["containerStatuses"] = [

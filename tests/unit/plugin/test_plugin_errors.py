@@ -121,6 +121,18 @@ def test_the_version_is_asked_once_for_each_image(cluster: ExecCluster) -> None:
     assert [argv for _, argv in cluster.commands].count(["--version"]) == 2
 
 
+@pytest.mark.parametrize("liar", [0, 1])
+def test_a_wrong_version_of_one_node_does_not_silence_the_others(
+    cluster: ExecCluster, liar: int
+) -> None:
+    """Both nodes have the same image."""
+    nodes = sound_nodes(2, image="onenth")
+    nodes[liar].version = "9.9.9"
+    cluster.reset(nodes, *web_objects())
+
+    assert kubectl_onenth(cluster, "explain", "svc/web").exit_code == 0
+
+
 def test_a_command_that_hangs_is_named(cluster: ExecCluster) -> None:
     """Its node is asked only once."""
     cluster.reset([FakeNode("odd", with_rules(), delay=60)])
