@@ -193,6 +193,7 @@ def test_an_invalid_ruleset_is_rejected_with_the_right_command(text: str, reason
 
     assert result.exit_code == 2
     assert reason in result.output
+    assert "import" not in result.output  # of the program that loads the text
     assert "'nft -j list ruleset > rules.txt'" in result.output
 
 

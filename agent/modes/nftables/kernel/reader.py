@@ -153,7 +153,7 @@ def _load_and_list(text: str, iptables: Collection[str], runner: Runner) -> tupl
     argv = *unshare, sys.executable, "-P", "-c", _PROGRAM, *map(os.path.abspath, sys.path)
     finished = runner.run(argv, stdin=text, timeout=TIMEOUT)
     if finished.status != 0:
-        raise ReadError(f"{' '.join(argv)} failed: {error_text(finished)}")
+        raise ReadError(f"cannot load it in a new network namespace: {error_text(finished)}")
     listing, rules = finished.out.split("\0")
     return listing, rules
 
