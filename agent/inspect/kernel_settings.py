@@ -191,7 +191,7 @@ def check_hairpin(
 
     With br_netfilter, a translated packet stays on the bridge, and has to leave by the port on
     which it arrived. Without it, the node routes the packet. A promiscuous bridge passes it to
-    the node as well, but current kernels remove its conntrack entry on that way.
+    the node as well, but ``br_nf_local_in`` removes its conntrack entry on that way.
     """
     name, of_bridge = _BRIDGE_SETTINGS[family]
     if not (kernel.setting(name) or kernel.setting(f"/sys/class/net/{bridge}/bridge/{of_bridge}")):
@@ -200,8 +200,7 @@ def check_hairpin(
         text = f"hairpin mode is off on port {port} of {bridge}, so {pod} does not reach itself"
         fix = (
             "on, with hairpinMode in the configuration of the network plugin; for this pod, with"
-            f" 'ip link set {port} type bridge_slave hairpin on'. A promiscuous bridge replaces it"
-            " only on old kernels"
+            f" 'ip link set {port} type bridge_slave hairpin on'"
         )
         yield Finding(kind=FindingKind.KERNEL_SETTING, family=family, text=text, expected=fix)
 

@@ -198,8 +198,9 @@ def test_verify_reports_bridged_pod_traffic_that_bypasses_netfilter(node: Node) 
         ("ip link set veth2 type bridge_slave hairpin on", True),
         ("ip link set veth1 type bridge_slave hairpin on", False),
         ("sysctl -w net/bridge/bridge-nf-call-iptables=0", False),
+        ("ip link set cbr0 promisc on", True),
     ],
-    ids=["other-port", "hairpin", "routed"],
+    ids=["other-port", "hairpin", "routed", "promiscuous"],
 )
 def test_explain_reports_hairpin_mode_if_a_pod_does_not_reach_itself(
     node: Node, command: str, *, is_faulty: bool
