@@ -93,3 +93,18 @@ def test_without_a_client_the_result_depends_on_it(node: Node) -> None:
     reject(node, "hash:ip", "10.64.0.77", "--match-set {} src")
 
     assert result(node, "default/web") == "depends"
+
+
+def test_the_reverse_path_filter_of_calico_lets_a_pod_pass(node: Node) -> None:
+    """On another interface, the pod's address could be forged."""
+    reject(node, "hash:ip", "10.64.0.77", "--match-set {} src")
+    rule = "-t raw -A PREROUTING -m rpfilter --validmark --invert -j DROP"
+    node.namespace.run(["iptables-nft", *rule.split()])
+
+    tally = node.testbed.connect(node.testbed.pods[1].namespace, VIPS[0], 80, count=1)
+    usual = result(node, "default/web", "--from", CLIENT[0])
+    forged = result(node, "default/web", "--from", CLIENT[0], "--interface", "eth0")
+    node.namespace.run(["iptables-nft", "-t", "raw", "-F"])
+
+    assert not tally.failed
+    assert (usual, forged) == ("passes", "depends")

@@ -76,6 +76,8 @@ def evaluate_rule(rule: Rule, packet: PacketAtHook) -> MatchResult | None:
 
 def _evaluate_match(match: Match, packet: PacketAtHook) -> Probability:
     """Return the product of the results of all options."""
+    if match.text().startswith("-m rpfilter"):
+        return _reverse_path(match.text().split(), packet)
     options = _parse_options(match)
     total: Probability = 1 if options else None
     for name, is_negated, values in options:
@@ -87,6 +89,16 @@ def _evaluate_match(match: Match, packet: PacketAtHook) -> Probability:
             return 0
         total = None if result is None or total is None else total * result
     return total
+
+
+def _reverse_path(words: list[str], packet: PacketAtHook) -> bool | None:
+    """Evaluate ``-m rpfilter``, which Calico applies to each packet of a pod.
+
+    If the route to the source has another interface, a further route can still fit.
+    """
+    if not packet.incoming or packet.host.route(packet.packet.source) != packet.incoming:
+        return None
+    return "--invert" not in words
 
 
 @functools.lru_cache(maxsize=65536)
