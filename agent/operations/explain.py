@@ -292,7 +292,10 @@ class _Explainer:
             return Reachability.DEPENDS
         if self._cluster and destination.service and summary is not Reachability.FAILS:
             owner = self._cluster.owner(destination, is_node_port=destination.is_external)
-            return summary if owner else Reachability.STALE
+            if not owner:
+                return Reachability.STALE
+        if summary is Reachability.PASSES and explain_hints.for_cluster_ips(result, self._services):
+            return Reachability.DEPENDS
         return summary
 
     def _port_level(self, destination: ServiceDestination, result: Trace) -> PortLevel | None:
@@ -376,6 +379,7 @@ class _Explainer:
                 yield from explain_hints.for_endpoints(destination, self._cluster)
             source = explanation.sender.source
             yield from explain_hints.for_sender(source, destination, self._services)
+        yield from explain_hints.for_cluster_ips(result, self._services)
         if not any(outcome.endpoint or self._is_refusal(outcome) for outcome in result.outcomes):
             yield from explain_hints.for_node_port(address, destination, self._services)
         is_uncertain = explanation.result is Reachability.DEPENDS and CLIENT_SET in result.unknowns

@@ -9,7 +9,7 @@ from agent.cluster.objects import Key
 from agent.inspect.explain_target import TargetWithoutRules, matching_ports, node_port_owner
 from agent.inspect.no_endpoints import reasons_without_endpoints
 from agent.state.addresses import is_loopback
-from agent.trace.packet import contains
+from agent.trace.packet import contains, split_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from agent.operations.objects import Objects
     from agent.state.model import NodeConfig, ServicePort
     from agent.state.store import Record
+    from agent.trace.result import Trace
 
 _SUGGESTIONS = 3
 HEALTH_CHECK = (
@@ -144,6 +145,16 @@ def for_node_port(
         yield f"Node ports do not answer at {address}: {services.localhost_hint}"
     elif ips is not None:
         yield f"Node ports answer at {', '.join(ips) or 'no address'}: {services.node_port_hint}"
+
+
+def for_cluster_ips(result: Trace, services: ServiceIndex) -> list[str]:
+    """Return a hint if an endpoint is a cluster IP, which Kubernetes does not support."""
+    ips = {split_endpoint(outcome.endpoint)[0] for outcome in result.outcomes}
+    return [
+        f"The endpoint {ip} is a cluster IP, but a node translates a connection only once. Write"
+        " the addresses of pods in the EndpointSlice, or use a Service of the type ExternalName"
+        for ip in sorted(ips & services.cluster_ips())[:1]
+    ]
 
 
 def for_sender(

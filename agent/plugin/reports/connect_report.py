@@ -43,7 +43,7 @@ class ConnectReport(msgspec.Struct, frozen=True):
         """Yield the number of each result; with ``wide``, also each connection."""
         if not self.attempts:
             reason = (
-                "no node has answered"
+                "no node has tried an endpoint"
                 if self.endpoints
                 else "no TCP port in the rules has a ready endpoint"
             )

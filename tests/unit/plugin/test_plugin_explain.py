@@ -422,3 +422,15 @@ def test_a_port_that_no_node_has_fails(cluster: ExecCluster, target: str, verdic
     output = kubectl_onenth(cluster, "explain", *target.split()).stdout
 
     assert output.splitlines()[0].endswith(f"connections {verdict} on all 2 nodes")
+
+
+def test_an_endpoint_that_is_a_cluster_ip_does_not_pass(cluster: ExecCluster) -> None:
+    """Its packets leave the node untranslated. Only a route to another proxy could save them."""
+    service, endpoint_slice = web_objects()
+    endpoint_slice["endpoints"] = [{"addresses": ["10.96.0.2"]}]
+    cluster.reset([FakeNode("node-1", with_endpoints("10.96.0.2"))], service, endpoint_slice)
+
+    ((_, diagnosis),) = groups(cluster, "svc/web")
+
+    assert diagnosis["result"] == "depends"
+    assert diagnosis["notes"][0].startswith("The endpoint 10.96.0.2 is a cluster IP, but")
