@@ -48,6 +48,7 @@ class KubeContext(NamedTuple):
         """Read the files again, and run the user's credential plugin. Raises InspectionError."""
         with _translate_errors(self.paths):
             content = _merge(self.paths) | {"current-context": self.name}
+            _omit_credentials_without_tls(content)
             return load_credentials(content, Path(), is_attended=self.is_attended)
 
 
@@ -66,6 +67,16 @@ def load_context(kubeconfig: str, context: str, *, is_attended: bool = True) -> 
             problem = f"it has no context {name!r}" if name else "it has no current context"
             raise ValueError(f"{problem}. Select one with --context: {', '.join(known) or 'none'}")
         return KubeContext(paths, name, str(known[name].get("namespace") or "default"), is_attended)
+
+
+def _omit_credentials_without_tls(content: dict[str, Any]) -> None:
+    """Keep only the impersonation of users if the server has ``http://``, as kubectl does."""
+    contexts = {entry["name"]: entry["context"] for entry in content["contexts"]}
+    clusters = {entry["name"]: entry["cluster"] for entry in content["clusters"]}
+    cluster = clusters.get(contexts[content["current-context"]].get("cluster"), {})
+    if str(cluster.get("server")).lower().startswith("http://"):
+        for entry in content["users"]:
+            entry["user"] = {k: v for k, v in entry["user"].items() if k.partition("-")[0] == "as"}
 
 
 @contextlib.contextmanager

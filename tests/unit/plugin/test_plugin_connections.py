@@ -11,6 +11,7 @@ import pty
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -263,3 +264,23 @@ def test_a_missing_credential_plugin_is_an_error_with_the_remedy(
         "Error: cannot log in: the exec plugin 'absent-login' failed: it is not installed. "
         + remedy
     )
+
+
+@both_programs
+def test_a_server_without_tls_gets_no_token(
+    cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...]
+) -> None:
+    """It reads one request, and closes without an answer."""
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
+        url = f"http://127.0.0.1:{server.getsockname()[1]}"
+        client = pool.submit(
+            succeeds, cluster, program, changed_config(cluster, tmp_path, server=url)
+        )
+        server.settimeout(6 * DEADLINE)
+        with server.accept()[0] as connection, connection.makefile("rb") as stream:
+            request = b"".join(iter(stream.readline, b"\r\n"))
+            server.close()
+
+    assert not client.result()
+    assert request.startswith(b"GET /api")
+    assert TOKEN.encode() not in request
