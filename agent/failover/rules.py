@@ -248,7 +248,7 @@ def _refusal_chains() -> dict[str, NftChain]:
             f"tcp flags & ack == ack {CONNECT} @dropped goto finish", "the third refusal passes"
         ),
         commented("jump choose", "continues in good-spare or doubtful-spare if it finds one"),
-        commented(f"meta l4proto tcp {SERVICE} @worked goto doubtful", "the Service selects again"),
+        commented(f"meta l4proto tcp {SERVICE} @accepting goto doubtful", "select again"),
         commented("goto finish", "nothing suggests that another endpoint accepts"),
     )
     good_spare = (

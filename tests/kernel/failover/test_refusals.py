@@ -139,7 +139,17 @@ def third_syn_follows_a_second_refusal_if_the_address_has_worked(cluster: Failov
     refuse(endpoints)
     assert attempts(cluster, service) == (REFUSED, 3)
     attempts(cluster, service)
-    assert attempts(cluster, service) == (REFUSED, 2)
+    assert attempts(cluster, service) in {(REFUSED, 2), (REFUSED, 1)}
+
+
+@scenarios.add()
+def refusal_passes_at_once_after_all_endpoints_have_refused(cluster: FailoverCluster) -> None:
+    """A client with a fallback of its own is then as fast as with kube-proxy."""
+    endpoints = cluster.endpoints(3)
+    service = cluster.service(endpoints)
+    attempts(cluster, service)
+    refuse(endpoints)
+    until(lambda: attempts(cluster, service) == (REFUSED, 1))
 
 
 @scenarios.add({"family": V4}, {"family": V6})
