@@ -101,7 +101,8 @@ def _keys(destination: Destination, node: str) -> Iterator[tuple[SetKey, spares.
     if port.externally_accessible:
         external = spares.Candidates(destination.external, seed)
         for ip in (*port.external_ips, *port.load_balancer_ips):
-            yield (ip, port.port), external, len(destination.usable)
+            if ip != port.cluster_ip:  # a map cannot have a key twice
+                yield (ip, port.port), external, len(destination.usable)
         if port.node_port:
             yield (port.node_port,), external, len(destination.usable)
 

@@ -85,6 +85,15 @@ def test_external_addresses_of_a_local_policy_have_only_local_spares() -> None:
     assert ("spare-0-node-ports", (30080, A)) in written
 
 
+@pytest.mark.parametrize("field", ["externalIPs", "ingress"])
+def test_cluster_ip_keeps_its_spares_if_it_is_also_an_external_address(field: str) -> None:
+    """The kernel would reject a second value for a key, and all Services would lose failover."""
+    service: dict[str, Any] = {"type": "LoadBalancer", field: ["10.96.0.1"]}
+    event = IndexedStore().put(local(A), local(B), C, internalTrafficPolicy="Local", **service)
+    written = all_elements(event.destinations, RETRY)
+    assert sorted(fields[2] for name, fields in written if name in SPARES) == [A, B]
+
+
 def test_five_spares_keep_their_slots_until_they_are_removed() -> None:
     indexed = IndexedStore()
     first = all_elements(indexed.put(*MANY[:50]).destinations, RETRY)
