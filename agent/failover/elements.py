@@ -103,7 +103,8 @@ def _keys(destination: Destination, node: str) -> Iterator[tuple[SetKey, spares.
         for ip in (*port.external_ips, *port.load_balancer_ips):
             if ip != port.cluster_ip:  # a map cannot have a key twice
                 yield (ip, port.port), external, len(destination.usable)
-        if port.node_port:
+        # Rules would also find these elements for the other Service's connects.
+        if port.node_port and not port.shares_node_port:
             yield (port.node_port,), external, len(destination.usable)
 
 

@@ -194,14 +194,17 @@ class AddressClaims:
         conflicts: list[str] = []
         for port in ports:
             lost: set[str] = set()
+            taken: list[str] = []
             for target, _ in _targets(port):
                 winner = self._winner(target)
                 if winner != port.service:
                     lost.add(target.address)
                     conflicts.append(f"{target} belongs to Service {winner}")
                 else:
-                    conflicts += self._taken(target)
-            service_ports.append(_without(port, lost) if lost else port)
+                    taken += self._taken(target)
+            conflicts += taken
+            remaining = _without(port, lost) if lost else port
+            service_ports.append(replace(remaining, shares_node_port=True) if taken else remaining)
         for target in _health_check_targets(ports[0]) if ports else ():
             conflicts += self._taken(target)
         if not conflicts:

@@ -95,6 +95,7 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
     health_check_node_port: int = 0
     failover: FailoverLevel = FailoverLevel.EJECT  # the highest level that its Service allows
     algorithm: Algorithm = Algorithm.RANDOM
+    shares_node_port: bool = False  # at an address of this node, it belongs to another Service
 
     @property
     def name(self) -> str:

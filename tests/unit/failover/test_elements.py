@@ -94,6 +94,20 @@ def test_cluster_ip_keeps_its_spares_if_it_is_also_an_external_address(field: st
     assert sorted(fields[2] for name, fields in written if name in SPARES) == [A, B]
 
 
+def test_node_port_has_no_elements_while_another_service_has_it_at_an_address_of_the_node() -> None:
+    """Otherwise the connects that the other Service refuses would reach these spares."""
+    indexed = IndexedStore()
+    indexed.store.set_node_ips(Family.V4, ["192.0.2.10"])
+    event = indexed.put(A, B, type="NodePort", node_port=30080)
+    alone = all_elements(event.destinations, RETRY)
+    older: dict[str, Any] = {"ingress": ["192.0.2.10"], "created": "2001-01-01T00:00:00Z"}
+    indexed.store.put_service(decoded.service("old", "10.96.0.2", ports=[{"port": 30080}], **older))
+    shared = all_elements(indexed.sync().destinations, RETRY)
+    assert {fields[0] for _, fields in alone} == {"10.96.0.1", 30080}
+    assert {fields[0] for _, fields in shared} == {"10.96.0.1"}
+    assert all_elements(indexed.delete("old").destinations, RETRY) == alone
+
+
 def test_five_spares_keep_their_slots_until_they_are_removed() -> None:
     indexed = IndexedStore()
     first = all_elements(indexed.put(*MANY[:50]).destinations, RETRY)
