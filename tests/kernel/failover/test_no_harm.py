@@ -21,7 +21,7 @@ import pytest
 
 from agent.testbed.testbed import CLUSTER_CIDRS
 from tests.support import programs
-from tests.support.netns.endpoints import REFUSED, REQUEST, address_family
+from tests.support.netns.endpoints import REFUSED, REQUEST, address_family, set_sequence
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import KUBE_PROXY, NFTABLES, RunningAgent
@@ -177,6 +177,7 @@ class Cluster(FailoverCluster):
         client, _ = path.split()
         sock = self.enter_context(self.clients[client].call(socket.socket, family))
         sock.settimeout(0)
+        set_sequence(sock)
         sock.bind(("", next(self._source_ports)))
         return sock
 

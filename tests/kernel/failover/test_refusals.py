@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import socket
 import time
@@ -18,7 +17,6 @@ from tests.support.netns.endpoints import (
     CLOSE,
     PENDING,
     REFUSED,
-    Clients,
     Endpoint,
     failures,
     retransmissions,
@@ -60,20 +58,12 @@ def attempts(
         return outcome, 1 + retransmissions(clients.sockets[0])
 
 
-def needed_at_most_two_syns(clients: Clients) -> bool:
-    """Excuse one connect: in one of 65,536 pairs, two connects have the same key for a detour."""
-    return sum(retransmissions(sock) > 1 for sock in clients.sockets) <= 1
-
-
 def peers(cluster: FailoverCluster, service: Service, path: str) -> set[str]:
     """Connect, and return the source addresses that the endpoints see."""
     ip, port = service.address(path.split()[1])
-    ports = set()
-    with contextlib.ExitStack() as stack:
-        for _ in range(COUNT):  # one at a time, so that no two have the same key
-            clients = stack.enter_context(cluster.connect(service, 1, path))
-            assert failures(clients.wait().elements()) == 0
-            ports.add(f"sport={clients.sockets[0].getsockname()[1]}")
+    with cluster.connect(service, COUNT, path) as clients:
+        assert failures(clients.wait().elements()) == 0
+        ports = {f"sport={sock.getsockname()[1]}" for sock in clients.sockets}
         entries = flows(cluster.node, "-p", "tcp", "--orig-dst", ip, "--orig-port-dst", str(port))
     fields = [entry.split() for entry in entries if "ESTABLISHED" in entry]
     return {
@@ -100,7 +90,7 @@ def second_syn_of_each_client_succeeds(
     for path in PATHS:
         with cluster.connect(service, COUNT, path) as clients:
             assert clients.wait().keys() <= {endpoint.ip for endpoint in healthy}, path
-            assert needed_at_most_two_syns(clients), path
+            assert max(map(retransmissions, clients.sockets)) <= 1, path
 
 
 @scenarios.add({"family": V4}, {"family": V6})
@@ -191,7 +181,7 @@ def detours_avoid_endpoints_that_have_refused(cluster: FailoverCluster) -> None:
     cluster.use_until(service, lambda: all(endpoint.syns[TARGET] for endpoint in endpoints))
     with cluster.connect(service, COUNT) as clients:
         assert clients.wait() == {healthy.ip: COUNT}
-        assert needed_at_most_two_syns(clients)
+        assert max(map(retransmissions, clients.sockets)) <= 1
 
 
 @scenarios.add()
@@ -287,7 +277,7 @@ def connect_keeps_its_detour_if_a_nat_changes_its_port(cluster: FailoverCluster)
     cluster.clients["external"].run(["nft", f"table ip gateway {{ {chain}; }}"])
     with cluster.connect(service, COUNT, "external load-balancer") as clients:
         assert clients.wait() == {healthy.ip: COUNT}
-        assert needed_at_most_two_syns(clients)
+        assert max(map(retransmissions, clients.sockets)) <= 1
 
 
 @scenarios.add(everywhere=True)
@@ -310,7 +300,7 @@ def client_that_ignores_the_nudge_succeeds_with_its_second_syn(cluster: Failover
     ignore_nudges(cluster, service)
     with cluster.connect(service, COUNT, "external cluster-ip") as clients:
         assert clients.wait() == {healthy.ip: COUNT}
-        assert needed_at_most_two_syns(clients)
+        assert max(map(retransmissions, clients.sockets)) <= 1
 
 
 def hold_second_syns(cluster: FailoverCluster, service: Service) -> Callable[[], object]:

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import errno
 import functools
+import itertools
 import selectors
 import socket
 import struct
@@ -45,6 +46,12 @@ _IP_FREEBIND = 15
 _TOTAL_RETRANSMISSIONS = 100
 #: Closing sends an RST, so that no port stays in TIME_WAIT.
 _NO_LINGER = struct.pack("ii", 1, 0)
+#: ``TCP_REPAIR``, ``TCP_REPAIR_QUEUE`` with ``TCP_SEND_QUEUE``, ``TCP_QUEUE_SEQ`` (linux/tcp.h).
+_REPAIR = 19
+_SELECT_SEND_QUEUE = 20, 2
+_QUEUE_SEQUENCE = 21
+#: Sequence numbers for SYNs that differ in their upper 16 bits, by which rules know a detour.
+_SEQUENCES = itertools.count(1, 1 << 16)
 
 
 def address_family(ip: str) -> socket.AddressFamily:
@@ -218,6 +225,7 @@ class Clients(contextlib.AbstractContextManager["Clients"]):
         fast_open: send the request in the SYN.
         source_port: of the only socket.
         source: the address of the sockets, which need not be on an interface.
+        sequence: the number in the SYN of the only socket.
     """
 
     def __init__(
@@ -231,6 +239,7 @@ class Clients(contextlib.AbstractContextManager["Clients"]):
         fast_open: bool = False,
         source_port: int = 0,
         source: str = "",
+        sequence: int = 0,
     ) -> None:
         kind = (socket.SOCK_DGRAM if udp else socket.SOCK_STREAM) | socket.SOCK_NONBLOCK
         family = address_family(address[0])
@@ -239,6 +248,8 @@ class Clients(contextlib.AbstractContextManager["Clients"]):
         self._selector = selectors.PollSelector()
         for sock in self.sockets:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+            if not udp:
+                set_sequence(sock, sequence)
             if ttl:
                 sock.setsockopt(*_TTL_OPTIONS[family], ttl)
             if source or source_port:
@@ -288,6 +299,19 @@ class Clients(contextlib.AbstractContextManager["Clients"]):
         except OSError as error:
             self._outcomes[sock] = errno.errorcode[error.errno or 0]
         self._selector.unregister(sock)
+
+
+def set_sequence(sock: socket.socket, sequence: int = 0) -> None:
+    """Choose the sequence number of a socket's SYN.
+
+    By default, each connect gets its own key for a detour. With the kernel's numbers, one in 65,536
+    pairs has the same key, and one of the two connects can then need a third SYN.
+    """
+    sequence = sequence or next(_SEQUENCES) % (1 << 32)
+    sock.setsockopt(socket.IPPROTO_TCP, _REPAIR, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, *_SELECT_SEND_QUEUE)
+    sock.setsockopt(socket.IPPROTO_TCP, _QUEUE_SEQUENCE, struct.pack("I", sequence))
+    sock.setsockopt(socket.IPPROTO_TCP, _REPAIR, 0)
 
 
 def retransmissions(sock: socket.socket) -> int:
