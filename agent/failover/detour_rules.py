@@ -33,6 +33,7 @@ FORGET = tuple(
 
 #: Every SYN passes this match. Fields of the packet are faster to read than those of conntrack.
 _HAS_FAILED = "ip saddr . ip saddr @clients"
+_IS_MASQUERADED = f"meta l4proto tcp {CONNECTION} @masqueraded"
 _NODE_PORT = "ct original proto-dst"
 _TO_NODE = f"ct original ip daddr @{sets.NODE_IPS}"
 
@@ -51,9 +52,15 @@ def _choice_chains() -> dict[str, NftChain]:
     choose = (
         commented(f"{CLIENT} . {CLIENT} != @clients return", "that set is full"),
         commented(
-            f"meta l4proto tcp {CLIENT} . {ENDPOINT} @clients delete @masqueraded {{ {ANSWER} }}",
+            f"meta l4proto tcp {CLIENT} . {ENDPOINT} @clients"
+            f" delete @masqueraded {{ {CONNECTION} }}",
             "a pod that met itself was masqueraded for that reason",
         ),
+        commented(
+            f"{_IS_MASQUERADED} update @masqueraded-detours {{ {ANSWER} }}",
+            "the next attempt can have another port",
+        ),
+        commented(f"{_IS_MASQUERADED} {ANSWER} != @masqueraded-detours return", "that set is full"),
         commented("jump search", "addresses"),
         commented(f"{_TO_NODE} jump search-node-port", "node ports"),
         RESTORE_SOURCE,
@@ -162,11 +169,15 @@ def _masquerade_chains(bit: str) -> dict[str, NftChain]:
         commented(f"{_HAS_FAILED} goto restore-mark", "it may be a detour"),
     )
     remember = (
-        commented(f"meta l4proto tcp update @masqueraded {{ {SYN} }} return", "for a detour"),
+        commented(f"meta l4proto tcp update @masqueraded {{ {CONNECTION} }} return", "for detours"),
         commented("accept", "that set is full: no retry"),
     )
     restore = (
-        commented(f"meta l4proto tcp {SYN} @masqueraded {mark} goto remember-mark", "as before"),
+        commented(f"{_IS_MASQUERADED} {mark} goto remember-mark", "as before"),
+        commented(
+            f"meta l4proto tcp {SYN} @masqueraded-detours {mark} goto remember-mark",
+            "as before, from another port",
+        ),
         commented(f"ip saddr . ip daddr @clients {mark}", "the endpoint is the client itself"),
     )
     return {

@@ -22,7 +22,7 @@ import re
 from typing import TYPE_CHECKING
 
 from agent.failover import detour_rules, eject_rules, sets
-from agent.failover.sets import ANSWER, CLIENT, CONNECT, CONNECTION, ENDPOINT, SERVICE
+from agent.failover.sets import CLIENT, CONNECT, CONNECTION, ENDPOINT, SERVICE
 from agent.nft.chain import NftChain, commented
 from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 
@@ -202,8 +202,11 @@ def _answer_chains(family: Family) -> dict[str, NftChain]:
         commented(f"ct protocol tcp {SERVICE} @accepting drop", "another endpoint accepts"),
     )
     finish = (
-        commented(f"ct protocol tcp delete @connecting {{ {CONNECTION} }}", "no attempt follows"),
-        commented(f"ct status snat meta l4proto tcp delete @masqueraded {{ {ANSWER} }}", "mark"),
+        commented(
+            f"ct protocol tcp delete @connecting {{ {CONNECTION} }}"
+            f" delete @masqueraded {{ {CONNECTION} }}",
+            "no attempt follows",
+        ),
         commented("ip daddr . ip daddr @clients jump forget", "an attempt may have failed"),
         commented("accept", "also ends the chains that have jumped here"),
     )

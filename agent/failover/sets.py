@@ -143,7 +143,9 @@ _RETRY_SETS = (
     DynamicSet("dropped", _CONNECT, CONNECT_SECONDS),
     # Detours. Rules cannot compare two fields, so "clients" has the address of each client twice.
     DynamicSet("clients", "ip saddr . ip daddr", CONNECT_SECONDS),  # with a failed attempt
-    DynamicSet("masqueraded", _SYN, CONNECT_SECONDS),
+    DynamicSet("masqueraded", _CONNECTION, CONNECT_SECONDS),
+    # No rule deletes these elements, because two connects can share one.
+    DynamicSet("masqueraded-detours", _SYN, DETOUR_SECONDS),
     *(DynamicSet(f"detour-{slot}", _SYN, DETOUR_SECONDS) for slot in SLOTS),
     *(DynamicSet(f"tried-{slot}", _CONNECTION, CONNECT_SECONDS) for slot in SLOTS),
 )

@@ -248,6 +248,31 @@ def detour_has_the_source_address_of_a_first_attempt(cluster: FailoverCluster) -
 
 
 @scenarios.add(everywhere=True)
+def detour_stays_masqueraded_if_a_connect_with_the_same_key_ends(cluster: FailoverCluster) -> None:
+    """An endpoint on another node cannot answer a client that is not masqueraded."""
+    endpoints = cluster.endpoints(5)
+    service = cluster.service(endpoints, algorithm="round-robin")
+    waiting, other = 0xFFFF_0010, 0xFFFF_0020
+    for endpoint in endpoints:
+        endpoint.filter(f"tcp sequence {waiting} drop")
+    path = "external node-port"
+    with cluster.connect(service, 1, path, sequence=waiting) as clients:
+        assert failures(cluster.outcomes(service, 1, path, sequence=other).elements()) == 0
+        for endpoint in endpoints:
+            endpoint.filter(f"ip saddr {CLIENT_IPS[V4]} drop")
+        assert failures(clients.wait().elements()) == 0
+
+
+@scenarios.add()
+def mark_is_forgotten_for_an_endpoint_on_the_host_network(cluster: FailoverCluster) -> None:
+    """Its connections are marked, but never masqueraded. They must not fill the set."""
+    service = cluster.service(cluster.endpoints(2, place="host"))
+    cluster.outcomes(service, COUNT, "external load-balancer")
+    listing = cluster.nft("list set ip onenth-failover masqueraded")
+    assert f" {service.address('load-balancer')[0]} " not in listing
+
+
+@scenarios.add(everywhere=True)
 def detour_reaches_the_client_itself(cluster: FailoverCluster) -> None:
     pod = cluster.testbed.pods[1]
     itself = Endpoint(pod.ips[V4], pod.namespace, NODE)
@@ -268,9 +293,10 @@ def pod_that_refuses_itself_keeps_its_address(cluster: FailoverCluster) -> None:
 
 @scenarios.add()
 def connect_keeps_its_detour_if_a_nat_changes_its_port(cluster: FailoverCluster) -> None:
-    """The client's answer to the nudge ends the entry of that NAT."""
+    """The client's answer to the nudge ends the entry of that NAT. The detour is masqueraded."""
     refusing, healthy = endpoints = cluster.endpoints(2)
     refusing.refuse()
+    healthy.filter(f"ip saddr {CLIENT_IPS[V4]} drop")
     service = cluster.service(endpoints)
     rule = f"ip daddr {service.address('load-balancer')[0]} masquerade fully-random"
     chain = f"chain nat {{ type nat hook postrouting priority 100; {rule}; }}"

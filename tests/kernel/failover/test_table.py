@@ -143,7 +143,7 @@ def test_services_stay_reachable_with_full_sets() -> None:
         path = "external node-port"
         for names in (
             "connecting",
-            "attempts nudged",
+            "attempts nudged masqueraded-detours",
             "endpoints clients repeated",
             "slow accepting masqueraded",
             "refusing refused worked dropped detour-0 tried-1",
