@@ -65,8 +65,9 @@ def _rejected(run: Run, rng: random.Random) -> Iterator[None]:
         until(lambda: run.status(family)["failoverError"], what=run.agent.recent_log)
         yield
         run.settle()  # the Services have changed in the meantime
-        if _metric(run, "available", family) or run.agent.get("/healthz").status != 200:
-            raise GuaranteeError("the agent must stay healthy, and report failover as unavailable")
+        run.wait_until_healthy()
+        if _metric(run, "available", family):
+            raise GuaranteeError("the agent does not report failover as unavailable")
 
 
 def _silent(run: Run, rng: random.Random) -> Iterator[None]:

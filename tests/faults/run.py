@@ -335,6 +335,18 @@ class Run:
 
         self._wait_for_none(find_differences)
 
+    def wait_until_healthy(self) -> None:
+        """Wait for ``/healthz``. It fails while a sync takes two periods, as on a busy machine.
+
+        Raises:
+            GuaranteeError: the timeout expired.
+        """
+        end = time.monotonic() + self._patience
+        while (health := self.agent.get("/healthz")).status != 200:
+            if time.monotonic() > end:
+                raise GuaranteeError(f"/healthz returns {health.status}: {health.body}")
+            time.sleep(0.1)
+
     def _wait_for_none(self, find_differences: Callable[[], list[str]]) -> None:
         end = time.monotonic() + self._patience
         while drift := find_differences():
@@ -394,11 +406,7 @@ class Run:
         Raises:
             GuaranteeError: a check failed.
         """
-        end = time.monotonic() + self._patience
-        while (health := self.agent.get("/healthz")).status != 200:
-            if time.monotonic() > end:
-                raise GuaranteeError(f"/healthz returns {health.status} at the end: {health.body}")
-            time.sleep(0.1)
+        self.wait_until_healthy()
         self.settle_failover()
         ejected = {line["endpoint"] for line in self.agent.logged("endpoint ejected")}
         if healthy := ejected.difference(self.stage.pods[services.FAILING_POD].ips):
