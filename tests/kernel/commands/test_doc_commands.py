@@ -113,7 +113,7 @@ class Node:
 
 @pytest.fixture(scope="module", name="node")
 def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with SmallCluster("nft") as cluster:
+    with SmallCluster("nft", "--iptables-sync-period", "1s") as cluster:
         yield Node(cluster, tmp_path_factory.mktemp("node"))
 
 
@@ -128,3 +128,5 @@ def test_documented_command_succeeds(node: Node, command: str) -> None:
         process.send_signal(signal.SIGINT)
 
     assert process.wait(60) in ({0, 130} if expected else {0}), node.output()
+    if command.startswith("onenth run"):  # it deletes the spare endpoints of the cluster's agent
+        until(lambda: node.start("onenth plan").wait(60) == 0, what=node.output)
