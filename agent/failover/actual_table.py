@@ -129,9 +129,7 @@ def compare_elements(
     services = dict.fromkeys(node_elements(node_ips or ()), "")
     present = spares.by_destination(table.elements)
     for destination in destinations:
-        elements = service_elements(
-            [destination], table.level, present, node=destinations.node_name
-        )
+        elements = service_elements([destination], table.level, present, index=destinations)
         if not table.has_agent or destination.port.source_ranges:  # see HOLD_SECONDS
             elements = {e for e in elements if e[0] not in sets.SPARE_MAPS or e in table.elements}
         services |= dict.fromkeys(elements, destination.port.name)

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
 from agent.failover import sets, spares
-from agent.failover.elements import lost_spares, node_elements, service_elements
+from agent.failover.elements import lost_spares, node_elements, restricted_keys, service_elements
 from agent.state.destinations import Destinations
 
 if TYPE_CHECKING:
@@ -48,6 +48,7 @@ class ElementSyncer:
         self._has_table = False
         self._written: dict[Key, tuple[Element, ...]] = {}
         self._node_elements: set[Element] = set()
+        self._node_ips = frozenset[str]()
         self._pending: set[Key] = set()  # Services that ``write_pending`` must write
         self._changing: set[Key] = set()  # the kernel may have their old or their new rules
         self._quarantined: frozenset[Key] = frozenset()
@@ -93,6 +94,7 @@ class ElementSyncer:
         self._destinations = destinations
         services = {change.service for change in changes}
         self._changing -= services
+        services |= self._follow_node_ips()
         if not self._changing:
             end = self._clock() + HOLD_SECONDS
             self._held = {key: min(until, end) for key, until in self._held.items()}
@@ -116,6 +118,17 @@ class ElementSyncer:
         groups = (self._node_elements, *self._written.values())
         return {element for group in groups for element in group if element[0] == name}
 
+    def _follow_node_ips(self) -> set[Key]:
+        """Hold restricted addresses that the node has gained or lost. Return their Services."""
+        moved = self._node_ips ^ self._destinations.node_ips
+        self._node_ips = self._destinations.node_ips
+        services = set()
+        for destination in self._destinations if moved and self._has_table else ():
+            for key in restricted_keys(destination, moved):
+                self._held[key] = math.inf
+                services.add(destination.port.service)
+        return services
+
     def _write(self, services: Collection[Key]) -> None:
         """Write all differences together, because an address can move between Services."""
         old = self._node_elements
@@ -133,8 +146,8 @@ class ElementSyncer:
 
     def _desired(self, service: Key, written: Iterable[Element]) -> set[Element]:
         ports = self._destinations.of_service(service)
-        node = self._destinations.node_name
-        elements = service_elements(ports, self._level, spares.by_destination(written), node=node)
+        present = spares.by_destination(written)
+        elements = service_elements(ports, self._level, present, index=self._destinations)
         if service in self._changing or service in self._quarantined:
             return {element for element in elements if element[0] not in sets.SPARE_MAPS}
         if any(destination.port.source_ranges for destination in ports):

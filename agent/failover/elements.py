@@ -8,7 +8,7 @@ from agent.failover import rules, sets, spares
 from agent.state.model import Algorithm, FailoverLevel
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from agent.failover.sets import Element, SetKey
     from agent.state.destinations import Destination, Destinations
@@ -25,7 +25,7 @@ def all_elements(
 ) -> set[Element]:
     """Return the elements for all Services and for the node. Valid spares in ``present`` stay."""
     of_services = service_elements(
-        destinations, level, spares.by_destination(present), node=destinations.node_name
+        destinations, level, spares.by_destination(present), index=destinations
     )
     return of_services | node_elements(destinations.node_ips)
 
@@ -40,7 +40,7 @@ def service_elements(
     level: FailoverLevel,
     present: Mapping[SetKey, Mapping[str, str | int]],
     *,
-    node: str,
+    index: Destinations,
 ) -> set[Element]:
     """Return the elements for some Service ports.
 
@@ -48,7 +48,8 @@ def service_elements(
         destinations: the Service ports.
         level: the setting.
         present: the spares so far, from ``spares.by_destination``. The valid ones stay.
-        node: its name. Nodes choose different spares, so that no endpoint gets all detours.
+        index: has the name and the addresses of the node. Nodes choose different spares, so that
+            no endpoint gets all detours.
     """
     elements: set[Element] = set()
     for destination in destinations:
@@ -58,13 +59,25 @@ def service_elements(
         names = _set_names(destination, level)
         if not names:
             continue
-        for key, candidates, choices in _keys(destination, node):
+        without_spares = restricted_keys(destination, index.node_ips)
+        for key, candidates, choices in _keys(destination, index.node_name):
             if choices >= _FEWEST_ENDPOINTS:
                 is_node_port = len(key) == 1
                 elements.update((sets.for_node_ports(n) if is_node_port else n, key) for n in names)
-                if port.protocol == "tcp":
+                if port.protocol == "tcp" and key not in without_spares:
                     elements.update(candidates.fill(key, present.get(key, {})))
     return elements
+
+
+def restricted_keys(destination: Destination, node_ips: Collection[str]) -> list[SetKey]:
+    """Return the keys of the load balancer IPs with source ranges that are addresses of the node.
+
+    They get no spares. In iptables mode, a host port or a node port can translate a client that the
+    ranges deny. Its connect would look admitted, and a refusal would lead it to the Service.
+    """
+    port = destination.port
+    ips = port.load_balancer_ips if port.source_ranges else ()
+    return [(ip, port.port) for ip in ips if ip in node_ips]
 
 
 def lost_spares(written: Iterable[Element], destinations: Iterable[Destination]) -> set[Element]:

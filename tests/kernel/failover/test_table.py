@@ -16,7 +16,7 @@ from agent.testbed.testbed import NODE_IPS
 from tests.support import objects, programs
 from tests.support.netns.endpoints import REFUSED, failures
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster
-from tests.support.netns.running import HOST_IPS, NFTABLES, flows
+from tests.support.netns.running import HOST_IPS, NFTABLES, flows, iptables
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -116,6 +116,20 @@ def test_stop_and_restart_leave_nothing_ejected_and_keep_connections() -> None:
         cluster.node.run(["nft", "--json", "list ruleset"])
         cluster.nft(f"flush ruleset\n{ruleset}")  # as a saved configuration of the node's firewall
         assert cluster.outcomes(service, 8) == {healthy.ip: 8}
+
+
+def test_refusal_by_a_host_port_leads_no_client_past_the_source_ranges() -> None:
+    """In iptables mode, a denied client reaches later rules for the addresses of the node."""
+    with FailoverCluster("nft", "retry", "--iptables-sync-period", "1s") as cluster:
+        host_port, *endpoints = cluster.endpoints(3)
+        host_port.refuse()
+        service = cluster.service(endpoints, loadBalancerSourceRanges=["172.31.0.0/16"])
+        ip, _ = service.address("load-balancer")
+        cluster.node.run(["ip", "address", "add", ip, "dev", "eth0"])
+        rule = f"-t nat -A PREROUTING -d {ip} -j DNAT --to-destination {host_port.ip}"
+        iptables(cluster.node, "nft", *rule.split())
+        until(lambda: ip in cluster.nft(f"list set {TABLE} node-ips"))
+        assert cluster.outcomes(service, 3, "external load-balancer") == {REFUSED: 3}
 
 
 def fill_sets(cluster: FailoverCluster, present: Iterable[Element], names: Iterable[str]) -> None:

@@ -278,6 +278,18 @@ def test_address_has_no_spares_for_a_while_after_its_source_ranges_change(harnes
     assert harness.spares(ip) == {A, B}
 
 
+def test_address_with_source_ranges_has_no_spares_while_the_node_has_it(harness: Harness) -> None:
+    ip = "203.0.113.1"
+    harness.put(A, B, type="LoadBalancer", ingress=[ip], loadBalancerSourceRanges=["10.0.0.0/8"])
+    for node_ips, later in (({ip}, set()), (set(), {A, B})):
+        harness.destinations.node_ips = frozenset(node_ips)
+        harness.sync()
+        assert (harness.spares(ip), harness.spares()) == (set(), {A, B})
+        harness.later(HOLD_SECONDS)
+        assert harness.spares(ip) == later
+        assert harness.is_complete()
+
+
 def test_spares_of_an_earlier_agent_are_deleted_before_the_first_sync() -> None:
     harness = Harness()
     harness.table.present = {("spare-0", ("10.96.0.1", 80, C))}
