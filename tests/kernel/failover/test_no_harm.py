@@ -55,8 +55,6 @@ CONNECTS = 6
 ROUND_TRIP = 1.2
 #: Seconds. Since Linux 6.5, a client sends eight SYNs in this time.
 CONNECT_TIMEOUT = 12
-#: One refused connect in 65,536 may get no fast second attempt.
-UNLUCKY = 2
 #: ``tcpi_total_retrans`` and ``tcpi_segs_in`` of ``struct tcp_info`` (linux/tcp.h).
 TCP_INFO = struct.Struct("100xI36xI")
 #: Records the endpoint of the first SYN from each source port, between DNAT and masquerading.
@@ -282,7 +280,7 @@ def test_one_refusing_endpoint_costs_no_timeout(connects: list[Connect]) -> None
         if connect.proxy != KUBE_PROXY and connect.case.kinds.count(REFUSES) == 1
         if connect.outcome != ANSWERED or connect.timeouts
     ]
-    assert len(harmed) <= UNLUCKY, harmed
+    assert harmed == []
 
 
 def test_denied_client_sends_no_more_syns_than_with_kube_proxy(connects: list[Connect]) -> None:
