@@ -5,7 +5,8 @@ enough ago, so a single change on a quiet node does not wait.
 
 Without a configured minimum period, that pause is a multiple of the CPU time of the last sync. So
 cheap syncs follow each other quickly, and expensive ones combine more changes. The elapsed time
-would be a worse measure, because it grows while other processes use the processor.
+would be a worse measure, because it grows while other processes use the processor. A quiet node
+has credit for one long pause, because a rollout removes a pod just after it has added one.
 
 A repair begins at once. If another program keeps undoing repairs, they wait longer each time.
 """
@@ -32,6 +33,8 @@ _PAUSE_FACTOR = 12
 #: Limits of that pause in seconds. The lower one limits log lines and other work after each sync.
 _SHORTEST_PAUSE = 0.05
 _LONGEST_PAUSE = 1.0
+#: Seconds of pauses that a node may omit after it has been quiet for as long.
+_CREDIT = 1.0
 
 
 class SyncPeriods(msgspec.Struct, frozen=True):
@@ -62,6 +65,7 @@ class SyncScheduler:
         self._cpu_at_start = 0.0
         self._requested = False
         self._earliest = -math.inf
+        self._paused_until = -math.inf  # the end of the last pause, if none had been shortened
         self._retry_at: float | None = None
         self._full_at = math.inf
         self._repairs = 0  # in a row, each undone soon
@@ -121,7 +125,12 @@ class SyncScheduler:
         self.failures = 0
         # The CPU clock also counts a child process of another thread, if that exits meanwhile.
         cost = min(self._cpu_clock() - self._cpu_at_start, self._clock() - self._started_at)
-        self._earliest = min(self._earliest, self._started_at + self._pause(cost))
+        if self._periods.min_period is None:
+            # Repairs and ejections do not wait. They must not add up to a long pause afterwards.
+            owed = min(max(self._paused_until - self._started_at, 0.0), _CREDIT)
+            self._paused_until = self._started_at + owed + self._pause(cost)
+            earliest = max(self._paused_until - _CREDIT, self._started_at + _SHORTEST_PAUSE)
+            self._earliest = min(self._earliest, earliest)
         if self.is_repair_pending:
             self.is_repair_pending = False
             self._repaired_at = self._clock()

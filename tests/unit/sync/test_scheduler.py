@@ -31,6 +31,11 @@ class ManualScheduler:
         self.clock.now = self.scheduler.sync_at()
         return self.clock.now - started
 
+    def use_credit(self) -> None:
+        """Run syncs in a row, until their pauses are no longer shortened."""
+        for _ in range(10):
+            self.pause_after(seconds=0.02, cpu_seconds=0.02)
+
     def sync(self, *, full: bool = False) -> None:
         self.scheduler.started()
         self.scheduler.succeeded(full=full)
@@ -87,15 +92,26 @@ def test_minimum_period_of_zero_allows_an_immediate_sync() -> None:
 @pytest.mark.parametrize(("cost", "pause"), [(0.0, 0.05), (0.01, 0.12), (0.05, 0.6), (0.2, 1.0)])
 def test_pause_grows_with_the_cost_of_the_last_sync(cost: float, pause: float) -> None:
     manual = ManualScheduler(min_period=None)
+    manual.use_credit()
 
     assert manual.pause_after(seconds=cost, cpu_seconds=cost) == pytest.approx(pause)
 
 
 def test_expensive_sync_lengthens_only_one_pause() -> None:
     manual = ManualScheduler(min_period=None)
+    manual.use_credit()
 
     assert manual.pause_after(seconds=11.0, cpu_seconds=11.0) == pytest.approx(11.0)
-    assert manual.pause_after(seconds=0.01, cpu_seconds=0.01) == pytest.approx(0.12)
+    assert manual.pause_after(seconds=0.01, cpu_seconds=0.01) == pytest.approx(0.05)
+
+
+def test_a_quiet_node_omits_a_second_of_pauses() -> None:
+    """Each sync is worth 0.6 s. The first two pauses leave out 0.55 s and 0.45 s of that."""
+    manual = ManualScheduler(min_period=None)
+
+    pauses = [manual.pause_after(seconds=0.05, cpu_seconds=0.05) for _ in range(4)]
+
+    assert pauses == pytest.approx([0.05, 0.15, 0.6, 0.6])
 
 
 @pytest.mark.parametrize(
@@ -103,6 +119,7 @@ def test_expensive_sync_lengthens_only_one_pause() -> None:
 )
 def test_other_processes_do_not_lengthen_the_pause(seconds: float, cpu_seconds: float) -> None:
     manual = ManualScheduler(min_period=None)
+    manual.use_credit()
 
     assert manual.pause_after(seconds=seconds, cpu_seconds=cpu_seconds) == pytest.approx(0.12)
 
@@ -110,6 +127,7 @@ def test_other_processes_do_not_lengthen_the_pause(seconds: float, cpu_seconds: 
 def test_pause_is_at_most_the_audit_period() -> None:
     """A change that is pending for two audit periods makes the agent unhealthy."""
     manual = ManualScheduler(min_period=None, audit_period=0.3)
+    manual.use_credit()
 
     assert manual.pause_after(seconds=0.2, cpu_seconds=0.2) == pytest.approx(0.3)
 
