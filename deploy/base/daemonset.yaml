@@ -90,7 +90,7 @@ spec:
           resources:
             requests:
               # Measured: docs/install.md, Resources.
-              cpu: 20m
+              cpu: 100m
               memory: 128Mi
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

@@ -34,7 +34,7 @@ imagePullSecrets: []
 resources:
   requests:
     # Measured: docs/install.md, Resources.
-    cpu: 20m
+    cpu: 100m
     memory: 128Mi
 updateStrategy:
   type: RollingUpdate

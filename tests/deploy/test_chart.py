@@ -132,7 +132,7 @@ def test_each_value_reaches_its_field() -> None:
         "registry.example/onenth:v9", "Always",
     )  # fmt: skip
     assert container["resources"] == {
-        "requests": {"cpu": "20m", "memory": "128Mi"}, "limits": {"memory": "256Mi"},
+        "requests": {"cpu": "100m", "memory": "128Mi"}, "limits": {"memory": "256Mi"},
     }  # fmt: skip
     (term,) = spec["affinity"]["nodeAffinity"][AFFINITY.split(".")[2]]["nodeSelectorTerms"]
     assert term == {"matchExpressions": [{"key": "pool", "operator": "Exists"}]}
