@@ -65,7 +65,7 @@ def test_rolling_restart_of_agents_breaks_no_connection(
     cluster: Cluster, web: Workload, service: Service
 ) -> None:
     """A rolling restart of all agents breaks no connection, and changes no Service rule."""
-    node, family = cluster.nodes[0], cluster.families[0]
+    node, family = cluster.nodes[1], cluster.families[0]
     before = service_rules(node, family)
     with load([*web.pods(), cluster.nodes[-1]], service.ip, 80) as reports:
         cluster.agents.restart()
@@ -108,7 +108,7 @@ def test_a_flushed_endpoint_chain_is_restored(
     cluster: Cluster, web: Workload, service: Service
 ) -> None:
     """The agent reports and repairs an endpoint chain that another program flushed."""
-    node, family = cluster.nodes[0], cluster.families[0]
+    node, family = cluster.nodes[-1], cluster.families[0]
     endpoint = re.escape(host_port(web.pods()[0].ip, PORT))
     (chain,) = re.findall(rf"-A (KUBE-SEP-\w+) .* --to-destination {endpoint}", save(node, family))
     rules, drifted = service_rules(node, family), drifted_chains(node, family)

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from e2e.framework.connects import (
-    CONNECT_TIMEOUTS,
     LONG_TIMEOUT,
     SHORT_TIMEOUT,
     most_failures,
@@ -128,6 +127,15 @@ def _clients(cluster: Cluster, client_nodes: list[Host]) -> list[Host]:
     return cluster.workload("clients", len(client_nodes), client_nodes).pods()
 
 
+@pytest.fixture(scope="module", name="worker_clients")
+def _worker_clients(cluster: Cluster) -> list[Host]:
+    """Clients on the first two nodes. In kind, these are workers with different proxy modes.
+
+    On the control plane, the agent competes for CPU time with the components that run the rollout.
+    """
+    return cluster.workload("worker-clients", 2, cluster.nodes[:2]).pods()
+
+
 @pytest.fixture(scope="module", name="web")
 def _web(cluster: Cluster) -> Workload:
     """Servers without a preStop hook, which exit at once on SIGTERM."""
@@ -135,10 +143,8 @@ def _web(cluster: Cluster) -> Workload:
 
 
 @pytest.fixture(scope="module", name="services")
-def _services(
-    cluster: Cluster, web: Workload, levels: tuple[str, ...], client_nodes: list[Host]
-) -> dict[str, Service]:
-    return expose_at_each_level(cluster, web, levels, client_nodes)
+def _services(cluster: Cluster, web: Workload, levels: tuple[str, ...]) -> dict[str, Service]:
+    return expose_at_each_level(cluster, web, levels, cluster.nodes[:2])
 
 
 def expose_at_each_level(
@@ -154,32 +160,19 @@ def expose_at_each_level(
 
 
 def assert_refusals_are_hidden(streams: list[Stream]) -> None:
-    """Assert that at most 0.1 % of the connects fail, also with a connect timeout of 250 ms.
-
-    A node that is short of CPU time can still use a pod whose network is gone, and a connect then
-    needs a second. The same client's connects with the level ``none`` show how often that happens.
-    """
-    for control in streams_to(streams, "none"):
-        unanswered = sum(connect.needed > SHORT_TIMEOUT for connect in control.connects)
-        for stream in streams_to(streams, "retry", "eject"):
-            if stream.node == control.node:
-                assert_few_failures(stream, unanswered / len(control.connects))
-
-
-def assert_few_failures(stream: Stream, unanswered_rate: float) -> None:
-    counts = stream.counts
-    for timeout in CONNECT_TIMEOUTS:
-        rate = 0.001 + (unanswered_rate if timeout < LONG_TIMEOUT else 0)
-        assert stream.failed(timeout) <= most_failures(counts["total"], rate), stream
-    # No proxy can save a connection that the server had accepted. A busy server has more of them.
-    assert counts["lost"] <= most_failures(counts["total"], 0.01), stream
+    """Assert that at most 0.1 % of the connects fail, also with a connect timeout of 250 ms."""
+    for stream in streams_to(streams, "retry", "eject"):
+        counts = stream.counts
+        assert stream.failed(SHORT_TIMEOUT) <= most_failures(counts["total"], 0.001), stream
+        # No proxy can save a connection that the server had accepted. A busy server has more.
+        assert counts["lost"] <= most_failures(counts["total"], 0.01), stream
 
 
 def test_rollouts_need_no_pre_stop_hook(
-    clients: list[Host], web: Workload, services: dict[str, Service], results: Results
+    worker_clients: list[Host], web: Workload, services: dict[str, Service], results: Results
 ) -> None:
     """A pod exits before the nodes have removed its endpoint. Connects select another one."""
-    with streams_from(clients, services) as streams:
+    with streams_from(worker_clients, services) as streams:
         for _ in range(ROLLOUTS):
             old_pods = web.pod_names()
             web.restart()
@@ -191,13 +184,13 @@ def test_rollouts_need_no_pre_stop_hook(
 
 def test_connects_avoid_a_killed_server(
     cluster: Cluster,
-    clients: list[Host],
+    worker_clients: list[Host],
     web: Workload,
     services: dict[str, Service],
     results: Results,
 ) -> None:
     """Each server gets SIGKILL in turn, and refuses connections until the kubelet notices."""
-    with streams_from(clients, services) as streams:
+    with streams_from(worker_clients, services) as streams:
         for pod in web.pods():
             cluster.kill(pod)
 

@@ -56,9 +56,9 @@ class NodeSetup(NamedTuple):
 
 #: In the order of ``Cluster.nodes``: two workers and the control plane.
 MIXED_NODES = (
+    NodeSetup("nftables", "nft"),
     NodeSetup("iptables", "nft"),
     NodeSetup("iptables", "legacy"),
-    NodeSetup("nftables", "nft"),
 )
 
 
@@ -116,7 +116,19 @@ class KindCluster(Cluster):
         path = self._folder / "kind.yaml"
         path.write_text(yaml.safe_dump(config), "utf-8")
         self._kind("create", "cluster", "--config", str(path), "--retain")
+        if self._family != "ipv4":
+            self._disable_duplicate_address_detection()
         self.load_images(IMAGE, NEXT)
+
+    def _disable_duplicate_address_detection(self) -> None:
+        """Make a new pod reachable over IPv6 as soon as it is ready.
+
+        While the link-local address of its veth pair is tentative, the node sends no neighbor
+        solicitation. Connects then wait for up to a second, with any proxy.
+        """
+        for node in self.kubectl.items("nodes"):
+            command = self.node_command(node["metadata"]["name"])
+            run(*command, "tee", "/proc/sys/net/ipv6/conf/default/accept_dad", stdin="0")
 
     def _mounts(self, setup: NodeSetup) -> list[Object]:
         """Write the files that select a node's mode and backend, and return their mounts."""
