@@ -41,6 +41,8 @@ _FIRST_PORT = 5000
 _MICRO = 1e6
 #: Number of warm-up rounds, whose results are discarded.
 _WARM = 2
+#: Rounds in nftables mode. They take milliseconds without the flat layout, and the limit is tight.
+_MAP_ROUNDS = 90
 Target = tuple[str, int]
 
 
@@ -67,6 +69,8 @@ def _compare(scale: Scale, rules: str, kind: str, nodes: dict[str, _Sender]) -> 
     """Measure one kind of flow, alternating between the nodes."""
     aim, tree_limit = _AIMS[kind]
     rounds = scale.rounds if tree_limit else scale.rounds // 2
+    if "map" in nodes:
+        rounds = _MAP_ROUNDS
     samples = [_round(turn, nodes, aim) for turn in range(rounds)][_WARM:]
     targets = {"tree": tree_limit, "flat": None, "map": limits.FLOW_IN_MAP}
     cost = {name: median([times[name] for times in samples]) * _MICRO for name in nodes}
