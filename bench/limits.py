@@ -51,6 +51,9 @@ RESYNC_OVER_FIRST = 2.0
 CHANGE_MEDIAN_NFT = 1.5
 CHANGE_P99_NFT = 3.0
 CHANGE_MEDIAN_LEGACY = 1.1
+#: The same for one of 1,000 endpoints in a quick run. With 1,000 Services, the restore takes less
+#: than half as long, but the agent's own share stays the same.
+WIDE_CHANGE_MEDIAN_QUICK = 2.0
 #: The agent's own CPU milliseconds for one change with 10,000 Services, and the same relative to
 #: 100 Services. The work must depend on the change, and not on the size of the cluster.
 OWN_CHANGE_MS = 2.0

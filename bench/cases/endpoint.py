@@ -109,6 +109,8 @@ def _judged(scale: Scale, backend: Backend, change: Change, pairs: list[Pair]) -
         f"one {change.name}, {backend.value}, {scale.services} x {scale.endpoints}, over a bare one"
     )
     limit = limits.CHANGE_MEDIAN_NFT if backend is Backend.NFT else limits.CHANGE_MEDIAN_LEGACY
+    if scale.quick and isinstance(change, changes.WideEndpoint):
+        limit = limits.WIDE_CHANGE_MEDIAN_QUICK
     yield Figure(
         f"{label}, median",
         median([agent_ms / bare_ms for agent_ms, bare_ms in zip(agent_cpu, bare_cpu, strict=True)]),
