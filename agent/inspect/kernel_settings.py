@@ -200,7 +200,7 @@ def check_hairpin(
         text = f"hairpin mode is off on port {port} of {bridge}, so {pod} does not reach itself"
         fix = (
             "on, with hairpinMode in the configuration of the network plugin; for this pod, with"
-            f" 'ip link set {port} type bridge_slave hairpin on'"
+            f" 'ip link set {port} type bridge_slave hairpin on' on the node"
         )
         yield Finding(kind=FindingKind.KERNEL_SETTING, family=family, text=text, expected=fix)
 

@@ -376,7 +376,7 @@ def _next_step(evidence: Evidence) -> str:
     text = f"If connections still fail, '{command}' shows failing endpoints."
     if evidence.client:
         return text
-    return f"{text} --from pod/NAME also checks the second half of a client's path."
+    return f"{text} --from pod/NAME checks a client's whole path, also to itself."
 
 
 def _conclusion_lines(conclusion: Conclusion) -> Iterator[Line]:
