@@ -30,6 +30,8 @@ _OTHERS = (_ROUND_ROBIN, _SOURCE_HASH)
 #: Smaller numbers of Services, at which only full syncs are measured.
 _SMALLER = (1000, 2000)
 _ROUNDS = 3
+#: Single full syncs differ by a factor of two, and their ratio is near its limit.
+_SYNC_ROUNDS = 7
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
@@ -45,7 +47,7 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
             first = {key: node.first_sync(services, scale.endpoints) for key, node in nodes.items()}
             yield from _compared(f"first sync, {size}", [first], limits.ALGORITHM_FULL_SYNC)
             syncs = {algorithm: node.full_sync for algorithm, node in nodes.items()}
-            rounds = [one_round(turn, syncs) for turn in range(_ROUNDS)]
+            rounds = [one_round(turn, syncs) for turn in range(_SYNC_ROUNDS)]
             yield from _compared(f"later full sync, {size}", rounds, limits.ALGORITHM_FULL_SYNC)
             if services == scale.services:
                 yield from _changes(nodes, scale, size)

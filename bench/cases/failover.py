@@ -36,6 +36,10 @@ _NONE, _RETRY, _EJECT = _LEVELS = FailoverLevel.NONE, FailoverLevel.RETRY, Failo
 _FEW = 10
 #: The ratios of new connections are close to their limits, so they need many rounds.
 _CONNECTION_ROUNDS = 200
+#: These rounds are repeated on new nodes, whose ports are unused and whose memory lies elsewhere.
+_CONNECTION_RUNS = 5
+#: In nftables mode, the table of failover is a large part of a first sync, so the ratio varies.
+_FIRST_SYNC_ROUNDS = {"nftables": 9, "iptables": 3}
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
@@ -60,11 +64,13 @@ def _memory(scale: Scale) -> Figure:
 
 
 def _connections(scale: Scale, mode: str) -> Iterator[Figure]:
-    with contextlib.ExitStack() as stack:
-        nodes = {level: VariantNode(stack, mode, level) for level in _LEVELS}
-        for node in nodes.values():
-            node.first_sync(_FEW, scale.endpoints)
-        rounds = connection_rounds(stack, nodes, services=_FEW, turns=_CONNECTION_ROUNDS)
+    rounds = []
+    for _ in range(_CONNECTION_RUNS):
+        with contextlib.ExitStack() as stack:
+            nodes = {level: VariantNode(stack, mode, level) for level in _LEVELS}
+            for node in nodes.values():
+                node.first_sync(_FEW, scale.endpoints)
+            rounds += connection_rounds(stack, nodes, services=_FEW, turns=_CONNECTION_ROUNDS)
     name = f"new connection, {mode} mode"
     yield compared(name, rounds, (_RETRY, _NONE), limit=limits.RETRY_CONNECTION, unit="us")
     yield compared(name, rounds, (_EJECT, _NONE), limit=limits.EJECT_CONNECTION, unit="us")
@@ -74,7 +80,7 @@ def _syncs(scale: Scale, mode: str) -> Iterator[Figure]:
     size = f"{mode} mode, {scale.services} x {scale.endpoints}"
     with contextlib.ExitStack() as stack:
         firsts = []
-        for turn in range(scale.runs):
+        for turn in range(_FIRST_SYNC_ROUNDS[mode]):
             stack.close()  # only the nodes of the last run stay
             nodes = {level: VariantNode(stack, mode, level) for level in (_NONE, _EJECT)}
             syncs = {
@@ -82,10 +88,7 @@ def _syncs(scale: Scale, mode: str) -> Iterator[Figure]:
                 for level, node in nodes.items()
             }
             firsts.append(one_round(turn, syncs))
-        fastest = {level: min(first[level] for first in firsts) for level in nodes}
-        yield compared(
-            f"first sync, {size}", [fastest], (_EJECT, _NONE), limit=limits.FAILOVER_SYNC
-        )
+        yield compared(f"first sync, {size}", firsts, (_EJECT, _NONE), limit=limits.FAILOVER_SYNC)
         for kind in (changes.Endpoint, changes.AddedService):
             rounds = change_rounds(nodes, kind(scale), scale.turns // 2)
             yield compared(

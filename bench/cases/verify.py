@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
-_ROUNDS = 3
+_ROUNDS = 9
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
@@ -38,4 +38,5 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
     verify, save = map(median, zip(*samples, strict=True))
     note = f"{verify:.1f} s over {save:.1f} s of CPU"
     name = "verify, nft, 215,000 rules, over iptables-save"
-    yield Figure(name, verify / save, "x", limits.VERIFY_OVER_SAVE, note=note)
+    ratio = median([own / bare for own, bare in samples])
+    yield Figure(name, ratio, "x", limits.VERIFY_OVER_SAVE, note=note)
