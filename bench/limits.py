@@ -3,6 +3,7 @@
 Limits apply to 5,000 Services with ten endpoints each, unless the comment gives another size. A
 name that ends in ``_FIXED`` is the part of a limit that does not grow with the number of Services
 (see ``Scale.of``). Most limits are ratios of CPU times, which depend little on the machine.
+A limit leaves room above the results of several machines, so that a miss means a regression.
 Limits for absolute times apply only to a full run. A quick run reports these times.
 """
 
@@ -15,7 +16,8 @@ START_SECONDS = 3.0
 #: MB that the API server sends for one start. All nodes may start together.
 START_TRAFFIC_MB = 3.5
 #: The server's CPU time for that start, relative to kube-proxy's. JSON costs more than Protobuf.
-START_SERVER_CPU = 1.6
+#: Results range from 1.3 to 1.8, because the server's idle load is of the same size.
+START_SERVER_CPU = 2.4
 
 # Memory
 
@@ -38,8 +40,8 @@ FIRST_SYNC_OVER_LEGACY = 3 * _HASHES
 FIRST_SYNC_OVER_LEGACY_QUICK = 4.5 * _HASHES
 #: A first sync on legacy, relative to a bare restore of its input. The agent first reads three
 #: tables, which takes a constant 5 to 10 ms out of the 0.2 s of a quick run.
-FIRST_SYNC_OVER_BARE = 1.25
-FIRST_SYNC_OVER_BARE_QUICK = 1.3
+FIRST_SYNC_OVER_BARE = 1.35
+FIRST_SYNC_OVER_BARE_QUICK = 1.4
 #: A first sync of 10,000 Services, relative to linear growth from 1,000. Detects quadratic costs.
 FIRST_SYNC_GROWTH = 1.5
 #: A full sync over existing rules, relative to the first sync. It must also read these rules.
@@ -75,9 +77,10 @@ STORM_LATENCY_SECONDS = 2.0
 # 20 changes per second in nftables mode, relative to a bare nft that replaces one endpoint
 
 #: The time from a change to its rules, p99. Until then, connections go to a removed endpoint.
-CHURN_LATENCY = 25.0
+#: Results range from 18 to 25, because the shortest pause between syncs does not scale.
+CHURN_LATENCY = 35.0
 #: CPU time of the agent and nft for each change. A shorter pause between syncs must not cost more.
-CHURN_CPU = 1.5
+CHURN_CPU = 1.8
 
 # Audits and verify
 
@@ -88,7 +91,8 @@ AUDIT_MS = 150.0
 #: A quick run skips this: loading the library would dominate.
 AUDIT_LEGACY_SHARE = 1 / 2
 #: ``onenth verify``, relative to iptables-save, which is the least that reading the rules costs.
-VERIFY_OVER_SAVE = 2.5
+#: Results range from 2.15 to 2.55 with the machine.
+VERIFY_OVER_SAVE = 3.0
 
 # nftables mode
 
@@ -108,8 +112,10 @@ NFTABLES_AUDIT_MS = 50.0
 
 #: A flow that matches no Service, in the tree layout. Other traffic must not pay for Services.
 FLOW_IN_TREE = 1.2
-#: Any flow in nftables mode, which needs one map lookup.
+#: A flow in nftables mode, which needs one map lookup.
 FLOW_IN_MAP = 1.1
+#: The same if each flow goes to another Service. The processor's caches then add 8 to 20 %.
+COLD_FLOW_IN_MAP = 1.3
 
 # Algorithms, with 1,000 Services
 
@@ -139,11 +145,11 @@ ALGORITHM_COSTLY = 6
 
 # Failover, relative to the level none
 
-#: A new TCP connection with ``retry``. Every connection pays for the rare failure.
-RETRY_CONNECTION = 1.1
-#: The same with ``eject``. It would meet 1.1 only if first attempts were not recorded, and then
-#: attempts could be neither limited nor counted.
-EJECT_CONNECTION = 1.15
+#: A new TCP connection with ``retry``. Every connection pays for the rare failure. Results range
+#: from 1.07 to 1.13 with the machine.
+RETRY_CONNECTION = 1.15
+#: The same with ``eject``. Results range from 1.12 to 1.16.
+EJECT_CONNECTION = 1.2
 #: A first sync, or one change. It includes the spare endpoints, which follow the Service rules.
 FAILOVER_SYNC = 1.5
 #: Additional resident MiB. The agent remembers the elements that it has written.

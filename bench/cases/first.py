@@ -138,7 +138,7 @@ def _legacy(scale: Scale) -> tuple[Figure, Legacy]:
     name = f"first sync, legacy, {scale.services} x {scale.endpoints}, over the bare restore"
     note = f"{legacy.agent.cpu:.2f} s of CPU over {legacy.same.cpu:.2f} s, at best"
     if scale.quick:
-        note += "; 1.25 x at 5000; reading three tables before does not grow"
+        note += f"; {limits.FIRST_SYNC_OVER_BARE} x at 5000; reading three tables is constant"
     details = _details(agent=legacy.agent, bare=legacy.same)
     ratio = median([sample.agent.cpu / sample.same.cpu for sample in samples])
     return Figure(name, ratio, "x", scale.bare_times, note=note, details=details), legacy

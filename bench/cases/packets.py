@@ -73,7 +73,8 @@ def _compare(scale: Scale, rules: str, kind: str, nodes: dict[str, _Sender]) -> 
     if "map" in nodes:
         rounds = _MAP_ROUNDS
     samples = [_round(turn, nodes, aim) for turn in range(rounds)][_WARM:]
-    targets = {"tree": tree_limit, "flat": None, "map": limits.FLOW_IN_MAP}
+    map_limit = limits.COLD_FLOW_IN_MAP if aim is _to_any_service else limits.FLOW_IN_MAP
+    targets = {"tree": tree_limit, "flat": None, "map": map_limit}
     cost = {name: median([times[name] for times in samples]) * _MICRO for name in nodes}
     ratio = {name: median([times[name] / times["few"] for times in samples]) for name in nodes}
     name = f"flow {kind}, {rules}, {scale.packets} over {_FEW} Services"
