@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import secrets
-import time
 from typing import TYPE_CHECKING
 
 import pytest
@@ -60,21 +59,20 @@ def test_make_kind_creates_a_cluster_without_kube_proxy(terminal: Terminal) -> N
     """Its last lines are the commands of the README."""
     output = terminal(CREATE)
 
-    assert re.findall(r"^  (kubectl .*)", output, re.MULTILINE) == EXAMPLE
+    assert re.findall(r"^  ((?:kubectl|sleep) .*)", output, re.MULTILINE) == EXAMPLE
     daemon_sets = terminal("kubectl -n kube-system get daemonsets -o name").split()
     assert "daemonset.apps/onenth" in daemon_sets
     assert "daemonset.apps/kube-proxy" not in daemon_sets
 
 
 def test_service_of_the_readme_survives_a_killed_server(terminal: Terminal) -> None:
-    *commands, show_totals = EXAMPLE
-    for command in commands:
+    show_totals = next(command for command in EXAMPLE if " logs " in command)
+    for command in EXAMPLE:
         terminal(command)
     restarts = "kubectl get pods -l app=web -o jsonpath={..restartCount}"
     wait_for("a restart", lambda: terminal(restarts), accept=lambda counts: "1" in counts)
-    time.sleep(2)  # until the client has logged its totals
 
-    assert "failed connects: 0," in terminal(show_totals)
+    assert "failed connects: 0," in terminal(show_totals).splitlines()[-1]
 
 
 def test_second_run_keeps_the_cluster_and_its_objects(terminal: Terminal) -> None:

@@ -79,7 +79,7 @@ onenth runs in the cluster $KIND_CLUSTER, and kubectl now uses that cluster.
 Start three web servers and a client, kill a server, and count the failed connects:
 
 END
-  sed -n 's/^\$ kubectl /  kubectl /p' README.md | grep -v 'kubectl onenth'
+  sed -n '/^\$ make kind$/,/^```$/s/^\$ /  /p' README.md | sed 1d
   printf '\nTo remove the cluster: make kind-delete KIND_CLUSTER=%s\n' "$KIND_CLUSTER"
 }
 
