@@ -77,7 +77,7 @@ STORM_LATENCY_SECONDS = 2.0
 # 20 changes per second in nftables mode, relative to a bare nft that replaces one endpoint
 
 #: The time from a change to its rules, p99. Until then, connections go to a removed endpoint.
-#: Results range from 18 to 25, because the shortest pause between syncs does not scale.
+#: Results range from 18 to 27, because the shortest pause between syncs does not scale.
 CHURN_LATENCY = 35.0
 #: CPU time of the agent and nft for each change. A shorter pause between syncs must not cost more.
 CHURN_CPU = 1.8
