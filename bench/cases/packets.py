@@ -57,7 +57,7 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
             }
             for kind in _AIMS:
                 yield from _compare(scale, backend.value, kind, nodes)
-    for kind in [name for name in _AIMS if name != _REJECTED]:
+    for kind in [name for name, (_, _, map_limit) in _AIMS.items() if map_limit]:
         # Each flow needs an unused source port, and the ports of a node suffice for one kind.
         with (
             _NftablesSender(Backend.NFT, _FEW, "auto") as few,
@@ -68,12 +68,11 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
 
 def _compare(scale: Scale, rules: str, kind: str, nodes: dict[str, _Sender]) -> Iterator[Figure]:
     """Measure one kind of flow, alternating between the nodes."""
-    aim, tree_limit = _AIMS[kind]
+    aim, tree_limit, map_limit = _AIMS[kind]
     rounds = scale.rounds if tree_limit else scale.rounds // 2
     if "map" in nodes:
         rounds = _MAP_ROUNDS
     samples = [_round(turn, nodes, aim) for turn in range(rounds)][_WARM:]
-    map_limit = limits.COLD_FLOW_IN_MAP if aim is _to_any_service else limits.FLOW_IN_MAP
     targets = {"tree": tree_limit, "flat": None, "map": map_limit}
     cost = {name: median([times[name] for times in samples]) * _MICRO for name in nodes}
     ratio = {name: median([times[name] / times["few"] for times in samples]) for name in nodes}
@@ -115,17 +114,14 @@ def _one_of_few(services: int) -> str:
     return objects.cluster_ip(number * services // _FEW + number % (services // _FEW))
 
 
-#: For each kind of flow: the function that selects a destination, and the limit for the tree.
-_AIMS: dict[str, tuple[Callable[[int], Target], float | None]] = {
-    "for no Service": (_to_no_service, limits.FLOW_IN_TREE),
-    "beside a Service": (_beside_a_service, limits.FLOW_IN_TREE),
-    "to one of ten Services": (_to_a_service, None),
-    "to any Service": (_to_any_service, None),
+#: For each kind of flow: the function that selects a destination, and the limits for the tree and
+#: for nftables mode. That mode rejects a flow beside a Service, so it is not measured there.
+_AIMS: dict[str, tuple[Callable[[int], Target], float | None, float | None]] = {
+    "for no Service": (_to_no_service, limits.FLOW_IN_TREE, limits.FLOW_IN_MAP),
+    "beside a Service": (_beside_a_service, limits.FLOW_IN_TREE, None),
+    "to one of ten Services": (_to_a_service, None, limits.FLOW_IN_MAP),
+    "to any Service": (_to_any_service, None, limits.COLD_FLOW_IN_MAP),
 }
-
-
-#: The kind of flow that nftables mode rejects.
-_REJECTED = "beside a Service"
 
 
 class _Sender(EmptyTestbed):
