@@ -16,7 +16,7 @@ START_SECONDS = 3.0
 #: MB that the API server sends for one start. All nodes may start together.
 START_TRAFFIC_MB = 3.5
 #: The server's CPU time for that start, relative to kube-proxy's. JSON costs more than Protobuf.
-#: Results range from 1.3 to 1.8, because the server's idle load is of the same size.
+#: Results range from 1.3 to 1.8.
 START_SERVER_CPU = 2.4
 
 # Memory
