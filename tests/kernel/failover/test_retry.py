@@ -198,6 +198,8 @@ def one_late_answer_makes_connects_wait_for_all_endpoints(
     """The first connect loses one attempt, or two if the destination has been fast before."""
     endpoints = cluster.endpoints(20)
     service = cluster.service(endpoints)
+    # If the second attempt went to the first endpoint again, its answer would not be late.
+    cluster.select(service, *endpoints)
     if has_worked:
         cluster.outcomes(service, 1)
     for endpoint in endpoints:

@@ -263,10 +263,12 @@ class FailoverCluster(contextlib.ExitStack):
         """Add an element to a dynamic set of the IPv4 table, for longer than any test takes."""
         self.nft(f"add element {TABLE} {name} {{ {' . '.join(map(str, fields))} timeout 1h }}")
 
-    def select(self, service: Service, endpoint: Endpoint) -> None:
-        """Send each IPv4 SYN without a detour to one endpoint, in place of the Service's rules."""
+    def select(self, service: Service, *endpoints: Endpoint) -> None:
+        """Send IPv4 SYNs without a detour to endpoints in turn, in place of the Service's rules."""
+        turns = ", ".join(f"{turn} : {endpoint.ip}" for turn, endpoint in enumerate(endpoints))
+        selection = f"numgen inc mod {len(endpoints)} map {{ {turns} }}"
         rules = "".join(
-            f"ip daddr {ip} tcp dport {port} dnat to {endpoint.ip}:{TARGET}; "
+            f"ip daddr {ip} tcp dport {port} dnat to {selection} : {TARGET}; "
             for ip, port in map(service.address, KINDS_OF_ADDRESSES)
         )
         chains = "".join(
