@@ -121,6 +121,10 @@ def _translation_chains() -> dict[str, NftChain]:
             "ip saddr . tcp sport . ip daddr . tcp dport != @connecting return", "first attempt"
         ),
         *sets.for_destinations(sets.NOT_RANDOM, "goto after-silence"),
+        commented(
+            f"meta l4proto tcp delete @masqueraded {{ {CONNECTION} }}",
+            "no detour: the Service's rules decide on masquerading again",
+        ),
     )
     # The SYN of a client with a recent failure arrives. It goes to the slot of its connect, if any.
     after_refusal = tuple(

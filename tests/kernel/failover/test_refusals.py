@@ -340,6 +340,23 @@ def pod_that_refuses_itself_keeps_its_address(cluster: FailoverCluster) -> None:
     assert peers(cluster, service, "endpoint cluster-ip") == {itself.ip}
 
 
+@scenarios.add(everywhere=True)
+def pod_that_cannot_reach_itself_keeps_its_address(cluster: FailoverCluster) -> None:
+    """Its attempt at itself is masqueraded. For the next one, the Service's rules decide again."""
+    pod = cluster.testbed.pods[1]
+    itself = Endpoint(pod.ips[V4], pod.namespace, NODE)
+    (other,) = cluster.endpoints(1)
+    service = cluster.service([itself, other])
+    match = f"ct direction original ct original ip daddr {service.address()[0]} ip daddr"
+    chain = f"chain forward {{ type filter hook forward priority 0; {match} {itself.ip} drop; }}"
+    cluster.nft(f"table ip no-hairpin {{ {chain}; }}")
+    cluster.add_element("clients", itself.ip, itself.ip)
+    masqueraded = count_packets(cluster.node, "forward", f"{match} {other.ip} meta mark != 0")
+    with cluster.connect(service, 48):
+        until(lambda: other.accepted >= 36)  # about 24 need no further attempt
+    assert masqueraded() == 0
+
+
 @scenarios.add()
 def connect_keeps_its_detour_if_a_nat_changes_its_port(cluster: FailoverCluster) -> None:
     """The client's answer to the nudge ends the entry of that NAT. The detour is masqueraded."""
