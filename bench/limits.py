@@ -148,8 +148,8 @@ ALGORITHM_COSTLY = 6
 #: A new TCP connection with ``retry``. Every connection pays for the rare failure. Results range
 #: from 1.07 to 1.13 with the machine.
 RETRY_CONNECTION = 1.15
-#: The same with ``eject``. Results range from 1.12 to 1.16.
-EJECT_CONNECTION = 1.2
+#: The same with ``eject``, the default.
+EJECT_CONNECTION = 1.15
 #: A first sync, or one change. It includes the spare endpoints, which follow the Service rules.
 FAILOVER_SYNC = 1.5
 #: Additional resident MiB. The agent remembers the elements that it has written.

@@ -116,7 +116,7 @@ def _translation_chains() -> dict[str, NftChain]:
     entry = (commented("tcp flags & (syn | ack | rst) == syn goto detour", "connects"),)
     # A SYN arrives. It can take a detour if an earlier attempt was refused or had no answer.
     detour = (
-        commented(f"{_HAS_FAILED} jump after-refusal", "an attempt of this client has failed"),
+        commented(f"{_HAS_FAILED} jump after-refusal", "an attempt may have been refused"),
         commented(
             "ip saddr . tcp sport . ip daddr . tcp dport != @connecting return", "first attempt"
         ),

@@ -26,19 +26,19 @@ def add_to(
     """Return the chains of a higher level, given those of the level ``retry``."""
     icmp = "icmp" if family is Family.V4 else "ipv6-icmp"
     is_answer = f"meta l4proto != {icmp} {ENDPOINT} != @heard"
-    is_datagram = f"ct direction original meta l4proto udp {ENDPOINT} != @heard"
     first_rules = {
         "reply": (commented(f"{is_answer} jump answer", "the endpoint answers"),),
-        "connect": for_destinations("eject-tcp", "jump expect"),
-        "translated": (
-            commented(f"{is_datagram} {SERVICE} @replying goto datagram", "UDP, unless one-way"),
-        ),
+        "connect": (commented(f"{ENDPOINT} != @heard jump unheard", "it has not just answered"),),
         # An endpoint can be slower than any probe.
         "late": (commented("update @answered { ip saddr }", "a late answer is an answer"),),
         "icmp-error": (commented("delete @silent { ip saddr }", "its sender is not silent"),),
     }
+    is_datagram = f"meta l4proto udp {ENDPOINT} != @heard {SERVICE} @replying"
+    last_rules = {"translated": (commented(f"{is_datagram} goto datagram", "UDP, unless one-way"),)}
     extended = {
-        name: NftChain((*first_rules.get(name, ()), *chain.rules), chain.hook)
+        name: NftChain(
+            (*first_rules.get(name, ()), *chain.rules, *last_rules.get(name, ())), chain.hook
+        )
         for name, chain in retry_chains.items()
     }
     extended |= _sensor_chains(level) | probe_chains()
@@ -47,10 +47,12 @@ def add_to(
 
 def _sensor_chains(level: FailoverLevel) -> dict[str, NftChain]:
     """Return the chains that record silent addresses."""
+    # A SYN arrives for an endpoint that is not heard. It continues if its destination has ejection.
+    unheard = for_destinations("eject-tcp", "goto expect")
     # A datagram arrives for a port that replies. It continues if its destination has ejection.
     datagram = for_destinations("eject-udp", "goto expect", protocol="udp")
     # A SYN or such a datagram arrives. Its endpoint is silent from now until its next answer.
-    expect = commented(f"{ENDPOINT} != @heard add @silent {{ {ENDPOINT} }}", "owes an answer")
+    expect = commented(f"add @silent {{ {ENDPOINT} }}", "owes an answer")
     # An endpoint's first packet for a client in 0.2 s arrives, and is recorded as an answer.
     answer = (
         commented(f"delete @silent {{ {ENDPOINT} }}", "owes no answer"),
@@ -63,6 +65,7 @@ def _sensor_chains(level: FailoverLevel) -> dict[str, NftChain]:
         "the agent checks that it answers probes",
     )
     return {
+        "unheard": NftChain(unheard),
         "datagram": NftChain(datagram),
         "expect": NftChain((expect,)),
         "answer": NftChain((*answer, routine_probe) if level is FailoverLevel.FULL else answer),

@@ -37,6 +37,8 @@ RECOVERED_COUNTER = "recovered"
 NUDGE_NUMBER = 0x6E756467
 
 _IS_SYN = "tcp flags & (syn | ack | rst) == syn"
+#: A connect that gets more records than usual needs this, so that its answer passes ``forget``.
+_NOTE_CLIENT = f"update @clients {{ {CLIENT} . {CLIENT} }}"
 #: The timeout policies for an unanswered entry, each with its seconds.
 _SYN_TIMEOUTS = {"handshake": 1, "patient-handshake": 2}
 #: Retransmissions that get the short timeout. The next one is the last attempt.
@@ -87,8 +89,9 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
     # Each packet arrives here. Only those of a translated connection and late answers continue.
     entry = (
         commented(connected, "connected"),  # most packets end at this rule
-        commented(f"tcp flags == rst tcp sequence {NUDGE_NUMBER} drop", "the answer to a nudge"),
         commented("ct status dnat goto translated", "connections to endpoints"),
+        # That answer has no entry, because the refusal has ended it.
+        commented(f"tcp flags == rst tcp sequence {NUDGE_NUMBER} drop", "the answer to a nudge"),
         commented(
             "ct state invalid tcp flags & (syn | ack | rst) == syn | ack"
             " ip saddr . tcp sport @endpoints goto late",
@@ -132,7 +135,7 @@ def _syn_chains(family: Family) -> dict[str, NftChain]:
             for words in _TCP_HEADER_WORDS
         ),
         commented(
-            f"meta l4proto tcp update @fast-open {{ {CONNECTION} }}",
+            f"meta l4proto tcp update @fast-open {{ {CONNECTION} }} {_NOTE_CLIENT}",
             "a SYN with data stays with its endpoint: the agent must not delete its entry",
         ),
     )
@@ -166,13 +169,15 @@ def _timeout_chains() -> dict[str, NftChain]:
     first = (
         one_second,
         commented(
-            f"meta l4proto tcp add @timed {{ {CONNECTION} }}", "measure whether it is still slow"
+            f"meta l4proto tcp add @timed {{ {CONNECTION} }} {_NOTE_CLIENT}",
+            "measure whether it is still slow",
         ),
     )
     # A further attempt arrives. It is counted, and the sixth attempt is the last one.
     further = (
         commented(
-            f'counter name "{RETRIES_COUNTER}" update @repeated {{ tcp sport . @th,32,16 }}',
+            f'counter name "{RETRIES_COUNTER}" update @repeated {{ tcp sport . @th,32,16 }}'
+            f" {_NOTE_CLIENT}",
             "answers to earlier attempts are late now",
         ),
         commented(
@@ -207,7 +212,6 @@ def _answer_chains(family: Family) -> dict[str, NftChain]:
     # A SYN-ACK or an RST arrives. An RST is a refusal if it is the first reply, which ends the
     # entry, and has the flag ACK. The RST for any other segment lacks that flag (RFC 9293, 3.10.7).
     handshake = (
-        commented(f"meta l4proto tcp delete @fast-open {{ {CONNECTION} }}", "it has an answer"),
         commented("tcp flags & rst == 0 goto accepted", "accepted"),
         commented("tcp flags & ack == ack ct status dying goto refusal", "refused"),
         commented("ct status & confirmed == 0 goto finish", "rejected on this node"),
@@ -219,15 +223,6 @@ def _answer_chains(family: Family) -> dict[str, NftChain]:
             f" {SERVICE} != @accepting update @worked {{ {SERVICE} }}"
             f" add @accepting {{ {SERVICE} }}",
             "the endpoint and its destination work",
-        ),
-        commented(
-            f"tcp flags & syn == syn {CONNECTION} @timed"
-            f" delete @slow {{ ip saddr . tcp sport }} delete @slow {{ {SERVICE} }}",
-            "a fast answer: the late one was lost or forged",
-        ),
-        commented(
-            f'tcp dport . @th,64,16 @repeated counter name "{RECOVERED_COUNTER}"',
-            "a further attempt has succeeded",
         ),
         commented("goto finish", "the client is connected"),
     )
@@ -272,10 +267,21 @@ def _finish_chains() -> dict[str, NftChain]:
             f" delete @masqueraded {{ {CONNECTION} }}",
             "no attempt follows",
         ),
-        commented("ip daddr . ip daddr @clients jump forget", "an attempt may have failed"),
+        commented("ip daddr . ip daddr @clients jump forget", "the connect may have more records"),
     )
-    # That answer is for a client with a recent failure. The records of failed attempts are deleted.
+    # That answer is for a client whose connects have more records. They are used and deleted.
     forget = (
+        commented(
+            f"tcp flags & syn == syn {CONNECTION} @timed"
+            f" delete @slow {{ ip saddr . tcp sport }} delete @slow {{ {SERVICE} }}",
+            "a fast answer: the late one was lost or forged",
+        ),
+        commented(
+            "tcp flags & rst == 0 tcp dport . @th,64,16 @repeated"
+            f' counter name "{RECOVERED_COUNTER}"',
+            "a further attempt has succeeded",
+        ),
+        commented(f"meta l4proto tcp delete @fast-open {{ {CONNECTION} }}", "it has an answer"),
         commented(f"ct protocol tcp delete @errors {{ {CONNECTION} }}", "errors"),
         commented(f"tcp flags & ack == ack delete @nudged {{ {CONNECT} }}", "refusals"),
         commented(

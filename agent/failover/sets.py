@@ -204,7 +204,8 @@ _DETOUR_SETS = (
         "clients",
         KeyType("client, client", "ip saddr . ip daddr"),
         CONNECT_SECONDS,
-        "An attempt of the client has failed. The second field finds a pod that meets itself.",
+        "A SYN of the client has failed, is timed, or has data."
+        " The second field finds a pod that meets itself.",
     ),
     DynamicSet("masqueraded", _CONNECTION, CONNECT_SECONDS, "The attempt is masqueraded."),
     # No rule deletes these elements, because two connects can share one.

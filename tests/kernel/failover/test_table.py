@@ -302,6 +302,21 @@ def test_only_successful_further_attempts_count_as_recovered() -> None:
         cluster.outcomes(service, 3)
         name = "onenth_failover_recovered_connects_total"
         assert cluster.agent.metric(name, ip_family="IPv4") == 3
+        for endpoint in refusing[1:]:
+            endpoint.refuse()
+        assert cluster.outcomes(service, 1) == {REFUSED: 1}
+        assert cluster.agent.metric(name, ip_family="IPv4") == 3
+
+
+def test_further_attempt_after_silence_counts_as_recovered() -> None:
+    with FailoverCluster(NFTABLES, "retry") as cluster:
+        dead, healthy = endpoints = cluster.endpoints(2)
+        dead.die()
+        service = cluster.service(endpoints)
+        cluster.select(service, dead, healthy)
+        assert cluster.outcomes(service, 1) == {healthy.ip: 1}
+        name = "onenth_failover_recovered_connects_total"
+        assert cluster.agent.metric(name, ip_family="IPv4") == 1
 
 
 @pytest.mark.parametrize("level", ["retry", "eject"])
