@@ -93,5 +93,8 @@ def decode_traces(output: CommandOutput) -> NodeTraces:
     if not results:
         raise InvalidAnswerError("the answer is invalid: it has no trace")
     if isinstance(first := results[0], TargetWithoutRules):
-        return NodeTraces([], shortened(". ".join([first.message, *first.hints])))
+        text = first.message
+        for hint in first.hints:
+            text += f" {hint}" if text.endswith("?") else f". {hint}"
+        return NodeTraces([], shortened(text))
     return NodeTraces([each for each in results if isinstance(each, NodeTrace)], output.message)

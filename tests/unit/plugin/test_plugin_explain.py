@@ -10,6 +10,7 @@ import yaml
 
 from agent.plugin.api.survey import MAX_PARALLEL
 from agent.plugin.reports.answers import CommandOutput
+from agent.plugin.reports.node_traces import NodeTraces, decode_traces
 from tests.support.commands import SOUND
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved
 from tests.support.fakes.exec_cluster import FakeNode, pod
@@ -202,6 +203,14 @@ def test_a_node_without_the_service_fails(cluster: ExecCluster) -> None:
     cluster.reset([*sound_nodes(1), FakeNode("new", without)], *web_objects())
 
     assert texts(cluster)[1] == (["new"], "no rule contains shop/web", "")
+
+
+def test_the_hints_of_a_node_follow_its_question_without_a_period() -> None:
+    """The node suggests a similar name."""
+    result = {"type": "no-rules", "message": "did you mean a/b?", "hints": ["One", "Two"]}
+    output = CommandOutput(1, json.dumps([result]).encode())
+
+    assert decode_traces(output) == NodeTraces([], "did you mean a/b? One. Two")
 
 
 def test_a_headless_service_has_no_failing_connections(cluster: ExecCluster) -> None:
