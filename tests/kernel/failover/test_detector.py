@@ -1,4 +1,4 @@
-"""The thread of the detector with real probes and sets, while requests over netlink fail."""
+"""The thread of the detector with real probes and sets."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ RED = "192.0.2.2"
 
 
 @pytest.mark.parametrize("method", ["dump", "query_batch"])
+@pytest.mark.repetition
 def test_node_is_ejected_after_an_error_and_returns_during_errors(
     namespace: Namespace, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -61,5 +62,34 @@ def test_node_is_ejected_after_an_error_and_returns_during_errors(
         monkeypatch.setattr(Channel, method, fail)
         namespace.run(["ip", "address", "add", RED, "dev", "lo"])
         until(lambda: is_in_state(NodeState.ANSWERING))
+    finally:
+        thread.stop()
+
+
+@pytest.mark.repetition
+def test_ten_dead_nodes_lead_to_one_that_no_client_has_called(namespace: Namespace) -> None:
+    """Nodes 1 to 11 die, and node 12 does not. Only the first ten have a silent endpoint."""
+    namespace.run(["nft", "-f", "-"], stdin=rules.replace_table(Family.V4, FailoverLevel.EJECT, {}))
+    numbers = range(1, 13)
+    harness = PeersHarness(**{f"zone-{number}": f"192.0.2.{number}" for number in numbers})
+    harness.put(*(on(f"zone-{number}", f"10.64.{number}.1") for number in numbers))
+    events: list[NodesProbed] = []
+
+    def answering() -> set[str]:
+        states = events[-1].states if events else {}
+        return {name for name, state in states.items() if state is NodeState.ANSWERING}
+
+    thread = DetectorThread(FailoverLevel.EJECT, harness.peers, events.append, lambda _ip: None)
+    for number in numbers:
+        namespace.run(["ip", "address", "add", f"192.0.2.{number}/32", "dev", "lo"])
+    namespace.call(thread.start)
+    try:
+        thread.watch(Family.V4)
+        until(lambda: len(answering()) == 12)
+        for number in numbers[:11]:
+            namespace.run(["ip", "address", "delete", f"192.0.2.{number}/32", "dev", "lo"])
+        silent = ", ".join(f"10.64.{number}.1" for number in numbers[:10])
+        namespace.run(["nft", f"add element {TABLE} silent {{ {silent} }}"])
+        until(lambda: answering() == {"zone-12"})
     finally:
         thread.stop()

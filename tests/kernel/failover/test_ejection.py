@@ -36,6 +36,9 @@ scenarios = Scenarios(
         FULL: lambda: FailoverCluster("nft", FULL),
     }
 )
+#: After ten dead nodes, the agent probes all nodes. So the scenarios that show what starts a probe
+#: have their own cluster, in which fewer nodes die.
+triggers = Scenarios({NFTABLES: lambda: FailoverCluster(NFTABLES, "eject")})
 
 #: So many connections miss one of two endpoints with a probability below 1e-9.
 COUNT = 32
@@ -83,7 +86,7 @@ def udp_flows(cluster: FailoverCluster, endpoint: Endpoint) -> list[str]:
 
 
 @scenarios.add({"family": V4, "udp": False}, {"family": V6, "udp": True}, everywhere=True)
-@scenarios.add({"family": V6, "udp": False}, {"family": V4, "udp": True})
+@triggers.add({"family": V6, "udp": False}, {"family": V4, "udp": True})
 def dead_node_is_ejected_and_returns(cluster: FailoverCluster, family: int, *, udp: bool) -> None:
     """It has two of three endpoints."""
     node, local, service = two_workers(cluster, family, pods=2)
@@ -147,14 +150,14 @@ def other_zones_take_over_from_the_only_endpoint_in_this_zone(
     assert cluster.outcomes(service, COUNT) == {far.ip: COUNT}
 
 
-@scenarios.add({"udp": False}, {"udp": True})
+@triggers.add({"udp": False}, {"udp": True})
 def clients_of_a_node_port_cause_an_ejection(cluster: FailoverCluster, *, udp: bool) -> None:
     node, _, service = two_workers(cluster)
     node.die()
     cluster.wait_ejected(service, path="external node-port", udp=udp)
 
 
-@scenarios.add()
+@triggers.add()
 def rejection_on_this_node_is_no_answer_of_the_endpoint(cluster: FailoverCluster) -> None:
     node, _, service = two_workers(cluster)
     rule = f"ip daddr {node.pods[0].ip} meta l4proto tcp reject with tcp reset"
@@ -264,7 +267,7 @@ def answer_exempts_the_next_packets_from_the_records(cluster: FailoverCluster) -
     )
 
 
-@scenarios.add({"verdict": "accept"}, {"verdict": "reject"})
+@triggers.add({"verdict": "accept"}, {"verdict": "reject"})
 def node_whose_pods_answer_gets_one_ping(cluster: FailoverCluster, verdict: str) -> None:
     node, _, service = two_workers(cluster)
     node.pods[0].filter(verdict)
@@ -372,3 +375,13 @@ def check(request: pytest.FixtureRequest) -> Callable[[str, str], None]:
 )
 def test_ejection(check: Callable[[str, str], None], backend: str, scenario: str) -> None:
     check(backend, scenario)
+
+
+@pytest.fixture(scope="module")
+def check_trigger(request: pytest.FixtureRequest) -> Callable[[str, str], None]:
+    return triggers.results(request)
+
+
+@pytest.mark.parametrize(("backend", "scenario"), triggers.cases)
+def test_trigger(check_trigger: Callable[[str, str], None], backend: str, scenario: str) -> None:
+    check_trigger(backend, scenario)
