@@ -24,8 +24,8 @@ VM_TESTS ?= $(addprefix tests/kernel/,failover/test_refusals.py takeover/test_ta
   -k 'ipvs_mode or virtual_servers or nft-ipvs or sctp or all_protocols \
   or nftables-second_syn or nftables-nudge or nftables-third_syn or nftables-silent_spare'
 BIN := .venv/bin
-# Four processes keep two cores busy, because many tests wait for an agent.
-PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal
+# Five processes keep two cores busy, because many tests wait for an agent.
+PYTEST := $(BIN)/python -m pytest -n 5 --dist worksteal
 export PATH := $(CURDIR)/.tools/bin:$(PATH)
 # Without this, agents that tests and benchmarks start would be compiled at each start.
 export PYTHONDONTWRITEBYTECODE =

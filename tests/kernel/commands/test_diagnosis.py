@@ -76,6 +76,7 @@ def test_node_port_at_another_address_names_the_setting(node: Namespace, address
     assert "nodePortAddresses" in explanation["hints"][0]
 
 
+@pytest.mark.repetition
 def test_lost_route_is_a_finding_if_other_nodes_have_routes(node: Namespace) -> None:
     node.run(["ip", "route", "add", "10.64.1.0/24", "via", "192.168.0.3"])
     load(node, NFTABLES)
@@ -95,6 +96,7 @@ def test_default_route_to_all_pods_is_listed_as_not_checked(node: Namespace) -> 
 
 
 @pytest.mark.parametrize("leftover", ["iptables rules (nft)", "nftables table ip onenth"])
+@pytest.mark.repetition
 def test_remedy_removes_only_the_leftover_beside_kube_proxys_table(
     node: Namespace, leftover: str
 ) -> None:

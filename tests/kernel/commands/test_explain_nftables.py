@@ -46,6 +46,7 @@ def outcomes(namespace: Namespace, *arguments: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("family", Family)
+@pytest.mark.repetition
 def test_explain_has_the_same_outcomes_in_both_modes_of_kube_proxy(
     make_namespace: Callable[[], Namespace], family: Family
 ) -> None:

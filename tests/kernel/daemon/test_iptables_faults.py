@@ -275,6 +275,7 @@ def test_rejected_service_is_quarantined_and_reported(
     until(lambda: agent.metric("onenth_quarantined_services", ip_family="IPv4") == 0)
 
 
+@pytest.mark.repetition
 def test_held_xtables_lock_delays_the_sync_and_is_reported(host: Host, tmp_path: Path) -> None:
     """While another tool holds the xtables lock: no change, a count, 503; then everything.
 

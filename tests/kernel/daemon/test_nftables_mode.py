@@ -297,6 +297,7 @@ def test_a_packet_that_the_first_nat_chain_misses_is_translated(host: Host) -> N
 
 
 @pytest.mark.parametrize(("mark", "is_dropped"), [("0x0", True), ("0x10000", False)])
+@pytest.mark.repetition
 def test_explain_evaluates_a_prefix_of_a_mark(host: Host, mark: str, *, is_dropped: bool) -> None:
     """nft prints this mask as /16."""
     put_web(host)

@@ -181,6 +181,7 @@ def test_services_stay_reachable_with_full_sets() -> None:
                 assert to_refusing.wait() == {REFUSED: 3}, names
 
 
+@pytest.mark.repetition
 def test_connects_wait_for_slow_endpoints_although_their_set_is_full() -> None:
     """As without failover, each client repeats its SYN once before the answer arrives."""
     with FailoverCluster(NFTABLES, "retry") as cluster:
@@ -232,6 +233,7 @@ def test_status_and_metric_show_a_full_set() -> None:
     assert "  full sets     connecting: " in status
 
 
+@pytest.mark.repetition
 def test_full_set_allows_no_detour_without_masquerading() -> None:
     """An endpoint on another node could not answer it."""
     with FailoverCluster(NFTABLES, "retry") as cluster:

@@ -81,6 +81,7 @@ def test_a_watch_ends_as_a_broken_connection(namespace: Namespace, client: Clien
 
 
 @pytest.mark.usefixtures("short_keepalive")
+@pytest.mark.repetition
 def test_an_unacknowledged_request_does_not_wait_for_the_read_timeout(
     namespace: Namespace, client: Client
 ) -> None:

@@ -80,6 +80,7 @@ def test_plan_with_the_same_file_finds_no_changes(host: Host) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.repetition
 def test_without_nft_the_agent_uses_iptables_mode_until_its_settings_change(host: Host) -> None:
     """``sh`` and ``mh`` both become ``random`` there, so only ``rr`` needs a restart."""
     config = f"--config={write_config(host, 'sh')}"

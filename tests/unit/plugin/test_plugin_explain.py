@@ -80,6 +80,7 @@ def test_equal_answers_are_one_line(cluster: ExecCluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.repetition
 def test_500_nodes_fit_on_a_screen_and_are_asked_within_the_bound(cluster: ExecCluster) -> None:
     """Only the node that differs has a trace, and only its part that drops the packet."""
     cluster.reset(large_cluster(500, delay=0.01), *web_objects())
