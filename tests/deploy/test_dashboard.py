@@ -23,7 +23,7 @@ OTHERS = {
 }
 #: Labels that a scrape adds.
 TARGET = {"job", "instance", "node"}
-_ROW = re.compile(r"^\| `(?P<name>\w+)` \| (?P<type>\w+) \| (?P<labels>[^|]*)\|", re.MULTILINE)
+_ROW = re.compile(r"^\| `(?P<name>\w+)` \| (?P<type>\w+)<br>(?P<labels>[^|]*)\|", re.MULTILINE)
 
 
 def known_series() -> dict[str, set[str]]:

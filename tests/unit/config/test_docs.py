@@ -41,8 +41,8 @@ BEGIN, END = "<!-- generated: begin -->\n", "<!-- generated: end -->\n"
 def settings_table() -> str:
     """Return a Markdown table of all settings. Keys that kube-proxy does not have carry a star."""
     rows = [
-        "| Key in the file | Flag | Variable | Value | Default | Meaning |",
-        "| --- | --- | --- | --- | --- | --- |",
+        "| Key in the file, flag, variable | Value | Default | Meaning |",
+        "| --- | --- | --- | --- |",
     ]
     for setting in SETTINGS.values():
         flags, variables = (
@@ -52,21 +52,21 @@ def settings_table() -> str:
         value = ", ".join(f"`{word}`" for word in choices) or setting.type.name
         default = f"`{setting.default}`" if setting.default else ""
         key = f"`{setting.key}`{' *' if setting.key in ONLY_ONENTH else ''}"
-        rows.append(f"| {key} | {flags} | {variables} | {value} | {default} | {setting.help} |")
+        rows.append(f"| {key}<br>{flags}<br>{variables} | {value} | {default} | {setting.help} |")
     return "\n".join(rows) + "\n"
 
 
 def metrics_table() -> str:
     """Return a Markdown table of all metrics except those of the process."""
-    rows = ["| Name | Type | Labels | Meaning |", "| --- | --- | --- | --- |"]
+    rows = ["| Name | Type and labels | Meaning |", "| --- | --- | --- |"]
     for metric in sorted(Metrics([]).declarations, key=lambda metric: metric.name):
         labels = ", ".join(f"`{label}`" for label in metric.labels)
-        rows.append(f"| `{metric.name}` | {metric.type} | {labels} | {metric.help} |")
+        rows.append(f"| `{metric.name}` | {metric.type}<br>{labels} | {metric.help} |")
     return "\n".join(rows) + "\n"
 
 
 def sets_table() -> str:
-    """Return a Markdown table of the dynamic sets of failover, with the chains that use them."""
+    """Return two Markdown tables: the dynamic sets of failover, and the chains that use them."""
     chains = rules.chains(Family.V4, FailoverLevel.FULL)
 
     def chains_with(pattern: str) -> str:
@@ -75,19 +75,17 @@ def sets_table() -> str:
         )
         return ", ".join(f"`{name}`" for name in names)
 
-    rows = [
-        "| Set | Level | Key | An element means | Timeout | Added by | Read by | Deleted by |",
-        "| --- | --- | --- | --- | --- | --- | --- | --- |",
-    ]
+    meanings = ["| Set | Level | Key | An element means | Timeout |", "| --- " * 5 + "|"]
+    uses = ["| Set | Added by | Read by | Deleted by |", "| --- " * 4 + "|"]
     for level, declarations in DYNAMIC_SETS.items():
         for name, key, seconds, meaning, _ in declarations:
             # An element with a limit is read by the statement that updates it.
             reads = rf"@{name} (?!{{)|update @{name} {{[^}}]* limit "
             users = (rf"(add|update) @{name} ", reads, f"delete @{name} ")
             added, read, deleted = map(chains_with, users)
-            cells = f"{key.words} | {meaning} | {seconds:g} s | {added} | {read or 'the agent'}"
-            row = f"| `{name}` | `{level}` | {cells} | {deleted} |"
-            rows.append(re.sub(r"-\d`", "-N`", row))
+            meanings.append(f"| `{name}` | `{level}` | {key.words} | {meaning} | {seconds:g} s |")
+            uses.append(f"| `{name}` | {added} | {read or 'the agent'} | {deleted} |")
+    rows = (re.sub(r"-\d`", "-N`", row) for row in (*meanings, "", *uses))
     return "\n".join(dict.fromkeys(rows)) + "\n"
 
 
