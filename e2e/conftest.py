@@ -29,7 +29,12 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 #: These modules take long or need the internet. They run only if the command line names them.
-collect_ignore = ["test_conformance.py", "test_documented.py", "test_documented_host.py"]
+collect_ignore = [
+    "test_conformance.py",
+    "test_documented.py",
+    "test_documented_host.py",
+    "test_failover_chart.py",
+]
 #: This module has a cluster of its own, which must not compete with the shared one for CPU time.
 _FIRST = "test_make_kind"
 #: These modules disrupt the cluster, so they run last, in this order.

@@ -2,7 +2,8 @@
 
 Terminal output and the status page come from the commands themselves, in network namespaces. The
 chart shows the latest result of ``make bench`` in bench-results/. The chart of failover shows
-failover-results.json, which has counts of e2e/test_failover.py. graphviz draws the diagrams.
+failover-results.json, which has counts of e2e/test_failover_chart.py. graphviz draws the
+diagrams.
 """
 
 from __future__ import annotations
@@ -74,22 +75,13 @@ SERVICES = {
     "shop/orders:http": (4, 1200),
 }
 FONT = 'font-family="sans-serif" font-size="13"'
-#: Titles by the name of a scenario in failover-results.json.
+#: Titles and subtitles by the name of a scenario in failover-results.json.
 FAILOVER_SCENARIOS = {
-    "rollouts": "Rolling updates without a preStop hook",
-    "killed server": "A server is killed",
-    "dead node": "A node with half of the endpoints dies",
-    "after the removal": "The 110 s after Kubernetes notices the dead node",
+    "rollout": ("A rollout", "without a preStop hook"),
+    "killed server": ("A killed server", "until it has restarted"),
+    "dead node": ("A dead node", "until Kubernetes notices"),
 }
-#: The count in failover-results.json that the chart shows, with the lost connections.
-FAILED = "failed in 0.25 s"
-#: Labels and colors by the name of a level in failover-results.json.
-FAILOVER_BARS = {
-    "kube-proxy": ("kube-proxy", "#9aa1ab"),
-    "none": ("none", "#8fb1da"),
-    "retry": ("retry", "#8fb1da"),
-    "eject": ("eject (default)", "#2f6fb7"),
-}
+PROXY_COLORS = {"kube-proxy": "#9aa1ab", "onenth": "#2f6fb7"}
 
 
 def in_new_network(command: str, *, check: bool) -> subprocess.CompletedProcess[str]:
@@ -219,41 +211,33 @@ def chart(result: dict[str, Any]) -> str:
 
 
 def failover_chart(results: dict[str, Any]) -> str:
-    """Return the share of failed IPv4 connections as SVG, with one panel for each scenario."""
-    heading = 'font-family="sans-serif" font-size="17" font-weight="bold"'
-    title = "Failed IPv4 connections with a connect timeout of 250 ms, lower is better"
-    parts = [f'<text x="16" y="30" {heading}>{title}</text>']
-    for number, (scenario, title) in enumerate(FAILOVER_SCENARIOS.items()):
-        x, y = 16 + number % 2 * 410, 64 + number // 2 * 141
-        parts.append(f'<text x="{x}" y="{y}" {FONT} font-weight="bold">{title}</text>')
-        parts += _failover_bars(results[scenario]["IPv4"], x, y)
-    notes = (
-        "In brackets: connections that a server had accepted before it exited.",
-        results["about"],
-    )
-    for y, note in zip((342, 360), notes, strict=True):
-        parts.append(f'<text x="16" y="{y}" {FONT} fill="#666">{note}</text>')
-    return _svg(parts, 840, 376)
-
-
-def _failover_bars(counts: dict[str, dict[str, int]], x: int, y: int) -> list[str]:
-    """Return a bar for each level of one scenario, below the position of its title."""
-    failures = {level: counts[level][FAILED] + counts[level]["lost"] for level in FAILOVER_BARS}
-    shares = {level: 100 * failures[level] / counts[level]["total"] for level in FAILOVER_BARS}
-    parts = []
-    for level, (label, color) in FAILOVER_BARS.items():
-        y += 25
-        width = 105 * shares[level] / max(shares.values())
-        lost = f" ({counts[level]['lost']})" if counts[level]["lost"] else ""
-        value = f'<tspan font-weight="bold">{shares[level]:.2g} %</tspan><tspan dx="8" fill="#666">'
-        value += f"{failures[level]:,}{lost} of {counts[level]['total']:,}</tspan>"
-        size = f'width="{width + 1:.1f}" height="19"'
+    """Return the shares of failed connections as SVG, with one scale for all scenarios."""
+    percent = {
+        (scenario, proxy): 100 * counts["failed"] / counts["total"]
+        for proxy, scenarios in results.items()
+        for scenario, counts in scenarios.items()
+    }
+    font = 'font-family="sans-serif" font-size="16"'
+    heading = 'font-family="sans-serif" font-size="20" font-weight="bold"'
+    parts = [f'<text x="20" y="38" {heading}>New connections that fail</text>']
+    y = 82
+    for scenario, (title, subtitle) in FAILOVER_SCENARIOS.items():
         parts += [
-            f'<text x="{x + 95}" y="{y}" {FONT} text-anchor="end">{label}</text>',
-            f'<rect x="{x + 103}" y="{y - 14}" {size} fill="{color}"/>',
-            f'<text x="{x + 110 + width:.1f}" y="{y}" {FONT}>{value}</text>',
+            f'<text x="20" y="{y + 3}" {font} font-weight="bold">{title}</text>',
+            f'<text x="20" y="{y + 23}" {FONT} fill="#555">{subtitle}</text>',
         ]
-    return parts
+        for proxy, color in PROXY_COLORS.items():
+            share = percent[scenario, proxy]
+            width = 1 + 350 * share / max(percent.values())
+            label = f"{round(share, 1):.2g} %"
+            parts += [
+                f'<text x="295" y="{y}" {font} text-anchor="end">{proxy}</text>',
+                f'<rect x="305" y="{y - 16}" width="{width:.1f}" height="22" fill="{color}"/>',
+                f'<text x="{313 + width:.1f}" y="{y}" {font} font-weight="bold">{label}</text>',
+            ]
+            y += 26
+        y += 22
+    return _svg(parts, 730, y - 22)
 
 
 def _svg(parts: list[str], width: int, height: int) -> str:

@@ -1,0 +1,67 @@
+"""A shell in the checkout, in which ``make kind`` creates a cluster with a name of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import shlex
+from typing import TYPE_CHECKING
+
+from e2e.framework.shell import run
+from e2e.providers.kind import node_image
+from e2e.providers.node_image.build import install_kind
+from tests.support import programs
+from tests.support.paths import ROOT
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from e2e.framework.docker import Docker
+
+
+class Terminal:
+    """A shell whose variables select the images that were built for the tests.
+
+    Args:
+        docker: a daemon that has these images.
+        folder: an empty folder, for the kubeconfig file and for the programs that uv installs.
+    """
+
+    def __init__(self, docker: Docker, folder: Path) -> None:
+        self.cluster = f"onenth-{secrets.token_hex(3)}"
+        self.kubeconfig = folder / "kubeconfig"
+        # The script gives uv the package index that this machine uses.
+        uv = folder / "uv"
+        uv.write_text(f'#!/bin/sh\nexec {shlex.quote(str(ROOT))}/hack/uv.sh "$@"\n', "utf-8")
+        uv.chmod(0o755)
+        self._environment = docker.env | {
+            "PATH": f"{folder}:{programs.search_path()}",
+            "KUBECONFIG": str(self.kubeconfig),
+            "KIND_CLUSTER": self.cluster,
+            "KIND_NODE_IMAGE": node_image(docker),
+            "DOCKER_BUILD_ARGS": "--network host",  # A private daemon has no bridge network.
+            "UV_TOOL_DIR": str(folder / "tools"),
+            "UV_TOOL_BIN_DIR": str(folder),
+        }
+
+    def __call__(self, *commands: str) -> str:
+        """Run commands in one shell, and return their standard output.
+
+        Raises:
+            CommandError: one of the commands failed.
+        """
+        script = "\n".join(commands)
+        return run("sh", "-ec", script, env=self._environment, cwd=ROOT, timeout=900).stdout
+
+
+@contextlib.contextmanager
+def open_terminal(docker: Docker, folder: Path) -> Iterator[Terminal]:
+    """Provide a terminal, and delete its cluster after the ``with`` block."""
+    if programs.find("kind") is None:
+        install_kind(docker)
+    terminal = Terminal(docker, folder)
+    try:
+        yield terminal
+    finally:
+        terminal(f"kind delete cluster --name {terminal.cluster}")
