@@ -3,42 +3,17 @@
 from __future__ import annotations
 
 import re
-import secrets
 from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.framework.shell import run, wait_for
-from e2e.providers.kind import node_image
-from e2e.providers.node_image.build import install_kind
-from tests.support import programs
-from tests.support.doc_commands import TRY_ON_KIND
-from tests.support.paths import ROOT
+from e2e.framework.terminal import Terminal, open_terminal
+from tests.support.doc_commands import TRIAL_STEPS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from e2e.framework.docker import Docker
-
-CREATE, *EXAMPLE, DELETE = TRY_ON_KIND
-
-
-class Terminal:
-    """A shell in the checkout. Its variables select the images that were built for the tests."""
-
-    def __init__(self, docker: Docker, kubeconfig: str) -> None:
-        self.cluster = f"onenth-{secrets.token_hex(3)}"
-        self._environment = docker.env | {
-            "PATH": programs.search_path(),
-            "KUBECONFIG": kubeconfig,
-            "KIND_CLUSTER": self.cluster,
-            "KIND_NODE_IMAGE": node_image(docker),
-            "DOCKER_BUILD_ARGS": "--network host",  # a private daemon has no bridge network
-        }
-
-    def __call__(self, command: str) -> str:
-        """Run a command that must succeed, and return its output."""
-        return run("sh", "-c", command, env=self._environment, cwd=ROOT, timeout=900).stdout
+(CREATE, *START), KILL_SERVER, KILL_WORKER, START_WORKER, (*BREAK, EXPLAIN), (DELETE,) = TRIAL_STEPS
 
 
 @pytest.fixture(scope="module", name="terminal")
@@ -48,34 +23,52 @@ def _terminal(
     if request.config.getoption("--provider") != "kind":
         pytest.skip("needs --provider kind")
     docker = request.getfixturevalue("docker")
-    if programs.find("kind") is None:
-        install_kind(docker)
-    terminal = Terminal(docker, str(tmp_path_factory.mktemp("kind") / "kubeconfig"))
-    yield terminal
-    terminal(f"kind delete cluster --name {terminal.cluster}")
+    with open_terminal(docker, tmp_path_factory.mktemp("kind")) as terminal:
+        yield terminal
+
+
+def failures(log: str, label: str) -> list[int]:
+    """Return the failed connects of each second from one column of the client's log."""
+    return [int(count) for count in re.findall(rf"{label}: +(\d+) of 50 failed", log)]
 
 
 def test_make_kind_creates_a_cluster_without_kube_proxy(terminal: Terminal) -> None:
-    """Its last lines are the commands of the README."""
+    """Its last lines are the next commands of the README."""
     output = terminal(CREATE)
 
-    assert re.findall(r"^  ((?:kubectl|sleep) .*)", output, re.MULTILINE) == EXAMPLE
+    assert re.findall(r"^  (kubectl .*)", output, re.MULTILINE) == START
     daemon_sets = terminal("kubectl -n kube-system get daemonsets -o name").split()
     assert "daemonset.apps/onenth" in daemon_sets
     assert "daemonset.apps/kube-proxy" not in daemon_sets
 
 
-def test_service_of_the_readme_survives_a_killed_server(terminal: Terminal) -> None:
-    show_totals = next(command for command in EXAMPLE if " logs " in command)
-    for command in EXAMPLE:
-        terminal(command)
-    restarts = "kubectl get pods -l app=web -o jsonpath={..restartCount}"
-    wait_for("a restart", lambda: terminal(restarts), accept=lambda counts: "1" in counts)
+def test_a_killed_server_fails_connects_only_without_failover(terminal: Terminal) -> None:
+    """A connect can still fail if the server dies between its handshake and the client's check."""
+    log = terminal(*START, *KILL_SERVER)
 
-    assert "failed connects: 0," in terminal(show_totals).splitlines()[-1]
+    assert sum(failures(log, "with failover")) <= 1, log
+    assert sum(failures(log, "without")) > 5, log
+
+
+def test_a_killed_worker_keeps_failing_connects_only_without_failover(terminal: Terminal) -> None:
+    log = terminal(*KILL_WORKER)
+
+    assert failures(log, "with failover")[-3:] == [0, 0, 0], log
+    assert all(failures(log, "without")[-3:]), log
+
+
+def test_explain_names_the_wrong_target_port(terminal: Terminal) -> None:
+    terminal(*START_WORKER, *BREAK)
+
+    output = terminal(f"! {EXPLAIN}")
+
+    assert output.startswith("default/web: targetPort is 9090, but the pods listen on 8080"), output
 
 
 def test_second_run_keeps_the_cluster_and_its_objects(terminal: Terminal) -> None:
+    """A reader can have left the trial while a worker was dead."""
+    terminal(f"docker kill {terminal.cluster}-worker")
+
     terminal(CREATE)
 
     assert terminal("kubectl get service web -o name") == "service/web\n"

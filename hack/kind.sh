@@ -49,6 +49,15 @@ nodes:
 END
 }
 
+wait_for_api_server() {
+  attempts=0
+  until answer="$(kube get --raw /readyz --request-timeout=5s 2>&1)"; do
+    attempts=$((attempts + 1))
+    [ "$attempts" -lt 60 ] || fail "the API server is not ready: $answer" "$again"
+    sleep 2
+  done
+}
+
 install_agent() {
   # "kind load docker-image" fails with some image stores of Docker, and an archive works with all.
   archive="$(mktemp)"
@@ -61,6 +70,12 @@ install_agent() {
   printf '%s\n' "$manifests" | sed "s/kind-control-plane/$control_plane/" | kube apply -f -
   kube -n kube-system rollout status daemonset/onenth --timeout=300s \
     || fail "onenth is not ready: 'kubectl -n kube-system logs daemonset/onenth' shows why." "$again"
+}
+
+# A node that is not ready yet would get none of the trial's servers.
+wait_for_nodes() {
+  kube wait nodes --all --for condition=Ready --timeout=300s >/dev/null \
+    || fail "a node is not ready: check 'kubectl get nodes'." "$again"
 }
 
 wait_for_dns() {
@@ -89,7 +104,7 @@ print_next_steps() {
   cat <<END
 
 onenth runs in the cluster $KIND_CLUSTER, and kubectl now uses that cluster.
-Start three web servers and a client, kill a server, and count the failed connects:
+The trial in README.md continues with three web servers and a client:
 
 END
   sed -n '/^\$ make kind$/,/^```$/s/^\$ /  /p' README.md | sed 1d
@@ -116,11 +131,15 @@ if has_cluster; then
 fi
 "$MAKE" --no-print-directory image
 if has_cluster; then
+  # The trial kills a worker, and the rollout below would wait for it.
+  kind get nodes --name "$KIND_CLUSTER" | xargs docker start >/dev/null
   kind export kubeconfig --name "$KIND_CLUSTER"
+  wait_for_api_server
 else
   create_cluster
 fi
 install_agent
+wait_for_nodes
 wait_for_dns
 warn_without_failover
 print_next_steps

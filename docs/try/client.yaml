@@ -1,4 +1,5 @@
-# A client of web.yaml. It connects 50 times per second, and logs its totals once per second.
+# A client of web.yaml. It connects to each of the two Services 50 times per second, and logs for
+# each second how many connects have failed. A connect also fails if it takes longer than 250 ms.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: client}
@@ -9,49 +10,60 @@ spec:
     metadata:
       labels: {app: client}
     spec:
-      terminationGracePeriodSeconds: 1 # as process 1, Python ignores SIGTERM
+      terminationGracePeriodSeconds: 1 # As process 1, Python ignores SIGTERM.
       containers:
         - name: client
           image: onenth:0.1.0
           command: [python, -c]
           args:
             - |
-              import collections, http.client, pathlib, socket, time
+              import http.client, pathlib, socket, time
+              from concurrent.futures import ThreadPoolExecutor
 
-              def ask(address):
-                  connection = http.client.HTTPConnection(address, timeout=5)
-                  try:
-                      connection.connect()
-                  except OSError:
-                      return "failed connects"
-                  try:
-                      connection.request("GET", "/")
-                      return connection.getresponse().read().decode().strip()
-                  except (OSError, http.client.HTTPException):
-                      return "accepted but unanswered"
-                  finally:
-                      connection.close()
+              RATE = 50
 
-              def three_servers():
-                  """Wait for the name and for three servers, and return the Service's address."""
+              def server_name(address):
+                  connection = http.client.HTTPConnection(address, timeout=2)
+                  connection.request("GET", "/")
+                  return connection.getresponse().read()
+
+              def wait_for(service):
+                  """Wait until all three servers answer, and return the Service's address."""
                   while True:
-                      time.sleep(0.5)
                       try:
-                          address = socket.gethostbyname("web")
-                      except OSError:
-                          continue
-                      answers = {ask(address) for _ in range(30)}
-                      if sum(answer.startswith("web-") for answer in answers) == 3:
-                          return address
+                          address = socket.gethostbyname(service)
+                          if len({server_name(address) for _ in range(30)}) >= 3:
+                              return address
+                      except OSError as error:
+                          print(f"waiting for {service}: {error}")
+                      time.sleep(0.5)
 
-              address = three_servers()
+              def connect_fails(address):
+                  try:
+                      socket.create_connection((address, 80), timeout=0.25).close()
+                  except OSError:
+                      return True
+                  return False
+
+              def log(second, connects):
+                  protected, plain = (sum(c.result() for c in each) for each in connects.values())
+                  print(
+                      f"{second}  with failover: {protected:2} of {RATE} failed"
+                      f"    without: {plain:2} of {RATE} failed"
+                  )
+
+              addresses = wait_for("web"), wait_for("web-without-failover")
               pathlib.Path("/tmp/ready").touch()
-              totals = collections.Counter({"failed connects": 0})
+              # Each connect runs in a thread, so one that waits does not delay the next.
+              threads = ThreadPoolExecutor(2 * RATE)
               while True:
-                  for _ in range(50):
-                      totals[ask(address)] += 1
-                      time.sleep(0.02)
-                  print(*(f"{name}: {count}" for name, count in sorted(totals.items())), sep=", ")
+                  second = time.strftime("%H:%M:%S")
+                  connects = {address: [] for address in addresses}
+                  for _ in range(RATE):
+                      for address in addresses:
+                          connects[address].append(threads.submit(connect_fails, address))
+                      time.sleep(1 / RATE)
+                  threads.submit(log, second, connects)
           readinessProbe:
             exec: {command: [test, -e, /tmp/ready]}
             periodSeconds: 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 _FIRST_SERVICE = """
     host * status daemonset/onenth --timeout=180s
-    host kubectl wait *
+    host kubectl wait * nodes *
     see_it_work => 1/3.*sound
     check_service
 """.strip()
@@ -27,7 +27,7 @@ KIND_SCENARIOS = {
         {_FIRST_SERVICE}
     """,
     "inspect": """
-        host * get pods -l * => Running
+        host kubectl * get pods -l * => Running
         host * describe daemonset onenth
         select_pod
         host * exec POD -- onenth status

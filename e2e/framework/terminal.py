@@ -51,8 +51,9 @@ class Terminal:
         Raises:
             CommandError: one of the commands failed.
         """
-        script = "\n".join(commands)
-        return run("sh", "-ec", script, env=self._environment, cwd=ROOT, timeout=900).stdout
+        # The shell's option -e would ignore a failure before "&&" and after "!".
+        script = "\n".join(f"{command} || exit" for command in commands)
+        return run("sh", "-c", script, env=self._environment, cwd=ROOT, timeout=900).stdout
 
 
 @contextlib.contextmanager

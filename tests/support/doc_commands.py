@@ -46,11 +46,12 @@ def _read() -> list[str]:
     return sorted(plain | mentions)
 
 
-def _read_section(page: str, heading: str) -> list[str]:
-    """Return the commands of one section, in their order and exactly as they are printed."""
+def _read_blocks(page: str, heading: str) -> list[list[str]]:
+    """Return the commands of each console block below a heading, exactly as they are printed."""
     text = (ROOT / page).read_text("utf-8")
-    section = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall(r"^\$ (.*)", section, re.MULTILINE)
+    section = text.split(f"# {heading}\n")[1].split("\n## ")[0]
+    blocks = re.findall(r"```console\n(.*?)```", section, re.DOTALL)
+    return [re.findall(r"^\$ ((?:.*\\\n)*.*)", block, re.MULTILINE) for block in blocks]
 
 
 def _plain(command: str) -> str:
@@ -82,8 +83,10 @@ def is_run(command: str) -> bool:
     return in_pod(command).split()[0] in RUN or "| onenth" in command
 
 
-TRY_ON_KIND = _read_section("README.md", "Try it on kind")
-SEE_IT_WORK = _read_section("docs/getting-started.md", "See it work")
+#: The steps of the README's trial.
+TRIAL_STEPS = _read_blocks("README.md", "Try it on kind")
+TRY_ON_KIND = [_plain(command.replace("\\\n", " ")) for step in TRIAL_STEPS for command in step]
+(SEE_IT_WORK,) = _read_blocks("docs/getting-started.md", "See it work")
 COMMANDS = [command for command in _read() if not command.startswith(RUN_ELSEWHERE)]
 PLUGIN_COMMANDS = [command for command in COMMANDS if command.startswith("kubectl onenth ")]
 #: tests/deploy/test_release.py runs this command, with the archive instead of the registry.
