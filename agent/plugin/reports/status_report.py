@@ -170,7 +170,7 @@ def _problems(status: Status, quarantined: Collection[str]) -> Iterator[str]:
         if family.failover_error:
             yield family.failover_error
     if status.other_nodes.ejected:
-        yield f"ejected: {some_names(status.other_nodes.ejected)}"
+        yield f"avoids the nodes that seem dead: {some_names(status.other_nodes.ejected)}"
     if quarantined:
         yield f"quarantined: {some_names(sorted(quarantined))}"
 

@@ -136,7 +136,7 @@ def test_status_names_ejected_nodes_and_those_without_an_answer(cluster: ExecClu
 
     output = kubectl_onenth(cluster, "status").stdout
 
-    assert "a, b: ejected: dead\n" in output
+    assert "a, b: avoids the nodes that seem dead: dead\n" in output
     assert "Notes\n  a, b: no answer from hidden: " in output
 
 

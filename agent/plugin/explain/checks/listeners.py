@@ -130,7 +130,7 @@ class _RefusedPort:
         if not numbers or service.is_dns_only or self._declares_port(pod):
             return None
         text = f"targetPort is {endpoint.port}, but the pods listen on {', '.join(numbers)}"
-        remedy = f"If that is the server, set targetPort to {' or '.join(numbers)}."
+        remedy = f"If your server listens there, set targetPort to {' or '.join(numbers)}."
         return Conclusion(text, (remedy,))
 
     def observation(self) -> Conclusion:
