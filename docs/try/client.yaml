@@ -62,7 +62,7 @@ spec:
                   for _ in range(RATE):
                       for address in addresses:
                           connects[address].append(threads.submit(connect_fails, address))
-                      time.sleep(1 / RATE)
+                      time.sleep(1 / RATE - time.monotonic() % (1 / RATE))
                   threads.submit(log, second, connects)
           readinessProbe:
             exec: {command: [test, -e, /tmp/ready]}
