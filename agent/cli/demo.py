@@ -43,7 +43,7 @@ _BAR_WIDTH = 30
 #: The cluster IPs of two more Services, which are named after their level of failover.
 _FAILOVER_IPS = {"none": "10.96.0.11", "retry": "10.96.0.12"}
 #: Connections at each level, after a pod was killed.
-_BURST = 300
+_CONNECTS = 300
 #: Seconds. A client with this timeout gives up before it would repeat its SYN by itself.
 _CONNECT_TIMEOUT = 0.25
 
@@ -237,7 +237,7 @@ class _Demo:
         with_retry = self._count_failures("retry")
         self._check(
             "with retry, the other pods answered instead",
-            passed=with_retry.answered == _BURST and without_retry.failed > 0,
+            passed=with_retry.answered == _CONNECTS and without_retry.failed > 0,
         )
 
     def _has_failover(self) -> bool:
@@ -245,12 +245,18 @@ class _Demo:
         return b'onenth_failover_available{ip_family="IPv4"} 1' in metrics
 
     def _count_failures(self, level: str) -> Tally:
-        address = _FAILOVER_IPS[level]
+        # Two concurrent connects of a client can share the key of a detour, which costs one of them
+        # a second. With 64 at a time, that would fail about one demo in a hundred.
         tally = self._bed.connect(
-            self._bed.client, address, PORT, count=_BURST, connect_timeout=_CONNECT_TIMEOUT
+            self._bed.client,
+            _FAILOVER_IPS[level],
+            PORT,
+            count=_CONNECTS,
+            concurrency=1,
+            connect_timeout=_CONNECT_TIMEOUT,
         )
         self._console.out(
-            f"  failover: {level:<5} {tally.failed:>4} of {_BURST} connections failed"
+            f"  failover: {level:<5} {tally.failed:>4} of {_CONNECTS} connections failed"
         )
         return tally
 
