@@ -51,14 +51,15 @@ def test_a_killed_server_fails_connects_only_without_failover(terminal: Terminal
 
 
 def test_a_killed_worker_keeps_failing_connects_only_without_failover(terminal: Terminal) -> None:
-    log = terminal(*KILL_WORKER)
+    """Both steps run in one shell, because a variable holds the name of the worker."""
+    log = terminal(*KILL_WORKER, *START_WORKER)
 
     assert failures(log, "with failover")[-3:] == [0, 0, 0], log
     assert all(failures(log, "without")[-3:]), log
 
 
 def test_explain_names_the_wrong_target_port(terminal: Terminal) -> None:
-    terminal(*START_WORKER, *BREAK)
+    terminal(*BREAK)
 
     output = terminal(f"! {EXPLAIN}")
 
