@@ -11,6 +11,7 @@ own input, whose order is faster to restore.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from typing import TYPE_CHECKING
 
@@ -18,7 +19,7 @@ from agent.errors import ToolTimeoutError
 from agent.modes.iptables.kernel.backend_choice import Backend
 from agent.modes.iptables.rules.ruleset import RuleSet
 from bench import limits
-from bench.harness.empty_testbed import TIMEOUT, VIEW, EmptyTestbed, Recording, store, syncer
+from bench.harness.empty_testbed import VIEW, EmptyTestbed, Recording, store, syncer
 from bench.harness.figures import Figure
 from bench.harness.kubeproxy import one_restore
 from bench.harness.timing import in_turns, median, median_ratio, spend
@@ -53,22 +54,19 @@ def _growth(scale: Scale) -> Figure:
 
 
 def _against_single(scale: Scale) -> Figure:
-    """Compare first syncs with a single restore on nft, which is too slow to repeat."""
-    syncs = [_first_sync(Backend.NFT, scale.single, scale.endpoints) for _ in range(scale.runs)]
-    text = _as_kube_proxy(scale.single, scale.endpoints)
-    with EmptyTestbed(Backend.NFT) as testbed:
-        has_finished, single = testbed.call(spend, lambda: _ends(testbed, text), tidy=False)
-    note = f"{single.cpu:.1f} s of CPU over {median(syncs):.2f} s"
-    if not has_finished:
-        note += f"; it did not end in {TIMEOUT:.0f} s"
+    single, agent = in_turns(
+        scale.runs,
+        lambda: _bare_nft(_as_kube_proxy(scale.single, scale.endpoints)),
+        lambda: _first_sync(Backend.NFT, scale.single, scale.endpoints),
+    )
     return Figure(
         f"first sync, nft, {scale.single} x {scale.endpoints}, times faster than one restore",
-        single.cpu / median(syncs),
+        median_ratio(single, agent),
         "x",
         scale.single_times,
         least=True,
-        note=note,
-        details={"agent": median(syncs), "single": single.cpu},
+        note=f"{median(single):.1f} s of CPU over {median(agent):.2f} s; {scale.runs} rounds",
+        details={"agent": median(agent), "single": median(single)},
     )
 
 
@@ -108,13 +106,18 @@ def _ratio(
     return Figure(name, median_ratio(seconds, baseline), "x", limit, note=note, details=details)
 
 
-def _ends(testbed: EmptyTestbed, text: str) -> bool:
-    """Run a bare restore. Return False if it times out."""
-    try:
-        testbed.bare(text)
-    except ToolTimeoutError:
-        return False
-    return True
+def _bare_nft(text: str) -> float:
+    """Return the CPU seconds of a bare restore in an empty namespace, until it ends or times out.
+
+    A timeout can only make the agent's lead look smaller than it is.
+    """
+
+    def restore() -> None:
+        with contextlib.suppress(ToolTimeoutError):
+            testbed.bare(text)
+
+    with EmptyTestbed(Backend.NFT) as testbed:
+        return testbed.call(spend, restore, tidy=False)[1].cpu
 
 
 @functools.cache
