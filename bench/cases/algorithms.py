@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from bench.harness.scale import Scale
 
 _SERVICES = 1000
-#: Services that get connections.
-_USED = 100
 _RANDOM, _ROUND_ROBIN, _SOURCE_HASH = Algorithm
 
 
@@ -32,27 +30,36 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
     """Compare the algorithms of each mode with ``random``."""
     logs.setup("json", stream=io.StringIO())
     scale = dataclasses.replace(scale, services=min(scale.services, _SERVICES))
-    for mode, algorithms in MODE_ALGORITHMS.items():
+    for mode in MODE_ALGORITHMS:
         size = f"{mode} mode, {scale.services} x {scale.endpoints}"
+        yield from _connections(mode, scale, size)
         with contextlib.ExitStack() as stack:
-            nodes = {
-                algorithm: VariantNode(stack, mode, FailoverLevel.NONE, algorithm)
-                for algorithm in algorithms
-            }
+            nodes = _new_nodes(stack, mode)
             for algorithm, node in nodes.items():
                 seconds = node.first_sync(scale.services, scale.endpoints)
                 yield Figure(f"first sync, {size}, {algorithm}", seconds, "s", None)
-            used = min(_USED, scale.services)
-            rounds = connection_rounds(stack, nodes, services=used, turns=scale.rounds)
-            for algorithm in algorithms[1:]:
-                yield compared(
-                    f"new connection, {size}",
-                    rounds,
-                    (algorithm, _RANDOM),
-                    limit=limits.ALGORITHM_CONNECTION,
-                    unit="us",
-                )
             yield from _changes(nodes, scale, size)
+
+
+def _new_nodes(stack: contextlib.ExitStack, mode: str) -> dict[Algorithm, VariantNode]:
+    return {
+        algorithm: VariantNode(stack, mode, FailoverLevel.NONE, algorithm)
+        for algorithm in MODE_ALGORITHMS[mode]
+    }
+
+
+def _connections(mode: str, scale: Scale, size: str) -> Iterator[Figure]:
+    rounds = connection_rounds(
+        lambda stack: _new_nodes(stack, mode), services=scale.services, endpoints=scale.endpoints
+    )
+    for algorithm in MODE_ALGORITHMS[mode][1:]:
+        yield compared(
+            f"new connection, {size}",
+            rounds,
+            (algorithm, _RANDOM),
+            limit=limits.ALGORITHM_CONNECTION,
+            unit="us",
+        )
 
 
 def _changes(nodes: Mapping[Algorithm, VariantNode], scale: Scale, size: str) -> Iterator[Figure]:

@@ -34,10 +34,6 @@ if TYPE_CHECKING:
 _NONE, _RETRY, _EJECT = _LEVELS = FailoverLevel.NONE, FailoverLevel.RETRY, FailoverLevel.EJECT
 #: Services for new connections. With few, the baseline is lowest.
 _FEW = 10
-#: The ratios of new connections are close to their limits, so they need many rounds.
-_CONNECTION_ROUNDS = 200
-#: These rounds are repeated on new nodes, whose ports are unused and whose memory lies elsewhere.
-_CONNECTION_RUNS = 5
 #: In nftables mode, the table of failover is a large part of a first sync, so the ratio varies.
 _FIRST_SYNC_ROUNDS = {"nftables": 9, "iptables": 3}
 
@@ -64,13 +60,11 @@ def _memory(scale: Scale) -> Figure:
 
 
 def _connections(scale: Scale, mode: str) -> Iterator[Figure]:
-    rounds = []
-    for _ in range(_CONNECTION_RUNS):
-        with contextlib.ExitStack() as stack:
-            nodes = {level: VariantNode(stack, mode, level) for level in _LEVELS}
-            for node in nodes.values():
-                node.first_sync(_FEW, scale.endpoints)
-            rounds += connection_rounds(stack, nodes, services=_FEW, turns=_CONNECTION_ROUNDS)
+    rounds = connection_rounds(
+        lambda stack: {level: VariantNode(stack, mode, level) for level in _LEVELS},
+        services=_FEW,
+        endpoints=scale.endpoints,
+    )
     name = f"new connection, {mode} mode"
     yield compared(name, rounds, (_RETRY, _NONE), limit=limits.RETRY_CONNECTION, unit="us")
     yield compared(name, rounds, (_EJECT, _NONE), limit=limits.EJECT_CONNECTION, unit="us")

@@ -6,6 +6,7 @@ Samples alternate between the nodes, and only those of the same round are compar
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import random
 from typing import TYPE_CHECKING, TypeVar
@@ -21,13 +22,18 @@ from bench.harness.pods import Pods
 from bench.harness.timing import median, spend
 
 if TYPE_CHECKING:
-    import contextlib
     from collections.abc import Callable, Mapping, Sequence
 
     from bench.harness import changes
 
 #: Connections in one sample.
 _BATCH = 200
+#: At most so many Services get connections.
+_CALLED_SERVICES = 100
+#: The ratios of new connections are close to their limits, so they need many rounds.
+_CONNECTION_ROUNDS = 200
+#: These rounds are repeated on new nodes, whose ports are unused and whose memory lies elsewhere.
+_CONNECTION_RUNS = 5
 #: Number of warm-up rounds, whose results are discarded.
 _WARM = 2
 _UNITS = {"ms": 1e3, "us": 1e6}
@@ -83,15 +89,30 @@ class VariantNode:
 
 
 def connection_rounds(
-    stack: contextlib.ExitStack, nodes: Mapping[Variant, VariantNode], *, services: int, turns: int
+    new_nodes: Callable[[contextlib.ExitStack], Mapping[Variant, VariantNode]],
+    *,
+    services: int,
+    endpoints: int,
 ) -> list[dict[Variant, float]]:
-    """Return the CPU seconds of a new connection to one of the first Services, in each round."""
-    addresses = [objects.cluster_ip(number % services) for number in range(_BATCH)]
-    batches = {}
-    for variant, node in nodes.items():
-        pods = stack.enter_context(Pods(node.testbed.namespace))
-        batches[variant] = functools.partial(pods.connect, addresses)
-    return [one_round(turn, batches) for turn in range(turns)][_WARM:]
+    """Return the CPU seconds of a new connection, in each round.
+
+    Args:
+        new_nodes: returns a node without rules for each variant, which the given stack removes.
+        services: number of Services on each node.
+        endpoints: number of endpoints of each Service.
+    """
+    called = min(services, _CALLED_SERVICES)
+    addresses = [objects.cluster_ip(number % called) for number in range(_BATCH)]
+    rounds = []
+    for _ in range(_CONNECTION_RUNS):
+        with contextlib.ExitStack() as stack:
+            batches = {}
+            for variant, node in new_nodes(stack).items():
+                node.first_sync(services, endpoints)
+                pods = stack.enter_context(Pods(node.testbed.namespace))
+                batches[variant] = functools.partial(pods.connect, addresses)
+            rounds += [one_round(turn, batches) for turn in range(_CONNECTION_ROUNDS)][_WARM:]
+    return rounds
 
 
 def change_rounds(
