@@ -11,7 +11,6 @@ own input, whose order is faster to restore.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from typing import TYPE_CHECKING
 
@@ -19,7 +18,7 @@ from agent.errors import ToolTimeoutError
 from agent.modes.iptables.kernel.backend_choice import Backend
 from agent.modes.iptables.rules.ruleset import RuleSet
 from bench import limits
-from bench.harness.empty_testbed import VIEW, EmptyTestbed, Recording, store, syncer
+from bench.harness.empty_testbed import TIMEOUT, VIEW, EmptyTestbed, Recording, store, syncer
 from bench.harness.figures import Figure
 from bench.harness.kubeproxy import one_restore
 from bench.harness.timing import in_turns, median, median_ratio, spend
@@ -54,18 +53,22 @@ def _growth(scale: Scale) -> Figure:
 
 
 def _against_single(scale: Scale) -> Figure:
+    timeouts: list[ToolTimeoutError] = []
     single, agent = in_turns(
         scale.runs,
-        lambda: _bare_nft(_as_kube_proxy(scale.single, scale.endpoints)),
+        lambda: _bare_nft(_as_kube_proxy(scale.single, scale.endpoints), timeouts),
         lambda: _first_sync(Backend.NFT, scale.single, scale.endpoints),
     )
+    note = f"{median(single):.1f} s of CPU over {median(agent):.2f} s; {scale.runs} rounds"
+    if timeouts:
+        note += f"; {len(timeouts)} did not end in {TIMEOUT:.0f} s"
     return Figure(
         f"first sync, nft, {scale.single} x {scale.endpoints}, times faster than one restore",
         median_ratio(single, agent),
         "x",
         scale.single_times,
         least=True,
-        note=f"{median(single):.1f} s of CPU over {median(agent):.2f} s; {scale.runs} rounds",
+        note=note,
         details={"agent": median(agent), "single": median(single)},
     )
 
@@ -106,15 +109,17 @@ def _ratio(
     return Figure(name, median_ratio(seconds, baseline), "x", limit, note=note, details=details)
 
 
-def _bare_nft(text: str) -> float:
+def _bare_nft(text: str, timeouts: list[ToolTimeoutError]) -> float:
     """Return the CPU seconds of a bare restore in an empty namespace, until it ends or times out.
 
-    A timeout can only make the agent's lead look smaller than it is.
+    A timeout is appended to ``timeouts``. It makes the agent's lead look smaller than it is.
     """
 
     def restore() -> None:
-        with contextlib.suppress(ToolTimeoutError):
+        try:
             testbed.bare(text)
+        except ToolTimeoutError as error:
+            timeouts.append(error)
 
     with EmptyTestbed(Backend.NFT) as testbed:
         return testbed.call(spend, restore, tidy=False)[1].cpu
