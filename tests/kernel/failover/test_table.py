@@ -328,7 +328,9 @@ def test_passing_error_does_not_cost_the_short_timeouts(host: Host, tmp_path: Pa
     is_first_write = f'[ "$1" = --file ] && mkdir {tmp_path}/failed 2>/dev/null'
     script = f'if {is_first_write}; then echo "{error}" >&2; exit 1; fi; exec {real} "$@"'
     host.agent("--ip-families", "IPv4", prefix=with_fake_nft(tmp_path, script)).start()
-    assert "ct timeout set" in until(lambda: listing(host.namespace))
+    # During the transaction, the kernel lists the empty table that it adds and deletes first.
+    until(lambda: "chain" in listing(host.namespace))
+    assert "ct timeout set" in listing(host.namespace)
 
 
 def test_warning_names_a_user_namespace_as_the_reason(host: Host, tmp_path: Path) -> None:
