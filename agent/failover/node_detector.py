@@ -28,8 +28,9 @@ if TYPE_CHECKING:
 
     from agent.state.node_peers import NodePeers
 
-#: All times are in seconds. These are the pauses between the starts of two probes of a node.
-SUSPECT_PAUSE = 0.5
+#: All times are in seconds. These are the pauses between the starts of two probes of a node. A new
+#: silence takes up to 0.3 s to start a probe, so a longer pause would let false alarms delay it.
+SUSPECT_PAUSE = 0.3
 DEAD_PAUSE = 1.5
 _LONGEST_UNANSWERED_PAUSE = 60.0
 LONGEST_EJECTION = 120.0

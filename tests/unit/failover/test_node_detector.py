@@ -131,18 +131,18 @@ def test_node_without_an_address_counts_as_unanswered(network: Network) -> None:
     assert network.detector.states()["invented"] is NodeState.UNANSWERED
 
 
-def test_silent_pods_cause_two_probes_per_second_and_no_ejection(network: Network) -> None:
+def test_silent_pods_cause_a_probe_in_every_third_step_and_no_ejection(network: Network) -> None:
     network.silent = [A, B]
     assert network.run(60) == {NodeState.ANSWERING}
-    assert network.probes == {RED: 1 + 120, BLUE: 1}
+    assert network.probes == {RED: 1 + 160, BLUE: 1}
 
 
-@pytest.mark.parametrize("steps", range(4))
-def test_false_alarms_postpone_no_probe_beyond_half_a_second(network: Network, steps: int) -> None:
+@pytest.mark.parametrize("steps", range(3))
+def test_false_alarms_postpone_no_probe_beyond_three_steps(network: Network, steps: int) -> None:
     network.silent = [B]
     network.run(600 + steps * STEP)
     network.kill_red()
-    assert NodeState.EJECTED in network.run(0.5 + PROBE)
+    assert NodeState.EJECTED in network.run(3 * STEP + PROBE)
 
 
 def test_all_nodes_are_probed_if_any_endpoint_may_be_silent(network: Network) -> None:
