@@ -36,6 +36,9 @@ _LONGEST_UNANSWERED_PAUSE = 60.0
 LONGEST_EJECTION = 120.0
 #: So many failed probes of a node whose endpoints answer show a new firewall.
 _MOST_CONTRADICTIONS = 3
+#: So many dead nodes suggest that a rack or a zone has failed, so each node then gets a probe.
+#: Otherwise each further dead node would stay in the rules until it has failed a client.
+_MANY_DEAD = 10
 #: Probes per second of nodes that have not answered yet. Each can add an entry to the kernel's
 #: table of neighbors, which by default has room for 1,024 in five seconds.
 _FIRST_PROBE_RATE = 100
@@ -102,6 +105,9 @@ class NodeDetector:
         self._nodes: dict[str, _Node] = {}
         #: The nodes that need work although no endpoint is silent. A step visits no others.
         self._unsettled: set[str] = set()
+        #: The nodes that wait for a probe because many others are dead.
+        self._unchecked: set[str] = set()
+        self._dead_nodes = 0
 
     def states(self) -> dict[str, NodeState]:
         """Return the state of each node that has endpoints, by its name."""
@@ -122,7 +128,8 @@ class NodeDetector:
         suspects = set(self._nodes) if silent is None else self._peers.nodes_of(silent)
         due = []
         self.is_busy = bool(suspects)
-        for name in self._unsettled | suspects:
+        wanted = suspects | self._unchecked
+        for name in self._unsettled | wanted:
             node = self._nodes[name]
             before = node.state
             if node.is_probed and node.ip in answers:
@@ -131,13 +138,23 @@ class NodeDetector:
             if node.is_probed:
                 self.is_busy = True
                 self._check_address(node)
-            elif node.state is NodeState.ANSWERING and name not in suspects:
+            elif node.state is NodeState.ANSWERING and name not in wanted:
                 self._unsettled.discard(name)
             elif self._clock() >= node.probed_at + node.pause:
                 self.is_busy = True
                 due.append(node)
         self._probe(due)
+        if has_changed:
+            self._count_dead()
         return has_changed
+
+    def _count_dead(self) -> None:
+        """Check each answering node once, when the dead nodes become many."""
+        dead_nodes = sum(node.state.is_dead for node in self._nodes.values())
+        if self._dead_nodes < _MANY_DEAD <= dead_nodes:
+            nodes = self._nodes.values()
+            self._unchecked = {node.name for node in nodes if node.state is NodeState.ANSWERING}
+        self._dead_nodes = dead_nodes
 
     def _follow_peers(self) -> None:
         """Add and remove nodes. One with a new address keeps its state, because it may be dead."""
@@ -151,6 +168,7 @@ class NodeDetector:
                 self._unsettled.add(name)
         self._nodes = nodes
         self._unsettled.intersection_update(nodes)
+        self._unchecked.intersection_update(nodes)
 
     def _record(self, node: _Node, *, answered: bool | None, is_suspect: bool) -> None:
         """Take the result of a probe."""
@@ -202,3 +220,4 @@ class NodeDetector:
             node.is_probed = True
             node.probed_at = self._clock()
             self._unsettled.add(node.name)
+            self._unchecked.discard(node.name)

@@ -35,9 +35,6 @@ PROBE_RATE = 2000
 #: can hide a dead node, by filling the set or by the time that it takes to read it.
 MOST_SILENT = 500
 _PROBE_ALL_SECONDS = 2.0
-#: So many dead nodes suggest that a rack or a zone has failed, so all nodes get probes then, too.
-#: Otherwise each further dead node would stay in the rules until it has failed a client.
-_MANY_DEAD = 10
 _FAILURE = "cannot read silent endpoints, retrying"
 
 
@@ -74,7 +71,6 @@ class DetectorThread(Worker):
         self._families: frozenset[Family] = frozenset()
         self._channel: Channel | None = None
         self._probe_all_until = -math.inf
-        self._dead_nodes = 0
         self._warnings = RateLimit(1 / 60, 1, time.monotonic)
 
     def watch(self, family: Family) -> None:
@@ -96,14 +92,7 @@ class DetectorThread(Worker):
             nodes = frozenset(name for name in states if states[name] is NodeState.EJECTED)
             ips = frozenset(ip for name in nodes for ip in self._peers.addresses[name])
             self._submit(NodesProbed(states, Ejection(nodes, ips, self._level)))
-            dead_nodes = sum(state.is_dead for state in states.values())
-            if self._dead_nodes < _MANY_DEAD <= dead_nodes:
-                self._probe_all()
-            self._dead_nodes = dead_nodes
         return _PERIOD if self._detector.is_busy else _CALM_PERIOD
-
-    def _probe_all(self) -> None:
-        self._probe_all_until = time.monotonic() + _PROBE_ALL_SECONDS
 
     def _silent(self) -> list[str] | None:
         """Return the endpoints that owe an answer; None if they are too many, or unknown."""
@@ -118,7 +107,7 @@ class DetectorThread(Worker):
                 return None
             if silent is None:
                 self._close_channel()
-                self._probe_all()
+                self._probe_all_until = time.monotonic() + _PROBE_ALL_SECONDS
                 return None
             ips += [ip for ip, seconds in silent.items() if seconds >= _SILENCE]
         return ips

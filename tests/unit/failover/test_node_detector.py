@@ -160,6 +160,32 @@ def test_nodes_take_turns_if_probes_must_wait(network: Network) -> None:
     assert network.probes == {RED: 1 + 5, BLUE: 1 + 5}
 
 
+def kill_zone(network: Network, *, called: int) -> None:
+    """Add 60 nodes, and let them die. Clients call some, and ten probes run at a time."""
+    zone = {f"zone-{number}": (f"198.51.100.{number}",) for number in range(1, 61)}
+    pods = [f"10.64.{number}.9" for number in range(1, 61)]
+    network.directory.addresses = {"red": (RED,), **zone}
+    network.put(on("red", A), *map(on, zone, pods))
+    network.run(1)
+    network.most_probes = 10
+    network.unreachable = {ip for (ip,) in zone.values()}
+    network.silent = pods[:called]
+    network.run(30)
+
+
+@pytest.mark.parametrize(("called", "ejected"), [(9, 9), (10, 60)])
+def test_ten_dead_nodes_lead_to_all_others_even_if_probes_must_wait(
+    network: Network, called: int, ejected: int
+) -> None:
+    kill_zone(network, called=called)
+    assert Counter(network.detector.states().values())[NodeState.EJECTED] == ejected
+
+
+def test_dead_zone_costs_a_living_node_one_probe(network: Network) -> None:
+    kill_zone(network, called=10)
+    assert network.probes[RED] == 1 + 1
+
+
 def test_answered_probe_returns_the_node(ejected: Network) -> None:
     ejected.unreachable = set()
     assert NodeState.ANSWERING in ejected.run(0.5 + STEP)
