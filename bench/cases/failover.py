@@ -1,4 +1,4 @@
-"""Measure what failover adds to a new TCP connection, to syncs, and to the agent's memory.
+"""Measure what failover adds to TCP connections, to syncs, and to the agent's memory.
 
 Syncs are measured with ``eject``, which includes all work of ``retry``.
 """
@@ -16,6 +16,7 @@ from bench import limits
 from bench.harness import changes
 from bench.harness.daemon import Cluster, resident
 from bench.harness.figures import Figure
+from bench.harness.pods import Pods
 from bench.harness.variants import (
     VariantNode,
     change_rounds,
@@ -43,6 +44,7 @@ def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
     logs.setup("json", stream=io.StringIO())
     for mode in ("nftables", "iptables"):
         yield from _connections(scale, mode)
+        yield _round_trip(scale, mode)
         yield from _syncs(scale, mode)
     yield _memory(scale)
 
@@ -68,6 +70,18 @@ def _connections(scale: Scale, mode: str) -> Iterator[Figure]:
     name = f"new connection, {mode} mode"
     yield compared(name, rounds, (_RETRY, _NONE), limit=limits.RETRY_CONNECTION, unit="us")
     yield compared(name, rounds, (_EJECT, _NONE), limit=limits.EJECT_CONNECTION, unit="us")
+
+
+def _round_trip(scale: Scale, mode: str) -> Figure:
+    """Compare packets of one byte, for which the rules are the largest part of the cost."""
+    rounds = connection_rounds(
+        lambda stack: {level: VariantNode(stack, mode, level) for level in (_NONE, _EJECT)},
+        services=_FEW,
+        endpoints=scale.endpoints,
+        sample=Pods.exchange,
+    )
+    name = f"round trip on an open connection, {mode} mode"
+    return compared(name, rounds, (_EJECT, _NONE), limit=None, unit="us")
 
 
 def _syncs(scale: Scale, mode: str) -> Iterator[Figure]:

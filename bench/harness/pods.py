@@ -77,6 +77,13 @@ class Pods(contextlib.ExitStack):
         """
         return self._client.call(self._connect, addresses)
 
+    def exchange(self, addresses: Sequence[str]) -> float:
+        """Send bytes back and forth on an open connection. Return the CPU seconds of a round trip.
+
+        The connection goes to the first Service, and has as many round trips as there are Services.
+        """
+        return self._client.call(self._exchange, addresses[0], len(addresses))
+
     def call(self, addresses: Sequence[str]) -> None:
         """Send a SYN to each Service, and wait for no answer."""
         self._client.call(self._call, addresses)
@@ -95,6 +102,18 @@ class Pods(contextlib.ExitStack):
                 client.connect_ex((address, objects.PORT))
             while select.select([self._listener], [], [], 0)[0]:
                 self._listener.accept()[0].close()
+
+    def _exchange(self, address: str, round_trips: int) -> float:
+        with (
+            socket.create_connection((address, objects.PORT)) as client,
+            self._listener.accept()[0] as server,
+        ):
+            began = time.thread_time()
+            for _ in range(round_trips):
+                client.send(b"?")
+                server.send(server.recv(1))
+                client.recv(1)
+            return (time.thread_time() - began) / round_trips
 
     def _connect(self, addresses: Sequence[str]) -> float:
         gc.disable()

@@ -93,13 +93,15 @@ def connection_rounds(
     *,
     services: int,
     endpoints: int,
+    sample: Callable[[Pods, Sequence[str]], float] = Pods.connect,
 ) -> list[dict[Variant, float]]:
-    """Return the CPU seconds of a new connection, in each round.
+    """Return the CPU seconds of some traffic, in each round.
 
     Args:
         new_nodes: returns a node without rules for each variant, which the given stack removes.
         services: number of Services on each node.
         endpoints: number of endpoints of each Service.
+        sample: the method of ``Pods`` that sends the traffic; by default, new connections.
     """
     called = min(services, _CALLED_SERVICES)
     addresses = [objects.cluster_ip(number % called) for number in range(_BATCH)]
@@ -110,7 +112,7 @@ def connection_rounds(
             for variant, node in new_nodes(stack).items():
                 node.first_sync(services, endpoints)
                 pods = stack.enter_context(Pods(node.testbed.namespace))
-                batches[variant] = functools.partial(pods.connect, addresses)
+                batches[variant] = functools.partial(sample, pods, addresses)
             rounds += [one_round(turn, batches) for turn in range(_CONNECTION_ROUNDS)][_WARM:]
     return rounds
 
