@@ -18,6 +18,7 @@ from tests.support import helm, programs
 from tests.support.doc_commands import yaml_example
 from tests.support.netns.requirements import skip_reason
 from tests.support.real_api_server import RealApiServer
+from tests.support.repetitions import first_and_repetitions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -116,7 +117,7 @@ def test_the_objects_pass_kustomize_and_strict_validation(
     assert daemonset(api)["metadata"]["labels"]["origin"] == "flux"
 
 
-@pytest.mark.parametrize("flag", ["--server-side=false", "--server-side"])
+@pytest.mark.parametrize("flag", first_and_repetitions(["--server-side=false", "--server-side"]))
 def test_argo_cd_finds_no_difference_after_a_sync(api: RealApiServer, flag: str) -> None:
     """Argo CD renders the chart without a cluster, and again for each comparison."""
     application = yaml.safe_load(yaml_example("docs/gitops.md", "kind: Application"))

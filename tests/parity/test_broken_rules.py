@@ -139,6 +139,7 @@ def missed(cases: Iterable[Case], counts: Counter[str]) -> list[str]:
     return wrong
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 def test_verify_detects_every_fault_in_documented_states() -> None:
     """Each kind of fault applies to at least one state."""

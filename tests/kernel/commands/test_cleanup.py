@@ -189,6 +189,7 @@ def test_cleanup_beside_a_running_agent_needs_force(host: Host) -> None:
     assert run_onenth(host.namespace, "cleanup").returncode == 0
 
 
+@pytest.mark.repetition
 def test_cleanup_succeeds_on_a_host_without_ipv6(host: Host, tmp_path: Path) -> None:
     """ip6tables fails there; the status is 0, and the rules of IPv4 are removed."""
     host.agent("--ip-families", "IPv4", backend="nft").start().stop()

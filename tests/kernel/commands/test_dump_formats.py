@@ -67,7 +67,8 @@ def meaning(text: str) -> dict[tuple[str, str], list[object]]:
     }
 
 
-@pytest.mark.parametrize("backend", ["nft", repetition("legacy")])
+@pytest.mark.repetition
+@pytest.mark.parametrize("backend", ["nft", "legacy"])
 @pytest.mark.parametrize("flags", ["-S", "-L -n -v", "-L -n -v -x --line-numbers"])
 def test_several_listed_tables_have_the_saved_rules(
     namespace: Namespace, backend: str, flags: str

@@ -160,6 +160,7 @@ def test_plan_compares_with_the_rendered_table(namespace: Namespace, tmp_path: P
     assert planned() == ["", f"+table {TABLE} retry-tcp: the element {WEB} . 80 is missing"]
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("annotation", "note"), [("full", "full has no effect"), ("off", "unknown value 'off'")]
 )

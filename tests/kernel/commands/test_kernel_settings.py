@@ -86,6 +86,7 @@ def test_verify_reports_disabled_ipv6_forwarding(node: Node) -> None:
     assert findings(node, status=0) == []
 
 
+@pytest.mark.repetition
 def test_verify_reports_a_strict_reverse_path_filter_with_an_asymmetric_route(node: Node) -> None:
     """A strict filter alone stops nothing, and is no finding."""
     node.namespace.write_sysctl("net/ipv4/conf/all/rp_filter", 1)
@@ -115,6 +116,7 @@ def test_verify_reports_a_strict_reverse_path_filter_with_an_asymmetric_route(no
         node.namespace.write_sysctl("net/ipv4/conf/eth0/rp_filter", 0)
 
 
+@pytest.mark.repetition
 def test_verify_reports_a_missing_route_to_endpoints(node: Node) -> None:
     routes = [["unreachable", f"10.64.0.{number}"] for number in (11, 12)]
     for route in routes:
@@ -168,6 +170,7 @@ def test_kernel_settings_are_not_checked_for_rules_from_a_file(node: Node) -> No
         node.namespace.write_sysctl("net/ipv4/ip_forward", 1)
 
 
+@pytest.mark.repetition
 def test_verify_reports_bridged_pod_traffic_that_bypasses_netfilter(node: Node) -> None:
     """As the CNI plugin ``bridge`` configures them: all pods of the node are on the link."""
     name = "net/bridge/bridge-nf-call-iptables"

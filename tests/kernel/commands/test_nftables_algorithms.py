@@ -221,6 +221,7 @@ def test_verify_takes_the_algorithms_of_the_nodes_mode(
     assert result["problems"] == []
 
 
+@pytest.mark.repetition
 def test_one_endpoint_of_a_client_is_no_reason_for_missing_failover(
     namespace: Namespace, tmp_path: Path
 ) -> None:

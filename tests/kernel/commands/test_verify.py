@@ -79,6 +79,7 @@ def test_service_rules_in_both_backends_are_found(node: Node) -> None:
         node.namespace.run(restore, stdin=clean)
 
 
+@pytest.mark.repetition
 def test_a_stale_endpoint_is_found_and_planned(node: Node) -> None:
     """A pod that left the manifests still gets a third of the connections."""
     node.write(2)

@@ -179,6 +179,7 @@ def test_a_table_with_an_owner_is_read(node: Namespace) -> None:
     assert finding["table"] == "inet owned"
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("name", ["1st", "counter", "a; flush ruleset"])
 def test_a_table_with_any_name_is_read(node: Namespace, name: str) -> None:
     """The kernel accepts names that nft's syntax does not."""
@@ -202,6 +203,7 @@ def test_a_base_chain_of_nft_in_a_table_of_iptables_is_read(node: Namespace) -> 
     assert (finding["table"], finding["chain"]) == ("ip filter", "filter_FORWARD")
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize(("interface", "findings"), [("cali1", 0), ("docker0", 1)])
 def test_a_firewall_that_accepts_the_interface_of_pods_does_not_stop_pods(
     node: Namespace, interface: str, findings: int

@@ -214,6 +214,7 @@ def test_a_service_cannot_cut_the_agent_off_from_the_api_server(cluster: Cluster
     cluster.assert_others_are_served()
 
 
+@pytest.mark.repetition
 def test_deeply_nested_objects_are_served(cluster: Cluster) -> None:
     """Each kind has the most levels that the server accepts in JSON."""
     cluster.start_agent("nft")

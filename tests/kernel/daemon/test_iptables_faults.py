@@ -400,11 +400,10 @@ def test_ctstate_invalid_rule_is_omitted_only_for_a_nonzero_number(
     )
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("rule", "shown"),
-    first_and_repetitions(
-        [("meta priority set 5", "priority set"), ("fib daddr type local accept", "fib daddr")]
-    ),
+    [("meta priority set 5", "priority set"), ("fib daddr type local accept", "fib daddr")],
 )
 def test_rule_that_iptables_cannot_print_is_removed_only_from_proxy_chains(
     host: Host, rule: str, shown: str

@@ -221,6 +221,7 @@ def test_affinity_remembers_10000_clients_and_has_a_limit(host: Host) -> None:
     assert [clients["size"] for clients in sets] == [65_535] * 3
 
 
+@pytest.mark.repetition
 def test_agent_repairs_a_changed_policy_and_a_dormant_table(host: Host) -> None:
     """Both stop all connections without a change of a rule."""
     host.agent(*FAST, backend=NFTABLES).start()

@@ -210,6 +210,7 @@ def test_neighbors_cannot_reach_loopback_services(tmp_path: Path, backend: str) 
     assert own == "pod-1 10.64.0.1"
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("backend", ["legacy", NFTABLES])
 def test_loopback_is_protected_if_another_program_turned_route_localnet_on(
     tmp_path: Path, backend: str

@@ -9,7 +9,6 @@ import pytest
 
 from tests.support.netns.running import BACKENDS
 from tests.support.objects import endpoint, endpoint_slice, port, service
-from tests.support.repetitions import first_and_repetitions
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -19,8 +18,9 @@ COUNTER = "localhost_nps_accepted_pkts"
 GOOD = 60
 
 
+@pytest.mark.repetition
 @pytest.mark.usefixtures("counters")
-@pytest.mark.parametrize("backend", first_and_repetitions(BACKENDS))
+@pytest.mark.parametrize("backend", BACKENDS)
 def test_two_rejected_services_are_quarantined_and_all_others_work(
     host: Host, backend: str
 ) -> None:

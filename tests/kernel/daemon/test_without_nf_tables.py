@@ -110,6 +110,7 @@ def test_setting_that_needs_nf_tables_gets_the_cause(
     assert CAUSE in " ".join(agent.recent_log().split())
 
 
+@pytest.mark.repetition
 def test_demo_uses_iptables_legacy(namespace: Namespace, prefix: list[str]) -> None:
     done = onenth(namespace, prefix, "demo --connections 30")
     assert done.returncode == 0, done.stdout + done.stderr

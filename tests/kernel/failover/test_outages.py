@@ -55,6 +55,7 @@ def test_node_that_is_cut_off_uses_its_own_pods_and_empties_no_service(
     assert cluster.ejected(only_remote) == []
 
 
+@pytest.mark.repetition
 def test_full_set_of_silent_endpoints_prevents_no_ejection(cluster: FailoverCluster) -> None:
     """A tenant can have more silent pods than the set has room."""
     node = cluster.other_node()
@@ -65,6 +66,7 @@ def test_full_set_of_silent_endpoints_prevents_no_ejection(cluster: FailoverClus
     cluster.wait_ejected(service)
 
 
+@pytest.mark.repetition
 def test_ejection_outlasts_a_repair_of_the_table(cluster: FailoverCluster) -> None:
     node = cluster.other_node()
     service = cluster.service([*node.pods, *cluster.endpoints(1)])
@@ -75,6 +77,7 @@ def test_ejection_outlasts_a_repair_of_the_table(cluster: FailoverCluster) -> No
     assert not cluster.agent.logged("node returned")
 
 
+@pytest.mark.repetition
 def test_node_that_joins_later_is_ejected(cluster: FailoverCluster) -> None:
     first = cluster.other_node()
     service = cluster.service(first.pods)
@@ -87,6 +90,7 @@ def test_node_that_joins_later_is_ejected(cluster: FailoverCluster) -> None:
     cluster.wait_ejected(service)
 
 
+@pytest.mark.repetition
 def test_node_is_probed_at_its_new_address(cluster: FailoverCluster) -> None:
     node = cluster.other_node()
     service = cluster.service([*node.pods, *cluster.endpoints(1)])

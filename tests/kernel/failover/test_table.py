@@ -396,6 +396,7 @@ def test_reset_of_an_old_socket_is_no_failed_attempt(family: int) -> None:
         assert cluster.agent.metric(name, ip_family=objects.FAMILIES[family]) == 0
 
 
+@pytest.mark.repetition
 def test_further_attempt_after_silence_counts_as_recovered() -> None:
     with FailoverCluster(NFTABLES, "retry") as cluster:
         dead, healthy = endpoints = cluster.endpoints(2)

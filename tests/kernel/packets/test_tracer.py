@@ -231,7 +231,8 @@ def test_tracer_predicts_the_kernel_with_foreign_iptables_rules(kernel: Kernel, 
     assert _check(kernel, rng) > 1000
 
 
-@pytest.mark.parametrize("seed", first_and_repetitions([21, 22, 35]))
+@pytest.mark.repetition
+@pytest.mark.parametrize("seed", [21, 22, 35])
 def test_tracer_predicts_the_kernel_with_foreign_nftables_tables(kernel: Kernel, seed: int) -> None:
     """Random tables beside those of iptables, with chains at all hooks and priorities."""
     rng = random.Random(seed)  # noqa: S311 (a test's)

@@ -136,6 +136,7 @@ def test_completion_works_in_zsh(program: Path) -> None:
     assert in_zsh(["onenth", "top", "--sort", "e"], program) == ["established"]
 
 
+@pytest.mark.repetition
 def test_completion_works_in_fish(program: Path, tmp_path: Path) -> None:
     dump = tmp_path / "saved.txt"
     dump.write_text(saved(rules_for(sample_store())), "utf-8")

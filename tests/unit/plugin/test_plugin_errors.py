@@ -143,6 +143,7 @@ def test_a_command_that_hangs_is_named(cluster: ExecCluster) -> None:
     assert len(cluster.commands) <= 1
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 def test_a_dead_node_is_given_up_before_the_timeout(cluster: ExecCluster) -> None:
     """Two die before the handshake, and one after it. A slower node that answers pings counts."""

@@ -21,7 +21,6 @@ from agent.state.model import Algorithm, FailoverLevel, Family, NodeConfig
 from agent.state.node_endpoints import NodeEndpoints
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, key, service
-from tests.support.repetitions import first_and_repetitions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -298,16 +297,15 @@ def nftables_text(state: Store, node: NodeConfig) -> str:
     return table.everything()
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "affinity", "external", "algorithm"),
-    first_and_repetitions(
-        [
-            (iptables_text, "None", 1, Algorithm.RANDOM),
-            (nftables_text, "ClientIP", 80_000, Algorithm.RANDOM),
-            (nftables_text, "None", 1, Algorithm.SOURCE_HASH),
-        ]
-    ),
+    [
+        (iptables_text, "None", 1, Algorithm.RANDOM),
+        (nftables_text, "ClientIP", 80_000, Algorithm.RANDOM),
+        (nftables_text, "None", 1, Algorithm.SOURCE_HASH),
+    ],
 )
 def test_the_costliest_services_need_less_than_50_mb(
     text: Callable[[Store, NodeConfig], str], affinity: str, external: int, algorithm: Algorithm

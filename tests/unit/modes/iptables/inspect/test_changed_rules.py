@@ -14,6 +14,7 @@ STATES = ("s1-0077", "s1-0084", "s1-0278")
 CASES = [case for case in load_cases(golden_file()) if case["name"] in STATES]
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 def test_changed_rules_are_detected_without_services() -> None:
     count, missed = undetected(saved(rules_for(sample_store())))

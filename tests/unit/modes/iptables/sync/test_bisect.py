@@ -160,8 +160,9 @@ OWN, SHARED = " -s 10.0.19.249 ", " -d 10.96.19.249 "
 REJECTED = key("s4998")
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
-@pytest.mark.parametrize("names", first_and_repetitions([True, False]), ids=["line", "no line"])
+@pytest.mark.parametrize("names", [True, False], ids=["line", "no line"])
 @pytest.mark.parametrize("where", [OWN, SHARED], ids=["own", "shared"])
 @pytest.mark.parametrize("max_chains", [None, 100], ids=["legacy", "nft"])
 def test_sync_finds_one_rejected_service_of_five_thousand_in_few_restores(
@@ -186,6 +187,7 @@ def test_sync_finds_two_rejected_services(store: Store) -> None:
     assert kernel.tries <= 2 * (2 * math.log2(MANY) + 6)
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 def test_one_of_two_services_that_are_rejected_together_is_quarantined(store: Store) -> None:
     kernel = Counting((), names=False)
@@ -199,7 +201,10 @@ def test_one_of_two_services_that_are_rejected_together_is_quarantined(store: St
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "refusal", [RestoreErrorKind.BUSY, RestoreErrorKind.LOCKED, RestoreErrorKind.BROKEN]
+    "refusal",
+    first_and_repetitions(
+        [RestoreErrorKind.BUSY, RestoreErrorKind.LOCKED, RestoreErrorKind.BROKEN]
+    ),
 )
 @pytest.mark.parametrize("max_chains", [None, 100], ids=["legacy", "nft"])
 def test_transient_error_quarantines_no_service(
