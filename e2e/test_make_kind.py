@@ -9,6 +9,7 @@ import pytest
 
 from e2e.framework.terminal import Terminal, open_terminal
 from tests.support.doc_commands import TRIAL_STEPS
+from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -58,12 +59,13 @@ def test_a_killed_worker_keeps_failing_connects_only_without_failover(terminal: 
     assert all(failures(log, "without")[-3:]), log
 
 
-def test_explain_names_the_wrong_target_port(terminal: Terminal) -> None:
+def test_explain_names_the_wrong_target_port_as_in_the_readme(terminal: Terminal) -> None:
     terminal(*BREAK)
 
     output = terminal(f"! {EXPLAIN}")
 
-    assert output.startswith("default/web: targetPort is 9090, but the pods listen on 8080"), output
+    verdict_and_remedy, _, _ = output.partition("\n\n")
+    assert f"$ {EXPLAIN}\n{verdict_and_remedy}\n\n" in (ROOT / "README.md").read_text("utf-8")
 
 
 def test_second_run_keeps_the_cluster_and_its_objects(terminal: Terminal) -> None:
