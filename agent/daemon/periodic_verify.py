@@ -9,7 +9,6 @@ import json
 import os
 import signal
 import sys
-import threading
 import time
 from collections import Counter as Tally
 from typing import TYPE_CHECKING, Any
@@ -37,6 +36,8 @@ CHECK_SECONDS = 120.0
 _LATE_INTERVALS = 3
 #: Findings of one check that are logged.
 _MAX_LOGGED = 20
+#: Seconds within which a signal ends the pause between two checks.
+_SIGNAL_SECONDS = 0.2
 
 log = logs.get(component=__name__)
 
@@ -65,7 +66,7 @@ class PeriodicVerifier:
     def __init__(self, config: Config, interval: float, argv: Sequence[str]) -> None:
         self._interval = interval
         self._argv = argv
-        self._stop = threading.Event()
+        self._is_stopping = False
         self._succeeded_at = self._ended_at = time.monotonic()
         self._is_ready = False
         self._warnings: list[str] = []
@@ -106,17 +107,26 @@ class PeriodicVerifier:
     def run(self) -> None:
         """Check until a signal arrives. Raises BindError if a server cannot start."""
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: self._stop.set())
+            signal.signal(number, self._stop)
         try:
             for server in self.servers:
                 server.start()
-            while not self._stop.is_set():
+            while not self._is_stopping:
                 self.check()
-                self._stop.wait(self._interval)
+                self._pause()
         finally:
             for server in self.servers:
                 server.stop()
         log.info("stopped")
+
+    def _stop(self, _signal: int, _frame: object) -> None:
+        self._is_stopping = True
+
+    def _pause(self) -> None:
+        """Wait for the next check in short steps, because a signal does not always end a wait."""
+        end = time.monotonic() + self._interval
+        while not self._is_stopping and (remaining := end - time.monotonic()) > 0:
+            time.sleep(min(remaining, _SIGNAL_SECONDS))
 
     def check(self) -> None:
         """Check once, and report the result."""

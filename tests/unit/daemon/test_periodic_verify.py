@@ -26,6 +26,18 @@ if TYPE_CHECKING:
 FINDING = '{"family": "IPv4", "kind": "probability", "service": "shop/web", "rule": ""}'
 PROBE = make_mocked_request("GET", "/livez")
 
+#: A signal that another thread receives interrupts no wait of the main thread.
+SIGNAL_IN_A_THREAD = """
+import signal, threading
+from agent.config.loader import load
+from agent.daemon.periodic_verify import PeriodicVerifier
+
+config = load("--healthz-bind-address=", "--metrics-bind-address=").config
+periodic = PeriodicVerifier(config, 3600, [])
+periodic.check = threading.Timer(0.2, signal.raise_signal, [signal.SIGTERM]).start
+periodic.run()
+"""
+
 
 def printing(text: str, status: int = 0) -> list[str]:
     """A command that prints a report."""
@@ -152,3 +164,7 @@ def test_verify_watch_serves_metrics_until_a_signal(tmp_path: Path) -> None:
         assert process.wait(timeout=30) == 0
 
     assert 'onenth_observe_findings{ip_family="IPv4",kind=' in text
+
+
+def test_signal_that_does_not_interrupt_the_pause_still_ends_it() -> None:
+    subprocess.run([sys.executable, "-c", SIGNAL_IN_A_THREAD], cwd=ROOT, check=True, timeout=60)
