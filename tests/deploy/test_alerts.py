@@ -195,12 +195,13 @@ def _promtool() -> str:
     return programs.require("promtool")
 
 
-@pytest.fixture(name="folder")
-def _folder(tmp_path: Path) -> Path:
+@pytest.fixture(name="folder", scope="module")
+def _folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the rules as Prometheus itself takes them."""
     spec = yaml.safe_load(RULES.read_text("utf-8"))["spec"]
-    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(spec), "utf-8")
-    return tmp_path
+    folder = tmp_path_factory.mktemp("alerts")
+    (folder / "rules.yaml").write_text(yaml.safe_dump(spec), "utf-8")
+    return folder
 
 
 def run(promtool: str, folder: Path, *argv: str) -> None:

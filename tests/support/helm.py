@@ -44,5 +44,5 @@ def manifests(values: str, chart: Path = CHART) -> str:
 
 def objects(values: str, chart: Path = CHART) -> dict[str, Any]:
     """Return the objects of ``manifests`` by ``Kind/name``."""
-    documents = yaml.safe_load_all(manifests(values, chart))
+    documents = yaml.load_all(manifests(values, chart), yaml.CSafeLoader)
     return {f"{obj['kind']}/{obj['metadata']['name']}": obj for obj in documents if obj}

@@ -31,4 +31,4 @@ def render(folder: str, *components: str) -> list[dict[str, Any]]:
         }
         (overlay / "kustomization.yaml").write_text(yaml.safe_dump(kustomization), "utf-8")
         output = subprocess.check_output([kubectl, "kustomize", overlay], timeout=60)
-    return list(yaml.safe_load_all(output))
+    return list(yaml.load_all(output, yaml.CSafeLoader))

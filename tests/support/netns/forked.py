@@ -8,6 +8,7 @@ Tests that depend on one of these, and all measurements, start a new interpreter
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import signal
@@ -31,6 +32,7 @@ _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
     [
         __name__,
+        "structlog",
         "agent.cluster.client",
         *(f"agent.cli.{command}" for command in COMMANDS),
         *(f"agent.modes.{mode}.mode_reader" for mode in MODES),
@@ -126,6 +128,7 @@ def _become_onenth(
     folder: Path,
     environment: Mapping[str, str],
 ) -> None:
+    gc.freeze()  # Otherwise a garbage collection would copy the pages of all imported modules.
     netns.setns(str(namespace), flags=0, fork=False)
     os.setsid()
     os.chdir(folder)
