@@ -212,6 +212,7 @@ def test_retry_after_is_honoured(server: FakeAPIServer, source: Start) -> None:
     assert second.at - first.at >= 1.0
 
 
+@pytest.mark.repetition
 def test_a_large_cluster_is_listed_completely(server: FakeAPIServer, source: Start) -> None:
     """5,000 Services and 5,000 slices of ten endpoints arrive in one compressed list each."""
     server.put(*generated_cluster(5000, 10))

@@ -23,6 +23,7 @@ from agent.state.store import DesiredState, Store
 from agent.trace.packet import Host, Packet
 from agent.trace.tracer import trace
 from tests.support.decoded import NODE, endpoint_slice, key, service
+from tests.support.repetitions import first_and_repetitions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -135,7 +136,7 @@ def test_small_transactions_end_in_the_desired_rules(
     assert namespace.call(node.has_desired_rules)
 
 
-@pytest.mark.parametrize("algorithm", [None, Algorithm.ROUND_ROBIN])
+@pytest.mark.parametrize("algorithm", first_and_repetitions([None, Algorithm.ROUND_ROBIN]))
 def test_a_restart_interrupts_no_service(
     node: SmallBufferNode, namespace: Namespace, algorithm: Algorithm | None
 ) -> None:

@@ -13,6 +13,7 @@ import yaml
 from agent import __version__
 from tests.support.helm import CHART, run
 from tests.support.kustomize import render
+from tests.support.repetitions import one_of_every
 
 INSTANCE = "app.kubernetes.io/instance"
 #: Helm's own, which deploy/base has no use for.
@@ -79,20 +80,23 @@ def pod(objects: Objects) -> dict[str, Any]:
 
 @pytest.mark.parametrize(
     ("values", "folder", "components"),
-    [
-        ((), "base", ()),
-        (KIND, "overlays/kind", ()),
-        (MINIKUBE, "overlays/minikube", ()),
-        (("observe=true",), "overlays/side-by-side", ()),
-        (("sysctls.enabled=false",), "base", ("no-sysctls",)),
-        (("podLabels.k8s-app=kube-proxy",), "base", ("kube-proxy-label",)),
-        ((*KIND, "monitoring.enabled=true"), "overlays/kind", ("monitoring",)),
-        (
-            (*MINIKUBE, "monitoring.enabled=true", "sysctls.enabled=false"),
-            "overlays/minikube",
-            ("monitoring", "no-sysctls"),
-        ),
-    ],
+    one_of_every(
+        3,
+        [
+            ((), "base", ()),
+            (KIND, "overlays/kind", ()),
+            (MINIKUBE, "overlays/minikube", ()),
+            (("observe=true",), "overlays/side-by-side", ()),
+            (("sysctls.enabled=false",), "base", ("no-sysctls",)),
+            (("podLabels.k8s-app=kube-proxy",), "base", ("kube-proxy-label",)),
+            ((*KIND, "monitoring.enabled=true"), "overlays/kind", ("monitoring",)),
+            (
+                (*MINIKUBE, "monitoring.enabled=true", "sysctls.enabled=false"),
+                "overlays/minikube",
+                ("monitoring", "no-sysctls"),
+            ),
+        ],
+    ),
     ids=["base", "kind", "minikube", "observe", "no-sysctls", "label", "monitoring", "both"],
 )
 def test_the_chart_renders_the_same_objects_as_kustomize(

@@ -104,6 +104,7 @@ def test_flux_upgrades_a_release_of_helm_and_keeps_its_pods(
     assert metadata["generation"] == 1
 
 
+@pytest.mark.repetition
 def test_the_objects_pass_kustomize_and_strict_validation(
     api: RealApiServer, tmp_path: Path
 ) -> None:

@@ -91,7 +91,8 @@ def conntrack(folder: str) -> tuple[float, float, float]:
 
 
 @pytest.mark.parametrize(
-    ("folder", "per_core"), [("base", 32768), ("overlays/kind", 0), ("overlays/minikube", 0)]
+    ("folder", "per_core"),
+    first_and_repetitions([("base", 32768), ("overlays/kind", 0), ("overlays/minikube", 0)]),
 )
 def test_an_init_container_writes_kube_proxys_kernel_settings(folder: str, per_core: int) -> None:
     """CLOSE_WAIT lasts an hour. Nodes that are containers leave the shared table's size alone."""

@@ -76,6 +76,7 @@ def test_interrupted_demo_removes_its_namespaces_and_processes(number: signal.Si
     assert [pid for pid in pids if Path("/proc", str(pid)).exists()] == []
 
 
+@pytest.mark.repetition
 def test_demo_reports_why_the_agent_cannot_start(tmp_path: Path) -> None:
     """The demo exits with status 1 and leaves no namespace."""
     process = start(prefix=without_iptables(tmp_path))

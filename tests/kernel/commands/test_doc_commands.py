@@ -118,7 +118,7 @@ def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         yield Node(cluster, tmp_path_factory.mktemp("node"))
 
 
-@pytest.mark.parametrize("command", one_of_every(6, LINES))
+@pytest.mark.parametrize("command", one_of_every(12, LINES))
 def test_documented_command_succeeds(node: Node, command: str) -> None:
     """A command that runs until a signal must print its expected output first."""
     process = node.start(command)

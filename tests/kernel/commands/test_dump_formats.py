@@ -18,7 +18,7 @@ from tests.support.fakes import dumps
 from tests.support.kube_proxy_dumps import KUBE_PROXY_DUMPS, SERVICES
 from tests.support.netns.other_programs import FIREWALLD
 from tests.support.parity_cases import build, golden_file, load_cases
-from tests.support.repetitions import repetition
+from tests.support.repetitions import first_and_repetitions, repetition
 
 if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace
@@ -123,7 +123,9 @@ def test_incomplete_output_is_rejected_with_the_right_command(
 
 
 @pytest.mark.parametrize("argv", [("verify",), ("verify", *SERVICES), ("explain", "shop/web")])
-@pytest.mark.parametrize("listing", ["-t list ruleset", "-t -j list ruleset", "list chains"])
+@pytest.mark.parametrize(
+    "listing", first_and_repetitions(["-t list ruleset", "-t -j list ruleset", "list chains"])
+)
 def test_output_of_nft_without_elements_is_rejected(
     namespace: Namespace, listing: str, argv: tuple[str, ...]
 ) -> None:

@@ -11,6 +11,7 @@ from agent.testbed.testbed import Testbed
 from tests.support import programs
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.node_with_rules import VIPS, Node
+from tests.support.repetitions import one_of_every
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -49,18 +50,26 @@ def result(node: Node, *arguments: str) -> str:
 
 @pytest.mark.parametrize(
     ("kind", "entries", "match", "expected"),
-    [
-        ("hash:ip", "10.64.0.12", "--match-set {} src", "fails"),
-        ("hash:ip", "10.64.0.12", "! --match-set {} src", "passes"),
-        ("hash:ip", "10.64.0.12;10.96.0.1", "--match-set {} dst", "passes"),
-        ("hash:net", "10.64.0.0/16", "--match-set {} src", "fails"),
-        ("hash:net", "10.64.0.0/16;10.64.0.8/29 nomatch", "--match-set {} src", "passes"),
-        ("hash:ip,port", "10.64.0.11,tcp:8080", "--match-set {} dst,dst", "fails"),
-        ("hash:net,port", "10.64.0.0/24,tcp:8080", "--match-set {} dst,dst", "fails"),
-        ("hash:ip,port", "10.64.0.11,udp:8080;10.64.0.11,80", "--match-set {} dst,dst", "passes"),
-        ("hash:net family inet6", "fd00:10:64::/64", "--match-set {} src", "fails"),
-        ("hash:ip family inet6", "fd00:10:64::11", "--match-set {} src", "passes"),
-    ],
+    one_of_every(
+        3,
+        [
+            ("hash:ip", "10.64.0.12", "--match-set {} src", "fails"),
+            ("hash:ip", "10.64.0.12", "! --match-set {} src", "passes"),
+            ("hash:ip", "10.64.0.12;10.96.0.1", "--match-set {} dst", "passes"),
+            ("hash:net", "10.64.0.0/16", "--match-set {} src", "fails"),
+            ("hash:net", "10.64.0.0/16;10.64.0.8/29 nomatch", "--match-set {} src", "passes"),
+            ("hash:ip,port", "10.64.0.11,tcp:8080", "--match-set {} dst,dst", "fails"),
+            ("hash:net,port", "10.64.0.0/24,tcp:8080", "--match-set {} dst,dst", "fails"),
+            (
+                "hash:ip,port",
+                "10.64.0.11,udp:8080;10.64.0.11,80",
+                "--match-set {} dst,dst",
+                "passes",
+            ),
+            ("hash:net family inet6", "fd00:10:64::/64", "--match-set {} src", "fails"),
+            ("hash:ip family inet6", "fd00:10:64::11", "--match-set {} src", "passes"),
+        ],
+    ),
 )
 def test_the_result_is_that_of_real_packets(
     node: Node, kind: str, entries: str, match: str, expected: str

@@ -165,11 +165,13 @@ def test_agent_exempts_only_the_node_port_of_a_load_balancer(host: Host) -> None
 
 @pytest.mark.parametrize(
     ("ip_mode", "rules", "expected"),
-    [
-        ("Proxy", "tcp dport 30080 drop", "node port 30080/tcp"),
-        ("VIP", "tcp dport { 80, 30080 } drop", "node port 30080/tcp"),
-        ("VIP", "tcp dport { 30080, 32000 } drop", HEALTH),
-    ],
+    first_and_repetitions(
+        [
+            ("Proxy", "tcp dport 30080 drop", "node port 30080/tcp"),
+            ("VIP", "tcp dport { 80, 30080 } drop", "node port 30080/tcp"),
+            ("VIP", "tcp dport { 30080, 32000 } drop", HEALTH),
+        ]
+    ),
     ids=["no address on the node", "closed address", "health check"],
 )
 def test_a_closed_port_that_a_load_balancer_needs_is_a_finding(

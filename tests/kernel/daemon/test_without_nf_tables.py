@@ -13,6 +13,7 @@ from agent.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.missing_features import without
 from tests.support.netns.running import RunningAgent, iptables
+from tests.support.repetitions import one_of_every
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -73,17 +74,20 @@ def test_only_warning_says_that_failover_is_off_and_why(node: Node) -> None:
 
 @pytest.mark.parametrize(
     ("command", "expected"),
-    [
-        ("status", f"eject, but unavailable: {CAUSE}"),
-        ("verify", "iptables-legacy"),
-        ("verify {objects}", "iptables-legacy"),
-        ("explain default/web", "1/2"),
-        ("plan {objects}", "Plan: no changes."),
-        ("top --once", "default/web"),
-        ("cleanup --leftovers", "nothing to remove"),
-        ("init --conntrack-max-per-core 0", "route_localnet"),
-        ("version", "legacy"),
-    ],
+    one_of_every(
+        3,
+        [
+            ("status", f"eject, but unavailable: {CAUSE}"),
+            ("verify", "iptables-legacy"),
+            ("verify {objects}", "iptables-legacy"),
+            ("explain default/web", "1/2"),
+            ("plan {objects}", "Plan: no changes."),
+            ("top --once", "default/web"),
+            ("cleanup --leftovers", "nothing to remove"),
+            ("init --conntrack-max-per-core 0", "route_localnet"),
+            ("version", "legacy"),
+        ],
+    ),
 )
 def test_command_works(node: Node, prefix: list[str], command: str, expected: str) -> None:
     line = command.format(objects=f"--manifests {node.manifests} --node-name {objects.NODE}")

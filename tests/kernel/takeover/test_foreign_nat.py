@@ -10,6 +10,7 @@ from tests.support.netns.endpoints import failures
 from tests.support.netns.failover_cluster import FailoverCluster
 from tests.support.netns.running import BACKENDS, NFTABLES, iptables
 from tests.support.objects import endpoint_slice, service
+from tests.support.repetitions import first_and_repetitions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,7 +31,9 @@ def _node(request: pytest.FixtureRequest) -> Iterator[tuple[FailoverCluster, str
         yield cluster, backend
 
 
-@pytest.mark.parametrize("path", ["pod cluster-ip", "host cluster-ip", "external node-port"])
+@pytest.mark.parametrize(
+    "path", first_and_repetitions(["pod cluster-ip", "host cluster-ip", "external node-port"])
+)
 def test_services_and_detours_come_before_a_host_port_or_a_redirect(
     node: tuple[FailoverCluster, str], path: str
 ) -> None:

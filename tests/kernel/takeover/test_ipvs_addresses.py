@@ -14,6 +14,7 @@ from tests.support import objects
 from tests.support.netns.dialer import Call, dial
 from tests.support.netns.running import NFTABLES, RunningAgent, serve_api
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, service
+from tests.support.repetitions import one_of_every
 from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
@@ -114,7 +115,9 @@ def test_interface_stays_while_it_answers_arp(network: Testbed, tmp_path: Path) 
 
 @pytest.mark.parametrize(
     ("address", "arp_ignore", "is_answered"),
-    [(EXTERNAL_IPS[0], 0, True), (EXTERNAL_IPS[0], 1, False), (EXTERNAL_IPS[1], 0, False)],
+    one_of_every(
+        2, [(EXTERNAL_IPS[0], 0, True), (EXTERNAL_IPS[0], 1, False), (EXTERNAL_IPS[1], 0, False)]
+    ),
 )
 def test_only_an_answer_of_the_kernel_is_a_reason(
     network: Testbed, address: str, arp_ignore: int, *, is_answered: bool

@@ -86,6 +86,7 @@ def test_commands_options_and_choices_are_completed(program: Path) -> None:
     assert completions("onenth verify --from-file ", program) == [""]  # files: the shell's
 
 
+@pytest.mark.repetition
 def test_explain_targets_are_completed_from_the_dump(program: Path, tmp_path: Path) -> None:
     """An unreadable file gives no completions and no error."""
     dump = tmp_path / "saved.txt"

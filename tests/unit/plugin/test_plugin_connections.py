@@ -24,6 +24,7 @@ from tests.support import programs
 from tests.support.fakes.exec_cluster import TOKEN
 from tests.support.fakes.proxies import FakeProxy
 from tests.support.plugin import kubectl_onenth
+from tests.support.repetitions import first_and_repetitions
 from tests.support.wait import DEADLINE
 
 if TYPE_CHECKING:
@@ -207,7 +208,9 @@ def test_a_login_talks_to_the_user_once(
 
 @pytest.mark.slow
 @both_programs
-@pytest.mark.parametrize(("mode", "typed"), [("Never", "wrong"), ("IfAvailable", None)])
+@pytest.mark.parametrize(
+    ("mode", "typed"), first_and_repetitions([("Never", "wrong"), ("IfAvailable", None)])
+)
 def test_a_login_without_input_still_shows_its_messages(
     cluster: ExecCluster, tmp_path: Path, program: tuple[str, ...], mode: str, typed: str | None
 ) -> None:

@@ -31,6 +31,7 @@ from tests.support.plugin import (
     web_objects,
     with_firewall,
 )
+from tests.support.repetitions import one_of_every
 from tests.support.wait import DEADLINE
 
 if TYPE_CHECKING:
@@ -108,14 +109,17 @@ def valid_answer(arguments: Sequence[str]) -> CommandOutput:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
-    [
-        "top web",
-        "status",
-        "verify",
-        "explain web",
-        "explain 30080 --connect",
-        "explain web --from pod/client",
-    ],
+    one_of_every(
+        3,
+        [
+            "top web",
+            "status",
+            "verify",
+            "explain web",
+            "explain 30080 --connect",
+            "explain web --from pod/client",
+        ],
+    ),
 )
 def test_no_answer_of_a_node_crashes_a_command(
     cluster: ExecCluster, monkeypatch: pytest.MonkeyPatch, command: str

@@ -208,6 +208,7 @@ def test_only_present_problems_are_in_the_status(harness: ReportingHarness) -> N
     assert reasons() == []
 
 
+@pytest.mark.repetition
 def test_the_size_of_the_status_is_bounded(harness: ReportingHarness) -> None:
     """A thousand syncs and invalid objects do not fill the memory."""
     for number in range(1000):

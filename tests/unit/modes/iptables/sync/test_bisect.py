@@ -178,6 +178,7 @@ def test_sync_finds_one_rejected_service_of_five_thousand_in_few_restores(
     assert more <= (1 if names else 2 * math.log2(MANY) + 6), more
 
 
+@pytest.mark.repetition
 def test_sync_finds_two_rejected_services(store: Store) -> None:
     """One has the rule in its own chain, the other in a shared chain. No line is reported."""
     kernel = Counting((OWN, " -d 10.96.3.7 "), names=False)
@@ -224,6 +225,7 @@ def test_transient_error_quarantines_no_service(
     assert syncer.sync(store).quarantined == {}
 
 
+@pytest.mark.repetition
 def test_transient_error_during_bisection_quarantines_no_service(store: Store) -> None:
     """Only permanent rejections count. The next sync restarts the search."""
     kernel = Counting((SHARED,), names=False)

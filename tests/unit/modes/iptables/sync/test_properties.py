@@ -363,6 +363,7 @@ def test_any_history_gives_the_same_rules_as_one_full_sync(
         assert last == sorted(last)
 
 
+@pytest.mark.repetition
 @settings(max_examples=40)
 @given(
     SETUPS,
@@ -403,6 +404,7 @@ TAMPERING = st.tuples(
 )
 
 
+@pytest.mark.repetition
 @settings(max_examples=60)
 @given(SETUPS, st.lists(CHANGES, max_size=8), st.lists(TAMPERING, min_size=1, max_size=3))
 def test_audit_detects_any_drift_and_a_full_sync_repairs_it(
