@@ -47,9 +47,10 @@ kind: ## create a kind cluster that runs onenth (needs Docker, kind and kubectl;
 kind-delete: ## remove that cluster
 	@$(KIND_SCRIPT) delete
 
+# With loadfile, only one process builds the fixtures of a file.
 test: ## run the tests without repetitions, as root also with real packets (PYTEST_ARGS=tests/unit selects some)
 	@hack/setup.sh test
-	@$(PYTEST) -m "not repetition" $(PYTEST_ARGS)
+	@$(PYTEST) --dist loadfile -m "not repetition" $(PYTEST_ARGS)
 
 test-quick: ## run the tests that are not slow
 	@hack/setup.sh test

@@ -8,6 +8,7 @@ import yaml
 
 from tests.support import programs
 from tests.support.paths import DEPLOY
+from tests.support.repetitions import one_of_every
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -216,7 +217,7 @@ def test_promtool_accepts_the_rules(promtool: str, folder: Path) -> None:
     run(promtool, folder, "check", "rules", "--lint-fatal", "rules.yaml")
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.alert)
+@pytest.mark.parametrize("case", one_of_every(4, CASES), ids=lambda case: case.alert)
 def test_an_alert_fires_at_the_expected_minute_and_not_before(
     promtool: str, folder: Path, case: Case
 ) -> None:
@@ -227,7 +228,7 @@ def test_an_alert_fires_at_the_expected_minute_and_not_before(
     run(promtool, folder, "test", "rules", "tests.yaml")
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.alert)
+@pytest.mark.parametrize("case", one_of_every(4, CASES), ids=lambda case: case.alert)
 def test_an_alert_does_not_fire_on_a_healthy_node(promtool: str, folder: Path, case: Case) -> None:
     """Series of a healthy node, or of a short disturbance, never fire it."""
     calm = dict(zip(case.series, case.quiet, strict=True))

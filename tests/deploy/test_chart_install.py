@@ -18,7 +18,6 @@ from tests.support import helm, programs
 from tests.support.doc_commands import yaml_example
 from tests.support.netns.requirements import skip_reason
 from tests.support.real_api_server import RealApiServer
-from tests.support.repetitions import first_and_repetitions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -87,6 +86,7 @@ def _api(server: RealApiServer) -> Iterator[RealApiServer]:
     run(server, "kubectl delete --ignore-not-found -f -", helm.manifests(VALUES))
 
 
+@pytest.mark.repetition
 def test_flux_upgrades_a_release_of_helm_and_keeps_its_pods(
     api: RealApiServer, tmp_path: Path
 ) -> None:
@@ -118,7 +118,8 @@ def test_the_objects_pass_kustomize_and_strict_validation(
     assert daemonset(api)["metadata"]["labels"]["origin"] == "flux"
 
 
-@pytest.mark.parametrize("flag", first_and_repetitions(["--server-side=false", "--server-side"]))
+@pytest.mark.repetition
+@pytest.mark.parametrize("flag", ["--server-side=false", "--server-side"])
 def test_argo_cd_finds_no_difference_after_a_sync(api: RealApiServer, flag: str) -> None:
     """Argo CD renders the chart without a cluster, and again for each comparison."""
     application = yaml.safe_load(yaml_example("docs/gitops.md", "kind: Application"))
@@ -129,6 +130,7 @@ def test_argo_cd_finds_no_difference_after_a_sync(api: RealApiServer, flag: str)
     assert run(api, f"kubectl diff {flag} -f -", helm.manifests(values)) == ""
 
 
+@pytest.mark.repetition
 def test_a_parent_chart_installs_agents_with_their_rights_in_another_namespace(
     api: RealApiServer, tmp_path: Path
 ) -> None:

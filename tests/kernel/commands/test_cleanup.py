@@ -120,6 +120,7 @@ def test_cleanup_removes_only_the_proxy_rules(filled: tuple[Host, Everything]) -
     assert again.stdout.splitlines() == ["nothing to remove", stays, *why]
 
 
+@pytest.mark.repetition
 def test_cleanup_reports_a_chain_that_a_foreign_rule_uses(filled: tuple[Host, Everything]) -> None:
     """The chain stays, empty. The error shows the rule and the fix, and the exit status is 1."""
     host, before = filled
@@ -154,6 +155,7 @@ def test_cleanup_of_one_backend_leaves_the_other_unchanged(filled: tuple[Host, E
     assert after == {where: (before if where[0] == "legacy" else full)[where] for where in before}
 
 
+@pytest.mark.repetition
 def test_cleanup_without_net_admin_exits_with_3(host: Host) -> None:
     """The error names the missing capability, and no rule is removed."""
     host.agent(backend="nft").start().stop()

@@ -59,7 +59,8 @@ def test_demo_passes_all_checks(backend: str) -> None:
     assert namespaces_of(process) == []
 
 
-@pytest.mark.parametrize("number", first_and_repetitions([signal.SIGINT, signal.SIGTERM]))
+@pytest.mark.repetition
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_demo_removes_its_namespaces_and_processes(number: signal.Signals) -> None:
     """After Ctrl-C or SIGTERM no namespace and no process is left, and the status is not 0."""
     process = start("--connections", "100000")

@@ -51,6 +51,7 @@ def test_a_refusal_by_a_rule_is_not_blamed_on_the_server(node: Node) -> None:
     assert "nothing listens" not in output
 
 
+@pytest.mark.repetition
 def test_a_pass_says_what_was_not_checked(node: Node) -> None:
     """The endpoints of both IP families accept."""
     node.testbed.serve()

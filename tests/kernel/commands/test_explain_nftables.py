@@ -91,6 +91,7 @@ def test_explain_shows_the_firewall_rule_that_rejects_a_packet(namespace: Namesp
     assert "1  is rejected by inet firewalld filter_FORWARD rule 3" in text
 
 
+@pytest.mark.repetition
 def test_explain_shows_masquerading_only_for_external_senders(namespace: Namespace) -> None:
     """Packets from outside of the cluster are masqueraded, those of pods are not."""
     updates = TableUpdates()

@@ -182,6 +182,7 @@ def test_explain_notes_affinity_and_an_annotation_without_effect(
     assert "a connect waits for a silent endpoint" in about_affinity
 
 
+@pytest.mark.repetition
 def test_top_and_explain_name_an_address_whose_only_endpoint_refuses() -> None:
     with SmallCluster(NFTABLES) as cluster:
         node = cluster.testbed.node

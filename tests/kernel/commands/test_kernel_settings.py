@@ -199,16 +199,15 @@ def test_verify_reports_bridged_pod_traffic_that_bypasses_netfilter(node: Node) 
     assert findings(node, status=0) == []
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("command", "is_faulty"),
-    first_and_repetitions(
-        [
-            ("ip link set veth2 type bridge_slave hairpin on", True),
-            ("ip link set veth1 type bridge_slave hairpin on", False),
-            ("sysctl -w net/bridge/bridge-nf-call-iptables=0", False),
-            ("ip link set cbr0 promisc on", True),
-        ]
-    ),
+    [
+        ("ip link set veth2 type bridge_slave hairpin on", True),
+        ("ip link set veth1 type bridge_slave hairpin on", False),
+        ("sysctl -w net/bridge/bridge-nf-call-iptables=0", False),
+        ("ip link set cbr0 promisc on", True),
+    ],
     ids=["other-port", "hairpin", "routed", "promiscuous"],
 )
 def test_explain_reports_hairpin_mode_if_a_pod_does_not_reach_itself(

@@ -204,6 +204,7 @@ def test_map_is_deleted_with_its_last_port(namespace: Namespace) -> None:
     assert "round-robin" not in namespace.run(["nft", "list", "ruleset"]).stdout
 
 
+@pytest.mark.repetition
 def test_verify_takes_the_algorithms_of_the_nodes_mode(
     namespace: Namespace, tmp_path: Path
 ) -> None:

@@ -13,6 +13,7 @@ from tests.support.netns.smallcluster import SmallCluster
 from tests.support.wait import until
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("backend", ["nft", "nftables"])
 def test_verify_counts_rules_as_status_does(backend: str) -> None:
     """Rules of other programs, and the clients of session affinity, do not count."""

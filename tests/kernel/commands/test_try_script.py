@@ -174,6 +174,7 @@ def test_killed_script_leaves_no_process(script: Try) -> None:
     assert script.page() == HELLO
 
 
+@pytest.mark.repetition
 def test_invalid_manifest_is_reported_once_with_its_path(script: Try) -> None:
     """The old objects remain. After the error is fixed, the change is served."""
     script.start()

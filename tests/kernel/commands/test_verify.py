@@ -131,6 +131,7 @@ def test_explain_takes_the_source_address_of_the_node_from_its_routes(node: Node
     assert [o["masqueraded"] for o in sent["trace"]["outcomes"]] == [True] * 3
 
 
+@pytest.mark.repetition
 def test_explain_reports_a_missing_route_of_the_node(node: Node) -> None:
     """The kernel fails the node's own connections before they reach any rule."""
     with Testbed(pods=1) as testbed:

@@ -100,6 +100,7 @@ def add_flow(host: Host, pod: str, client_port: int) -> None:
     host.namespace.run(["conntrack", *entry.split()])
 
 
+@pytest.mark.repetition
 def test_audits_find_no_drift(host: Host, backend: str) -> None:
     """The test damages an IPv4 set, whose repair shows that audits run."""
     put_objects(host)

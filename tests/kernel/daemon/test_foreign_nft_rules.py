@@ -86,6 +86,7 @@ def add_rules(namespace: Namespace) -> None:
     namespace.run(["nft", "-f", "-"], stdin=commands)
 
 
+@pytest.mark.repetition
 def test_syncs_and_audits_see_all_chains(host: Host) -> None:
     """A restart adds and loses nothing, removes an unused chain, and drift is restored once."""
     host.api.put(*WEB)

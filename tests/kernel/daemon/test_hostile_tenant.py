@@ -24,7 +24,6 @@ from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import HOST_IPS, NFTABLES, RunningAgent
 from tests.support.objects import FAMILIES, NODE, endpoint_slice, service
 from tests.support.real_api_server import PORT, RealApiServer, collection_of, path_of
-from tests.support.repetitions import first_and_repetitions
 from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
@@ -226,15 +225,14 @@ def test_deeply_nested_objects_are_served(cluster: Cluster) -> None:
     assert "10.0.9.1" in str(cluster.agent.tables())
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     "fields",
-    first_and_repetitions(
-        [
-            extreme_objects.nested_fields(9999),
-            extreme_objects.nested_fields(1, b"\xff\xed\xa0\x80"),
-            extreme_objects.nested_fields(1, b"<" * 1_200_000),
-        ]
-    ),
+    [
+        extreme_objects.nested_fields(9999),
+        extreme_objects.nested_fields(1, b"\xff\xed\xa0\x80"),
+        extreme_objects.nested_fields(1, b"<" * 1_200_000),
+    ],
     ids=["too deep for a watch in JSON", "invalid UTF-8", "7 MB as JSON"],
 )
 def test_objects_in_protobuf_affect_no_other_service(cluster: Cluster, fields: bytes) -> None:

@@ -204,6 +204,7 @@ def _without_ipv6_marks(host: Host, tmp_path: Path) -> RunningAgent:
     return agent
 
 
+@pytest.mark.repetition
 def test_failing_family_without_services_leaves_the_node_healthy(
     host: Host, without_ipv6_marks: RunningAgent
 ) -> None:
@@ -316,6 +317,7 @@ def test_lock_that_is_held_at_the_start_disables_no_family(host: Host, tmp_path:
     assert not agent.logged("IP family unavailable")
 
 
+@pytest.mark.repetition
 def test_idle_agent_stays_healthy(host: Host) -> None:
     """/healthz returns 200 for ten periods without an event, and timestamps are set."""
     put_one(host)
@@ -328,7 +330,9 @@ def test_idle_agent_stays_healthy(host: Host) -> None:
 
 
 @pytest.mark.usefixtures("counters")
-@pytest.mark.parametrize("both", [True, False], ids=["both", "localhost only"])
+@pytest.mark.parametrize(
+    "both", first_and_repetitions([True, False]), ids=["both", "localhost only"]
+)
 def test_rules_have_no_counter_if_the_kernel_lacks_the_nfacct_match(
     host: Host, tmp_path: Path, *, both: bool
 ) -> None:
@@ -381,9 +385,8 @@ def test_ctstate_invalid_rule_follows_tcp_be_liberal(host: Host, value: str) -> 
     assert [line["family"] for line in lines] == ["IPv4", "IPv6"]
 
 
-@pytest.mark.parametrize(
-    ("content", "present"), first_and_repetitions([("", True), ("many", True), ("2", False)])
-)
+@pytest.mark.repetition
+@pytest.mark.parametrize(("content", "present"), [("", True), ("many", True), ("2", False)])
 def test_ctstate_invalid_rule_is_omitted_only_for_a_nonzero_number(
     host: Host, tmp_path: Path, content: str, *, present: bool
 ) -> None:

@@ -28,6 +28,7 @@ FOR_CONNECTION_METRICS = {
 }
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize("backend", ["nft", NFTABLES])
 def test_the_agent_loads_only_the_inspection_of_its_own_checks(host: Host, backend: str) -> None:
     """An import contract cannot see if the agent asks the registry for a reader."""

@@ -58,6 +58,7 @@ def test_loopback_firewall_rule_exists_before_the_first_sync(
     until(lambda: guarded(host, backend))
 
 
+@pytest.mark.repetition
 def test_route_localnet_stays_off_if_the_firewall_rule_is_rejected(
     host: Host, tmp_path: Path
 ) -> None:

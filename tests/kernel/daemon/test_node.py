@@ -161,6 +161,7 @@ def test_route_localnet_is_set_only_for_localhost_node_ports(
         assert rule.endswith("-j DROP")
 
 
+@pytest.mark.repetition
 def test_loopback_firewall_rule_stays_while_route_localnet_is_set(host: Host) -> None:
     """Neither is taken back when localhost is no longer wanted: others may use it by now."""
     put_one(host)

@@ -13,7 +13,6 @@ from tests.support import objects
 from tests.support.netns.dialer import Call, dial
 from tests.support.netns.node_with_rules import FLAGS, VIPS, Node
 from tests.support.netns.running import NFTABLES, RunningAgent
-from tests.support.repetitions import first_and_repetitions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,7 +31,8 @@ def findings(node: Node, *flags: str) -> list[dict[str, Any]]:
     return reported
 
 
-@pytest.mark.parametrize("backend", first_and_repetitions(["nft", NFTABLES]))
+@pytest.mark.repetition
+@pytest.mark.parametrize("backend", ["nft", NFTABLES])
 def test_agent_reports_disabled_forwarding_in_log_and_status(
     node: Node, tmp_path: Path, backend: str
 ) -> None:
@@ -77,6 +77,7 @@ def test_cluster_ips_without_a_route_are_reported(node: Node, tmp_path: Path, ba
         agent.stop()
 
 
+@pytest.mark.repetition
 def test_verify_reports_a_full_list_of_affinity_clients(node: Node) -> None:
     """The kernel remembers 100 clients for each endpoint."""
     service = objects.service("web", VIPS[0], sessionAffinity="ClientIP")

@@ -56,6 +56,7 @@ def test_the_page_shows_shares_and_traces(
         testbed.node.call(browse)
 
 
+@pytest.mark.repetition
 def test_consecutive_requests_share_one_reading_of_the_counters(
     clusters: Callable[[str, str], SmallCluster],
 ) -> None:

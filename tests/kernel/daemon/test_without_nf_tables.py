@@ -13,7 +13,7 @@ from agent.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.missing_features import without
 from tests.support.netns.running import RunningAgent, iptables
-from tests.support.repetitions import one_of_every
+from tests.support.repetitions import first_and_repetitions, one_of_every
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -97,6 +97,7 @@ def test_command_works(node: Node, prefix: list[str], command: str, expected: st
     assert "Invalid argument" not in done.stdout + done.stderr
 
 
+@pytest.mark.repetition
 def test_cleanup_removes_the_rules(host: Host, prefix: list[str]) -> None:
     host.agent(backend="", prefix=prefix).start().stop()
     assert "KUBE-SERVICES" in iptables(host.namespace, "legacy", "save")
@@ -105,7 +106,9 @@ def test_cleanup_removes_the_rules(host: Host, prefix: list[str]) -> None:
     assert "KUBE-SERVICES" not in iptables(host.namespace, "legacy", "save")
 
 
-@pytest.mark.parametrize("flag", ["--iptables-backend=nft", "--proxy-mode=nftables"])
+@pytest.mark.parametrize(
+    "flag", first_and_repetitions(["--iptables-backend=nft", "--proxy-mode=nftables"])
+)
 def test_setting_that_needs_nf_tables_gets_the_cause(
     host: Host, prefix: list[str], flag: str
 ) -> None:

@@ -69,12 +69,14 @@ def test_log_has_one_warning_without_timeouts(without_timeouts: FailoverCluster)
     assert [event for event in events if event.startswith("failover")] == ["failover limited"]
 
 
+@pytest.mark.repetition
 def test_verify_accepts_the_table_without_timeouts(without_timeouts: FailoverCluster) -> None:
     report = run_onenth(without_timeouts.node, "verify").stdout
     assert "failover: eject" in report
     assert "onenth-failover" not in report
 
 
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("features", "expression"),
     [("numgen", "numgen random mod 5"), ("timeout hash", "jhash ct original ip saddr")],

@@ -41,6 +41,7 @@ def test_node_is_ejected_and_returns_while_the_api_server_is_down(cluster: Failo
     cluster.wait_returned(service)
 
 
+@pytest.mark.repetition
 def test_node_that_is_cut_off_uses_its_own_pods_and_empties_no_service(
     cluster: FailoverCluster,
 ) -> None:

@@ -222,6 +222,7 @@ def test_rules_report_each_essential_set_if_it_is_full() -> None:
             assert tuple(filter(overflows.get, overflows)) == names
 
 
+@pytest.mark.repetition
 def test_status_and_metric_show_a_full_set() -> None:
     with FailoverCluster(NFTABLES, "retry") as cluster:
         service = cluster.service(cluster.endpoints(2))
@@ -291,6 +292,7 @@ def with_fake_nft(folder: Path, commands: str, mode: int = 0o755) -> list[str]:
     return ["unshare", "--mount", "--propagation", "private", "sh", "-c", script, "sh"]
 
 
+@pytest.mark.repetition
 def test_neither_changes_nor_the_stop_wait_for_nft(host: Host, tmp_path: Path) -> None:
     """The fake runs until the agent has exited, so the agent never gets its result."""
     hang = 'test "$1" = --file || exit 1; while kill -0 $PPID; do sleep 0.2; done'
@@ -305,7 +307,8 @@ def test_neither_changes_nor_the_stop_wait_for_nft(host: Host, tmp_path: Path) -
 
 
 @pytest.mark.parametrize(
-    ("mode", "error"), [(0o644, "nft is not installed"), (0o755, "Operation not supported")]
+    ("mode", "error"),
+    first_and_repetitions([(0o644, "nft is not installed"), (0o755, "Operation not supported")]),
 )
 def test_services_work_without_a_working_nft(
     host: Host, tmp_path: Path, mode: int, error: str
@@ -322,6 +325,7 @@ def test_services_work_without_a_working_nft(
     assert agent.get("/healthz").status == 200
 
 
+@pytest.mark.repetition
 def test_passing_error_does_not_cost_the_short_timeouts(host: Host, tmp_path: Path) -> None:
     real = shutil.copy(programs.require("nft"), tmp_path / "real-nft")
     error = "/dev/stdin:1:1-9: Error: Could not process rule: No such file or directory"
@@ -360,6 +364,7 @@ def test_warning_names_the_owner_of_the_table_as_the_reason(host: Host) -> None:
         assert "another process owns" in agent.wait_logged("failover unavailable")["error"]
 
 
+@pytest.mark.repetition
 def test_only_successful_further_attempts_count_as_recovered() -> None:
     """A client that a policy denies must not fire the alert for a broken pod."""
     with FailoverCluster(NFTABLES, "retry") as cluster:

@@ -70,6 +70,7 @@ def meaning(
     }
 
 
+@pytest.mark.repetition
 @BACKENDS
 def test_handwritten_states_are_read_back_unchanged(namespace: Namespace, backend: Backend) -> None:
     """Every state written down here is accepted, and reads back as the rules that it expects."""

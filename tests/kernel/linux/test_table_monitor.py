@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace
 
 
+@pytest.mark.repetition
 def test_a_large_set_in_another_table_is_not_noticed(namespace: Namespace, tmp_path: Path) -> None:
     """Its announcements would not fit into the buffer."""
     addresses = ", ".join(f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}" for n in range(150_000))

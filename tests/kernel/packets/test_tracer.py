@@ -219,7 +219,8 @@ def test_tracer_predicts_the_kernel_for_service_rules(kernel: Kernel, seed: int)
     assert _check(kernel, rng) > 1000
 
 
-@pytest.mark.parametrize("seed", first_and_repetitions([11, 12]))
+@pytest.mark.repetition
+@pytest.mark.parametrize("seed", [11, 12])
 def test_tracer_predicts_the_kernel_with_foreign_iptables_rules(kernel: Kernel, seed: int) -> None:
     """The chains have gotos, returns, marks, port lists and conntrack states."""
     rng = random.Random(seed)  # noqa: S311 (a test's)

@@ -128,6 +128,7 @@ def test_agent_removes_nftables_tables_of_kube_proxy_under_traffic(
     assert removed == [["nftables table ip kube-proxy"], ["nftables table ip6 kube-proxy"]]
 
 
+@pytest.mark.repetition
 def test_recreated_kube_proxy_tables_are_reported_as_a_conflict(
     served: tuple[Testbed, RunningAgent, FakeAPIServer],
 ) -> None:

@@ -97,6 +97,7 @@ def test_explain_targets_are_completed_from_the_dump(program: Path, tmp_path: Pa
     assert completions(f"onenth explain --from-file {tmp_path}/none shop/", program) == []
 
 
+@pytest.mark.repetition
 def test_completion_works_in_bash(program: Path) -> None:
     programs.require("bash")
 

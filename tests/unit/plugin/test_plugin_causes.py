@@ -174,6 +174,7 @@ def test_without_permission_for_pods_the_rules_are_still_checked(cluster: ExecCl
     assert "deploy/plugin-rbac.yaml" in " ".join(lines)
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 def test_a_large_service_on_many_nodes_gets_few_connections(cluster: ExecCluster) -> None:
     """Ten endpoints on ten nodes, each from its own node and from five others."""

@@ -23,6 +23,7 @@ def test_changed_rules_are_detected_without_services() -> None:
     assert unexplained(missed) == []
 
 
+@pytest.mark.repetition
 @pytest.mark.slow
 def test_all_changed_rules_are_detected_with_services() -> None:
     rules = rules_for(sample_store())

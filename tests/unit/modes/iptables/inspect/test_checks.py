@@ -755,6 +755,7 @@ def _many(layout: Layout) -> RuleSet:
     return rules_for(store, layout=layout)
 
 
+@pytest.mark.repetition
 def test_verify_follows_the_branches_of_a_tree() -> None:
     """A missing jump to a branch is one finding."""
     flat, tree = index_of(saved(_many("flat"))), index_of(saved(_many("tree")))

@@ -3,6 +3,8 @@ from __future__ import annotations
 import cProfile
 from typing import TYPE_CHECKING
 
+import pytest
+
 from agent.modes.iptables.inspect.checks import verify
 from agent.modes.iptables.inspect.counters import read_counters
 from agent.modes.iptables.inspect.rule_index import RuleIndex
@@ -59,6 +61,7 @@ def _verify(text: str) -> list[Finding]:
     return verify(RuleIndex(read_tables(text, Family.V4)), tcp_be_liberal=False)
 
 
+@pytest.mark.repetition
 def test_verify_does_work_in_proportion_to_the_rules() -> None:
     """Eight times as many rules need eight times as many calls, not 64 times."""
     small, large = _dump(50), _dump(400)
@@ -67,6 +70,7 @@ def test_verify_does_work_in_proportion_to_the_rules() -> None:
     assert _calls(lambda: _verify(large)) < 12 * _calls(lambda: _verify(small))
 
 
+@pytest.mark.repetition
 def test_top_reads_the_counters_with_less_work_than_verify_needs() -> None:
     dump = Broken(_dump(200))
     text = "\n".join(f"[1:60] {line}" if line.startswith("-A") else line for line in dump.lines)
