@@ -86,7 +86,6 @@ def test_verify_reports_disabled_ipv6_forwarding(node: Node) -> None:
     assert findings(node, status=0) == []
 
 
-@pytest.mark.repetition
 def test_verify_reports_a_strict_reverse_path_filter_with_an_asymmetric_route(node: Node) -> None:
     """A strict filter alone stops nothing, and is no finding."""
     node.namespace.write_sysctl("net/ipv4/conf/all/rp_filter", 1)
@@ -116,7 +115,6 @@ def test_verify_reports_a_strict_reverse_path_filter_with_an_asymmetric_route(no
         node.namespace.write_sysctl("net/ipv4/conf/eth0/rp_filter", 0)
 
 
-@pytest.mark.repetition
 def test_verify_reports_a_missing_route_to_endpoints(node: Node) -> None:
     routes = [["unreachable", f"10.64.0.{number}"] for number in (11, 12)]
     for route in routes:
@@ -170,7 +168,6 @@ def test_kernel_settings_are_not_checked_for_rules_from_a_file(node: Node) -> No
         node.namespace.write_sysctl("net/ipv4/ip_forward", 1)
 
 
-@pytest.mark.repetition
 def test_verify_reports_bridged_pod_traffic_that_bypasses_netfilter(node: Node) -> None:
     """As the CNI plugin ``bridge`` configures them: all pods of the node are on the link."""
     name = "net/bridge/bridge-nf-call-iptables"
@@ -199,15 +196,16 @@ def test_verify_reports_bridged_pod_traffic_that_bypasses_netfilter(node: Node) 
     assert findings(node, status=0) == []
 
 
-@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("command", "is_faulty"),
-    [
-        ("ip link set veth2 type bridge_slave hairpin on", True),
-        ("ip link set veth1 type bridge_slave hairpin on", False),
-        ("sysctl -w net/bridge/bridge-nf-call-iptables=0", False),
-        ("ip link set cbr0 promisc on", True),
-    ],
+    first_and_repetitions(
+        [
+            ("ip link set veth2 type bridge_slave hairpin on", True),
+            ("ip link set veth1 type bridge_slave hairpin on", False),
+            ("sysctl -w net/bridge/bridge-nf-call-iptables=0", False),
+            ("ip link set cbr0 promisc on", True),
+        ]
+    ),
     ids=["other-port", "hairpin", "routed", "promiscuous"],
 )
 def test_explain_reports_hairpin_mode_if_a_pod_does_not_reach_itself(

@@ -252,7 +252,6 @@ def test_metrics_have_kube_proxy_names_and_match_the_kernel(host: Host, backend:
     assert agent.metric("onenth_iptables_backend_info", backend=backend, version=version) == 1
 
 
-@pytest.mark.repetition
 @pytest.mark.parametrize("listed", [False, True], ids=["watch", "list"])
 def test_programming_latency_is_measured_from_the_change(host: Host, *, listed: bool) -> None:
     """Each change is one sample: the time from the slice controller's annotation to the kernel."""

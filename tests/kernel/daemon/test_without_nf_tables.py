@@ -97,7 +97,6 @@ def test_command_works(node: Node, prefix: list[str], command: str, expected: st
     assert "Invalid argument" not in done.stdout + done.stderr
 
 
-@pytest.mark.repetition
 def test_cleanup_removes_the_rules(host: Host, prefix: list[str]) -> None:
     host.agent(backend="", prefix=prefix).start().stop()
     assert "KUBE-SERVICES" in iptables(host.namespace, "legacy", "save")

@@ -222,7 +222,6 @@ def test_rules_report_each_essential_set_if_it_is_full() -> None:
             assert tuple(filter(overflows.get, overflows)) == names
 
 
-@pytest.mark.repetition
 def test_status_and_metric_show_a_full_set() -> None:
     with FailoverCluster(NFTABLES, "retry") as cluster:
         service = cluster.service(cluster.endpoints(2))
@@ -364,7 +363,6 @@ def test_warning_names_the_owner_of_the_table_as_the_reason(host: Host) -> None:
         assert "another process owns" in agent.wait_logged("failover unavailable")["error"]
 
 
-@pytest.mark.repetition
 def test_only_successful_further_attempts_count_as_recovered() -> None:
     """A client that a policy denies must not fire the alert for a broken pod."""
     with FailoverCluster(NFTABLES, "retry") as cluster:

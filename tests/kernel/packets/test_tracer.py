@@ -219,8 +219,7 @@ def test_tracer_predicts_the_kernel_for_service_rules(kernel: Kernel, seed: int)
     assert _check(kernel, rng) > 1000
 
 
-@pytest.mark.repetition
-@pytest.mark.parametrize("seed", [11, 12])
+@pytest.mark.parametrize("seed", first_and_repetitions([11, 12]))
 def test_tracer_predicts_the_kernel_with_foreign_iptables_rules(kernel: Kernel, seed: int) -> None:
     """The chains have gotos, returns, marks, port lists and conntrack states."""
     rng = random.Random(seed)  # noqa: S311 (a test's)
@@ -232,8 +231,7 @@ def test_tracer_predicts_the_kernel_with_foreign_iptables_rules(kernel: Kernel, 
     assert _check(kernel, rng) > 1000
 
 
-@pytest.mark.repetition
-@pytest.mark.parametrize("seed", [21, 22, 35])
+@pytest.mark.parametrize("seed", first_and_repetitions([21, 22, 35]))
 def test_tracer_predicts_the_kernel_with_foreign_nftables_tables(kernel: Kernel, seed: int) -> None:
     """Random tables beside those of iptables, with chains at all hooks and priorities."""
     rng = random.Random(seed)  # noqa: S311 (a test's)

@@ -58,7 +58,6 @@ def node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Node]:
         proxy.stop()
 
 
-@pytest.mark.repetition
 def test_a_plan_for_kube_proxys_node_has_no_changes(node: Node) -> None:
     """In both families, with its own API server and configuration; and all is sound."""
     status, plan = node.onenth("plan")
@@ -102,7 +101,6 @@ def test_explain_traces_kube_proxy_rules_for_every_target_and_sender(node: Node)
     assert "no EndpointSlice" in empty["hints"][0]
 
 
-@pytest.mark.repetition
 def test_top_counts_kube_proxys_connections(node: Node) -> None:
     """Those that its rules counted, by endpoint."""
     node.testbed.serve()
