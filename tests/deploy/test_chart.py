@@ -149,6 +149,15 @@ def test_the_rollback_uses_the_agents_image_and_kube_proxys_metrics_port() -> No
     assert "--kube-proxy-metrics-port=9249" in cleanup["args"]
 
 
+def test_the_rollback_does_not_inherit_the_agents_resources() -> None:
+    """A memory limit that is too low may be the very reason for the rollback."""
+    objects = template("migration.enabled=true", "resources.limits.memory=16Mi")
+    rollback = [obj for obj in objects if obj["metadata"]["name"] == "onenth-rollback"]
+    (cleanup,) = pod_template(rollback)["spec"]["initContainers"]
+
+    assert "resources" not in cleanup
+
+
 def test_migration_cannot_be_combined_with_observe() -> None:
     done = run("template", "onenth", str(CHART), "--set", "migration.enabled=true,observe=true")
     assert "migration.enabled can't be combined with observe" in done.stderr

@@ -3,7 +3,8 @@
 {{- $nodes := dict "kubernetes.io/os" "linux" "onenth.dev/proxy" "kube-proxy" }}
 # Removes onenth's rules from nodes that are rolled back to kube-proxy (docs/install/roll-back.md).
 # The cleanup uses neither the agent's settings nor the API server, so it works even if a problem
-# with either keeps the agent from starting.
+# with either keeps the agent from starting. Like kubeadm's kube-proxy, it has no resource requests
+# or limits, so it never has to preempt a pod and can't inherit a memory limit that is too low.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -54,7 +55,7 @@ spec:
             # backoff would delay the cleanup.
             - --timeout=24h
           terminationMessagePolicy: FallbackToLogsOnError
-          {{- with pick .Values "resources" "securityContext" }}
+          {{- with pick .Values "securityContext" }}
           {{- toYaml . | nindent 10 }}
           {{- end }}
           volumeMounts:

@@ -1,6 +1,7 @@
 # Removes onenth's rules from nodes that are rolled back to kube-proxy (docs/install/roll-back.md).
 # The cleanup uses neither the agent's settings nor the API server, so it works even if a problem
-# with either keeps the agent from starting.
+# with either keeps the agent from starting. Like kubeadm's kube-proxy, it has no resource requests
+# or limits, so it never has to preempt a pod and can't inherit a memory limit that is too low.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -54,10 +55,6 @@ spec:
             # Keep waiting for kube-proxy to sync rather than fail, because the kubelet's restart
             # backoff would delay the cleanup.
             - --timeout=24h
-          resources:
-            requests:
-              cpu: 100m
-              memory: 128Mi
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             runAsUser: 0
