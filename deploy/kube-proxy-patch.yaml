@@ -9,6 +9,8 @@ spec:
             nodeSelectorTerms:
               - matchExpressions:
                   - {key: onenth.dev/proxy, operator: NotIn, values: [onenth]}
+                  # This patch replaces any existing terms, so repeat the one that EKS sets.
+                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate, auto]}
       containers:
         - name: kube-proxy
           # onenth declares the same host port, so the scheduler waits for one proxy to exit before
