@@ -155,7 +155,7 @@ def test_rolling_back_a_crash_looping_canary_fails_no_connection(
         operator.check(Section.CHECK_IPVS_CANARY)
 
         make_agent_crash_loop(cluster, operator)
-        operator.follow(Section.ROLL_BACK_CANARY)
+        operator.follow(Section.RESTORE_IMAGE, Section.ROLL_BACK_CANARY)
         observer.check_step(onenth_nodes=[])
         operator.check(Section.CHECK_ROLLBACK)
 

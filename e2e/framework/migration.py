@@ -35,6 +35,7 @@ class Section(enum.Enum):
     ROLL_BACK_CANARY = _ROLL_BACK, "One node"
     ROLL_BACK_ALL = _ROLL_BACK, "All nodes"
     CHECK_ROLLBACK = _ROLL_BACK, "2. Check the result"
+    RESTORE_IMAGE = _ROLL_BACK, "If a node doesn't finish"
     RESTORE_KUBE_PROXY = _ROLL_BACK, "If you deleted kube-proxy"
     UNINSTALL = _ROLL_BACK, "Uninstall onenth"
     CHECK_IPVS_SCHEDULER = _FROM_IPVS, "1. Check the scheduler"
