@@ -100,7 +100,7 @@ class ReadError(Exception):
 
 
 class UnsupportedFamilyError(ReadError):
-    """The node doesn't support this IP family or iptables backend, so has no rules to read."""
+    """There are no rules to read: the node doesn't support this IP family or iptables backend."""
 
 
 class ParseError(ValueError):
@@ -135,7 +135,7 @@ def error_from_errno(action: str, number: int) -> KernelError:
 def as_read_error() -> Iterator[None]:
     """Re-raise any ``KernelError`` as a ``ReadError``.
 
-    The agent handles a ``ReadError`` by retrying the sync or drift check that needed the rules.
+    The agent handles a ``ReadError`` by retrying the operation that needed the kernel's rules.
     """
     try:
         yield

@@ -38,7 +38,8 @@ class _LazyLogger:
     def __getattr__(self, name: str) -> Any:
         import structlog  # noqa: PLC0415
 
-        if not structlog.is_configured():  # a CLI command: keep stdout free for its output
+        if not structlog.is_configured():
+            # ``setup`` hasn't run, as in most CLI commands. Keep stdout for the command's output.
             _configure(sys.stderr, logging.WARNING, console=True)
         return getattr(structlog.get_logger(**self._context), name)
 

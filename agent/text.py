@@ -1,4 +1,4 @@
-"""Format messages and lists for an 80-column terminal, and group the items that they report."""
+"""Helpers to format text for an 80-column terminal, and to group and deduplicate lists."""
 
 from __future__ import annotations
 

@@ -20,7 +20,8 @@ EXIT_RUNTIME_ERROR = 1
 EXIT_USAGE = 2
 #: The node is missing a prerequisite, such as a privilege or a binary.
 EXIT_HOST_ERROR = 3
-#: Exit codes of the diagnostic commands. A finding is a problem or difference that they report.
+#: Exit codes of diagnostic commands such as ``verify`` and ``plan``. ``EXIT_FINDINGS`` means that
+#: the command found a problem or a difference.
 EXIT_OK, EXIT_FINDINGS, EXIT_CANNOT_INSPECT = range(3)
 #: The settings that say where Services come from and which node this is. To keep their ``--help``
 #: short, ``explain``, ``plan`` and ``verify`` list only these settings.
@@ -99,8 +100,8 @@ def family_option(command: C) -> C:
 def in_namespace(service: str, namespace: str) -> bool:
     """Return whether ``service`` (``namespace/name[:port]``) passes the ``--namespace`` filter.
 
-    An empty ``namespace`` matches everything. An empty ``service`` always passes too, so that
-    output about the node as a whole is never filtered out.
+    An empty ``namespace`` matches everything. ``service`` is empty for results that concern the
+    whole node rather than one Service, and such results always pass.
     """
     return not service or not namespace or service.startswith(f"{namespace}/")
 

@@ -93,9 +93,9 @@ def as_text(explanations: Sequence[Explanation], *, connect: bool) -> Iterator[s
 def _found_no_problem(explanations: Sequence[Explanation]) -> bool:
     """Return whether neither the traces nor the test connections show a definite problem.
 
-    With ``--connect``, the node itself opens test connections to the endpoints. A failed connection
-    to a pod on another node is inconclusive, because a NetworkPolicy may deny this node but allow
-    its pods. It counts as a problem only if the simulated packet also comes from the node itself.
+    The test connections (``--connect``) always come from this node, even if the trace simulates
+    another sender, such as a pod. In that case, a failure to reach an endpoint on another node is
+    ignored, because a NetworkPolicy may block this node yet allow the simulated sender.
     """
     for explanation in explanations:
         if explanation.is_fault:
@@ -206,7 +206,7 @@ def _summary(explanation: Explanation) -> Iterator[str]:
 
 
 def _program_notes(explanation: Explanation) -> Iterator[str]:
-    """Yield a caveat for each way that Cilium or an NFQUEUE reader could change the outcome."""
+    """Yield warnings that Cilium or a userspace program (via NFQUEUE) may change the outcome."""
     if explanation.has_cilium:
         yield _CILIUM
     for rule in explanation.trace.queues:
@@ -224,7 +224,7 @@ def _conditional_outcome_lines(result: Trace) -> Iterator[str]:
     outcomes = sorted(
         result.conditional_outcomes, key=lambda outcome: outcome.end is not PathEnd.PASSED
     )
-    examples: dict[str, str] = {}  # outcome text -> the first conditions that lead to it
+    examples: dict[str, str] = {}  # outcome text -> one example of when that outcome occurs
     for outcome in outcomes:
         conditions = " and ".join(dict.fromkeys(condition.text for condition in outcome.conditions))
         examples.setdefault(outcome_text(outcome), conditions)

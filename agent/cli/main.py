@@ -1,7 +1,7 @@
 """The top-level ``onenth`` command.
 
 Each subcommand lives in the module of the same name, which is imported only when needed. The exit
-codes are documented in docs/commands.md.
+codes are documented in docs/reference/commands.md.
 """
 
 from __future__ import annotations

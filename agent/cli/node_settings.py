@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 def resolve_node_config(loaded: LoadedConfig) -> LoadedConfig:
     """Return the configuration that an agent on this node would use, and print any warnings.
 
-    onenth has no ipvs mode. If a kube-proxy configuration asks for it, the agent uses nftables mode
-    instead, or falls back to iptables mode if the node doesn't support nftables.
+    If a kube-proxy configuration selects ipvs mode, which onenth doesn't have, the agent uses
+    nftables mode instead. It falls back to iptables mode if the node doesn't support nftables.
 
     Raises:
         click.UsageError: A setting is incompatible with the mode that the node falls back to.

@@ -65,8 +65,8 @@ def rule_source_options(command: Callable[..., None]) -> Callable[..., None]:
 def exit_on_read_error() -> Iterator[None]:
     """Turn errors in reading, parsing or tracing rules into a Failure with exit status 2.
 
-    Also disables the cyclic garbage collector inside the block. Parsed rules have no reference
-    cycles, and scanning hundreds of thousands of them is slow.
+    Also disables the cyclic garbage collector inside the block. The collector would waste time
+    scanning up to hundreds of thousands of parsed rules, which have no reference cycles.
     """
     gc.disable()
     try:

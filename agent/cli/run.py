@@ -48,8 +48,8 @@ def run(
     Example: onenth run --kubeconfig /etc/kubernetes/admin.conf --node-name node-1
     Example: onenth run --manifests ./manifests --node-name node-1
     """
-    # As in kube-proxy, only these values mean "print the version and exit". Given --version=vX.Y.Z,
-    # kube-proxy starts normally, so the agent does too.
+    # As in kube-proxy, --version takes an optional value. A true value or "raw" prints the version
+    # and exits, whereas --version=vX.Y.Z starts the agent normally.
     if version.lower() in {"true", "t", "1", "raw"}:
         click.echo(f"onenth, version {__version__}")
     elif write_config_to:
@@ -74,7 +74,8 @@ def _run_agent(loaded: LoadedConfig) -> None:
     logs.setup(loaded.config.logging.format, loaded.config.logging.verbosity)
     make_worker = None
     if loaded.config.metrics.connections != "off":
-        # Imported lazily, because the agent must also run without the diagnostics package.
+        # Import lazily, so that the agent depends on ``agent.diagnostics`` only when connection
+        # metrics are enabled.
         from agent.diagnostics.commands import connection_metrics
 
         make_worker = connection_metrics.make_worker

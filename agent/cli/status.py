@@ -105,11 +105,11 @@ def as_text(status: Status) -> Iterator[str]:
 
 
 def _other_node_lines(nodes: OtherNodes) -> Iterator[str]:
-    """Yield a summary of which other nodes reply when the agent checks whether they are alive.
+    """Yield the results of the probes that the agent sends to check that other nodes are alive.
 
     An "ejected" node has stopped replying, so its endpoints are treated as not ready. An
-    "unanswered" node has never replied, or is behind a firewall. An "unprotected" node can't be
-    checked, because the agent knows no IP that belongs to it alone.
+    "unanswered" node has never replied, or is behind a firewall that drops the probes. An
+    "unprotected" node can't be probed, because the agent knows no IP that is unique to that node.
     """
     unprotected = sum(group.count for group in nodes.unprotected)
     if total := nodes.answering + len(nodes.ejected) + nodes.unanswered + unprotected:

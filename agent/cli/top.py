@@ -45,7 +45,8 @@ SORT_KEYS: dict[str, Callable[[Row], tuple[Any, ...]]] = {
 #: Width of the SERVICE column, in characters.
 _NAME_WIDTH = 32
 #: Labels for the SPLIT column, which says how connections are spread over a Service's endpoints.
-#: The inner key is whether the spread is as even as expected, or None if that can't be tested.
+#: Keyed by load balancing algorithm, then by whether the spread is as even as expected. The second
+#: key is None if evenness can't be tested, for example because there are too few connections.
 _SPLIT_LABELS: dict[Algorithm, dict[bool | None, str]] = {
     Algorithm.RANDOM: {True: "random", False: "NOT random", None: "too few"},
     Algorithm.ROUND_ROBIN: {True: "in turn", False: "NOT even", None: "in turn"},
@@ -59,7 +60,8 @@ class Screen(msgspec.Struct, frozen=True):
     Attributes:
         seconds: The time since the previous measurement, or 0 for the first one.
         rows: The Service ports to show, in display order.
-        connections: Why established connections weren't counted, or empty if they were.
+        connections: A message explaining why the counts of established connections are missing.
+            Empty if the counts are available.
         hidden: The number of rows excluded by ``--filter`` or ``--namespace``.
     """
 

@@ -146,8 +146,8 @@ def verify(
             raise Failure(str(error), EXIT_RUNTIME_ERROR) from error
         return
 
-    # Compare the rules with the ``failover`` setting only if the user set it for this command. The
-    # running agent may not be using the default, so assuming it could report false problems.
+    # Check the rules against the ``failover`` setting only if the user set it explicitly. Checking
+    # against the default would report false problems if the running agent uses another value.
     level = None if loaded.sources["failover"] == "default" else loaded.config.failover_level
     report = verify_rules(options, loaded.config, print_notes, failover=level)
     findings = tuple(f for f in report.findings if in_namespace(f.service, namespace))

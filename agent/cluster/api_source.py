@@ -8,26 +8,27 @@ and eventually converges with the server. "Version" below means ``resourceVersio
   the only way to notice deletions that happened while no watch was open.
 - The first watch starts from the list's version, never an item's. Later watches resume from the
   last event or bookmark received.
-- TCP keepalive detects a dead host, but a hung server looks just like an idle one, so a watch is
-  also reopened after the read timeout. That isn't treated as a failure, since a healthy server may
-  not even send bookmarks while nothing changes.
+- A watch that receives nothing within the read timeout is reopened, in case the server has hung
+  (TCP keepalive only detects a dead host). The timeout isn't treated as a failure, because a
+  healthy server can also stay silent while nothing changes.
 - A watch is resumed if it ended normally, if only the connection failed, or if it was throttled
-  (429). Any other failure causes a relist: the version may have expired (410), or the server may be
-  unable to encode the next event.
-- A server that was restored from a backup accepts a watch from a version that it hasn't reached
-  yet, and then sends nothing. So before resuming an interrupted watch, we check that the server's
-  version hasn't gone backward.
-- That check can't detect a restore once the server's version has overtaken ours again. To be safe,
-  we also relist at some point after any connection failure. After a long outage, we do so at once.
-  After a short one, we resume the watch and relist at a random time minutes later, so that the
-  nodes don't all relist together when a load balancer resets their connections.
+  (429). Any other failure, such as an expired version (410), causes a relist, because resuming from
+  the same version could hit the same error forever.
+- Restoring etcd from a backup can move the server's version back behind the last one we saw. The
+  server would still accept our watch, but send nothing. So before resuming an interrupted watch, we
+  check that the server's version hasn't gone backward.
+- The version check misses a restore if new writes have already made the server's version catch up.
+  To cover that case, every connection failure also leads to a relist. After a long outage, we
+  relist at once. After a short outage, we resume the watch and relist at a random time minutes
+  later, so that the nodes don't all relist together when a load balancer resets their connections.
 
 ServiceCIDRs can be watched too. If listing them is forbidden or unsupported, an empty list is
 delivered.
 
-Full lists set neither ``resourceVersion`` nor ``limit``. Omitting the version makes the read
-consistent, whereas version 0 could return data older than the rules already in the kernel. Omitting
-the limit lets Kubernetes 1.31 and later serve it from the watch cache instead of etcd (KEP-2340).
+When listing all objects of a kind, we omit ``resourceVersion`` to get a consistent read. With
+``resourceVersion=0``, the data could be older than the rules already in the kernel. We also omit
+``limit``, so that Kubernetes 1.31 and later can serve the list from the watch cache instead of etcd
+(KEP-2340).
 """
 
 from __future__ import annotations
@@ -73,8 +74,8 @@ log = logs.get(component=__name__)
 
 _CHUNK_BYTES = 256 * 1024
 _PLURALS = {Kind.SERVICE: "services", Kind.SLICE: "endpointslices", Kind.NODE: "nodes"}
-#: The retry delay grows by this factor after each failure. When a 10 s outage ends, the median time
-#: to reconnect is 4 s. With client-go's factor of 2 it would be 8 s, to save only one request.
+#: The retry delay grows by this factor after each failure. Using 1.5 instead of client-go's 2 cuts
+#: the median time to reconnect after a 10 s outage from 8 s to 4 s, and costs one extra request.
 _BACKOFF_FACTOR = 1.5
 #: After this many consecutive failures (about 25 s of backoff), relist instead of resuming the
 #: watch.
@@ -175,8 +176,8 @@ class _Reflector:
         self._needs_version_check = False
         #: Monotonic time of the relist scheduled after a connection failure, or infinity if none.
         self._relist_at = math.inf
-        #: Whether the server seems to be down: the last watch hit a connection error or timeout
-        #: without ever working. A watch works if it delivers data or lasts ``min_watch_seconds``.
+        #: Whether the server seems to be down: the last watch attempt delivered nothing, and hit a
+        #: connection error or timeout before it had been open for ``min_watch_seconds``.
         self._is_in_outage = False
         #: Monotonic time at which the server accepted the current watch, or infinity until it does.
         self._opened_at = math.inf
@@ -296,8 +297,9 @@ class _Reflector:
         was_in_outage = self._is_in_outage
         self._is_in_outage = failure is not None and failure.is_resumable and not has_worked
 
-        # Reset the backoff after a long-lived watch. Also reset it on a 410 (version expired) right
-        # after an outage: the server has restarted and is back, so the relist shouldn't be delayed.
+        # Reset the backoff after a long-lived watch, or on a 410 (version expired) right after an
+        # outage. A restarted server typically rejects old versions, so that 410 is a sign that the
+        # server is back and we can relist promptly.
         if is_healthy or (was_in_outage and end is WatchEndReason.EXPIRED):
             self._failures = 0
 
@@ -341,8 +343,9 @@ class _Reflector:
     def _back_off(self, event: str, failure: ApiError) -> None:
         """Log the message ``event``, then sleep for the backoff delay plus any Retry-After.
 
-        The delay is random, but its minimum grows with each failure. If it could be near zero, a
-        few quick retries could run up the failure count, causing a long wait after a short outage.
+        The delay is random, between a minimum that grows with each failure and twice that minimum.
+        Without a minimum, several retries could fail in quick succession and inflate the backoff,
+        causing a long wait after a short outage.
         """
         first = self._settings.backoff_first
         cap = self._settings.backoff_cap
@@ -380,7 +383,8 @@ class _OptionalReflector(_Reflector):
                 error=str(failure),
                 remedy="use Kubernetes 1.33 or newer, and grant list and watch on this resource",
             )
-        # If the list request failed, report no objects. If only the watch failed, keep them.
+        # If the list request failed, deliver an empty list. If only the watch failed, let the
+        # consumer keep the objects that it already has.
         if not self._version:
             self._source.put(ListReplaced(self.kind, ()))
         self._version = ""

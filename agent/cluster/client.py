@@ -156,8 +156,8 @@ class Client:
         try:
             results = socket.getaddrinfo(url.hostname, port, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError):
-            # No need to log. API requests will either report the same DNS error, or go through a
-            # proxy that resolves the name for them.
+            # Don't log the DNS error. Without a proxy, API requests will hit it too and report it.
+            # With a proxy, requests are unaffected, because the proxy resolves the name.
             return frozenset()
         return frozenset((str(address[0]), port) for *_, address in results)
 
@@ -226,7 +226,9 @@ class Client:
         """
         pool = self._api.rest_client.pool_manager.connection_from_url(self.url)
         server = parse_url(self.url)
-        peer = pool.proxy or pool  # a SOCKS proxy is handled by ConnectionCls instead
+        # Connect to the HTTP proxy if there is one, or else to the server. For a SOCKS proxy,
+        # ``pool.proxy`` is None, and ``ConnectionCls`` goes through the proxy on its own.
+        peer = pool.proxy or pool
         connection = pool.ConnectionCls(
             host=str(peer.host).strip("[]"), port=peer.port, timeout=timeout, **pool.conn_kw
         )
@@ -279,7 +281,8 @@ class Client:
     def _describe_connection_error(self, error: Exception) -> str:
         """Explain a connection failure, naming the proxy or API server at which it occurred."""
         reason = _root_cause_message(error)
-        is_unreachable = isinstance(error, exceptions.ConnectTimeoutError)  # or ECONNREFUSED
+        # Despite its name, ConnectTimeoutError also covers refused connections and DNS failures.
+        is_unreachable = isinstance(error, exceptions.ConnectTimeoutError)
         proxy = parse_url(self._api.configuration.proxy or "").netloc  # omits user:password
         if isinstance(error, exceptions.ProxyError) or (proxy and is_unreachable):
             return (
@@ -296,7 +299,7 @@ class Client:
         try:
             return call(api)
         except exceptions.SSLError:
-            pass  # the CA may have been rotated
+            pass  # retry below with a reloaded CA bundle, in case the CA was rotated
         except StatusError as error:
             if error.status != HTTPStatus.UNAUTHORIZED:
                 raise
@@ -320,8 +323,8 @@ class Client:
         configuration.host = self._api_server or _validate_server_url(configuration.host)
         configuration.tls_server_name = self._tls_server_name or configuration.tls_server_name
 
-        # Disable urllib3's retries and redirects. The list/watch loop does its own retries, which
-        # can be interrupted at shutdown.
+        # Disable urllib3's redirects and retries. Callers retry failed lists and watches
+        # themselves, so that a shutdown can interrupt the retries.
         configuration.retries = False
         configuration.socket_options = _socket_options()
         configuration.proxy_ssl_context = credentials.tls
@@ -388,7 +391,8 @@ def _socket_options() -> list[tuple[int, int, int]]:
 def _is_read_timeout(error: Exception) -> bool:
     """Return whether our read timeout expired, as opposed to the connection being lost."""
     if any(getattr(link, "errno", None) == errno.ETIMEDOUT for link in error_chain(error)):
-        # The kernel gave up on the connection, which Python also reports as TimeoutError.
+        # ETIMEDOUT means that the kernel declared the connection dead. Python raises TimeoutError
+        # for both that and a read timeout, so only the errno tells them apart.
         return False
     return isinstance(error, exceptions.ReadTimeoutError | TimeoutError)
 

@@ -64,6 +64,7 @@ def read_kubeconfig(path: Path) -> Credentials:
         SourceError: The kubeconfig or a file that it refers to is missing or invalid, or the exec
             plugin failed.
     """
+    # If the kubeconfig is a symlink, the paths in it are relative to the link, not to its target.
     directory = Path(os.path.abspath(path)).parent  # noqa: PTH100  resolve() would follow symlinks
     try:
         return load_credentials(parse_kubeconfig(path), directory)
@@ -110,9 +111,9 @@ def load_credentials(content: Any, directory: Path, *, can_prompt: bool = False)
             entry[kind] = {name: value for name, value in fields if value not in ("", None)}
 
     configuration = _new_configuration()
-    # KubeConfigLoader needs temporary files for certificates that are embedded in the kubeconfig or
-    # come from an exec plugin. Otherwise, skip the temporary directory, since creating it could
-    # fail on a read-only filesystem.
+    # Create a temporary directory only if needed, because the filesystem may be read-only.
+    # KubeConfigLoader needs it to write out certificates that are embedded in the kubeconfig
+    # (``*-data`` fields) or come from an exec plugin.
     needs_files = any(marker in str(content) for marker in ("-data'", "'exec'"))
     with tempfile.TemporaryDirectory() if needs_files else contextlib.nullcontext() as temporary:
         loader = KubeConfigLoader(
@@ -135,8 +136,9 @@ def load_credentials(content: Any, directory: Path, *, can_prompt: bool = False)
             verify=configuration.verify_ssl,
         )
 
-    # The certificates are now in the SSL context, so forget their paths. Also remove the loader's
-    # refresh hook, which would restore those paths and overwrite the host.
+    # Clear the certificate paths, which may point into the deleted temporary directory. The SSL
+    # context has already loaded the files. Also remove KubeConfigLoader's refresh hook, which would
+    # restore the paths and overwrite ``configuration.host``.
     configuration.ssl_ca_cert = configuration.cert_file = configuration.key_file = None
     configuration.refresh_api_key_hook = None
     if not configuration.host:

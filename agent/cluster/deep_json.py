@@ -37,8 +37,8 @@ def decode_json(decode: Callable[[bytes], T], text: bytes | bytearray | msgspec.
 
 def _without_deep_values(text: bytes) -> bytes:
     """Replace each object and array nested deeper than ``_MAX_DEPTH`` with null."""
-    # Mask escaped backslashes and quotes, so that every string ends at the next quote. The masks
-    # have the same length, so offsets still apply to the original text.
+    # Replace the escapes \\ and \" with two underscores, so that every JSON string ends at the next
+    # quote. The length stays the same, so offsets in ``masked`` are also valid in ``text``.
     masked = text.replace(b"\\\\", b"__").replace(b'\\"', b"__")
 
     # Collect the stretches of text between the values that are too deep.

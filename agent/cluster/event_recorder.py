@@ -102,7 +102,8 @@ def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, 
         "action": event.action,
         "reason": event.reason,
         "type": "Warning",
-        # Like the kubelet, use the node name as the UID. ``kubectl describe node`` searches by it.
+        # Like the kubelet, put the node's name in ``uid``. ``kubectl describe node`` looks for
+        # Events whose ``uid`` is the node's name.
         "regarding": {"apiVersion": "v1", "kind": "Node", "name": node_name, "uid": node_name},
         "note": event.note.encode()[:_MAX_NOTE_BYTES].decode(errors="ignore"),
     }

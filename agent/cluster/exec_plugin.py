@@ -34,8 +34,8 @@ def run_plugin(
         cluster: The kubeconfig's cluster, passed to plugins that set ``provideClusterInfo``.
         directory: The plugin's working directory.
         can_prompt: Whether the plugin may interact with the user, as it can under kubectl. If so,
-            it has no timeout and inherits our stderr. It also inherits stdin if that is a terminal
-            and the plugin's ``interactiveMode`` isn't ``Never``.
+            the plugin has no timeout and inherits our stderr. If our stdin is a terminal, the
+            plugin inherits stdin too, except with ``interactiveMode: Never``.
 
     Returns:
         ``token``, or ``client-certificate-data`` and ``client-key-data``, or all three.

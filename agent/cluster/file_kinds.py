@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import re
 
-#: Matches iptables and nft output. Rules embedded in a ConfigMap are indented, so they don't match.
+#: Matches iptables and nft output. Indented rules don't match, so that a ConfigMap manifest with
+#: embedded rules isn't mistaken for a dump.
 _RULE_DUMP = re.compile(
     r"^(?:\*[a-z]+\r?$|-[APN] \S|Chain \S+ \(|(?:add )?table (?:ip6?|inet) \S)"
     r'|\{\s*"nftables"\s*:\s*\[',

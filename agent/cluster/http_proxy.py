@@ -50,7 +50,8 @@ def configure_proxy(configuration: Configuration) -> None:
         raise _invalid_proxy(f"{proxy.scheme} is not supported")
     configuration.proxy = url
     if proxy.auth:
-        # urllib3 encodes the credentials as Latin-1, so decoding them that way preserves the bytes.
+        # ``make_headers`` will encode user:password as Latin-1. Decode the URL's %XX escapes as
+        # Latin-1 too, so that the proxy receives the original bytes.
         userinfo = unquote(proxy.auth, "latin-1")
         configuration.proxy_headers = make_headers(proxy_basic_auth=userinfo)
 

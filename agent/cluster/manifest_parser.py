@@ -73,7 +73,9 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
     except ManifestError:
         _reject_rule_dump(data)
         raise
-    if not any(obj.key for obj in objects):  # some output of iptables and nft is valid YAML
+    # Some iptables and nft dumps are valid YAML, so also check for a dump if parsing succeeded but
+    # found no named objects.
+    if not any(obj.key for obj in objects):
         _reject_rule_dump(data)
     return objects
 

@@ -2,10 +2,12 @@
 
 ``load`` reads the files once, and ``ManifestSource`` polls them for changes.
 
-Reading a half-written file would make Services disappear. A changed file is therefore only read
-once it is the same in two consecutive polls, or after two seconds if it keeps changing. For the
-same reason, a file that becomes unreadable, unparsable or empty keeps its previous objects. To
-remove them, delete the file or replace its content with a comment.
+Reading a half-written file would make Services disappear. There are two safeguards:
+
+- A modified file is reread only after it has stayed unchanged from one poll to the next, or after
+  two seconds if it keeps changing.
+- If a file becomes unreadable, unparsable or empty, its previous objects stay in effect. To remove
+  the objects, delete the file or replace its content with a YAML comment.
 
 The public functions raise ``ManifestError`` if a path doesn't exist or can't be read.
 """
@@ -59,8 +61,8 @@ _KINDS = {kind.value: kind for kind in Kind}
 class Manifests(msgspec.Struct, frozen=True):
     """The merged content of a set of manifest files."""
 
-    services: tuple[Service, ...] = ()  # except those assigned to another proxy
-    slices: tuple[EndpointSlice, ...] = ()  # except those labeled headless or for another proxy
+    services: tuple[Service, ...] = ()  # omits Services with the service-proxy-name label
+    slices: tuple[EndpointSlice, ...] = ()  # omits slices labeled headless or service-proxy-name
     nodes: tuple[Node, ...] = ()
     service_cidrs: tuple[ServiceCIDR, ...] = ()
     rejected: tuple[ObjectRejected, ...] = ()  # invalid objects
@@ -130,7 +132,7 @@ def _why_slice_is_unused(endpoint_slice: EndpointSlice, services: Mapping[Key, S
         return f"it has the label {LABEL_PROXY_NAME} or {LABEL_HEADLESS}"
     name = (endpoint_slice.metadata.labels or {}).get(LABEL_SERVICE_NAME)
     if not name:
-        return ""  # agent.state already reports the missing label
+        return ""  # the agent.state package already reports slices with no service-name label
 
     key = Key(key_of(endpoint_slice).namespace, name)
     service = services.get(key)
@@ -224,7 +226,10 @@ def _display_name(path: Path) -> str:
 
 
 def _rejected_file(name: str, reason: str) -> ObjectRejected:
-    """Represent a bad file as a rejected Service, so it shows up in logs, metrics and status."""
+    """Report an unusable file as if it were an invalid Service named after the file.
+
+    This reuses the code that reports invalid objects in logs, metrics and status.
+    """
     return ObjectRejected(Kind.SERVICE, Key("", name), reason)
 
 
@@ -323,12 +328,13 @@ class ManifestSource:
         self._versions = {path: _version(path) for path in self._list_files()}
         read_all = self._versions == before or time.monotonic() >= self._due_at
 
-        # A file that seems deleted may have been renamed. Keep its objects until all other files
-        # have been read, so that they don't briefly disappear.
+        # A file that seems deleted may have been renamed, and not yet read under its new name. Keep
+        # the old entry until every file has been read, or its objects would briefly vanish.
         paths = self._versions if read_all else [*self._files, *self._versions]
         files = {path: self._files.get(path, _File()) for path in paths}
         for path, version in self._versions.items():
-            # If the file changed since the last poll, it may be half written, so wait if we can.
+            # A file that changed since the last poll may be half written. Leave it for a later
+            # poll, unless the ``_due_at`` deadline has passed.
             is_stable = version == before.get(path)
             if version != files[path].version and (read_all or is_stable):
                 files[path] = files[path].read(path, version)

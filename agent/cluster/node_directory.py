@@ -9,7 +9,7 @@ Lookups are queued and run in batches, called *rounds*, with a growing delay bet
 lookup has been queued for too many rounds, all Nodes are listed early to clear the backlog.
 
 Node names come from EndpointSlices, where a tenant could put any number of bogus ones. To protect
-the API server, a round is cut short if its lookups turn up nothing new.
+the API server, each round allows only a few *wasted* lookups, which leave the cache unchanged.
 
 Tables: https://kubernetes.io/docs/reference/using-api/api-concepts/#receiving-resources-as-tables
 """
@@ -49,18 +49,18 @@ _MIN_BACKOFF_SECONDS = 1.0
 _MAX_BACKOFF_SECONDS = 15.0
 #: The backoff starts over after this long with nothing to do.
 _BACKOFF_RESET_SECONDS = 30.0
-#: Maximum lookups per round: in total, and "wasted" ones that leave the cache unchanged. The limits
-#: apply separately to names that are in the cache and names that aren't. That way, a flood of bogus
-#: names can't hold up the lookups of known nodes, or vice versa.
+#: Maximum number of lookups, and of wasted lookups, per round. Cached and uncached node names each
+#: get their own quota, so that a flood of bogus names can't delay the lookups of cached nodes.
 _MAX_LOOKUPS = 25
 _MAX_WASTED_LOOKUPS = 2
 #: List all Nodes once a lookup has waited this many rounds (two minutes at maximum backoff).
 _MAX_WAIT_ROUNDS = 8
-#: Maximum number of queued lookups. It is safe to drop any more, because a backlog this large
-#: causes all Nodes to be listed anyway.
+#: Maximum number of queued lookups. Further lookups are dropped, which is safe because a backlog
+#: this large causes all Nodes to be listed anyway.
 _MAX_PENDING = 10_000
-#: All Nodes are relisted at a random interval in this range. This catches IP changes that trigger
-#: no lookup: if another machine takes over a node's old IP, the node still seems to reply there.
+#: All Nodes are relisted at a random interval in this range, to catch unnoticed IP changes. The
+#: agent looks up a node that stops replying to probes. But if another machine has taken over the
+#: node's old IP, the probes still get replies, so no lookup is requested.
 _RELIST_INTERVAL_SECONDS = (300.0, 600.0)
 #: With at most this many Nodes, it is cheap enough to fetch the full objects of all of them.
 _SMALL_CLUSTER_NODES = 25
@@ -99,8 +99,8 @@ class NodeDirectory:
         self.is_failing = False
         self._client = client
         self._lock = threading.Lock()
-        #: The number of successful rounds. If failed ones counted, an API server outage would make
-        #: the queued lookups overdue, and force a list of all Nodes.
+        #: The number of successful rounds, which is the clock for the deadlines in ``_pending``.
+        #: Failed rounds don't count, so that an API server outage doesn't make lookups overdue.
         self._round = 0
         #: Maps each queued node name to its deadline: the round at which to list all Nodes instead.
         self._pending: dict[str, float] = {}
@@ -234,8 +234,8 @@ class NodeDirectory:
 def _merge_row(row: tuple[str, ...], previous: tuple[str, ...]) -> tuple[str, ...]:
     """Choose between the IPs in a node's Table row and its previously cached IPs.
 
-    A row has only the first InternalIP and ExternalIP, so the cached IPs may be more complete. They
-    are kept unless the row shows that something has changed.
+    A row has only the first InternalIP and ExternalIP, so the cached IPs may be more complete. Keep
+    the cached IPs if they start with the same IP as the row and include all of the row's IPs.
     """
     is_unchanged = row[:1] == previous[:1] and set(row) <= set(previous)
     return previous if is_unchanged else row
@@ -258,8 +258,9 @@ def _list_all(client: Client) -> tuple[NodeAddresses, NodeAddresses]:
         return {}, _addresses_from_nodes(read_list(Kind.NODE, [body]).objects)
 
     addresses = _addresses_from_table(table)
-    # An API server's endpoint has no node name, so it is matched to its Node by IP. On a dual-stack
-    # Node, that may be an IP that the Table omits, so always fetch the control plane Nodes in full.
+    # Fetch full objects for the control plane Nodes, or for all Nodes in a small cluster. The
+    # endpoints of the ``kubernetes`` Service have no ``nodeName``, so the agent finds their Nodes
+    # by IP. On a dual-stack Node, the endpoint's IP may be missing from the Table.
     selector = _CONTROL_PLANE if len(addresses) > _SMALL_CLUSTER_NODES else ""
     complete = _list_full_nodes(client, label_selector=selector)
     return {name: ips for name, ips in addresses.items() if name not in complete}, complete

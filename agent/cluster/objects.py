@@ -270,7 +270,7 @@ def decode(kind: Kind, source: bytes | msgspec.Raw | dict[str, Any]) -> Object:
 
 
 def _keep_used_keys(entries: dict[str, str] | None) -> dict[str, str] | None:
-    """Drop the labels or annotations that onenth doesn't read, which can take up 10 MB."""
+    """Drop the labels or annotations that onenth doesn't read, to save memory."""
     if not entries:
         return entries
     return {key: text for key, text in entries.items() if key.startswith(_USED_KEY_PREFIXES)}

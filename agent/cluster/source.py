@@ -2,8 +2,10 @@
 
 A source (the API server or manifest files) first sends a ``ListReplaced`` with all objects of each
 kind, and then sends changes. It can send another ``ListReplaced`` at any time, in which case any
-object missing from the new list has been deleted. Sending a list may block until the consumer has
-taken it, so a source has at most one list of each kind in flight.
+object missing from the new list has been deleted.
+
+Sending a ``ListReplaced`` may block until the consumer catches up. This keeps large lists from
+piling up in memory.
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
 """TLS settings for connections to the API server, using only the public ``ssl`` API.
 
 kubectl and kube-proxy verify certificates with Go's crypto/x509. Python's defaults are stricter, so
-we relax three of them to match:
+we relax three checks to match Go:
 
 - Key identifier and key usage extensions are optional. Python 3.13 requires them
   (``VERIFY_X509_STRICT``), but the certificates of older EKS and MicroK8s clusters have none.
 - An intermediate CA in the CA bundle is trusted even if its own issuer is unknown.
 - An invalid certificate in the CA bundle is skipped, rather than invalidating the whole bundle.
 
-OpenSSL still rejects a few unusual certificates that Go accepts. docs/special-cases.md lists them,
-and ``describe_failure`` explains the cause and the fix.
+OpenSSL still rejects a few unusual certificates that Go accepts. docs/operate/troubleshooting.md
+lists them, and ``describe_failure`` explains the cause and the fix.
 
 This module imports only the standard library, so that tests can run it on every installed Python.
 """

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Maximum size of a watch event. By default, etcd stores no object above 1.5 MiB.
+#: Maximum size of a watch event. This is well above etcd's default limit of 1.5 MiB per object.
 _MAX_LINE_BYTES = 16 << 20
 #: Give up on a list response if this much is buffered and still no item can be decoded.
 _MAX_BUFFER_BYTES = 256 << 20
@@ -78,7 +78,9 @@ def read_list(kind: Kind, chunks: Iterable[bytes]) -> ObjectList:
     for part in _list_parts(chunks):
         if part.kind not in {"", "List", f"{kind.value}List"}:
             raise MalformedResponseError(f"expected a {kind.value}List, got {part.kind[:64]!r}")
-        if part.metadata.continue_token:  # paginated: objects on later pages would appear deleted
+        # Reject a paginated list. We read only one page, so objects on the later pages would be
+        # treated as deleted.
+        if part.metadata.continue_token:
             raise MalformedResponseError(f"the {kind.value}List is incomplete")
         version = version or part.metadata.resource_version
         for item in part.items or ():

@@ -23,8 +23,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
 ENV_PREFIX = "ONENTH_"
-#: Parsing replaces some kube-proxy values, such as ``mode: ipvs``, with the setting's default. The
-#: original values are saved in click's ``Context.meta`` under this name, as ``{key: value}``.
+#: Some values that are accepted for compatibility with kube-proxy, such as ``mode: ipvs``, are
+#: parsed as the setting's default. The original values are saved under this name in click's
+#: ``Context.meta``, for example ``{"mode": "ipvs"}``.
 DEFAULTED_VALUES_KEY = f"{__name__}.replaced_texts"
 
 #: Where a setting's value came from, in descending order of precedence.

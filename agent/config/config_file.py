@@ -29,8 +29,8 @@ KUBE_PROXY = ("kubeproxy.config.k8s.io/v1alpha1", "KubeProxyConfiguration")
 _ZERO = re.compile(r"false|[-+]?0[0.a-z]*")
 _PERIODS = ("iptables.syncPeriod", "iptables.minSyncPeriod")
 #: Prefixes of the keys for which 0 or false means "not set", because generated kube-proxy
-#: configurations use those values as placeholders. For any other key, we assume that the operator
-#: chose the value deliberately. That includes feature gates and misspelled keys.
+#: configurations use those values as placeholders. For every other key, including feature gates
+#: and misspelled keys, we assume that the operator chose 0 or false deliberately.
 _ZERO_MEANS_UNSET = (
     *_PERIODS,
     *("nftables.syncPeriod", "nftables.minSyncPeriod", "ipvs.", "winkernel."),
@@ -54,7 +54,7 @@ class _StringLoader(yaml.SafeLoader):
         first: [resolver for resolver in resolvers if resolver[0].endswith((":null", ":merge"))]
         for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
-    yaml_constructors = yaml.SafeLoader.yaml_constructors | {  # for unknown tags
+    yaml_constructors = yaml.SafeLoader.yaml_constructors | {  # read "!unknown x" as "x"
         None: yaml.SafeLoader.construct_scalar
     }
 
@@ -128,11 +128,11 @@ def _kube_proxy_values(given: dict[str, str]) -> tuple[dict[str, str], list[str]
 def _select_mode_section(values: dict[str, str]) -> list[str]:
     """Collapse the ``iptables`` and ``nftables`` sections of ``values`` into one, in place.
 
-    kube-proxy has a section per proxy mode, whereas onenth uses the ``iptables.*`` keys in both
-    modes. The section that matches the file's ``mode`` wins.
+    kube-proxy has a section per proxy mode, whereas onenth always reads the ``iptables.*`` keys.
+    For example, with ``mode: nftables``, the value of ``nftables.syncPeriod`` replaces that of
+    ``iptables.syncPeriod``. With any other mode, ``nftables.syncPeriod`` is discarded.
 
-    Returns a message for each value discarded from the other section, unless it equals the winning
-    value or the default.
+    Returns a message for each discarded value that differs from both the kept one and the default.
     """
     used, unused = "iptables", "nftables"
     if values.get("mode") == "nftables":

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from agent.config.click_options import Source
 
-#: ``mode: ipvs`` selects the preferred mode, or the fallback on nodes that can't run nftables mode.
+#: The modes that replace ``mode: ipvs``. The fallback is for nodes that can't run nftables mode.
 PREFERRED_MODE = "nftables"
 FALLBACK_MODE = "iptables"
 _SCHEDULER = "ipvs.scheduler"
@@ -72,8 +72,8 @@ class IpvsTranslation:
 
         Args:
             given: The user's ipvs settings, keyed as in ``REPLACEMENTS``.
-            source: Where the user selected ipvs mode, such as ``file``. The changed defaults are
-                reported as coming from there too.
+            source: Where the user selected ipvs mode, such as ``file``. This is recorded as the
+                source of each setting whose default is changed.
 
         Raises:
             click.BadParameter: A value is invalid.
@@ -112,7 +112,7 @@ class IpvsTranslation:
 
 
 def _convert(key: str, value: IpvsValue) -> object:
-    """Parse ``value`` as the onenth setting ``key``, but use its ipvs name in any error."""
+    """Parse ``value`` as the onenth setting ``key``, but cite ``value.name`` in any error."""
     try:
         return SETTINGS[key].type(value.text)
     except click.BadParameter as error:

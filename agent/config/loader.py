@@ -59,9 +59,9 @@ _SOURCES: dict[ParameterSource | None, Source] = {
     ParameterSource.DEFAULT: "default",
 }
 _PRECEDENCE = list(_SOURCES.values())
-#: Matches the environment variables (``NAME=value``) that the kubelet injects for each Service. For
-#: a Service named onenth or onenth-*, they start with ``ONENTH_`` and look like misspelled
-#: settings.
+#: Matches the environment variables (``NAME=value``) that the kubelet injects for each Service.
+#: A Service named onenth produces variables such as ``ONENTH_SERVICE_HOST``, which would otherwise
+#: be mistaken for misspelled settings.
 _SERVICE_LINK = re.compile(
     r"_SERVICE_HOST=|_SERVICE_PORT[_=]|_PORT_\d+_(TCP|UDP|SCTP)[_=]|_PORT=(tcp|udp|sctp)://"
 )
@@ -83,8 +83,8 @@ class LoadedConfig:
         ignored: A message for each value that was set but has no effect, including the reason.
         file: The path of the configuration file, or None if none was given.
         warnings: Messages about the limitations of the mode that replaces ``mode: ipvs``.
-        fallback: If ``mode: ipvs`` was translated to nftables mode, a function that translates it
-            to iptables mode instead. Otherwise None.
+        fallback: If ``mode: ipvs`` was translated to nftables mode, a function that rebuilds the
+            configuration with iptables mode instead. Otherwise None.
     """
 
     config: Config
@@ -218,7 +218,8 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
         *_choose_object_source(values, sources),
     ]
 
-    # Parsing replaced ``mode: ipvs`` with the default mode, but saved the original value.
+    # ``values`` never holds "ipvs": the option's parser substitutes the default mode, and records
+    # what the user wrote in ``context.meta``.
     is_ipvs = context.meta.get(DEFAULTED_VALUES_KEY, {}).get("mode") == IPVS
     if is_ipvs:
         values["mode"] = ipvs_replacement
@@ -230,7 +231,8 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
     ]
     translation = IpvsTranslation(values, sources)
     # If the file says ``mode: ipvs``, translate its ipvs settings even if a flag or an environment
-    # variable selects another mode.
+    # variable selects another mode. That way, overriding the mode doesn't also discard settings
+    # such as ``ipvs.scheduler``.
     if is_ipvs or file_values.get("mode") == IPVS:
         translation.apply(ipvs_values, sources["mode"] if is_ipvs else "file")
     else:
@@ -293,11 +295,13 @@ def _unused_variables(context: click.Context, sources: dict[str, Source]) -> Ite
 
 
 def _describe_override(context: click.Context, setting: Setting, text: str) -> str:
-    """Return the flag or environment variable that overrides the value ``text``.
+    """Return the flag or environment variable that determines a setting, as ``name=value``.
 
-    The format is ``name=value``. Returns "" if the value in effect is equivalent to ``text``.
+    ``text`` is the setting's value from a lower-precedence source, such as the file. Returns "" if
+    the two values are equivalent.
     """
-    # Compare canonical forms, so that 60s equals 1m. An overridden value need not be valid.
+    # Compare canonical forms, so that 60s equals 1m. If ``text`` is invalid, compare it as written
+    # instead of failing, since the agent doesn't use it.
     try:
         canonical = as_text(setting.type(text, setting, context))
     except click.BadParameter:
@@ -376,8 +380,9 @@ def _check_conflicts(values: dict[str, Any]) -> None:
 class FileWatch:
     """Polls the configuration file for changes that require a restart.
 
-    Like kube-proxy, the agent restarts instead of reloading its configuration. Applying some kernel
-    settings takes privileges that are only available at startup.
+    Like kube-proxy, the agent restarts instead of reloading its configuration. A reload couldn't
+    apply every change, because some kernel settings need privileges that the agent only has at
+    startup.
 
     Args:
         loaded: The configuration that the agent is running with.

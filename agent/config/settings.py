@@ -1,8 +1,8 @@
 """The declarations of all the agent's settings.
 
-The flags, environment variables, configuration file keys and docs/configuration.md are all derived
-from these dataclasses. A setting that kube-proxy also has keeps kube-proxy's key and flag
-(https://kubernetes.io/docs/reference/config-api/kube-proxy-config.v1alpha1/).
+The flags, environment variables, configuration file keys and docs/reference/configuration.md are
+all derived from these dataclasses. A setting that kube-proxy also has keeps kube-proxy's key and
+flag (https://kubernetes.io/docs/reference/config-api/kube-proxy-config.v1alpha1/).
 
 Durations are in seconds. IPs and CIDRs are normalized strings. An empty string or tuple means "not
 set".
@@ -45,8 +45,9 @@ if TYPE_CHECKING:
 NONE = "none"
 #: A kube-proxy mode that onenth accepts but replaces with another; see ``agent.config.ipvs_mode``.
 IPVS = "ipvs"
-#: The load-balancing algorithms that each proxy mode supports. iptables mode has no source hashing,
-#: because the HMARK target would overwrite the packet mark that requests masquerading.
+#: The load-balancing algorithms that each proxy mode supports. iptables mode has no source hashing:
+#: that would need the HMARK target, which stores its hash in the packet mark and would overwrite
+#: the masquerade bit.
 MODE_ALGORITHMS = {
     "iptables": (Algorithm.RANDOM, Algorithm.ROUND_ROBIN),
     "nftables": tuple(Algorithm),
@@ -388,7 +389,7 @@ class Config:
 
     @property
     def min_sync_period(self) -> float | None:
-        """Minimum seconds between syncs, or None to derive that from the last sync's CPU time."""
+        """Minimum seconds between syncs, or None for ``auto`` (based on a sync's CPU time)."""
         period = self.iptables.min_sync_period
         return None if period == "auto" else period
 

@@ -57,7 +57,11 @@ def _unused_keys(config: Config) -> Iterator[tuple[str, str]]:
 
 
 def _localhost_conflict(config: Config) -> Iterator[str]:
-    """Describe which setting is ignored if localhostNodePorts and nodePortAddresses disagree."""
+    """Report a conflict over whether to serve node ports on 127.0.0.1.
+
+    Both localhostNodePorts and nodePortAddresses control this. If they disagree, yield a message
+    about the setting that has no effect.
+    """
     is_wanted = config.iptables.localhost_node_ports
     is_served = needs_route_localnet(Family.V4, node_settings(config))
     if is_wanted and not is_served:

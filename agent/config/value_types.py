@@ -173,8 +173,8 @@ def host_port(default_port: int, port_option: str) -> ValueType:
 
     Args:
         default_port: The port to use if the address has none.
-        port_option: The flag that, if set, supplies the port for a bare IP instead. This is a click
-            parameter name, such as ``healthz_port`` for ``--healthz-port``.
+        port_option: The click parameter name of a port flag, such as ``healthz_port`` for
+            ``--healthz-port``. If set, that flag overrides ``default_port`` for a bare IP.
     """
 
     def read(text: str) -> str:

@@ -84,8 +84,8 @@ log = logs.get()
 RESPONSE_TIMEOUT_SECONDS = 60.0
 #: As in kube-proxy, the agent is unhealthy once a change has been pending this many sync periods.
 _MAX_PENDING_SYNC_PERIODS = 2
-#: The main loop is never considered hung until it has stalled this long, even with a very short
-#: sync period.
+#: The minimum timeout for the watchdog that detects a hung main loop. The timeout otherwise scales
+#: with the sync period, which can be very short.
 _MIN_HANG_SECONDS = 10.0
 #: Time limit for handling events in one iteration, so that a steady stream can't starve syncs.
 _MAX_EVENT_BATCH_SECONDS = 1.0
@@ -107,7 +107,8 @@ def make_api_client(config: Config) -> Client | None:
         if config.manifests:
             check_watchable(config.manifests)
             return None
-        from agent.cluster.client import make_client  # noqa: PLC0415  saves 20 MB in manifest mode
+        # Imported lazily, to save 20 MB of memory when Services come from manifest files.
+        from agent.cluster.client import make_client  # noqa: PLC0415  see above
 
         return make_client(
             config.client_connection.kubeconfig,
@@ -133,7 +134,8 @@ def run(loaded: LoadedConfig, make_worker: WorkerFactory | None = None) -> int:
     Args:
         loaded: The configuration. If it asks for ipvs mode, which onenth doesn't implement, this
             function chooses nftables or iptables mode instead.
-        make_worker: Creates an extra background worker, once the usable IP families are known.
+        make_worker: A factory for an optional background thread, such as the one that collects
+            connection metrics. It is called once the usable IP families are known.
 
     Returns:
         The exit code: 0 after a signal, 4 if the API server denied access, or 1 after a
@@ -255,7 +257,7 @@ class _Agent:
         )
 
     def _make_loop_parts(self, client: Client | None) -> tuple[Controller, KernelCheck]:
-        """Build the controller that syncs rules, and the check of kernel settings and routes."""
+        """Build the main loop's sync controller and its checker for kernel settings and routes."""
         settings = self._settings
         addresses = address_policy(self._config, client.addresses() if client else ())
         store = Store(settings.name, addresses, algorithm_policy(self._config))

@@ -1,6 +1,6 @@
 """The queue that carries events from background threads to the main loop.
 
-Processing an object update can take the agent far longer than it takes the API server. With a FIFO
+The API server can accept object updates far faster than the agent can process them. With a FIFO
 queue, one tenant's frequent updates could therefore build a backlog that delays everyone else. This
 queue keeps only the latest event for each object, and serves namespaces round-robin.
 """
@@ -28,7 +28,8 @@ class EventQueue:
         self._list_slot = threading.Semaphore()
         #: Events that aren't about a single API object. These take priority over ``_changes``.
         self._general: deque[Any] = deque()
-        #: The latest event for each object, by namespace. The first namespace is served next.
+        #: The latest event for each object, grouped by namespace. The namespaces are in
+        #: round-robin order, starting with the next one to serve.
         self._changes: OrderedDict[str, OrderedDict[tuple[Kind, Key], Any]] = OrderedDict()
 
     def put(self, event: object) -> None:

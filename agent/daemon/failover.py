@@ -1,8 +1,8 @@
 """Build the failover components and connect them to the agent's main loop.
 
 Failover keeps traffic away from failed endpoints. Each IP family has an nftables table, the
-*failover table*. When a TCP handshake fails, its rules let the client's retransmitted SYN go to
-another endpoint.
+*failover table*. When a TCP handshake fails, that table's rules let the client's retransmitted SYN
+go to another endpoint.
 
 If the ``failover`` setting is ``eject`` or ``full``, background threads also *probe* other nodes
 (by ping or TCP) to detect dead ones, and reset connections to dead endpoints.
@@ -148,10 +148,10 @@ class Failover:
                 self._wake()
 
     def close(self) -> None:
-        """Clear the failover tables' lists of endpoints to which failed handshakes are redirected.
+        """Remove the retry targets from the failover tables, leaving the tables' rules in place.
 
-        Nothing would keep those lists current after the agent exits. The tables' rules stay in the
-        kernel.
+        Retry targets are the endpoints to which a failed handshake can be redirected. They would go
+        stale after the agent exits.
         """
         for table in self._tables:
             self._syncers[table.family].stop()

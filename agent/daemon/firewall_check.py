@@ -47,8 +47,8 @@ _INHERITED_ENV_VARS = (
 _TRACE_TIMEOUT_SECONDS = 600.0
 #: The minimum time between checks, and the polling interval while waiting for the first sync.
 _MIN_PERIOD_SECONDS = 1.0
-#: The CPU time to assume for a failed trace, which doesn't report its own. The more CPU time a
-#: trace uses, the longer we wait before the next one.
+#: The delay after a trace is proportional to the CPU time that it used. A failed trace doesn't
+#: report its CPU time, so we assume this value.
 _FAILED_TRACE_CPU_SECONDS = 3.0
 _FAILURE_EVENT = "cannot check firewalls, retrying"
 
@@ -88,7 +88,10 @@ class FirewallCheck(Worker):
         self.wake()
 
     def observe(self, event: SyncEvent) -> None:
-        """Count syncs, and track which node ports belong to health checks and load balancers."""
+        """Track the node ports of health checks and load balancers, and count syncs.
+
+        A new sync count tells ``_check`` that the Service rules may have changed.
+        """
         if isinstance(event, Synced):
             self._sync_counts[event.family] += 1
         elif isinstance(event, HealthPortsChanged):
@@ -113,7 +116,7 @@ class FirewallCheck(Worker):
         return self._period
 
     def _check(self) -> None:
-        """Run a trace, unless there is no firewall or no rules have changed since the last trace.
+        """Run a trace if the node has a firewall and any rules have changed since the last trace.
 
         Traces are also spaced out to keep their average CPU usage within ``cpu_share``.
         """

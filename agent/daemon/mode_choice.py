@@ -34,7 +34,7 @@ def choose_mode(loaded: LoadedConfig) -> LoadedConfig:
     mode = configured_mode(loaded.config, SubprocessRunner())
     try:
         mode.require_programs()
-        if not has_net_admin():  # the probe would fail even if the mode is supported
+        if not has_net_admin():  # ``mode.probe`` would fail even on a node that supports nftables
             return _with_warning(
                 loaded,
                 f"cannot check without the NET_ADMIN capability whether this node supports"

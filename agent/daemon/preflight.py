@@ -39,8 +39,7 @@ if TYPE_CHECKING:
 
 log = logs.get()
 
-#: The names from capabilities(7), indexed by bit number. The pod spec or systemd unit determines
-#: which ones the agent has.
+#: The names from capabilities(7), indexed by bit number.
 _CAPABILITIES = re.findall(
     r"\w+",
     "CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP LINUX_IMMUTABLE"
@@ -106,8 +105,9 @@ def write_kernel_settings(
     ``missing`` holds the IP families that are unavailable on this node.
 
     Returns:
-        A reader for the sysctls and node IPs that the rules depend on. It remembers whether
-            enabling ``route_localnet`` failed.
+        A reader for the sysctls and node IPs that the rules depend on. The reader also reports
+            whether this function failed to enable ``route_localnet``, which node ports on localhost
+            require.
     """
     if shared := node_ports_in_ephemeral_range():
         log.warning(
@@ -136,17 +136,18 @@ def write_kernel_settings(
 def warn_of_new_invalid_rule(config: Config, families: Iterable[Family]) -> None:
     """Log a warning if onenth is replacing a kube-proxy that forwarded INVALID packets.
 
-    onenth drops packets in conntrack state INVALID unless ``tcp_be_liberal`` is set, whereas
-    kube-proxy does so only in iptables mode. Conntrack marks packets INVALID if it sees only one
-    direction of a connection, so the drop breaks asymmetrically routed connections, even those that
-    don't involve a Service.
+    Unless the ``tcp_be_liberal`` sysctl is set, onenth drops packets in conntrack state INVALID in
+    both proxy modes. kube-proxy drops them only in iptables mode. Conntrack marks packets INVALID
+    if it sees only one direction of a connection, so dropping them breaks asymmetrically routed
+    connections, even those that don't involve a Service.
     """
     if read_int(TCP_BE_LIBERAL):
         return
 
     for family in families:
         leftovers = list_unused(config, family, SubprocessRunner(), {Proxy.KUBE_PROXY})
-        with contextlib.suppress(LeftoverError):  # reported later, when removing the old rules
+        # If kube-proxy's rules can't be listed, the agent reports that when it goes to remove them.
+        with contextlib.suppress(LeftoverError):
             if names := leftovers.find():
                 log.warning(
                     "INVALID packets are dropped from now on, which breaks asymmetric routing",
@@ -160,9 +161,10 @@ def warn_of_new_invalid_rule(config: Config, families: Iterable[Family]) -> None
 def prepare_to_leave_ipvs_mode() -> None:
     """Prepare for the deletion of ``kube-ipvs0``, if kube-proxy's ipvs mode left it behind.
 
-    kube-proxy assigns every Service IP to that interface, which makes them local addresses. This
-    function warns about what will change without it, and stops the node from using those IPs as the
-    source of new connections. The agent deletes the interface later, once nothing depends on it.
+    kube-proxy assigns the Service IPs to that interface, so the node may use them as source
+    addresses, and such connections can break when the interface is deleted. This function makes new
+    connections use a node IP instead, and warns about behavior that differs from ipvs mode. The
+    agent deletes the interface later, once nothing depends on it.
     """
     if not ipvs_addresses.has_interface():
         return

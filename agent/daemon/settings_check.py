@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 _CHECK_INTERVAL_SECONDS = 30.0
 #: When the result changes, check again this soon to confirm it.
 _RECHECK_DELAY_SECONDS = 2.0
-#: Each check samples up to this many cluster IPs, this many local endpoints and this many remote
-#: endpoints. Checking an endpoint takes about 2 ms.
+#: The size limit for each of three samples: cluster IPs, local endpoints and remote endpoints.
+#: Checking an endpoint takes about 2 ms.
 _MAX_SAMPLE_SIZE = 10
 _MAX_SERVICES = 100
 
@@ -47,10 +47,11 @@ class KernelCheck:
     Args:
         report: Receives a ``KernelChecked`` event per IP family after each check, and
             ``CiliumFound`` if Cilium is running on the node.
-        masquerade_all: Whether all cluster IP traffic is masqueraded. If so, replies always return
-            through the node, and the bridge netfilter settings aren't checked.
-        pod_ranges: The cluster's pod CIDRs, used to detect pods that are missing a specific route
-            and match only the default route. If empty, that check is skipped.
+        masquerade_all: Whether all cluster IP traffic is masqueraded. If so, the bridge netfilter
+            settings aren't checked. They only matter for replies bridged directly between pods,
+            and masquerading sends replies to the node instead.
+        pod_ranges: The cluster's pod CIDRs, used to detect missing routes to pods. If empty, that
+            check is skipped.
     """
 
     def __init__(
@@ -75,7 +76,8 @@ class KernelCheck:
         if time.monotonic() < self._next_check_at:
             return
 
-        # Look for Cilium every time: it depends on Services, so it often starts after the agent.
+        # Cilium load-balances pod traffic to cluster IPs itself, bypassing our rules. Look for it
+        # on every check, because it often starts after the agent.
         if has_cilium():
             self._report(CiliumFound())
 

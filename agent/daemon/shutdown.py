@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 class Signals:
     """Installs the agent's signal handlers, and records which signals have arrived.
 
-    The handlers run in the main thread, and only set a flag and call ``wake``. A signal that
-    arrives just before the main loop blocks can fail to wake it, so the loop must also poll the
-    flags at least once per second.
+    The handlers run in the main thread. They only set a flag and call the ``wake`` callback to
+    unblock the main loop. A signal that arrives just before the loop blocks can fail to wake it, so
+    the loop must also poll the flags at least once per second.
 
     Attributes:
         stop: The signal that requested shutdown, or None. SIGTERM and SIGINT do so, as does SIGHUP

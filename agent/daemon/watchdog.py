@@ -13,7 +13,7 @@ from agent import logs
 #: starved of CPU for minutes, and a restart would only add load. The liveness probe in deploy/
 #: allows the same time.
 EXIT_AFTER_SECONDS = 900.0
-#: Restart the countdown to that exit at most this often, because each restart spawns a thread.
+#: Minimum time between resets of the ``EXIT_AFTER_SECONDS`` timer. Each reset spawns a thread.
 _RENEWAL_SECONDS = 10.0
 
 

@@ -113,7 +113,8 @@ class ActualRules(Protocol):
     def kernel_facts(self, facts: KernelFacts) -> KernelFacts:
         """Return ``facts``, updated to say which of this mode's optional kernel features exist.
 
-        The values describe the node that the rules came from, which may not be this machine.
+        An example is the nfacct counters that iptables mode uses. The result describes the node
+        that the rules came from, which for a dump may not be this machine.
         """
 
     def verify(self, desired: DesiredState | None) -> list[Finding]:
@@ -148,10 +149,10 @@ class ModeReader(Protocol):
 
     @property
     def mode(self) -> ProxyMode:
-        """The underlying proxy mode.
+        """The agent's implementation of this proxy mode.
 
-        In iptables mode, if no backend (legacy or nft) is configured, ``mode.proxies`` and ``read``
-        have a side effect: they switch this object to the backend that holds the Service rules.
+        In iptables mode, calling ``read()`` or ``mode.proxies()`` switches ``mode`` to whichever
+        backend (legacy or nft) holds the Service rules, unless a backend is configured explicitly.
         """
 
     def render(self, desired: DesiredState) -> str:

@@ -8,9 +8,9 @@ The table has five maps from destination to endpoint IP, called *slots*. Since t
 all alternates of a destination must have the same port, which is stored in a separate *port map*.
 In Python, a map element looks like ``("alternate-0", ("10.96.0.1", 80, "10.1.0.2"))``.
 
-An alternate keeps its slot for as long as the Service sends traffic to that endpoint. As a result,
-most changes to a large Service need no writes. And if the rules pick a slot when a handshake fails,
-it still holds the same endpoint when the retransmitted SYN arrives.
+An alternate keeps its slot for as long as the Service sends traffic to that endpoint, so most
+changes to a large Service don't touch the maps. The rules also rely on stable slots: they choose a
+slot when a connection is refused, and look up its endpoint again when the client retransmits.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from agent.failover.sets import Element, SetKey
     from agent.state.model import Endpoint
 
-#: The name of the port map followed by those of the slot maps, indexed by the length of the
-#: destination key: 2 for ``(IP, port)`` and 1 for ``(node port,)``.
+#: The map names, as in ``("alternate-port", "alternate-0", ...)``, by the length of the destination
+#: key. ``(IP, port)`` and ``(node port,)`` destinations use separate maps.
 _MAPS_BY_KEY_LENGTH = {
     2: (sets.ALTERNATE_PORT, *sets.ALTERNATES),
     1: tuple(map(sets.node_port_set_name, (sets.ALTERNATE_PORT, *sets.ALTERNATES))),
@@ -50,8 +50,8 @@ def by_destination(elements: Iterable[Element]) -> dict[SetKey, dict[str, str | 
 class AlternatePool:
     """The endpoints from which a destination's alternates are drawn.
 
-    In each method, ``key`` identifies the destination and ``current`` holds its current values by
-    map name, as grouped by ``by_destination``.
+    In each method, ``key`` is the destination and ``current`` is what the maps now hold for it,
+    such as ``{"alternate-port": 8080, "alternate-0": "10.1.0.2"}``.
 
     Args:
         endpoints: The endpoints that every client of the destination may be sent to, in any order.

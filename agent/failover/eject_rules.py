@@ -7,10 +7,10 @@ deliver its probes and resets, and track endpoints' replies in these sets:
 
 - ``unresponsive``: Endpoint IPs that were sent a SYN or UDP request and haven't replied since.
 - ``last-reply``: Endpoint IPs that have replied. An element's remaining timeout shows when.
-- ``just-replied``: Endpoint IPs that replied in the last 0.2 s. The rules don't track these, so
-  that a busy endpoint doesn't cause a set update for every packet.
-- ``replying``: UDP Service addresses that have sent replies. Others may be one-way, like syslog, so
-  no reply is expected from them.
+- ``just-replied``: Endpoint IPs that replied in the last 0.2 s. Tracking is paused for these IPs,
+  so that a busy endpoint doesn't cause a set update for every packet.
+- ``replying``: UDP Service addresses that have sent replies. The rules only expect UDP replies from
+  these addresses, because some protocols, such as syslog, are one-way.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ if TYPE_CHECKING:
 #: Magic sequence number of the SYN-ACK that the agent forges to reset a client's connection.
 RESET_TRIGGER_SEQUENCE = 0x6F6E656E
 #: Magic sequence number that makes a SYN bypass conntrack. The agent injects such SYNs into
-#: masqueraded connections, using the post-NAT addresses, to check whether the endpoint is alive.
+#: masqueraded connections, using the post-NAT addresses, to check whether the endpoint is alive. If
+#: a tracked SYN left through a different interface than the connection's earlier packets, the
+#: kernel would delete the conntrack entry.
 UNTRACKED_SEQUENCE = 0x6F6E6575
 
 
@@ -127,12 +129,11 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
     the conntrack entry and starts a three-packet exchange:
 
     1. The agent sends a forged SYN-ACK, which adds the connection to the ``resetting`` set.
-    2. The client replies with a challenge ACK.
+    2. The client replies with a challenge ACK, which carries the sequence number that it expects.
     3. A rule rejects that ACK, which makes the kernel send a valid RST.
 
     None of these packets belongs to a tracked connection, so a firewall would drop them as invalid.
-    The chains handle them first, between conntrack and DNAT. A new connection from the same source
-    port is not affected.
+    These chains therefore run before the firewall, between conntrack and DNAT.
     """
     source = "ip saddr . tcp sport"
     destination = "ip daddr . tcp dport"

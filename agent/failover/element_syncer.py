@@ -3,8 +3,8 @@
 The *Service rules* are the proxy's regular load balancing rules. The failover table takes over when
 a TCP handshake fails: it can DNAT the client's retransmitted SYN to an *alternate*, one of a few
 endpoints listed in its maps. This bypasses the Service rules, so an alternate must always be an
-endpoint that they could select. Stale alternates are therefore deleted before each sync of the
-Service rules (``withdraw``), and new ones are only added after it (``update``).
+endpoint that the Service rules could also select. Stale alternates are therefore deleted before
+each sync of those rules (``withdraw``), and new ones are only added after the sync (``update``).
 
 Any method that writes can raise KernelError, which ``agent.failover.table_syncer`` handles.
 """
@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 _SERVICES_PER_STEP = 200
 #: How long a Service address is on *hold* (has no alternates) after ``loadBalancerSourceRanges``
 #: changes. A SYN that goes to an alternate isn't checked against the ranges again, so a newly
-#: blocked client could get through. After this long, the table has forgotten earlier handshakes.
+#: blocked client could complete a handshake that it began before the change. The hold lasts until
+#: the failover table's records of such handshakes have expired.
 HOLD_SECONDS = sets.HANDSHAKE_SECONDS + sets.STEERING_SECONDS
 
 
@@ -148,8 +149,10 @@ class ElementSyncer:
     def _hold_changed_node_ips(self) -> set[Key]:
         """Put a hold on load balancer IPs that were just added to or removed from this node.
 
-        This only applies to IPs with source ranges, which clients may be able to bypass while the
-        IP is local (see ``restricted_keys``). Returns the affected Services.
+        This only applies to IPs with ``loadBalancerSourceRanges``. While such an IP belongs to the
+        node, a blocked client can start a handshake through an unrelated host port or node port.
+        Its retry must not reach an alternate (see ``restricted_keys``). Returns the affected
+        Services.
         """
         moved = self._node_ips ^ self._destinations.node_ips
         self._node_ips = self._destinations.node_ips
@@ -163,7 +166,7 @@ class ElementSyncer:
     def _write(self, services: Collection[Key]) -> None:
         """Bring the elements for the node's IPs and the given Services up to date.
 
-        They are diffed together, because an address can move from one Service to another.
+        A single diff covers all of the Services, because an address can move between Services.
         """
         old = self._node_elements
         self._node_elements = node_elements(self._destinations.node_ips)
@@ -193,7 +196,8 @@ class ElementSyncer:
 def _source_ranges(destinations: Iterable[Destination]) -> set[tuple[SetKey, tuple[str, ...]]]:
     """Return ``((IP, port), source ranges)`` for each TCP load balancer IP and external IP.
 
-    External IPs have no ranges, but are included because they can become load balancer IPs that do.
+    External IPs are listed with empty ranges. That way, turning one into a load balancer IP with
+    ranges is detected as a change of ranges.
     """
     ports = [destination.port for destination in destinations if destination.port.protocol == "tcp"]
     return {((ip, port.port), ()) for port in ports for ip in port.external_ips} | {

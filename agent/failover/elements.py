@@ -115,7 +115,7 @@ def stale_alternates(
 
 
 def _set_names(destination: Destination, node_level: FailoverLevel) -> tuple[list[str], list[str]]:
-    """Return the names of the sets that enable retries, and ejection, for a Service port."""
+    """Return ``(retry set names, ejection set names)`` in which to list a Service port."""
     port = destination.port
     level = port.failover_on(node_level)
     retry_sets = []
@@ -127,8 +127,8 @@ def _set_names(destination: Destination, node_level: FailoverLevel) -> tuple[lis
         if port.algorithm is not Algorithm.RANDOM and not port.affinity_seconds:
             retry_sets.append(sets.NOT_RANDOM)
 
-    # Ejection needs a second endpoint to take over. If the traffic policy allows, any serving
-    # endpoint can, even one that topology hints currently keep this node from using.
+    # Ejection needs a second endpoint to take over. If the traffic policy allows endpoints on other
+    # nodes, count all serving endpoints, even those that topology hints currently exclude.
     endpoints = destination.serving if port.uses_cluster_endpoints else destination.usable
     can_eject = port.protocol != "sctp" and len(endpoints) >= _MIN_ENDPOINTS
     if level >= FailoverLevel.EJECT and can_eject:
@@ -152,8 +152,8 @@ def _address_pools(
         for ip in (*port.external_ips, *port.load_balancer_ips):
             if ip != port.cluster_ip:  # avoid a duplicate map key
                 yield (ip, port.port), external, len(destination.usable)
-        # Skip the node port if another Service uses the same port on one of this node's IPs. The
-        # key has no IP, so it would match that Service's connections too.
+        # Skip the node port if another Service uses that port number on one of this node's IPs. A
+        # ``(node port,)`` key has no IP, so it would match the other Service's connections too.
         if port.node_port and not port.shares_node_port:
             yield (port.node_port,), external, len(destination.usable)
 

@@ -36,15 +36,15 @@ if TYPE_CHECKING:
 
     from agent.state.node_peers import NodePeers
 
-#: Time between probes of a suspect. Noticing an unresponsive pod can take 0.3 s, and this must be
-#: no longer. Otherwise a node that dies just after a false alarm would be detected late, because
-#: its next probe wouldn't be due yet.
+#: Time between probes of a suspect. Keep it within the 0.3 s that it can take to notice an
+#: unresponsive pod. Then, if a node dies right after a successful probe, the next probe is already
+#: due by the time the node becomes a suspect again.
 _SUSPECT_INTERVAL_SECONDS = 0.3
 _EJECTED_INTERVAL_SECONDS = 1.5
 _MAX_UNANSWERED_INTERVAL_SECONDS = 60.0
 #: An ejected node gets no traffic that could prove the ejection wrong, so ejections expire.
 _MAX_EJECTION_SECONDS = 120.0
-#: Long enough for Kubernetes to take over: by the end of a probation, either the kubelet is back or
+#: How long PROBATION can last. By then, either the kubelet is back and reporting on its pods, or
 #: Kubernetes has marked the node NotReady (``node-monitor-grace-period`` defaults to 50 s).
 _PROBATION_SECONDS = 60.0
 #: How long a node stays SUSPENDED. Our nftables rules remember an unresponsive endpoint for five
@@ -59,16 +59,16 @@ _SWEEP_THRESHOLD = 10
 #: No witness is required if there are at most this many other nodes, because so few nodes really
 #: can all fail at once.
 _SMALL_CLUSTER_PEERS = 10
-#: A witness must reply within this many calls to ``step`` (0.1 s apart) after a probe starts, which
-#: is before the probe's last packet is sent. A later reply could just mean that our own link came
-#: back after all of the probe's packets were lost.
+#: A witness must reply within this many calls to ``step`` (0.1 s apart) after a suspect's probe
+#: starts. This shows that our own link was up before that probe sent its last packet. A later reply
+#: could just mean that the link came back after all of the probe's packets were lost.
 _WITNESS_STEPS = 4
 #: How long failed probes are ignored after this node was cut off. Once the link is back, Linux
 #: retries neighbor resolution once a second, so some nodes become reachable later than others.
 _RECONNECT_SECONDS = 1.5
-#: Maximum number of probes per second to UNANSWERED nodes. Each probe can add an entry to the
-#: kernel's neighbor table, which by default holds 1,024 entries and keeps each for at least five
-#: seconds.
+#: Maximum number of probes per second to UNANSWERED nodes, to avoid overflowing the kernel's
+#: neighbor table (1,024 entries by default). Each probe can add an entry, which stays for at least
+#: five seconds.
 _UNANSWERED_PROBE_RATE = 100
 #: A probe that is unanswered for this long may have gone to a stale address. Fetching the Node from
 #: the API server at this point can still correct the address before the probe fails.
@@ -141,8 +141,8 @@ _RECOVERING = frozenset({NodeState.PROBATION, NodeState.SUSPENDED})
 class _Probe:
     """A probe in flight."""
 
-    #: Whether the probe was started to decide whether to eject a suspect. False for routine probes
-    #: and for probes of mere witnesses. A SUSPENDED node always counts as a suspect.
+    #: Whether the probe was started to decide on an ejection: the node was a suspect or SUSPENDED
+    #: at the time, and in a state from which it can be ejected.
     is_decisive: bool
     is_witnessed: bool = False
     steps: int = 0
@@ -378,8 +378,8 @@ class NodeDetector:
             return None
 
         if self._is_large_cluster and not probe.is_witnessed:
-            # Having no witness only shows that we are cut off if we looked for one, which we do
-            # only for probes that decide on an ejection.
+            # Witnesses are only sought for probes that decide on an ejection. For any other probe,
+            # having no witness is normal and doesn't mean that this node is cut off.
             if probe.is_decisive:
                 self._cut_off_until = self._clock() + _RECONNECT_SECONDS
             return None
@@ -393,8 +393,8 @@ class NodeDetector:
         """Look for evidence that this node's own link works while probes are in flight.
 
         A reply from any node (``has_reply``) is such evidence for all recently started probes.
-        Without one, start probing witnesses, but only once a suspect's probe has been in flight for
-        a whole step. A healthy suspect replies sooner, so false alarms cause no extra probes.
+        If a suspect's probe has been in flight for a whole step and no node has replied, start
+        probing witnesses. A healthy suspect replies sooner, so false alarms cause no extra probes.
         """
         needs_witness = False
         for probe in filter(None, (node.probe for node in nodes)):

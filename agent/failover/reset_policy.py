@@ -46,7 +46,8 @@ MAX_NEW_CHECKS = 50
 #: The preferred and the maximum fraction of a CPU core to spend on scanning conntrack.
 _SCAN_CPU_SHARE = 0.02
 _MAX_SCAN_CPU_SHARE = 0.1
-#: The longest wait for a scan that still lets a reset happen within 15 s of an endpoint's removal.
+#: The preferred upper limit on the wait between scans. The goal is to reset connections within 15 s
+#: of an endpoint's removal, which must also cover the scan itself and the five-second check.
 _SCAN_DEADLINE_SECONDS = 6.0
 
 
@@ -99,9 +100,9 @@ class ResetCandidate:
         """
         if replied - self.nodes:
             return True
-        # A two-node cluster has no third node to act as a witness, so it's enough that Kubernetes
-        # removed the endpoint. If the endpoint's node is unknown, as after an agent restart, assume
-        # that it was the only other node.
+        # A two-node cluster has no third node to act as a witness, so Kubernetes' removal of the
+        # endpoint serves as confirmation instead. If the endpoint's node is unknown, as after an
+        # agent restart, assume that the endpoint ran on the cluster's other node.
         has_no_witness = other_nodes <= self.nodes if self.nodes else len(other_nodes) <= 1
         return has_no_witness and departure is DepartureReason.REMOVED
 
@@ -115,8 +116,9 @@ def scan_interval(cpu_seconds: float) -> float:
     """Return the seconds to wait between conntrack scans, given the CPU time of the last scan.
 
     After an endpoint is removed, a scan finds out whether it still has connections. Scanning a
-    large table is expensive, so we wait and cover several removals at once. On a busy node we spend
-    more CPU, up to a limit, rather than delay resets.
+    large table is expensive, so we wait and cover several removals at once. The interval normally
+    keeps scanning at 2% of a core. If that would mean waiting longer than
+    ``_SCAN_DEADLINE_SECONDS``, scanning may use up to 10%.
     """
     preferred = min(cpu_seconds / _SCAN_CPU_SHARE, _SCAN_DEADLINE_SECONDS)
     return max(preferred, cpu_seconds / _MAX_SCAN_CPU_SHARE)
@@ -196,8 +198,8 @@ class ResetPolicy:
         return None
 
     def _level(self, port: ServicePort) -> FailoverLevel:
-        # Unlike ejection, resets make no exception for Services with session affinity, because a
-        # dead endpoint has lost its sessions anyway.
+        # Don't use ``port.failover_on``, which can lower the level to preserve session affinity. A
+        # dead endpoint has lost its sessions, so there is nothing to preserve.
         return min(port.failover, self._node_level)
 
 

@@ -8,11 +8,12 @@ This table brings about a retry in two cases:
 - **No reply.** The conntrack entry gets a one-second timeout, so it expires before the client
   retransmits. If a SYN-ACK arrives after that, it is *late*: the endpoint is marked as *slow*, and
   attempts to it keep the default timeout.
-- **A refusal** (an RST in reply to the SYN) destroys the entry anyway. The RST is rewritten into a
-  *nudge*: an ACK with a wrong acknowledgment number, which makes Linux retransmit its SYN after
-  about 10 ms. That works only once per handshake, so the retry is *steered* (DNATed directly) to an
-  *alternate*, one of up to five endpoints that the agent lists for the destination. A *good*
-  alternate is one that isn't known to be refusing connections. See ``steering_rules``.
+- **A refusal** (an RST in reply to the SYN). Conntrack itself destroys the entry. The RST is
+  rewritten into a *nudge*: an ACK with a wrong acknowledgment number, which makes Linux retransmit
+  its SYN after about 10 ms. A nudge works only once per handshake. To avoid wasting it on the same
+  endpoint, the retry is *steered* (DNATed directly) to an *alternate*, one of up to five endpoints
+  that the agent lists for the destination. A *good* alternate is one that isn't known to be
+  refusing connections. See ``steering_rules``.
 
 A *destination* is the Service IP and port that the client connects to. The rules are the same
 whatever Services exist; all per-Service data is in the sets that ``sets`` describes.
@@ -51,8 +52,9 @@ RECOVERED_COUNTER = "recovered"
 NUDGE_ACK_NUMBER = 0x6E756467
 
 _IS_SYN = "tcp flags & (syn | ack | rst) == syn"
-#: Flags the client as having extra per-handshake state in the sets. To keep the common case fast,
-#: the ``forget`` chain, which cleans up that state, runs only for flagged clients.
+#: Flags a client whose handshake needs extra state in the sets, such as a count of refusals. To
+#: keep the common case fast, the ``forget`` chain, which cleans up that state, runs only for
+#: flagged clients.
 _FLAG_CLIENT = f"update @clients {{ {CLIENT} . {CLIENT} }}"
 #: Maps the name of each conntrack timeout policy to its SYN_SENT timeout, in seconds.
 _SYN_TIMEOUTS = {"handshake": 1, "patient-handshake": 2}
@@ -75,8 +77,7 @@ _UNREACHABLE_CODES = {
     Family.V6: ("icmpv6", (0, 3, 6)),
 }
 #: A SYN with a lower TTL, such as traceroute's, can expire on the way to a healthy endpoint. Such
-#: SYNs are never retried. For all others, we can then assume that ICMP "time exceeded" indicates a
-#: routing loop.
+#: SYNs are never retried. If a SYN with at least this TTL expires, we assume a routing loop.
 _MIN_TTL = 16
 #: All possible TCP header lengths, in 32-bit words. The length of a Linux SYN is tried first.
 _TCP_HEADER_WORDS = (10, *range(5, 10), *range(11, 16))
@@ -132,8 +133,8 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
     entry = (
         commented(connected, "skip established connections"),  # most packets end at this rule
         commented("ct status dnat goto translated", "DNATed connections"),
-        # A client responds to a nudge with an RST. The previous rule doesn't match that RST,
-        # because the refusal has already destroyed the conntrack entry.
+        # A client responds to a nudge with an RST. That RST doesn't count as DNATed, because the
+        # refusal has already destroyed the conntrack entry.
         commented(
             f"tcp flags == rst tcp sequence {NUDGE_ACK_NUMBER} drop",
             "client's RST in response to a nudge",
@@ -164,8 +165,9 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
         ),
     )
 
-    # Handles a SYN-ACK whose conntrack entry has expired. Marks the endpoint as slow, and flags the
-    # handshake so that its next SYN marks the destination as slow too.
+    # Handles a SYN-ACK whose conntrack entry has expired. Marks the endpoint as slow. The
+    # destination is unknown without the entry, so the chain also flags the handshake, whose next
+    # SYN then marks the destination as slow.
     late = (
         commented("update @slow { ip saddr . tcp sport }", "mark the endpoint as slow"),
         commented(
@@ -174,8 +176,8 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
             "the slow set is full, so mark all endpoints with this port as slow",
         ),
         commented("meta l4proto tcp update @replied-late { @th,64,16 }", "record the late reply"),
-        # Without its conntrack entry, the SYN-ACK isn't un-DNATed, so the client would respond with
-        # an RST. That would abort a retry that has gone to the same endpoint.
+        # Without its conntrack entry, the SYN-ACK keeps the endpoint's source IP. The client
+        # wouldn't recognize it and would send an RST, aborting any retry to the same endpoint.
         commented("tcp dport . @th,64,16 @retried drop", "superseded by a retry"),
     )
     return {
@@ -264,8 +266,8 @@ def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
     )
 
     # Sets the conntrack timeout for every retry but the last: one second, or two if the destination
-    # hasn't accepted a connection recently. Slow endpoints and destinations keep the default
-    # timeout.
+    # hasn't accepted a connection recently and so might just be slow. Endpoints and destinations
+    # already marked as slow keep the default timeout.
     shorten = (
         commented(
             f"{is_fast} {SERVICE} != @known-good {accept_with('patient-handshake')}",
@@ -287,14 +289,14 @@ def _reply_chains(family: Family) -> dict[str, NftChain]:
     reply = (
         commented("tcp flags & (syn | rst) != 0 goto handshake", "SYN-ACK or RST"),
         commented(f"{icmp} type destination-unreachable goto icmp-error", "ICMP errors"),
-        # Once a pod's route is withdrawn, a default route can send its packets back where they came
-        # from. Code 0 means that the TTL expired in transit.
+        # Once a pod's route is withdrawn, a default route can send packets for that pod back where
+        # they came from, so they loop until their TTL expires. Code 0 is "expired in transit".
         commented(f"{icmp} type time-exceeded {icmp} code 0 goto routing-loop", "TTL expired"),
     )
 
     # Handles a SYN-ACK or an RST. An RST is a refusal if it is the connection's first reply, in
-    # which case conntrack marks the entry as dying. It must also have ACK set, as only an RST in
-    # reply to the initial SYN does (RFC 9293, 3.10.7).
+    # which case conntrack marks the entry as dying. The rule also requires the ACK flag, which is
+    # always set on an RST that replies to a SYN (RFC 9293, 3.10.7).
     handshake = (
         commented("tcp flags & rst == 0 goto accepted", "accepted"),
         commented("tcp flags & ack == ack ct status dying goto refusal", "refused"),
@@ -366,7 +368,8 @@ def _finish_chains() -> dict[str, NftChain]:
     )
 
     # Cleans up the extra state of clients flagged in the ``clients`` set. Also counts successful
-    # retries, and clears the slow mark if the SYN-ACK came quickly.
+    # retries. If a slow endpoint or destination has replied quickly, it is no longer marked as
+    # slow.
     forget = (
         commented(
             f"tcp flags & syn == syn {CONNECTION} @timed"
@@ -420,8 +423,8 @@ def _refusal_chains() -> dict[str, NftChain]:
     )
 
     # Handles a refusal. If there is a good alternate, the ``good-alternate`` chain takes over.
-    # Otherwise, only a refusal of the client's very first SYN may become a nudge. Once Linux has
-    # retransmitted the SYN for any reason, it takes a full second to send the next, even if nudged.
+    # Otherwise, only a refusal of the client's very first SYN may become a nudge. A later nudge
+    # wouldn't save time: Linux only retransmits early if it hasn't retransmitted the SYN yet.
     refusal = (
         commented("jump record-failure", "record the refusal for steering and diagnostics"),
         commented(f"meta l4proto tcp {CONNECTION} != @connecting goto finish", "not retried"),
@@ -436,7 +439,8 @@ def _refusal_chains() -> dict[str, NftChain]:
     )
 
     # Handles a refusal for which a good alternate was found. A handshake's first refusal becomes a
-    # nudge, and its second may be dropped. All others return to the ``refusal`` chain.
+    # nudge, and its second is dropped if the destination has accepted a connection recently. Any
+    # other refusal returns to the ``refusal`` chain.
     good_alternate = (
         steering_rules.RESTORE_SOURCE,
         commented(f"{is_first} goto nudge", "the first refusal"),

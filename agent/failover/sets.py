@@ -39,8 +39,8 @@ CONNECTION = f"{CLIENT} . ct original proto-src . {SERVICE}"
 #: of the source port, because a NAT in front of the node can give each attempt a different port.
 HANDSHAKE_KEY = f"{CLIENT} . {SERVICE} . tcp ackseq"
 #: These two keys match a SYN to its reply. The reply acknowledges the SYN's sequence number plus
-#: one, and nftables can't subtract, so they use only the upper 16 bits of each number. Those are
-#: equal in all but one of every 65,536 handshakes.
+#: one, and nftables can't subtract, so the keys use only the upper 16 bits of the sequence and
+#: acknowledgment numbers. These bits are equal in all but one of every 65,536 handshakes.
 SYN_KEY = f"{CLIENT} . {SERVICE} . @th,32,16"
 SYN_REPLY_KEY = f"{CLIENT} . {SERVICE} . @th,64,16"
 
@@ -177,8 +177,8 @@ _SYN = KeyType(
 #: Timeout for per-handshake state. It must outlast the longest gap between attempts: before Linux
 #: 6.5, a client waits 16 s before its sixth SYN.
 HANDSHAKE_SECONDS = 20
-#: Timeout for state that only has to last until the client's next SYN. Before Linux 6.5, that SYN
-#: can come 4 s after the rules have dropped a refusal.
+#: Timeout for state that only has to last until the client's next SYN. If the rules drop a refusal,
+#: that SYN can take 4 s to arrive from a client older than Linux 6.5.
 STEERING_SECONDS = 6
 
 CONNECTING = DynamicSet(
@@ -227,8 +227,8 @@ _NO_REPLY_SETS = (
         60,
         "An attempt to the endpoint got a short conntrack timeout, so its reply may come too late.",
     ),
-    # A late reply has no conntrack entry, and masquerading may have changed the client's IP and
-    # port. That leaves only the sequence number to identify the handshake.
+    # Only the sequence number can identify the handshake here: the reply's conntrack entry has
+    # expired, and masquerading may have changed the client's IP and port.
     DynamicSet(
         "replied-late",
         KeyType("upper 16 sequence bits", "tcp window"),
@@ -241,8 +241,8 @@ _NO_REPLY_SETS = (
         600,
         "The endpoint or destination replied late, so attempts keep the default conntrack timeout.",
     ),
-    # Sized at twice the number of ports, as expired elements take up space until garbage
-    # collection.
+    # The size is twice the 65,536 possible ports, because expired elements take up space until they
+    # are garbage collected.
     DynamicSet(
         "slow-ports",
         KeyType("endpoint port", "tcp dport"),
@@ -289,8 +289,8 @@ _STEERING_SETS = (
         " The IP is repeated so that rules can also detect hairpin connections.",
     ),
     DynamicSet("masqueraded", _CONNECTION, HANDSHAKE_SECONDS, "The attempt is masqueraded."),
-    # The rules never delete from ``steer-masqueraded``, because another handshake with the same key
-    # may still need the element.
+    # Elements of ``steer-masqueraded`` are left to expire instead of being deleted. The key has no
+    # source port, so two concurrent handshakes can share an element.
     DynamicSet(
         "steer-masqueraded", _SYN, STEERING_SECONDS, "The steered retry must be masqueraded."
     ),
@@ -306,8 +306,9 @@ _STEERING_SETS = (
     ),
 )
 
-#: From an element's remaining timeout in the next two sets, the agent works out how long an
-#: endpoint has been unresponsive, and when it last replied.
+#: The agent works out an element's age from its remaining timeout. In ``unresponsive``, the age is
+#: how long the endpoint has kept a client waiting. In ``last-reply``, it is the time since the last
+#: recorded reply.
 UNRESPONSIVE = DynamicSet("unresponsive", _ADDRESS, 5, "The endpoint has yet to reply to a client.")
 LAST_REPLY = DynamicSet("last-reply", _ADDRESS, 600, "The endpoint has replied to a client.")
 RESETTING = DynamicSet("resetting", _CONNECTION, 3, "The client's next packet gets an RST.")

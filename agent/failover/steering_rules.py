@@ -11,13 +11,14 @@ exception is destinations in the ``not-random`` set: their load-balancing algori
 selecting the same endpoint, so their retries are steered too.
 
 **Safety.** The rules remember a slot, never an IP, so a retry can only reach an endpoint that is
-currently in the maps. ``table_syncer`` deletes an alternate before it is removed from the Service's
-rules. If the slot is empty, the Service's rules select the endpoint. A handshake is only steered if
-the Service's rules allowed its first SYN.
+currently in the maps. The agent deletes an endpoint from the maps before removing it from the
+Service's rules. If the slot is empty, the Service's rules select the endpoint. A handshake is only
+steered if the Service's rules allowed its first SYN.
 
 An alternate is *good* unless it is in the ``refusing`` set, meaning that it recently refused some
-client. A single client that a NetworkPolicy rejects can put every endpoint in that set. So the set
-only affects the order of preference: it never rules out an alternate or affects a first SYN.
+client. That is weak evidence: a single client that a NetworkPolicy rejects can put every endpoint
+in the set. So although good alternates are preferred, the others can still be chosen. The set has
+no effect on a handshake's first SYN.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ from agent.failover import sets
 from agent.failover.sets import CLIENT, CONNECTION, ENDPOINT, SERVICE, SLOTS, SYN_KEY, SYN_REPLY_KEY
 from agent.nft.chain import NftChain, commented
 
-#: nftables has no variables, so the search for an alternate uses the RST's source IP as scratch
-#: space for each candidate's IP. This rule puts the real source IP back.
+#: Restores an RST's source IP after the search for an alternate. nftables has no variables, so the
+#: search writes each candidate's IP into that field in order to look it up in sets.
 RESTORE_SOURCE = commented(f"ip saddr set {ENDPOINT}", "restore the source")
 #: Rules that delete a handshake's steering state, on the reply that ends the handshake.
 CLEANUP_RULES = tuple(
@@ -40,8 +41,9 @@ CLEANUP_RULES = tuple(
 )
 
 #: Matches clients that may have had a recent failure. The ``clients`` set stores each client's IP
-#: twice, as ``IP . IP``. The match is evaluated for every SYN, so it reads packet fields, which is
-#: faster than conntrack fields.
+#: twice (``IP . IP``), so that other rules can look up ``source . destination`` to detect a pod
+#: connecting to itself. This match runs for every SYN, so it uses packet fields, which are faster
+#: to read than conntrack fields.
 _HAS_FAILED = "ip saddr . ip saddr @clients"
 _IS_MASQUERADED = f"meta l4proto tcp {CONNECTION} @masqueraded"
 _NODE_PORT = "ct original proto-dst"
@@ -221,8 +223,8 @@ def _masquerade_chains(mask: str) -> dict[str, NftChain]:
         commented(f"{_HAS_FAILED} goto restore-mark", "possibly a steered retry"),
     )
 
-    # Records that this SYN is masqueraded. If the set is full, a steered retry would lose the mark,
-    # so ``accept`` skips the later rules that would set up a retry.
+    # Records this SYN in the ``masqueraded`` set. If the set is full, a steered retry would lose
+    # the mark. In that case, the chain accepts the SYN, which skips the rules that set up retries.
     remember = (
         commented(
             f"meta l4proto tcp update @masqueraded {{ {CONNECTION} }} return", "save the mark"
@@ -230,7 +232,8 @@ def _masquerade_chains(mask: str) -> dict[str, NftChain]:
         commented(f"{sets.count_overflow('masqueraded')} accept", "set is full: do not retry"),
     )
 
-    # Marks a SYN if an earlier SYN of the handshake was marked, or if a pod was steered to itself.
+    # Requests masquerading if an earlier SYN of the handshake was masqueraded, or if the chosen
+    # endpoint is the client pod itself (a hairpin connection).
     restore = (
         commented(f"{_IS_MASQUERADED} {mark} goto remember-mark", "an earlier SYN was masqueraded"),
         commented(

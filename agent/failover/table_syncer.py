@@ -6,9 +6,9 @@ few endpoints that we list for each Service address. The rules are fixed; only s
 such as the alternates, change with the Services.
 
 *Drift* is any difference between the kernel's table and what we wrote. An *audit* is a periodic
-check of the elements for drift. It reads a limited number, so a full pass over the sets can take
-several audits. A *Service sync* is an update of the Services' own rules, which are in another
-table.
+check of the elements for drift. Each audit reads only a limited number of elements, so a full pass
+over the sets can take several audits. A *Service sync* is an update of the Services' own rules,
+which are in another table.
 
 **Service syncs never wait for the table to be rewritten.** nft writes the rules in the background.
 The main loop only reads and writes set elements, and splits long tasks into short steps. If a write
@@ -17,8 +17,8 @@ another program keeps modifying the table.
 
 **An alternate is always an endpoint that the Service's own rules could select.** It is deleted
 before the sync that removes the endpoint, and added only after a sync has succeeded. If the table's
-contents are in doubt, all alternates are deleted, or failing that, the whole table. The same
-happens at shutdown, because the next proxy may not know about this table.
+contents are in doubt, all alternates are deleted, or failing that, the whole table. Alternates are
+also deleted at shutdown, because whichever proxy runs next may not keep them up to date.
 """
 
 from __future__ import annotations
@@ -154,7 +154,8 @@ class TableSyncer:
     def can_reset(self) -> bool:
         """Whether the agent is able to reset clients' TCP connections to dead endpoints.
 
-        That takes raw sockets, and an intact table with its ``reject`` rule. Thread-safe.
+        Resets require raw sockets, an intact table, and kernel support for the nftables ``reject``
+        statement, which sends the RST. Thread-safe.
         """
         return self.is_intact and self._missing.isdisjoint({Feature.REJECT, Feature.RAW_SOCKETS})
 
@@ -253,7 +254,8 @@ class TableSyncer:
     def _begin_audit(self) -> None:
         """Begin an audit, which continues the current pass over the sets.
 
-        If that pass is complete, start a new one, unless nftables hasn't changed since it began.
+        If that pass is complete, start a new one only if nftables may have changed since the
+        completed pass began.
         """
         self._audit_budget = _ELEMENTS_PER_AUDIT
         generation = self._kernel.generation()

@@ -5,9 +5,10 @@ protocol, addresses and ports are decoded up front, from fixed offsets in each m
 
 Deletion has to guard against a race: a stale entry can expire before we delete it, and the client's
 next packet can create a new one that points to the right endpoint. To leave the new entry alone, we
-delete by *reply* tuple, which contains the old endpoint. We also send the zone and the entry's ID,
-a hash whose input includes the original tuple (see ``nf_ct_get_id``). The request simply echoes the
-dumped attributes from the reply tuple onward; the kernel ignores those that it doesn't need.
+delete by *reply* tuple, which contains the old endpoint. In case another connection has reused that
+tuple, we also send the zone and the entry's ID, a hash that covers the original tuple (see
+``nf_ct_get_id``). The request simply echoes the dumped attributes from the reply tuple onward; the
+kernel ignores those that it doesn't need.
 
 Functions that talk to the kernel raise the same errors as ``NetlinkSocket``. The netlink attributes
 are defined in ``linux/netfilter/nfnetlink_conntrack.h``.

@@ -3,10 +3,10 @@
 Two kinds of entries are stale: UDP flows to a Service that don't lead to a current endpoint, and
 unanswered TCP or SCTP connection attempts made before their Service address had DNAT rules.
 
-The main loop hands over the current endpoints without waiting. UDP entries are always checked
-against the latest endpoints, even if those change partway through a scan of the table. A scan
-therefore never has to restart, however often endpoints change. Instead, another scan follows to
-recheck the entries that were read before the change.
+The agent's main loop passes the current endpoints to the thread, and doesn't wait for the cleanup.
+If the endpoints change during a scan of the UDP entries, the scan continues with the new endpoints
+instead of restarting, so frequent changes can't keep it from finishing. A second scan then rechecks
+the entries that were read before the change.
 """
 
 from __future__ import annotations

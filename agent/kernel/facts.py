@@ -1,7 +1,8 @@
 """Read the sysctls and node IP addresses that affect which rules are generated.
 
 They can change at any time, so they are reread before each periodic check of the kernel's rules.
-Facts that matter only in iptables mode or nftables mode are added by ``ProxyMode.kernel_facts``.
+Each proxy mode (iptables or nftables) adds the facts that only it needs, in its own
+``kernel_facts`` method.
 """
 
 from __future__ import annotations

@@ -68,7 +68,9 @@ def pod_networks(bridge: str) -> set[str]:
 
     They are read from the network namespace at the other end of each veth pair. If a pod has an
     on-link IPv4 route (one with no gateway) that covers its IP, the IP is also listed with that
-    route's prefix length. Returns an empty set if the lookup fails.
+    route's prefix length, to show which neighbors the pod reaches directly. For example,
+    ``10.244.1.5/32`` with a route to ``10.244.1.0/24`` also yields ``10.244.1.5/24``. Returns an
+    empty set if the lookup fails.
     """
     try:
         read = partial(_read_pod_networks, bridge=socket.if_nametoindex(bridge))
@@ -143,7 +145,7 @@ def _on_link_routes(sock: IPRoute, pods: set[int]) -> dict[int, list[Route]]:
         with contextlib.suppress(NetlinkError, OSError):  # the process has exited
             namespace = sock.get_netnsid(pid=int(process.name))["nsid"]
             if namespace not in pods:
-                continue  # don't read other namespaces: any user could add millions of routes
+                continue  # any user could create an unrelated namespace with millions of routes
             pod_routes = read_routes(process, Family.V4)
             routes[namespace] = [route for route in pod_routes if not route.gateway]
     return routes

@@ -54,8 +54,8 @@ _SET_PREFIXES = (
 )
 #: IPSET_ERR_BUSY (linux/netfilter/ipset/ip_set.h).
 _SET_IN_USE = 4100
-#: IP sets are only listed if this path exists, because listing them would otherwise load the kernel
-#: module as a side effect.
+#: Exists if the ``ip_set`` kernel module is loaded. We check this before listing IP sets, because
+#: the listing would load the module as a side effect.
 _IPSET_MODULE = Path("/sys/module/ip_set")
 #: The attributes that identify a virtual server (linux/ip_vs.h).
 _SERVER_KEY = ("af", "protocol", "addr", "port")
@@ -79,7 +79,7 @@ def leftovers(family: Family, *, keep_connections: bool) -> Iterator[Leftover]:
 
 
 def _remove_virtual_servers(family: Family, *, keep_connections: bool) -> None:
-    """Delete the family's virtual servers, and the interface if nothing else needs it."""
+    """Delete the family's virtual servers, and ``kube-ipvs0`` if nothing else needs it."""
     try:
         with IPRoute() as route:
             (index,) = route.link_lookup(ifname=IPVS_INTERFACE)
@@ -96,7 +96,7 @@ def _remove_virtual_servers(family: Family, *, keep_connections: bool) -> None:
 
 
 def _require_no_dependency() -> None:
-    """Raise LeftoverError if the node needs the addresses on the interface."""
+    """Raise LeftoverError if the node needs the addresses on ``kube-ipvs0``."""
     if reasons := reasons_to_keep():
         raise LeftoverError(
             f"keeping the interface {IPVS_INTERFACE} because {'; and because '.join(reasons)}."

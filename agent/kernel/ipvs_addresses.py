@@ -115,9 +115,10 @@ def prefer_node_address() -> None:
 
 
 def _delete_kernel_route(sock: IPRoute, route: dict[str, Any]) -> None:
-    """Delete the kernel's own local route to an IPv6 address, so that ours takes effect.
+    """Delete the local route that the kernel created automatically for an IPv6 address.
 
-    The kernel's route has metric 0, so ours can neither replace it nor take priority over it.
+    That route has metric 0, so the route that ``prefer_node_address`` adds can neither replace it
+    nor take priority over it.
     """
     try:
         sock.route("del", dst_len=Family.V6.host_bits, proto="kernel", **route)

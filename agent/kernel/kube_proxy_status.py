@@ -1,8 +1,8 @@
 """Ask the kube-proxy on this node which IP families it has synced.
 
-The rules alone can't tell: they outlive the process that wrote them, and onenth writes the same
-iptables chains. Neither can ``/healthz``, which returns 200 before the first sync. So the answer
-comes from kube-proxy's metrics.
+The answer comes from kube-proxy's metrics. Finding its rules in the kernel wouldn't prove a sync:
+rules outlive the process that wrote them, and onenth writes the same iptables chains. ``/healthz``
+doesn't help either, because it returns 200 even before the first sync.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Poll the IP addresses of this node's interfaces, to notice when a virtual IP moves here.
+"""Poll the IP addresses of this node's interfaces.
+
+The addresses can change at any time, as when keepalived moves a virtual IP to this node.
 
 This module decodes netlink messages itself. There is an address for every pod's veth, and pyroute2
 is too slow to decode that many on each poll. The message format is defined in ``linux/if_addr.h``.

@@ -108,8 +108,8 @@ class NetlinkSocket:
         """
         *first, (kind, body) = requests
         subsystem = kind >> 8
-        # The BATCH_BEGIN and BATCH_END messages carry the subsystem in the big-endian ``res_id``,
-        # that is, in the last byte of ``struct nfgenmsg``.
+        # BATCH_BEGIN and BATCH_END carry the subsystem in the last byte of ``struct nfgenmsg``.
+        # ``_message`` encodes that 4-byte struct from a little-endian integer, hence the shift.
         batch_nfgenmsg = subsystem << 24
         self._send(
             action,

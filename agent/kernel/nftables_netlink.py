@@ -81,7 +81,7 @@ _NF_DROP = bytes(4)
 _NFT_JUMP = (-3).to_bytes(4, "big", signed=True)
 _NFT_REG_VERDICT = bytes(4)
 
-#: Matches an encoded counter expression, including its byte and packet counts.
+#: Matches an encoded counter expression: its name, then 28 bytes with the byte and packet counts.
 _COUNTER = re.compile(re.escape(string(_EXPRESSION_NAME, "counter")) + b".{28}", re.DOTALL)
 #: Offset of ``nlmsg_pid``. The bytes from here to the attributes hold the socket's port ID and the
 #: ruleset generation, so they are constant within a dump but vary between dumps.
@@ -167,7 +167,11 @@ def chain_names(family: Family, table: str) -> set[str]:
 
 
 def base_chain_names(family: Family) -> set[tuple[str, str]]:
-    """Return ``(table, chain)`` for each base chain, unless either name contains ``KUBE-``."""
+    """Return ``(table, chain)`` for each base chain.
+
+    To avoid decoding every Service's chains, this skips any chain whose name or table name contains
+    ``KUBE-``.
+    """
     with NetlinkSocket() as channel:
         data = channel.dump_all(f"listing chains of {family.value}", FAMILIES[family], _GET_CHAIN)
     chains = (values(message) for message in messages(data) if b"KUBE-" not in message)
@@ -255,9 +259,11 @@ def activate_table(family: Family, table: str) -> None:
 def can_drop(family: Family, *, ignored: Container[str]) -> bool:
     """Return whether any rule or chain policy in an active table might drop or reject packets.
 
-    This is a quick scan of the encoded rules, which assumes that every verdict map can drop. It
-    skips rules in ``KUBE-*`` chains. It also skips the ``nat`` table and the tables in ``ignored``,
-    unless they are ``inet`` tables.
+    This is a quick scan of the encoded rules, which assumes that every verdict map can drop.
+
+    The goal is to detect a firewall, so the scan skips Kubernetes' own rules (``KUBE-*`` chains),
+    the ``nat`` table, and the tables in ``ignored``. Only ``ip`` and ``ip6`` tables are skipped: an
+    ``inet`` table with the same name is a different table.
     """
     for is_inet, table in active_tables(family):
         if not is_inet and (table in ignored or table == "nat"):
@@ -285,7 +291,7 @@ def _chains(family: int, table: str) -> Iterator[dict[int, bytes]]:
     """Yield the attributes of a table's chains, or only the built-in ones for an iptables table.
 
     A chain dump covers all tables of the family, and so may include every Service's chains. For
-    iptables tables, we avoid that cost by looking up the chains named after hooks.
+    iptables tables, we avoid that cost by requesting INPUT, FORWARD and so on by name.
     """
     action = f"reading chains of {table}"
     with NetlinkSocket() as channel:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from agent.state.model import Family
 
-#: The fields of an element: IPs in canonical notation and ports, such as ``("10.0.0.1", 80)``.
+#: An element's IPs and ports, such as ``("10.0.0.1", 80)``. IPs are in canonical notation.
 SetKey = tuple[str | int, ...]
 
 _SUBSYSTEM = 10 << 8
@@ -186,7 +186,8 @@ class NftSet(NamedTuple):
         pack = functools.partial(_pack, FAMILIES[self.family])
 
         # All elements have the same attribute headers and padding, so for speed, derive them once
-        # from the first. Three nested headers precede the key, and two precede the value.
+        # from the first element. Three nested headers precede the key (LIST_ELEM, SET_ELEM_KEY and
+        # DATA_VALUE), and two precede the value (SET_ELEM_DATA and DATA_VALUE).
         key, value = pack(elements[0][:size]), pack(elements[0][size:])
         key_part = attribute(_NFTA_SET_ELEM_KEY, attribute(_NFTA_DATA_VALUE, key), nested=True)
         data_part = (

@@ -143,7 +143,7 @@ def find(name: str) -> Path | None:
 
 
 def python_environment(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return ``environment`` with PYTHONPATH set so that a child imports this copy of ``agent``.
+    """Return ``environment`` with PYTHONPATH set so that a child imports our ``agent`` package.
 
     Empty and relative PYTHONPATH entries are dropped, because they would allow imports from the
     working directory.

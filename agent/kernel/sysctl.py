@@ -72,8 +72,8 @@ def enable_route_localnet(write_guard: Callable[[], None]) -> SysctlResult:
     """Enable node ports on 127.0.0.1 without exposing other loopback services (CVE-2020-8558).
 
     With ``route_localnet``, the kernel accepts packets that other machines send to loopback IPs.
-    ``write_guard`` must install a rule that drops them. The first sync installs that rule too, but
-    waiting for it could leave the node exposed for a long time.
+    ``write_guard`` must install a rule that drops them. The agent's first sync of Service rules
+    installs the same rule, but may happen much later, and the node would be exposed until then.
 
     ``write_guard`` is only called if the sysctl is about to be changed. If it fails, the sysctl is
     left alone and the result is ``refused``.
@@ -121,7 +121,8 @@ def apply_conntrack(settings: Conntrack, cores: int = os.cpu_count() or 1) -> li
     """Apply kube-proxy's ``conntrack`` settings, skipping those that are set to 0.
 
     The conntrack table is never shrunk. Timeouts, however, may be lowered, as in kube-proxy 1.36.
-    For example, kube-proxy's default timeout for established connections is below the kernel's.
+    For example, the default settings cut the kernel's five-day timeout for established TCP
+    connections to one day.
 
     If a configured value isn't applied as given, the ``reason`` of its result says why.
     """
@@ -157,9 +158,10 @@ def whole_seconds(timeout: float) -> int:
 
 
 def _table_size(settings: Conntrack, cores: int) -> tuple[int, str]:
-    """Return the value for ``nf_conntrack_max``, and an explanation for the user or "".
+    """Return ``(value for nf_conntrack_max, note for the user)``.
 
-    The value is normally ``maxPerCore`` times ``cores``. The explanation says why it differs.
+    The value is normally ``maxPerCore`` times ``cores``, and the note is empty. A note is given if
+    the value was capped, or if ``conntrack.min`` overrode a custom ``maxPerCore``.
     """
     scaled = settings.max_per_core * cores
     is_default = settings.max_per_core == DEFAULT_CONNTRACK_PER_CORE

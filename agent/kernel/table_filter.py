@@ -38,17 +38,18 @@ _MOVE_TO_OFFSET = 0x07
 _WHOLE_DATAGRAM = 0xFFFFFFFF
 #: Offset of the table name, which is the payload of a message's first attribute.
 _TABLE_NAME_OFFSET = ATTRIBUTES_OFFSET + 4
-#: How many times the check is unrolled; a datagram with more messages is always accepted. This
-#: covers a page-sized datagram, while keeping the program's size within net.core.optmem_max.
+#: How many times the check is unrolled; a datagram with more messages is always accepted. The
+#: number is high enough for a page-sized datagram, yet keeps the program within the size limit set
+#: by net.core.optmem_max.
 _MAX_MESSAGES = 70
 
 
 def attach_table_filter(monitor: socket.socket, tables: Collection[str]) -> None:
     """Make the socket drop datagrams that have no message about any of ``tables``.
 
-    The filter compares only the last three characters of each table name, plus the NUL terminator.
-    Names must therefore have at least three characters. An unrelated table also passes the filter
-    if its name has the same length and ending.
+    The filter compares a single 32-bit word of each table name: the last three characters and the
+    NUL terminator. Names must therefore have at least three characters. An unrelated table also
+    passes the filter if its name has the same length and ending.
 
     Raises:
         OSError: The kernel rejected the filter.

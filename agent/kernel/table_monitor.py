@@ -7,7 +7,7 @@ notifications about other tables, so they neither cost time nor fill the receive
 The socket is closed while onenth writes a large transaction, because the kernel would allocate a
 page for each element's notification. Afterward, the ruleset's generation ID, which every
 transaction increments, shows whether anyone else wrote in the meantime. If so, we can't tell what
-they changed, and treat it as lost notifications.
+they changed, so we assume that anything in the watched tables may have changed.
 
 The socket is opened on first use, in the calling thread's network namespace. The message format is
 defined in ``linux/netfilter/nf_tables.h``.
@@ -148,7 +148,8 @@ class TableMonitor:
             socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK,
             _NETLINK_NETFILTER,
         )
-        with contextlib.suppress(OSError):  # optional: _parse also skips other tables
+        # The filter is only an optimization, since _parse also skips unwatched tables.
+        with contextlib.suppress(OSError):
             attach_table_filter(monitor, self._tables.values())
         with contextlib.suppress(OSError):  # needs CAP_NET_ADMIN in the initial user namespace
             monitor.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
@@ -194,8 +195,8 @@ class TableMonitor:
                     if chain is not None and (not chain or chain.startswith(self._prefixes)):
                         touched.add((table, chain))
             elif any(table in data for table in self._tables):
-                # No watched chain is affected. Count a change in both IP families rather than
-                # parsing the datagram to find out which.
+                # The datagram mentions a watched table, but no watched chain. To avoid parsing it
+                # just for its IP family, count a change in both families.
                 self._changes.update(self._touched.keys())
 
         writers = {writer for (writer, _), touched in by_writer.items() if touched}
@@ -219,9 +220,10 @@ class TableMonitor:
     def _parse(self, data: bytes) -> Iterator[tuple[bytes, int, str, str | None]]:
         """Yield ``(writer's port ID, family, table, chain)`` for each message on a watched table.
 
-        ``chain`` is "" if the change could affect any chain. It is None if the change is
-        irrelevant: a monitor that watches only certain chains doesn't care about a set update, for
-        example.
+        If a message isn't about a chain or rule (a set update, for example), ``chain`` is:
+
+        - "", meaning "any chain", if all chains are watched or the message is NFT_MSG_NEWTABLE.
+        - None, meaning "no watched chain", otherwise.
         """
         for message in messages(data):
             family = message[HEADER_SIZE]

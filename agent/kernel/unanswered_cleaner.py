@@ -2,17 +2,17 @@
 
 Such an entry lives for two minutes. Until it expires, the kernel keeps sending the client's
 retransmissions to the removed endpoint, along with any later connection that reuses the source
-port. This cleanup runs even without *failover*, onenth's optional feature that redirects a failed
-handshake to another endpoint.
+port.
 
 A healthy handshake is briefly unanswered too, and its endpoint can look removed: it may be
 draining, or so new that it is in the rules but not yet known to this thread. Deleting the entry
 after the SYN-ACK would reset the connection. Each entry therefore gets a grace period, and is
 checked again just before it is deleted.
 
-When failover retries are enabled, their rules record which SYNs carried data (TCP Fast Open). Those
-entries are never deleted: the endpoint may have processed the data already, and the client would
-replay it to the next endpoint.
+An entry is kept if its SYN is known to have carried data (TCP Fast Open): the endpoint may have
+processed the data already, and the client would replay it to the next endpoint. Such SYNs are only
+recorded when *failover* is enabled, onenth's optional feature that retries a failed handshake on
+another endpoint. The cleanup itself runs with or without failover.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 #: How long a handshake gets to complete before its entry is deleted.
 _GRACE_SECONDS = 0.2
-#: Maximum number of entries to collect before waiting out the grace period for all of them at once.
+#: A scan collects up to this many entries at a time, then sleeps for one shared grace period.
 _MAX_WAITING = 10_000
 #: Maximum number of entries to recheck and delete in one netlink batch.
 _BATCH_SIZE = 32
@@ -52,7 +52,8 @@ class UnansweredCleaner(Worker):
     """
 
     cpu_share = 0.05
-    min_delay_seconds = 0.9  # clients retransmit at most once per second
+    # Clients retransmit a SYN at most once per second, so more frequent scans would gain little.
+    min_delay_seconds = 0.9
 
     def __init__(
         self,
@@ -80,7 +81,7 @@ class UnansweredCleaner(Worker):
             self.wake()
 
     def step(self) -> None:
-        """Run each IP family's pending scan. One that raises KernelError stays pending."""
+        """Run each IP family's pending scan. A scan that raises KernelError stays pending."""
         for family in list(self._pending):
             destinations = self._pending.pop(family)
             try:

@@ -43,10 +43,9 @@ class InstalledServices(NamedTuple):
 class ProxyMode(Protocol):
     """One way to implement Services in the kernel. Constructing a mode performs no I/O.
 
-    At startup, the daemon calls ``probe`` to detect what the node supports, but only on the
-    configured mode. It calls ``leftovers`` and ``firewall_version`` on the other modes too. These
-    two methods must therefore work without a prior ``probe``, and must not fail just because the
-    mode's binaries aren't installed.
+    ``leftovers`` and ``firewall_version`` must work even if ``probe`` was never called or the
+    mode's binaries aren't installed. The daemon calls those two methods on every mode, but calls
+    ``probe`` only on the mode that it is configured to use.
     """
 
     @property
@@ -124,7 +123,7 @@ class ProxyMode(Protocol):
         avoids reading Service chains and takes milliseconds.
 
         iptables mode checks only the iptables-legacy tables, and nftables mode only the nftables
-        tables. Call this on every mode to cover the whole firewall.
+        tables, which include iptables-nft's. Call this on every mode to cover the whole firewall.
 
         Raises:
             KernelError: A kernel request failed.
@@ -135,8 +134,8 @@ class ProxyMode(Protocol):
     def proxies(self, families: Sequence[Family]) -> set[Proxy]:
         """Return which proxies (onenth, kube-proxy) have active rules in this mode.
 
-        This check doesn't need to fully parse the rules. In iptables mode, the two proxies write
-        the same chains and can't be told apart, so the result contains ``Proxy.EITHER``.
+        In iptables mode, the two proxies write the same chains and can't be told apart, so active
+        rules are reported as ``Proxy.EITHER``.
 
         Raises:
             HostError: A privilege is missing.
@@ -149,9 +148,10 @@ class ProxyMode(Protocol):
         """
 
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterable[Leftover]:
-        """Return the chains, tables and other state that ``proxies`` have created in this mode.
+        """Return the chains, tables and other state that the given proxies created in this mode.
 
-        The items are in the order in which they must be removed.
+        The agent removes these when it takes over from kube-proxy or from another mode. The items
+        are in the order in which they must be removed.
 
         Raises:
             KernelError: The kernel's state can't be read.

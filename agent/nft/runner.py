@@ -54,7 +54,11 @@ def find_program() -> Path:
 
 
 class NftRunner:
-    """Runs nft. Methods other than ``write`` raise KernelError if it can't start or times out."""
+    """Runs the nft binary.
+
+    If nft can't start or times out, ``write`` raises RestoreError and the other methods raise
+    KernelError.
+    """
 
     def __init__(self, runner: Runner, program: Path | None = None) -> None:
         """Use the binary at ``program``, or search for nft, which may raise ToolMissingError."""
@@ -138,8 +142,8 @@ def cause_of(status: int, stderr: str) -> Cause:
     ``RestoreErrorKind.INPUT`` is reserved for rejected commands. Callers may react to it by leaving
     out a Service's rules, which would be the wrong response to any other failure.
     """
-    # nft echoes rejected commands, so stderr can contain tenant-chosen Service names. Matching on
-    # phrases is still safe, because a valid name can't contain any of them.
+    # nft echoes rejected commands, so stderr can contain tenant-chosen Service names. A tenant
+    # still can't fake an error, because no valid name contains the error phrases matched below.
     if cause := find_cause(status, stderr):
         return cause
     if _NOT_PERMITTED in stderr:

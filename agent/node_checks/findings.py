@@ -58,9 +58,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         number: The offending rule's 1-based position in its chain, or 0 if not applicable.
         expected: The correct rule or a suggested fix, worded to follow "should be:". Empty if the
             rule should just be removed.
-        endpoints: The endpoint IPs that have no route. ``text`` must contain the string
-            ``endpoints_text(endpoints)``, so that code that later drops IPs from the list can
-            update the message by search and replace.
+        endpoints: For a missing route, the affected endpoint IPs. ``text`` must contain the result
+            of ``endpoints_text(endpoints)``, because that substring is replaced if some of the IPs
+            are later filtered out.
     """
 
     kind: FindingKind

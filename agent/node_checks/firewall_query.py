@@ -67,8 +67,8 @@ def firewall_versions(
 ) -> tuple[int | None, ...] | None:
     """Return an opaque value that changes whenever other programs' firewall rules change.
 
-    Returns None if none of those rules can drop packets. Returns an empty tuple if the rules can't
-    be read, for example because they changed mid-read, in which case there may be a firewall.
+    Returns None if there is no firewall, meaning no rules that can drop packets. Returns an empty
+    tuple for "unknown": the rules couldn't be read, for example because they changed mid-read.
     """
     try:
         versions = tuple(mode.firewall_version(families) for mode in modes)

@@ -1,4 +1,4 @@
-"""The ``KernelQueries`` implementation that runs the node checks against the live kernel."""
+"""The functions through which the node checks read the live kernel's settings and routes."""
 
 from __future__ import annotations
 

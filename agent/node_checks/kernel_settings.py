@@ -35,7 +35,7 @@ AFFINITY_LIMIT_PATH = "/sys/module/xt_recent/parameters/ip_list_tot"
 class ForwardedClient(msgspec.Struct, frozen=True):
     """A client, such as a pod, whose packets this node has to forward.
 
-    They arrive on ``interface``. If that is None, the interface of the route to ``ip`` is assumed.
+    ``interface`` is where the packets arrive. None means the interface of the route to ``ip``.
     """
 
     ip: str
@@ -247,8 +247,8 @@ def _check_forwarding(
 
     conf_dir = f"net/ipv4/conf/{interface}"
     if kernel.setting(f"{conf_dir}/forwarding") == 0:
-        # Writing ip_forward updates every interface, but only if its value changes. If it is
-        # already 1, suggest the interface's own sysctl instead.
+        # Changing ip_forward from 0 to 1 enables forwarding on every interface. If ip_forward is
+        # already 1, writing 1 again does nothing, so suggest the interface's own sysctl instead.
         if kernel.setting("net/ipv4/ip_forward") == 0:
             yield _sysctl_finding(family, "net/ipv4/ip_forward", effect)
         else:

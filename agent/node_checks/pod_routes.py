@@ -2,7 +2,7 @@
 
 Many clusters reach remote pods via the default route by design, as with the AWS VPC CNI or native
 routing on GKE. We therefore only report a missing route if the CNI plugin seems to install one
-route per node. The sign of that is a route to other pods via a non-default gateway.
+route per node. We assume that it does if any route to pod IPs uses a non-default gateway.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ def check_pod_routes(
         pod_ranges: The cluster's pod CIDRs, of either family. Empty if unknown.
 
     Returns:
-        ``(findings, not_checked)``, with one finding if routes are missing. If endpoints use the
-        default route but that may be intended, ``not_checked`` describes what couldn't be verified.
-        Otherwise it is "".
+        ``(findings, not_checked)``. ``findings`` has one entry if routes are missing.
+        ``not_checked`` is "" unless we can't tell whether using the default route is intended. It
+        is then a phrase such as "whether the default route leads to ...".
     """
     routes = kernel.route_table(family)
     default_routed = _default_routed_ips(kernel, routes, endpoints)

@@ -1,13 +1,13 @@
 """List *leftovers*: kernel state left behind by a proxy or proxy mode that is no longer in use.
 
 The ``run``, ``verify``, ``plan`` and ``cleanup`` commands all share this definition. It covers the
-rules of the other proxy modes, kube-proxy's nftables table, and the remains of its IPVS mode.
+rules of onenth's unused proxy modes, kube-proxy's nftables table, and kube-proxy's IPVS state.
 
 The *failover table* is the nftables table ``onenth-failover``, which steers connections away from
 failing endpoints. The agent uses it in every mode, so it only becomes a leftover once kube-proxy
 has replaced the agent.
 
-The lists are lazy: they read the kernel each time they are used.
+The ``list_*`` functions return a lazy ``LeftoverList``, which reads the kernel on each use.
 """
 
 from __future__ import annotations
@@ -66,8 +66,8 @@ def list_unused(
 def list_failover_table(family: Family, *, only_unused: bool) -> LeftoverList:
     """List the failover table, if it exists.
 
-    With ``only_unused``, it is listed only if kube-proxy is running and the agent isn't. If neither
-    is running, the agent may just be restarting.
+    With ``only_unused``, the table is listed only if kube-proxy is running in place of the agent. A
+    stopped agent isn't enough, because it may just be restarting and still need the table.
     """
     table = FailoverTable(family)
 
@@ -82,10 +82,11 @@ def unused_proxies(config: Config, runner: Runner, known: Mapping[str, set[Proxy
     """Return the proxies whose rules ``onenth cleanup --leftovers`` removes.
 
     Rules that onenth may have written are only removed if another proxy is definitely serving the
-    node. That includes iptables rules (``Proxy.EITHER``), which look the same for both proxies.
+    node. This includes the iptables rules, because onenth and kube-proxy write identical ones.
+    ``Proxy.EITHER`` stands for the unknown owner of such rules.
 
-    ``known`` maps a mode's name to the proxies that have rules in that mode, if the caller has
-    already found out. This avoids reading large tables again.
+    ``known`` holds what the caller has already read from the kernel, to avoid rereading large
+    tables. It maps a mode's name to the proxies that have rules in that mode.
 
     Raises:
         HostError: A privilege is missing.
@@ -104,8 +105,8 @@ def unused_proxies(config: Config, runner: Runner, known: Mapping[str, set[Proxy
         return {Proxy.KUBE_PROXY}
     unused = set(Proxy) - {in_use}
     if kube_proxy_mode is None and in_use is Proxy.ONENTH:
-        # onenth has an nftables table, but the agent could be running in iptables mode by now, so
-        # keep any iptables rules too.
+        # onenth's nftables table suggests that the agent is in nftables mode, but the table could
+        # be left over from before a switch to iptables mode. Keep any iptables rules too.
         return unused - (modes.keys() & {Proxy.EITHER})
     if kube_proxy_mode is not None and kube_proxy_mode != modes[in_use]:
         # kube-proxy is running, but its mode is unknown or doesn't match the rules that we found.

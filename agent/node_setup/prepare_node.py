@@ -24,9 +24,9 @@ def prepare_node(
 
     Returns one result per setting. Settings that already have the desired value aren't rewritten.
     """
-    # The conntrack sysctls don't exist until the conntrack module is loaded, so enable
-    # route_localnet first. That step installs a rule to protect 127.0.0.0/8 from other hosts, and
-    # the rule makes the kernel load the module.
+    # Enable route_localnet first. That step also installs a rule to protect 127.0.0.0/8 from other
+    # hosts, which makes the kernel load the conntrack module. The conntrack sysctls don't exist
+    # until the module is loaded.
     results = []
     if Family.V4 in families and needs_route_localnet(Family.V4, node_settings(config)):
         results.append(enable_route_localnet(mode.write_loopback_guard))

@@ -76,7 +76,7 @@ def _require_kube_proxy(metrics_port: int) -> str:
 
     # Check that kube-proxy's rules are really in the kernel, because the agent may have deleted
     # them before it stopped. In iptables and IPVS modes, kube-proxy writes a KUBE-SERVICES chain
-    # just as onenth does, so the owner of its rules shows up as Proxy.EITHER.
+    # just as onenth does, so we can't tell which proxy wrote the rules (Proxy.EITHER).
     expected_owner = Proxy.KUBE_PROXY if status.mode == KubeProxyMode.NFTABLES else Proxy.EITHER
     modes = registry.all_modes(default_config(), SubprocessRunner())
     for family in Family:
@@ -100,7 +100,7 @@ def remove_onenth_rules(kube_proxy_mode: str | None, *, dry_run: bool) -> list[C
     """
     modes = registry.all_modes(default_config(), SubprocessRunner())
     # Both proxies use the same iptables chains (Proxy.EITHER). Remove them only if kube-proxy is in
-    # nftables mode, because in its other modes it is now using them itself.
+    # nftables mode, because kube-proxy needs these chains in iptables and IPVS modes.
     uses_nftables = kube_proxy_mode == KubeProxyMode.NFTABLES
     owners = {Proxy.ONENTH, Proxy.EITHER} if uses_nftables else {Proxy.ONENTH}
     results = []

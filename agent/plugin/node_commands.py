@@ -1,8 +1,8 @@
 """Implement ``kubectl onenth verify``, ``status`` and ``top``, independently of Click.
 
 Each runs an ``onenth`` command in the agent pods and merges the results. Nodes that can't be
-queried are listed in the report. If none can be queried, and missing permissions or a version
-mismatch are to blame, InspectionError is raised instead.
+queried are listed in the report. InspectionError is raised instead if every node fails and at least
+one failure is due to missing permissions or a version mismatch.
 """
 
 from __future__ import annotations

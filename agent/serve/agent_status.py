@@ -102,8 +102,8 @@ class InvalidObject(msgspec.Struct, frozen=True, rename="camel"):
 class FamilyStatus(msgspec.Struct, rename="camel"):
     """The state of the rules for IPv4 or IPv6.
 
-    ``last_audit`` is when the agent last checked whether other programs had changed its rules. It
-    and ``last_sync`` are RFC 3339 timestamps, or empty if that hasn't happened yet. Services are
+    ``last_sync`` and ``last_audit`` are RFC 3339 timestamps, and are empty until the first sync or
+    audit. An *audit* checks whether other programs have changed the agent's rules. Services are
     identified as ``namespace/name``.
     """
 
@@ -111,7 +111,9 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     services: int = 0
     endpoints: int = 0
     rules: dict[str, int] = {}  # rule count per table
-    dispatch: str = ""  # layout of the rules that match a packet to a Service: flat, tree or map
+    #: How a packet is matched to its Service: ``flat`` (a linear list of iptables rules), ``tree``
+    #: (nested iptables chains) or ``map`` (an nftables map lookup).
+    dispatch: str = ""
     node_ip: str = ""
     pod_detection: str = ""  # how traffic from pods is detected
     last_sync: str = ""
@@ -130,8 +132,8 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     failover_pending: bool = False  # the first write of the failover table hasn't finished
     failover_error: str = ""  # why the failover table can't be written
     failover_limitation: str = ""  # the failover features that this kernel doesn't support
-    #: The sets in the failover table that overflowed in the last minute. A connection that can't be
-    #: recorded in them gets no failover.
+    #: The nftables sets in the failover table that overflowed in the last minute. A connection that
+    #: can't be recorded because a set is full gets no failover.
     failover_full_sets: tuple[str, ...] = ()
     ejected: dict[str, tuple[str, ...]] = {}  # IPs of the ejected endpoints, by Service
 
@@ -184,7 +186,9 @@ class OtherNodes(msgspec.Struct, frozen=True, rename="camel"):
 
     answering: int = 0  # nodes that reply to probes, and so can be ejected if they go down
     ejected: tuple[str, ...] = ()  # node names
-    unanswered: int = 0  # nodes that can't be ejected: they never replied, or probes are blocked
+    #: Nodes that have never replied, or whose probes a firewall drops. They can't be ejected,
+    #: because a failed probe doesn't show that such a node is down.
+    unanswered: int = 0
     unanswered_names: tuple[str, ...] = ()  # truncated if there are many
     unprotected: tuple[UnprotectedNodes, ...] = ()  # no address to probe; not counted above
 
@@ -252,7 +256,7 @@ class InvalidObjects:
         return set(new)
 
     def keep(self, kind: Kind, invalid: Collection[Key | None]) -> None:
-        """Clear the problems of every object of this kind whose key is not in ``invalid``."""
+        """Keep tracking the objects in ``invalid``, and forget all other objects of this kind."""
         for known, key in list(self._reasons):
             if known is kind and key not in invalid:
                 self.update(kind, key, [])

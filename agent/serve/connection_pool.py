@@ -1,8 +1,8 @@
 """Accept and limit an HTTP server's connections so that a flood can't starve health probes.
 
 - Connections are accepted in batches called *rounds*, each of which drains the kernel's accept
-  queues. The queues are FIFO, so a probe would otherwise wait behind the flood. Draining is cheap:
-  accepting and closing a connection costs about a tenth as much as responding to it.
+  queues. The queues are FIFO, so the only way to reach a probe is to accept everything ahead of it.
+  This is cheap: accepting and closing a connection costs about a tenth as much as responding to it.
 - When a limit is exceeded, the pool doesn't turn away the new connection. It closes (*evicts*) the
   oldest connection of the client that has the most. A flooding client thus displaces only its own
   connections, and idle connections can't lock out a probe.
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 #: The listen(2) backlog of each port. This is the default value of net.core.somaxconn.
 BACKLOG = 4096
-#: Limit on the connections accepted per round. If more are waiting, the same fraction of each
-#: port's queue is accepted, rounded up.
+#: Limit on the connections accepted per round. The ports share it proportionally: if twice this
+#: many connections are waiting, a round accepts half of each port's queue, rounded up.
 _MAX_PER_ROUND = 2 * BACKLOG
 #: Extracts ``tcpi_unacked`` from ``struct tcp_info``. For a listening socket, that field holds the
 #: length of the accept queue.
@@ -121,7 +121,7 @@ class ConnectionPool:
         if evicted := self._connection_to_evict(address, port):
             self._abort(evicted)
             if evicted.task is not None:
-                await asyncio.wait([evicted.task])  # wait until its file descriptor is free
+                await asyncio.wait([evicted.task])  # wait until the evicted socket is closed
 
     def _connection_to_evict(self, address: str, port: socket.socket) -> HttpConnection | None:
         """Return the connection to evict after accepting a new one, or None if within limits."""

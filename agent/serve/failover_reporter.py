@@ -35,8 +35,8 @@ _LINE_BURST = 50
 #: agent post an Event for every node in the zone.
 _EVENTS_PER_SECOND = 1 / 60
 _EVENT_BURST = 5
-#: Maximum number of names in each of the status's lists of nodes that can't be probed. The names
-#: come from EndpointSlices, so anyone who can write those can make up any number of nodes.
+#: The status lists the nodes that can't be probed, with at most this many names per cause. The cap
+#: is needed because anyone who can write EndpointSlices can invent any number of node names.
 _MAX_NAMES = 100
 _ADDRESS_ADVICE = {
     AddressProblem.UNREADABLE: (
@@ -53,10 +53,11 @@ _ADDRESS_ADVICE = {
 
 
 class FailoverReporter:
-    """Handles failover events on behalf of ``Reporter``, whose lock must be held for each call.
+    """Handles failover events for ``agent.serve.reporter.Reporter``, under that object's lock.
 
-    ``statuses`` is updated in place. ``record`` logs a message and keeps it for the status; it is
-    called as ``record(log.warning, "message", **fields)``.
+    ``statuses`` holds each IP family's part of the ``/statusz`` document, and is updated in place.
+    ``record`` logs a message and adds it to that document's recent log entries. It is called as
+    ``record(log.warning, "message", **fields)``.
 
     Attributes:
         other_nodes: The latest probe results, for ``Status.other_nodes``.
@@ -132,8 +133,8 @@ class FailoverReporter:
     def nodes_probed(self, event: events.NodesProbed) -> None:
         """Report newly ejected and restored nodes, and update the node counts.
 
-        After a long ejection, a node gets traffic again in case the ejection was a mistake. It is
-        still reported as ejected for as long as it doesn't reply.
+        After two minutes of ejection, failover sends traffic to a node again in case the ejection
+        was a mistake. Such a node is still reported as ejected until it replies.
         """
         problems = event.address_problems
         states = {name: state for name, state in event.states.items() if name not in problems}
@@ -198,7 +199,7 @@ class FailoverReporter:
             self._create_event(NodeEvent("NodeEjected", "Eject", note))
 
     def _log_rate_limited(self, write: Callable[..., None], event: str, **fields: object) -> None:
-        """Log a line unless over the rate limit. Dropped lines are counted in the next one."""
+        """Log a line if the rate limit allows, noting how many were dropped just before it."""
         if not self._log_limit.take():
             self._suppressed += 1
             return

@@ -2,9 +2,9 @@
 
 Services can require thousands of health check node ports, each with its own socket. Descriptors
 below ``RESERVED_FDS`` are kept for everything else: 256 connections for each of the three HTTP
-servers, 64 for posting Events, plus watches, netlink sockets and pipes to child processes. Keeping
-the low numbers free also helps libraries that use select(2), which can't handle descriptors of
-1,024 and above.
+servers (health, metrics and health check node ports), 64 for posting Events, plus API watches,
+netlink sockets and pipes to child processes. Keeping the low numbers free also helps libraries that
+use select(2), which can't handle descriptors of 1,024 and above.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ class HealthState:
         }
         self.lists_complete = False  # every required object kind has been listed at least once
         self.node_eligible = True  # the Node exists and is not about to be deleted
-        self.unserved = ""  # the Node's primary IP family, if the agent can't serve it
+        self.unserved = ""  # name of the Node's primary IP family if unavailable; otherwise empty
         self._timeout = timeout
         self._is_hung = is_hung
 
@@ -134,9 +134,9 @@ class HealthState:
 
     def healthz(self) -> HealthResponse:
         """Return the ``/healthz`` response: whether this node should receive traffic."""
-        # If the agent is locked out of the API server, its rules go stale, so fail this check (but
-        # not /livez, since a restart wouldn't help). As in kube-proxy, a mere API server outage
-        # doesn't count: that would take every node out of the load balancer at the same time.
+        # Fail if the API server keeps denying access, because this node's rules are going stale.
+        # As in kube-proxy, don't fail during an API server outage. An outage affects every node, so
+        # the load balancer would drop them all at once.
         failure = self.api_failure()
         is_denied = failure is not None and failure.is_denied and failure.seconds >= self._timeout
 

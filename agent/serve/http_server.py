@@ -4,9 +4,9 @@ Anyone who can reach the node can connect, yet the responses to health probes de
 node gets traffic and whether the agent is restarted. Each server therefore has its own thread, and
 a ``ConnectionPool`` that limits its connections.
 
-The servers compete for the GIL with the thread that syncs rules. To leave it enough time, a server
-accepts connections in batches (*rounds*), and sleeps after each one in proportion to the CPU time
-it has used. The sleep is capped so that load from other clients can't delay a probe for long.
+The servers compete for the GIL with the thread that syncs rules. To avoid starving that thread, a
+server accepts connections in batches (*rounds*) and sleeps between them. The more CPU time a round
+used, the longer the sleep. The sleep is capped so that a flood can't delay a health probe for long.
 """
 
 from __future__ import annotations
@@ -272,7 +272,8 @@ class HttpServer(HttpThread):
 def _open_admitted(listener: Listener, admitted: Collection[Listener]) -> socket.socket:
     """Open a listener's socket, or raise OSError.
 
-    ``admitted`` holds the listeners that fit within the socket limit. Any other fails with EMFILE.
+    ``admitted`` holds the listeners that fit within ``Limits.listeners``. If ``listener`` isn't
+    among them, the error is EMFILE (too many open files).
     """
     if listener not in admitted:
         raise OSError(errno.EMFILE, _FILE_LIMIT_MESSAGE)
@@ -285,7 +286,7 @@ def _open_socket(host: str, port: int) -> socket.socket:
     Raises:
         OSError: The address can't be bound.
     """
-    dual = host in {"", "0.0.0.0", "::"} and socket.has_dualstack_ipv6()  # noqa: S104  not a bind
+    dual = host in {"", "0.0.0.0", "::"} and socket.has_dualstack_ipv6()  # noqa: S104  comparison
     family = socket.AF_INET6 if dual or ":" in host else socket.AF_INET
     where = ("" if dual else host, port)
     sock = socket.create_server(where, family=family, backlog=BACKLOG, dualstack_ipv6=dual)

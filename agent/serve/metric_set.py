@@ -25,17 +25,18 @@ from agent import logs
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-#: A callback that reads a metric. It returns a single value, a mapping from tuples of label values
-#: to values, or None to omit the metric from the scrape.
+#: A callback that reads a metric. It returns a number, or None to omit the metric from the scrape.
+#: For a metric with labels, it returns a number per series: ``{("IPv4",): 3, ("IPv6",): 0}``.
 Reader = Callable[[], float | Mapping[tuple[str, ...], float] | None]
 M = TypeVar("M", Counter, Gauge, Histogram)
 
-#: Default histogram buckets, doubling from 1 ms to about 16 s like kube-proxy's for sync duration.
+#: Default histogram buckets, doubling from 1 ms to about 16 s. They match the buckets of
+#: kube-proxy's sync duration metric.
 _DEFAULT_BUCKETS = tuple(0.001 * 2**power for power in range(15))
 
 
 class Declaration(NamedTuple):
-    """A metric's metadata, from which its row in docs/metrics.md is generated."""
+    """A metric's metadata, from which its row in docs/reference/metrics.md is generated."""
 
     type: Literal["counter", "gauge", "histogram"]
     name: str

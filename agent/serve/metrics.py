@@ -99,8 +99,8 @@ class Metrics(MetricSet):
         ``text`` is the input to iptables-restore or nft. If the block raises, the transaction is
         counted as rejected and the exception propagates.
 
-        A rejection also increments the ``kubeproxy_*`` failure counter. A transaction that was
-        merely too large doesn't, because the sync can still succeed with smaller ones.
+        A rejection also increments the ``kubeproxy_*`` failure counter, unless the transaction was
+        just too large. In that case, the sync can still succeed by using smaller transactions.
         """
         started = time.monotonic()
         result = "rejected"
@@ -121,8 +121,9 @@ class Metrics(MetricSet):
     def measure_failure(self, event: SyncFailed) -> None:
         """Update the failure counters after a sync has failed.
 
-        ``measure_transaction`` has already counted most failures. This adds two cases: a sync that
-        gave up because a transaction was too large, and a failed partial sync in iptables mode.
+        If the sync failed because a transaction was too large, count the failure here, since
+        ``measure_transaction`` skips that case. In iptables mode, also increment the separate
+        counter for failed partial syncs if this sync was partial.
         """
         family = event.family.value
         error = event.error

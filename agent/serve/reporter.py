@@ -1,5 +1,7 @@
 """Turn the agent's internal events into logs, metrics, health, status and Kubernetes Events.
 
+The *status* is the summary of the agent's state that is served on ``/statusz``.
+
 The events are defined in ``agent.sync.events``. Each sync (an update of the kernel's rules) is
 logged as one line with its triggers and result. Most persistent problems are logged only when they
 first appear. An *audit* is the periodic check for changes that other programs made to the rules.
@@ -162,7 +164,7 @@ class Reporter:
         self._measure_pending()
 
     def _pending_count(self, kind: Kind) -> int:
-        """Count the unsynced changes to one object kind, in the IP family that has the most."""
+        """Count an object kind's unsynced changes per IP family, and return the highest count."""
         return max(state.reasons[f"{kind.value} changed"] for state in self._families.values())
 
     def _measure_pending(self) -> None:
@@ -202,7 +204,7 @@ class Reporter:
             self.metrics.oversized_services.labels(family.value).set(len(oversized))
 
     def _oversized_in(self, family: Family) -> dict[Key, str]:
-        """Map each Service that exceeds a size limit in this IP family to the reason."""
+        """Return this IP family's Services that are too large to serve fully, with the reasons."""
         return {key: why for key, (families, why) in self._oversized.items() if family in families}
 
     @_report.register
@@ -239,9 +241,9 @@ class Reporter:
         )
 
     def _check_primary_family(self, ips: Sequence[str]) -> None:
-        """Fail the health checks if the IP family of the Node's first address is unavailable.
+        """Fail ``/healthz`` and ``/readyz`` if the primary IP family doesn't work on this node.
 
-        kube-proxy exits in this situation.
+        The Node's first IP determines the primary family. kube-proxy would exit instead.
         """
         primary = [Family.of(ip) for ip in ips[:1]]
         self.health.unserved = ""
@@ -267,9 +269,9 @@ class Reporter:
         health = self.health.families[event.family]
         health.has_services = event.has_services
 
-        # The Prometheus alert for stale rules fires when the last sync request is newer than the
-        # last successful sync. Failing syncs are harmless in an IP family with no Services, so
-        # don't record the request in that case.
+        # Avoid a false alarm when syncs fail in an IP family that has no Services. The Prometheus
+        # alert for stale rules compares this timestamp with that of the last successful sync, so
+        # advancing the timestamp would trigger the alert even though no traffic is affected.
         if not health.is_ignored:
             self.metrics.last_sync_request.labels(event.family.value).set(self.health.wall())
 

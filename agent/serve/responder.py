@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 #: The handler for the current connection. ``Responder.respond`` sets it, and the tasks that aiohttp
 #: creates for the connection inherit it.
 _HANDLER: ContextVar[Handler] = ContextVar("handler")
-#: Maximum length of the request URL. It is kept short because aiohttp takes quadratic time to
-#: decode a hostname in the URL: 20 ms for 1 KB of punycode.
+#: Maximum length of the request URL. It is kept short because a client could waste CPU by sending
+#: ``GET http://<long hostname>/``. aiohttp decodes punycode in quadratic time: 20 ms for 1 KB.
 _MAX_TARGET_BYTES = 256
 #: Maximum number of reads per connection, and bytes per read. A health probe fits in one read.
 _MAX_READS = 32

@@ -30,7 +30,7 @@ def constant(body: str) -> Handler:
 
 
 class Document:
-    """A large response body that is compressed only once, when a client first accepts gzip."""
+    """A large response body whose gzipped form is computed on first use and then cached."""
 
     def __init__(self, body: bytes, content_type: str, status: int = 200) -> None:
         self._body = body

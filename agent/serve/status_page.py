@@ -1,8 +1,9 @@
 """HTTP handlers for the status page, ``/statusz``, and the data that it displays.
 
-Connection counts and packet traces come from ``onenth top`` and ``onenth explain``. The commands
-run on demand in low-priority child processes, so that they don't delay a sync. Their output can
-reveal other programs' rules, so it is served only to loopback clients such as kubectl port-forward.
+The page shows connection counts from ``onenth top`` and packet traces from ``onenth explain``. The
+commands run on demand in low-priority child processes, so that they don't delay rule updates. Their
+output can reveal firewall rules that other programs installed on the node, so it is served only to
+loopback clients such as kubectl port-forward.
 """
 
 from __future__ import annotations
@@ -109,7 +110,7 @@ class _CommandRunner:
         return self._connections.response(request)
 
     async def explain(self, request: web.Request) -> web.Response:
-        """Respond with the output of ``onenth explain``, using the query string as its target."""
+        """Respond to ``/statusz/explain?TARGET`` with the output of ``onenth explain TARGET``."""
         async with self._lock:
             trace = await self._run("explain", "--", unquote(request.rel_url.raw_query_string))
         return trace.response(request)

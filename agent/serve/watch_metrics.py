@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Kind
     from agent.serve.metrics import Metrics
 
-#: Failures at most this far apart belong to the same streak, even if a watch worked in between.
+#: If a watch recovers but fails again within this time of the previous failure, both failures are
+#: timed as one continuous problem (a *streak*).
 _MAX_STREAK_GAP_SECONDS = 60.0
 
 
@@ -117,7 +118,11 @@ class WatchMetrics(WatchObserver):
         return max(self._current_failures().values(), default=None)
 
     def _current_failures(self) -> dict[Kind, ApiFailure]:
-        """Return the ongoing failures. A working watch ends one; a successful list doesn't."""
+        """Map each resource kind whose requests are currently failing to its failure.
+
+        A kind recovers once a watch has stayed open for ``MIN_WATCH_SECONDS``. A successful list
+        isn't enough, because the agent needs a watch to receive further changes.
+        """
         now = self._clock()
         return {
             kind: ApiFailure(failure.error.is_denied, now - failure.since, str(failure.error))

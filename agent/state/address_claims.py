@@ -3,8 +3,8 @@
 The API server doesn't check ``externalIPs`` or load balancer IPs for conflicts. A Service could
 list the cluster IP of kube-dns as an external IP and hijack the cluster's DNS traffic. Addresses
 that the cluster assigned therefore win over those that a Service's author chose; see ``Rank``.
-Within a rank the oldest Service wins, then the first by namespace and name. Age alone would be no
-protection, because an attacker could edit an old Service.
+Between claims of equal rank, the oldest Service wins, with ties broken by namespace and name. Rank
+comes before age because an attacker could add an external IP to a Service older than the victim.
 
 A node port is claimed once, under the placeholder address ``node``, which stands for all of the
 node's IPs. For example, on a node with the IP 10.0.0.1, node port 30080 competes with a Service
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.state.model import ServicePort
 
-#: When a target gets a new winner, recheck only this many of the Services that claim it, strongest
-#: claim first, to bound the work. The rest still lose, but their conflict messages may keep naming
-#: the old winner.
+#: Limits the work when a target gets a new winner: conflicts are recomputed for only this many
+#: Services, those with the strongest claims. The remaining Services lose either way, but their
+#: "belongs to Service X" messages may keep naming the old winner.
 MAX_CONFLICT_UPDATES = 10
 #: The placeholder addresses under which node ports are claimed. They appear in conflict messages.
 _NODE_PLACEHOLDERS = {Family.V4: "node", Family.V6: "IPv6 node"}
@@ -118,7 +118,8 @@ class AddressClaims:
 
     Args:
         host_ports: The TCP ports of host daemons such as sshd and the kubelet. A Service that uses
-            one of these ports on a node IP takes the daemon's traffic. That only causes a warning.
+            one of these ports on a node IP takes the daemon's traffic. This is allowed, but
+            ``host_port_warnings`` reports it.
     """
 
     def __init__(self, host_ports: Collection[int] = ()) -> None:
@@ -193,7 +194,7 @@ class AddressClaims:
     def _overlapping_claims(
         self, target: ClaimedAddress, aliases: Collection[str]
     ) -> Iterator[list[Claim]]:
-        """Yield one sorted list of claims per address: the target's own, then each alias.
+        """Yield the sorted list of claims on ``target``, then the list for each of ``aliases``.
 
         Only claims on the target's protocol and port are included.
         """

@@ -102,7 +102,8 @@ def canonical_addresses(printed: str) -> str:
     """Convert a string's dotted IPv6 addresses to hex: ``::1.2.3.4`` becomes ``::102:304``.
 
     Apply this to the output of iptables, nft and pyroute2, which format addresses with
-    inet_ntop(3). Since Python 3.13, ``ipaddress`` also prints IPv4-mapped addresses with dots.
+    inet_ntop(3). Strings from ``ipaddress`` need converting too: since Python 3.13, it prints
+    IPv4-mapped addresses as ``::ffff:1.2.3.4``.
     """
     return _DOTTED_V6.sub(_without_dots, printed)
 

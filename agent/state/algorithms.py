@@ -12,7 +12,12 @@ if TYPE_CHECKING:
 
 
 class AlgorithmPolicy(NamedTuple):
-    """The default from the ``algorithm`` setting, and the algorithms the proxy mode supports."""
+    """The default algorithm, and the algorithms that Services may choose from.
+
+    Attributes:
+        default: The agent's ``algorithm`` setting, used for Services without the annotation.
+        supported: The algorithms available in the current proxy mode (iptables or nftables).
+    """
 
     default: Algorithm = Algorithm.RANDOM
     supported: Collection[Algorithm] = tuple(Algorithm)
@@ -32,7 +37,7 @@ def choose_algorithm(annotation: str | None, policy: AlgorithmPolicy) -> Algorit
     """Return the algorithm that a Service's ``onenth.dev/algorithm`` annotation selects.
 
     If ``annotation`` is None, the policy's default applies. An unknown or unsupported algorithm
-    falls back to ``random``, not to the default.
+    always falls back to ``random``, which works in every proxy mode.
     """
     requested = policy.default if annotation is None else annotation
     if requested not in tuple(Algorithm):

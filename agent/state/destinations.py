@@ -39,9 +39,9 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
         selected: The endpoints that this node actually sends traffic to.
         internal: The selected endpoints for traffic to the cluster IP.
         external: The selected endpoints for traffic to the node port, external IPs and load
-            balancer IPs. With ``externalTrafficPolicy: Local``, the selection depends on the
-            client: external clients get local endpoints, while this node and its pods get
-            cluster-wide ones. This field then holds only the endpoints that are in both groups.
+            balancer IPs. With ``externalTrafficPolicy: Local``, external clients follow the Local
+            policy, while this node and its pods follow the Cluster policy. To be valid for every
+            client, this field then holds only the endpoints that both policies select.
         choices: How many endpoints ``internal`` would have if none were ejected.
         ejected: The IPs of the ejected endpoints.
     """
@@ -87,7 +87,8 @@ class PendingChanges(NamedTuple):
     """Index updates that have been computed but not applied yet.
 
     Attributes:
-        generation: The value of the Service store's change counter when the updates were computed.
+        generation: The change counter of the ``Store`` (the cache of Services and EndpointSlices)
+            at the time that the updates were computed.
         node: The node configuration that was used to select the endpoints.
     """
 

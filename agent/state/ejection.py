@@ -1,8 +1,8 @@
 """Eject unreachable nodes, by treating their endpoints as not ready in all Services.
 
-A Service port keeps all its endpoints if ejection would leave it with none, or make it fall back to
-terminating ones. This is checked whenever the endpoints are read. So if Kubernetes later removes a
-port's last healthy endpoint, the ejected ones are used again.
+A Service port is exempt from ejection if it would be left with no endpoints, or would have to fall
+back to terminating ones. The exemption is reevaluated whenever the endpoints are read: if
+Kubernetes later removes a port's last healthy endpoint, the ejected endpoints are used again.
 
 The *failover level* says how much the agent does about failing endpoints. In increasing order, the
 levels are ``NONE``, ``RETRY``, ``EJECT`` and ``FULL``. Ejection requires at least ``EJECT``.
@@ -59,8 +59,8 @@ class Ejection(NamedTuple):
     Attributes:
         nodes: The names of the nodes whose endpoints are ejected.
         ips: Additional endpoint IPs to eject, such as those nodes' own IPs.
-        level: This node's ``failover`` setting. Services with session affinity are only affected
-            at ``FULL``.
+        level: This node's failover level. Services with session affinity are only affected at
+            ``FULL``, because ejection moves their clients to different endpoints.
     """
 
     nodes: frozenset[str] = frozenset()
@@ -85,9 +85,9 @@ class Ejection(NamedTuple):
         covered = filter(self.covers, endpoints)
         ips = frozenset(endpoint.ip for endpoint in covered if endpoint.ready or endpoint.serving)
 
-        # Eject only if another endpoint can take over. Don't trade a pod that may be back in
-        # seconds for a terminating one, which may have closed its port already. Readiness doesn't
-        # tell them apart: with publishNotReadyAddresses, a terminating pod is listed as ready.
+        # Eject only if another endpoint can take over. A terminating pod may have closed its port
+        # already, so it qualifies only if all the endpoints in use are terminating. Even a ready
+        # endpoint can be terminating, if the Service sets publishNotReadyAddresses.
         in_use = ready_or_draining(endpoints)
         candidates = [endpoint for endpoint in in_use if not endpoint.terminating] or in_use
         has_replacement = any(endpoint.ip not in ips for endpoint in candidates)

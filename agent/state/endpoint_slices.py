@@ -38,8 +38,8 @@ PortId = tuple[str, str]
 Endpoints = dict[PortId, tuple[Endpoint, ...]]
 #: What one slice contributes to a Service port: its endpoints and their target port number.
 _EndpointSource = tuple[tuple[Endpoint, ...], int]
-#: Maximum number of change timestamps that ``PendingTriggerTimes`` buffers between successful
-#: syncs. Later ones are dropped, because the earliest changes have the highest latency.
+#: Maximum number of timestamps that ``PendingTriggerTimes`` buffers between successful syncs. A
+#: full buffer keeps the earliest changes, so that the latency metric includes the longest delays.
 MAX_TRIGGER_TIMES = 1000
 _NODE_NAME = re.compile(r"[\w.-]{1,253}", re.ASCII)
 
@@ -49,8 +49,8 @@ class SliceState(msgspec.Struct, frozen=True, gc=False):
 
     Attributes:
         ports: The ``(name, protocol, number)`` of each valid port.
-        endpoints: The valid endpoints, each with the number of the slice's first port. ``merge``
-            makes copies of them for the other ports.
+        endpoints: The valid endpoints, stored for the first port only. For example, with ports 80
+            and 443, each endpoint here has ``port=80``, and ``merge`` makes the copies for 443.
     """
 
     service: Key
@@ -147,7 +147,7 @@ def _make_endpoint(entry: SliceEndpoint, ip: str, port: int, *, local: bool) -> 
 def _intern_node_name(text: str) -> str:
     """Return the node name, or "" if it is invalid.
 
-    The cache interns the name, so that all endpoints on a node share one string in memory.
+    ``lru_cache`` makes all endpoints on a node share one string object, which saves memory.
     """
     return text if _NODE_NAME.fullmatch(text) else ""
 
@@ -167,7 +167,11 @@ def _resolve_duplicate(earlier: Endpoint, later: Endpoint) -> Endpoint:
 
 
 def _usability_rank(endpoint: Endpoint) -> tuple[bool, bool, bool]:
-    """Rank an endpoint: ready is highest, then serving and terminating, then merely serving."""
+    """Rank an endpoint: ready is highest, then serving and terminating, then merely serving.
+
+    Terminating ranks higher because a port with no ready endpoints falls back only to those that
+    are both serving and terminating.
+    """
     is_draining = endpoint.serving and endpoint.terminating and not endpoint.ready
     return endpoint.ready, is_draining, endpoint.serving or endpoint.ready
 
@@ -207,7 +211,7 @@ def merge(
 
 
 def _limit_slices(states: list[SliceState]) -> list[SliceState]:
-    """Select slices until their ports and endpoints add up to at least ``MAX_CANDIDATES``.
+    """Select slices until their total count of ports and endpoints reaches ``MAX_CANDIDATES``.
 
     This bounds the work for a huge Service. Slices with local endpoints go first, empty ones last.
     """

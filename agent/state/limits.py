@@ -1,10 +1,10 @@
-"""Size limits that keep one Service below 50 MB of memory and 1 s of sync time in either mode.
+"""Size limits that keep one Service below 50 MB of memory and 1 s of sync time.
 
 The API doesn't limit the size of a Service, and the number of rules grows with ports * endpoints
 and with ports * addresses. The limits therefore apply to these products, and are enforced before
-any rules are built. A dual-stack Service gets half of each such limit per IP family.
+any rules are built. For a dual-stack Service, each IP family gets half of the limit.
 
-Keep the numbers in sync with docs/security.md.
+Keep the numbers in sync with docs/concepts/security.md.
 """
 
 from __future__ import annotations

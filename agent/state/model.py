@@ -52,8 +52,8 @@ class Family(enum.Enum):
 class Proxy(enum.Enum):
     """The Service proxy that wrote a set of rules.
 
-    If a node has rules from several, the order of the members is the tiebreaker for deciding
-    which proxy is in use: earlier ones win.
+    The order of the members matters. If a node has rules from several proxies and nothing else
+    shows which proxy is in use, the earliest member is assumed.
     """
 
     ONENTH = "onenth"
@@ -108,7 +108,8 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
     health_check_node_port: int = 0
     failover: FailoverLevel = FailoverLevel.FULL  # the highest level that the Service allows
     algorithm: Algorithm = Algorithm.RANDOM
-    #: Whether another Service takes precedence for the node port number on one of this node's IPs.
+    #: Whether ``<node IP>:<node port>`` goes to another Service for at least one of this node's
+    #: IPs. The node port is still served on the remaining IPs.
     shares_node_port: bool = False
 
     @property

@@ -57,7 +57,7 @@ class KernelFacts(msgspec.Struct, frozen=True):
     count_invalid: bool = False  # the nfacct counter for invalid packets can be used
     count_localhost: bool = False  # the nfacct counter for node ports on localhost can be used
     localnet: bool = True  # the route_localnet sysctl is on or can be turned on
-    route_localnet: bool = False  # the sysctl is currently on for some interface, whoever set it
+    route_localnet: bool = False  # route_localnet is currently on for at least one interface
     addresses: tuple[str, ...] = ()  # the addresses of all interfaces, as ip/prefix
 
 
@@ -114,7 +114,7 @@ def node_problems(name: str, node: Node | None, info: NodeInfo | None) -> tuple[
     texts = [f"invalid address {ip[:80]!r}" for ip in ips if not parse_ip(ip)]
     texts += [f"invalid pod CIDR {cidr[:80]!r}" for cidr in cidrs if cidr and not parse_cidr(cidr)]
 
-    # The two differ only if ``last_known`` had to fall back to earlier values.
+    # ``info`` differs from ``current`` only if ``last_known`` filled in missing values.
     current = node_info(node)
     if (current.ips, current.pod_cidrs) != (info.ips, info.pod_cidrs):
         texts.append(f"its addresses or pod CIDRs are missing; {_LAST_KNOWN}")
@@ -209,9 +209,9 @@ def node_port_ips(config: NodeConfig, facts: KernelFacts) -> tuple[str, ...]:
 def needs_route_localnet(family: Family, settings: NodeSettings) -> bool:
     """Return whether node ports should be served on 127.0.0.1, which needs ``route_localnet``.
 
-    This requires the ``localhost_node_ports`` setting. If ``nodePortAddresses`` restricts the IPs,
-    it must also cover part of 127.0.0.0/8, and the keyword ``primary`` doesn't count for that. The
-    result is always False for IPv6, because ::1 can't be routed.
+    The ``localhost_node_ports`` setting must be on, and ``nodePortAddresses`` must allow at least
+    part of 127.0.0.0/8. The keyword ``primary`` is assumed not to be a loopback address. The result
+    is always False for IPv6, because ::1 can't be routed.
     """
     if family is not Family.V4 or not settings.localhost_node_ports:
         return False

@@ -1,7 +1,8 @@
 """A two-way index between other nodes and the IPs of the endpoints that run on them.
 
-The sync thread updates the index. Other threads can read it without a lock, because each query
-reads a dictionary atomically and returns an immutable value or a copy.
+The *sync thread*, which writes the Service rules, updates the index. Other threads can read the
+index without a lock, because each query reads a dictionary atomically and returns an immutable
+value or a copy.
 """
 
 from __future__ import annotations

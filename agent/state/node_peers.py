@@ -58,7 +58,7 @@ class NodePeers:
     """Matches endpoints with Node addresses to determine the peers and where to probe them.
 
     An endpoint without a ``nodeName``, such as an API server, is attributed to the node that has
-    its IP. Not thread-safe, except that the sync thread may update ``endpoints``.
+    its IP. Not thread-safe, except that the thread that writes the rules may update ``endpoints``.
 
     Args:
         own_name: This node's name.
@@ -68,8 +68,8 @@ class NodePeers:
 
     Attributes:
         addresses: Maps each peer's name to its identifying addresses, best first and never empty.
-            A peer whose Node is deleted keeps them until they are reused, because a cloud provider
-            can delete a dead Node before its endpoints are removed.
+            A cloud provider can delete a dead Node while its endpoints still exist. So that such a
+            peer can still be probed, it keeps each address until another node reuses that address.
         unknown_names: The nodes that have endpoints but no identifying address.
         other_nodes: The identifying addresses of all other Nodes that have any, whether or not they
             have endpoints. The mapping is never mutated, so other threads may read it.
@@ -190,8 +190,8 @@ class NodePeers:
     def _look_up(self, unknown: set[str]) -> None:
         for name in sorted(unknown & self.unknown_names):
             self.directory.look_up(name)
-        # The API can't look up a Node by IP. An endpoint without a node name is usually an API
-        # server or outside the cluster, so fetch just the control plane Nodes. The directory's
-        # periodic relist finds any other match.
+        # For an endpoint without a node name we only have an IP, and the API can't look up a Node
+        # by IP. Such an endpoint is usually an API server or outside the cluster, so fetch just the
+        # control plane Nodes. If the IP is a worker's, the periodic relist of all Nodes finds it.
         if unknown - self.unknown_names:
             self.directory.look_up_control_plane()

@@ -311,8 +311,9 @@ class _ServiceReader:
         ranges = self._ranges.get(family, [])
         vips = self._load_balancer_ips.get(family, [])
 
-        # This family's source ranges may be among the entries beyond the parsing limit. Fail closed
-        # by dropping the load balancer IPs, which would otherwise accept all clients.
+        # If loadBalancerSourceRanges was too long to parse in full, we may have missed all of this
+        # family's ranges. No ranges means "allow all clients", so fail closed by not serving the
+        # load balancer IPs.
         if self._has_unread_ranges and not ranges:
             vips = []
         if _includes_everyone(ranges):

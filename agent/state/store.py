@@ -165,7 +165,7 @@ class Store:
     ) -> None:
         self.node_name = node_name
         self.generation = 0
-        #: No record depends on the ServiceCIDRs, so changing them doesn't advance the generation.
+        #: The cluster IP ranges. Changing them doesn't stamp any record or advance the generation.
         self.service_cidrs = ServiceCidrs()
         self.oversized: Oversized = {}
         self._ejection = NO_EJECTION
@@ -214,9 +214,9 @@ class Store:
         return Snapshot(self.generation, tuple(newer))
 
     def forget(self, until: int) -> None:
-        """Discard empty records (no ports or slices) whose last change every reader has processed.
+        """Discard the records that have no ports or slices, unless they changed after ``until``.
 
-        ``until`` is the latest generation that every reader has processed successfully.
+        Pass the latest generation that all readers have processed, so that none misses a deletion.
         """
         for key in [key for key in self._maybe_empty if self._records[key].stamp <= until]:
             self._maybe_empty.remove(key)

@@ -6,16 +6,16 @@ deleted. Whether an entry is stale depends on its *destination*, the IP and port
 
 - If the destination belongs to a Service port, the entry is stale unless it points to one of the
   port's ready or serving endpoints. Traffic policies are ignored, to leave working flows alone.
-- On any other port of a cluster IP, every DNATed entry is stale.
-- Anywhere else, another program may have done the DNAT. The entry is stale only if it points to an
-  endpoint that a Service used to have there, which ``FormerEndpoints`` remembers.
-- For an *inherited* destination, one found in the rules of a previous process, the former endpoints
-  are unknown. If no Service uses it anymore, every DNATed entry is stale.
+- If it is an unused port of a cluster IP, every DNATed entry is stale.
+- If no Service uses it but a previous proxy process had rules for it (an *inherited* destination),
+  every DNATed entry is stale, because we can't tell which endpoints that process used.
+- For any other destination, another program may have done the DNAT. The entry is stale only if it
+  points to an endpoint that a Service used to have at that destination (see ``FormerEndpoints``).
 
-The agent *ejects* (stops using) the endpoints of an unreachable node. They may be back in seconds,
-so their flows are kept unless the ``failover`` setting is at its highest level, ``full``. Entries
-for DNS flows to them are always stale: such a flow is over once the reply arrives, so its entry
-could only misdirect a later query that reuses the source port.
+The agent *ejects* (stops using) the endpoints of an unreachable node. The node may be back in
+seconds, so flows to ejected endpoints are kept unless the ``failover`` setting is ``full``, its
+highest level. DNS is the exception: a DNS flow is over once the reply arrives, so keeping its entry
+would only send a later query from the same source port to the ejected endpoint.
 
 TCP and SCTP connections to a removed endpoint end by themselves. However, a connection attempt made
 before the Service had rules creates an entry without DNAT. That entry blackholes every retry, and
@@ -61,9 +61,9 @@ class UdpTable(msgspec.Struct, frozen=True):
 
     @property
     def flows(self) -> object:
-        """A value for comparing the UDP destinations and endpoints of two tables.
+        """The fields that determine where UDP flows go, as one opaque value.
 
-        Adding a TCP-only Service doesn't change it.
+        Compare two tables' values to detect UDP changes while ignoring TCP-only Services.
         """
         return self.addresses, self.node_ports, self.node_ips
 
@@ -119,7 +119,8 @@ class FormerEndpoints:
     """Remembers the old endpoints of changed destinations until their flows are cleaned up."""
 
     def __init__(self) -> None:
-        # The endpoint sets are kept unmerged, so that all IPs of a Service port can share them.
+        # Each destination's past endpoint sets. All IPs of a Service port share the same set
+        # objects, whereas storing their union would take a separate copy per IP.
         self._endpoints: dict[Address, set[frozenset[Address]]] = {}
         self.inherited: set[Address] = set()  # destinations whose endpoints are unknown
 

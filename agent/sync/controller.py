@@ -1,5 +1,7 @@
 """The core of the main loop: apply watch events to the store, and run syncs and audits when due.
 
+The *store* is the in-memory copy of the cluster's Services, EndpointSlices and ServiceCIDRs.
+
 A *sync* writes the desired rules of one IP family to the kernel. It normally covers only the
 changed Services, while a *full sync* covers all of them. An *audit* looks for *drift*, meaning
 changes that other programs have made to the rules, which a full sync then *repairs*.
@@ -182,8 +184,8 @@ class Controller:
         changes += [self._delete(kind, key) for key in self.store.keys(kind) if key not in listed]
 
         for families, count in Counter(change.families for change in changes).items():
-            # Report the initial list even if it affects no rules yet, as happens when the slices
-            # arrive before their Services.
+            # Report the initial list's objects even if they affect no rules yet, so that metrics
+            # count them. For example, slices have no effect until their Services arrive.
             if families or kind not in self._listed:
                 self.report(events.ObjectsChanged(kind, families, count))
 
@@ -210,7 +212,7 @@ class Controller:
         self.report(event)
         if event.key is not None and event.kind is not Kind.NODE:
             change = self._delete(event.kind, event.key)
-            # Deleting an object normally clears its problems. Keep the one just reported.
+            # Keep the deletion from clearing the validation error that was just reported.
             del change.problems[event.key]
             self._report_and_request_sync(event.kind, change)
 
@@ -256,7 +258,7 @@ class Controller:
     def _handle_service_cidr(
         self, event: ListReplaced | Upserted | Deleted | ObjectRejected
     ) -> None:
-        """Apply a ServiceCIDR event. The CIDRs reach the rules as part of the ``NodeConfig``."""
+        """Apply a ServiceCIDR event, and rebuild each ``NodeConfig``, which includes the CIDRs."""
         cidrs = self.store.service_cidrs
         match event:
             case ListReplaced(kind, objects, rejected):
@@ -275,7 +277,7 @@ class Controller:
                 if rejected_key is not None:
                     cidrs.delete(rejected_key)
 
-        # If the Nodes haven't been listed yet, this update runs when the list arrives.
+        # If the Nodes haven't been listed yet, ``_set_node`` builds the configs once they are.
         if Kind.NODE in self._listed:
             self._update_node_configs()
 
@@ -297,8 +299,9 @@ class Controller:
         """
         changed = self.store.eject(NO_EJECTION)
         for family in self.families:
-            # The kernel may hold an ejection from the last completed sync, which ``destinations``
-            # records, or from an interrupted sync, which only the store knew about. Check both.
+            # Sync if the kernel's rules may still omit ejected endpoints. ``has_ejected`` covers
+            # ejections written by the last completed sync. ``changed`` covers newer ejections,
+            # which an interrupted sync may have written.
             has_ejected = any(destination.ejected for destination in family.destinations)
             if family.name in changed or has_ejected:
                 self._sync(family)
@@ -343,7 +346,8 @@ class Controller:
             networks = networks_in_use(self.settings, self._node or NodeInfo(), facts)
             self._report_problems(Kind.SERVICE_CIDR, self.store.service_cidrs.problems(networks))
 
-            # A node port can conflict with a Service that uses a node IP as its external IP.
+            # The store needs these IPs to detect conflicts: one Service's external IP and port can
+            # be the same as a node IP and another Service's node port.
             port_ips = node_port_ips(config, facts)
             claims = self.store.set_node_ips(family.name, port_ips)
             self._set_node_port_ips(family, frozenset(port_ips))
@@ -432,7 +436,8 @@ class Controller:
             drift = family.syncer.audit_changes()
         except ReadError as error:
             self.report(events.AuditFailed(family.name, error))
-            # The change notifications were consumed and won't be sent again, so assume drift.
+            # The failed check consumed the notifications of which rules were touched, so the next
+            # poll can't repeat it. Assume that there is drift.
             self._request_repair(family)
             return
 
@@ -532,7 +537,8 @@ class Controller:
         any_left_quarantine = not quarantined.issubset(syncer.quarantine.entries)
         if outcome.full or any_left_quarantine:
             # Rules may have been missing before a full sync, or while a Service was quarantined
-            # because the kernel rejected its rules. Flows that started then bypassed DNAT.
+            # because the kernel rejected its rules. UDP flows that started in the meantime bypassed
+            # DNAT, so have conntrack cleanup look for them.
             family.udp.restored(syncer.inherited_udp)
             syncer.inherited_udp = set()
         family.generation = snapshot.generation

@@ -55,9 +55,8 @@ class ObjectChecked(NamedTuple):
 class ListChecked(NamedTuple):
     """All objects of a kind were listed and validated.
 
-    Problems reported earlier are obsolete, unless the object's key is in ``invalid``.
-
-    A key of None stands for an invalid object that couldn't be identified.
+    Observers should forget the problems reported earlier for this kind, except for the objects
+    whose keys are in ``invalid``. A key of None stands for an object that couldn't be identified.
     """
 
     kind: Kind
@@ -135,9 +134,10 @@ class AuditFailed(NamedTuple):
 
 
 class ConflictChanged(NamedTuple):
-    """Another program, such as a second proxy, has started or stopped competing with the agent.
+    """Another program, such as a second proxy, has started or stopped competing for the rules.
 
-    ``returned`` names any leftovers that have appeared since the agent cleaned them up.
+    ``returned`` names any leftovers that have appeared since the agent last removed leftovers.
+    They show that another proxy is still running.
     """
 
     family: Family
@@ -160,7 +160,7 @@ class TakeoverFailed(NamedTuple):
 
 
 class KernelChecked(NamedTuple):
-    """Kernel settings and routes were checked. ``problems`` maps each message to its fix."""
+    """Kernel settings and routes were checked. ``problems`` maps each problem to its fix."""
 
     family: Family
     problems: Mapping[str, str]
@@ -217,14 +217,16 @@ class DestinationsChanged(NamedTuple):
 
 
 class NodesProbed(NamedTuple):
-    """The other nodes were probed for reachability, giving each one's state and what to eject.
+    """The other nodes were probed for reachability.
+
+    ``states`` has the state of each node, and ``ejection`` says which nodes should now be ejected.
 
     This event is also an input to the main loop, which receives it through the event queue.
     """
 
     states: Mapping[str, NodeState]
     ejection: Ejection
-    #: Maps each node that has no usable address to probe to the reason.
+    #: For each node that can't be probed, why it has no usable address.
     address_problems: Mapping[str, AddressProblem] = MappingProxyType({})
 
 
@@ -254,7 +256,7 @@ class FailoverSetsChecked(NamedTuple):
 
 
 class ConnectionsReset(NamedTuple):
-    """The agent reset ``number`` open connections to a dead endpoint that it no longer uses."""
+    """The agent reset ``number`` open connections to a dead endpoint, so clients reconnect."""
 
     family: Family
     service: Key

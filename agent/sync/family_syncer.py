@@ -92,9 +92,9 @@ class FamilySyncer(ABC):
         needs_full: Whether the next sync must cover every Service, not just the changed ones.
         quarantine: The Services whose rules the kernel has rejected.
         size_limit: The maximum size of one transaction.
-        inherited_udp: The ``(IP, port)`` of UDP Services that the first sync found in a previous
-            process's rules, so that their stale conntrack entries can be deleted. Those whose rules
-            the sync kept may be omitted. The IP is empty for a node port.
+        inherited_udp: The UDP ``(IP, port)`` pairs that the first sync found in a previous
+            process's rules. Their Services may be gone by now, leaving stale conntrack entries to
+            delete. A pair may be omitted if the sync kept its rule. A node port has an empty IP.
     """
 
     def __init__(self, clock: Callable[[], float], measure: Measure) -> None:

@@ -101,9 +101,9 @@ def rejected_items(
         items: A non-empty batch that is rejected as a whole.
         accepts: Tries the given items on top of all those that it has accepted so far, and returns
             whether that succeeded.
-        was_tried: False if this batch was never tried, and is only presumed bad because the other
-            half of a rejected batch was accepted. If such a batch has just one item, the item is
-            tried before it is reported as rejected.
+        was_tried: Whether ``items`` was actually tried. The recursion passes False for the second
+            half of a rejected batch if the first half was accepted, as the second is then presumed
+            bad. An item is never reported on that presumption alone: it is tried first.
     """
     if len(items) == 1:
         return [] if not was_tried and accepts(items) else list(items)

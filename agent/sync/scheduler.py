@@ -7,7 +7,7 @@ Unless a minimum period is configured, the interval between syncs is a multiple 
 CPU time. Cheap syncs thus follow each other quickly, while expensive ones batch more changes. Wall
 time would be a worse measure, because it grows when other processes compete for the CPU. As with a
 token bucket, an idle node builds up *burst credit* that lets syncs run ahead of this schedule. That
-helps during a rollout, which removes a pod right after adding one.
+helps during a rollout, where adding a new pod and removing an old one need two syncs in a row.
 
 A *repair* is a sync that reverts *drift*, meaning another program's changes to the rules. Repairs
 start immediately, but back off if the other program keeps undoing them.
@@ -32,7 +32,7 @@ _INITIAL_BACKOFF_SECONDS = 1.0
 _MAX_IMMEDIATE_REPAIRS = 3
 #: The repair backoff is reset once the rules have stayed intact for this long.
 _REPAIR_RESET_SECONDS = 10.0
-#: The interval from the start of one sync to the next, as a multiple of the first one's CPU time.
+#: A sync's CPU time is multiplied by this to get the interval from its start to the next sync.
 _INTERVAL_CPU_FACTOR = 12
 #: Bounds on the sync interval. The minimum limits logging and other per-sync overhead.
 _MIN_INTERVAL_SECONDS = 0.05
@@ -146,12 +146,13 @@ class SyncScheduler:
         """
         self.failures = 0
 
-        # Cap the cost at the elapsed time, because the CPU clock also counts any child process of
-        # another thread that happens to exit during the sync.
+        # Cap the CPU time at the elapsed time, because the CPU clock can overcount: if another
+        # thread's child process exits during the sync, all of that child's CPU time is included.
         cost = min(self._cpu_clock() - self._cpu_at_start, self._clock() - self._started_at)
         if self._periods.min_period is None:
-            # If this sync started ahead of schedule, carry over the wait that it skipped. Cap that
-            # debt, or a series of repairs and ``request_now`` syncs would add up to a long delay.
+            # If this sync started ahead of schedule, add the wait that it skipped to the next
+            # interval. Repairs and ``request_now`` syncs ignore the schedule, so without a cap, a
+            # series of them would build up a long delay for the next ordinary sync.
             debt = min(max(self._interval_ends_at - self._started_at, 0.0), _BURST_CREDIT_SECONDS)
             self._interval_ends_at = self._started_at + debt + self._sync_interval(cost)
             earliest = max(

@@ -3,7 +3,7 @@
 An nf_tables transaction is sent as one netlink message, which must fit in the socket's send buffer.
 In a user namespace, the buffer can't be forced beyond ``net.core.wmem_max``. The message size can't
 be computed from the text passed to ``nft`` or ``iptables-restore``, so we limit the length of that
-text instead, and halve it after each rejection.
+text instead, and halve the limit after each rejection.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: If a transaction shorter than this is rejected, its size can't be the real cause.
+#: A transaction shorter than this should fit any send buffer, so splitting it further won't help.
 MIN_TRANSACTION_CHARS = 4096
 
 

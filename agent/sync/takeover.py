@@ -28,7 +28,8 @@ class Leftover(NamedTuple):
     """A kernel object left behind by a proxy, and the function that removes it.
 
     ``name`` is shown to the user, as in ``nftables table ip kube-proxy``. An entry with an empty
-    name isn't reported: it is a preparatory step for removing the entries after it.
+    name isn't reported: it only prepares for removing later entries, for example by deleting the
+    rules that still reference a leftover IP set.
     """
 
     name: str
@@ -39,12 +40,12 @@ class CleanupResult(NamedTuple):
     """The result of one part of ``onenth cleanup``, usually for one IP family.
 
     Attributes:
-        where: A label for the output. Usually the IP family, after the iptables backend if any.
+        where: A label for the output, such as ``IPv4`` or, with an iptables backend, ``nft IPv4``.
         items: Descriptions of what was removed, or would be in a dry run.
         problems: Messages that explain what could not be removed.
         keeps_firewall: Whether the KUBE-FIREWALL chain exists and was left in place.
-        kept_guard: A description of the nftables table that was kept to protect 127.0.0.1 while
-            ``route_localnet`` is on, or an empty string.
+        kept_guard: The nftables table that shields 127.0.0.1 from other hosts, if it was kept
+            because ``route_localnet`` is still on. Otherwise empty.
     """
 
     where: str
@@ -155,7 +156,8 @@ class ConflictDetector:
     keeps coming back is a conflict. onenth reports the conflict and continues to repair the rules,
     because the other program's version may be wrong.
 
-    All drift within one audit period counts once, because a firewall reload takes several steps.
+    All drift between two periodic audits counts once. Otherwise a single firewall reload, which
+    changes the rules in several steps, could look like a conflict.
     """
 
     def __init__(self) -> None:

@@ -43,7 +43,7 @@ _FAILURES = {
 def _connect(options: argparse.Namespace, connection: socket.socket, number: int) -> str:
     """Connect and send a request. Return the server's reply, or a failure such as ``!refused``.
 
-    ``number`` is the connection's index, which is added to ``--source-port``.
+    ``number`` is the connection's index. With ``--source-port=4000``, index 2 binds port 4002.
     """
     connection.settimeout(options.connect_timeout or options.timeout)
     try:

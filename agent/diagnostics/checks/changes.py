@@ -86,8 +86,9 @@ class PlannedChanges(msgspec.Struct, frozen=True):
     Attributes:
         rules: The total number of desired rules.
         groups: The changes, grouped by Service.
-        new_layout: Set only if the agent would rearrange the rules that match packets to Services:
-            ``flat`` for a linear list, or ``tree`` for chains grouped by destination prefix.
+        new_layout: The layout to which the agent would convert the iptables rules that match
+            packets to Services: ``flat`` (one list) or ``tree`` (chains grouped by destination
+            prefix). Empty if the layout would stay the same.
     """
 
     rules: int

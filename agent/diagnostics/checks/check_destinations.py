@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 
 #: A made-up ingress interface name that can't be mistaken for a pod's interface.
 _UPLINK = "(uplink)"
-#: Once this many destinations have been traced, save time by tracing the remaining cluster IPs only
-#: from an external host, and not also from the node and a pod.
+#: This many destinations are traced from all three clients: an external host, the node and a pod.
+#: After that, cluster IPs are traced only from the external host, to save time.
 _MAX_FULLY_TRACED = 100
 #: A problem's kind and message. The destination is added later, when it is reported to the user.
 _Problem = tuple[FindingKind, str]
@@ -181,8 +181,9 @@ class _DestinationChecker:
 
         The pod is included only if ``node`` says how to recognize pod traffic.
 
-        All cluster IPs share the rules that tell these clients apart. To save time in a large
-        cluster, most cluster IPs are therefore traced only from the external host.
+        After ``_MAX_FULLY_TRACED`` destinations, only the external host is returned for a cluster
+        IP. All cluster IPs share the rules that tell the clients apart, so tracing every client
+        each time would only retest the same rules.
         """
         clients = [
             self._client(source, node)
@@ -289,10 +290,10 @@ def _differences(
 def _masquerading_problems(
     result: Trace, client: _Client, *, masquerade: bool
 ) -> Iterator[_Problem]:
-    """Yield a problem for each traced connection that is wrongly masqueraded, or wrongly isn't.
+    """Yield a problem for each traced connection whose masquerading isn't as expected.
 
-    ``masquerade`` says which is expected. Hairpin connections, from an endpoint to itself, must
-    always be masqueraded.
+    ``masquerade`` says whether the connections should be masqueraded. Hairpin connections (from an
+    endpoint to itself) must be masqueraded either way.
     """
     for outcome in result.default_outcomes:
         if outcome.endpoint and outcome.end is PathEnd.PASSED and not outcome.local:

@@ -7,7 +7,7 @@ all other destinations from an external client.
 A rule is reported as a problem (a *finding*) only if it blocks a whole kind of client: all pods,
 all external clients, or the node itself. The following are not findings:
 
-- Rules that allow some source IPs or interfaces, since that is what a firewall is for.
+- Rules that block only some source IPs or interfaces, since that is a firewall's normal job.
 - NetworkPolicy rules, which isolate pods on purpose.
 - A blocked node port of a LoadBalancer Service whose external IP is open. Kubernetes allocates
   these node ports by default, and we can't tell whether the load balancer uses them.
@@ -195,9 +195,9 @@ def _destinations(rules: NodeRules) -> Iterable[_Destination]:
 def _sort_for_coverage(destinations: Iterable[_Destination]) -> list[_Destination]:
     """Sort the destinations so that a check that runs out of time still covers a varied sample.
 
-    Destinations are grouped by type and protocol (TCP cluster IPs, UDP node ports and so on), and
-    the groups take turns. New port numbers come first: for example, a second TCP cluster IP with
-    port 80 waits until every group has had each of its port numbers covered once.
+    Group them by type and protocol (TCP cluster IPs, UDP node ports and so on), and take one from
+    each group in turn. Destinations that repeat a port number within their group, such as a second
+    TCP cluster IP with port 80, go at the end.
     """
     seen: Counter[object] = Counter()
     ranks = {}
@@ -269,8 +269,8 @@ class _FirewallTracer:
         result = trace(self._rules.chains, packet, self._host)
         blocked = self._blocked_endpoints(result, destination)
 
-        # A rule may block external clients by default but let some through, depending on their
-        # source IP, for example. That is a warning rather than a finding.
+        # If a rule blocks external clients with some exceptions, such as an allowlist of source
+        # IPs, report a warning rather than a finding.
         for outcome in result.default_outcomes:
             is_blocked = outcome.end in {PathEnd.DROPPED, PathEnd.REJECTED}
             can_pass = bool(outcome.endpoint) and outcome.endpoint not in blocked
@@ -311,7 +311,7 @@ class _FirewallTracer:
         *,
         is_other_pod: bool,
     ) -> list[str]:
-        """Trace another client's packet, and return the ``blocked`` endpoints open to it."""
+        """Return the endpoints that were ``blocked`` for the first client but allow ``packet``."""
         result = trace(self._rules.chains, packet, self._host)
         still_blocked = self._blocked_endpoints(result, destination)
         if "" in still_blocked:
@@ -382,8 +382,8 @@ class _FirewallTracer:
             return []
 
         # The client pod we picked is on another node, so we don't know which interface a local pod
-        # would use. Try every interface except the uplink. Of the pod interfaces, try just one per
-        # known prefix. If none exists yet, make up a name such as ``cali0``.
+        # would use. Try every interface except the uplink, but only one for each of the
+        # ``_POD_PREFIXES``. If no interface has a given prefix, make one up, such as ``cali0``.
         names = [
             name for name in names if name != self._host.route(EXAMPLE_EXTERNAL_IPS[self._family])
         ]
@@ -453,9 +453,10 @@ def is_kubernetes_rule(rule: RuleLocation) -> bool:
 
 
 def from_any_source(packet: Packet, pod_ranges: Iterable[str] = ()) -> Packet:
-    """Return a copy of the packet with a wildcard source: any IP but loopback or ``pod_ranges``.
+    """Return a copy of the packet whose source IP is a wildcard.
 
-    If a rule matches only some of those IPs, a trace follows both cases: match and no match.
+    The wildcard stands for every IP outside the loopback range and ``pod_ranges``. If a rule
+    matches only some of those IPs, a trace follows both cases: match and no match.
     """
     return replace(packet, source_avoids=(_LOOPBACK[packet.family], *pod_ranges))
 

@@ -8,9 +8,9 @@ session affinity are counted separately, as they say nothing about the load-bala
 A chain is always rewritten as a whole, which resets all of its counters together. A counter that
 has decreased is therefore treated as a reset, never as a negative rate.
 
-In nftables mode, most counters belong to map elements. These are added one at a time, so an older
-endpoint has been counting for longer and would appear to be favored. In that mode, the chi-square
-test therefore starts over whenever the set of endpoints changes.
+In nftables mode, most counters belong to map elements instead of rules. Adding an endpoint's
+element doesn't reset the other counters, so older endpoints would appear to be favored. To avoid
+that bias, the chi-square test starts over whenever the set of endpoints changes.
 
 An *ejected* endpoint is one that onenth has removed from the rules because its node is unreachable.
 """
@@ -55,9 +55,9 @@ class ChainCounters(msgspec.Struct, frozen=True):
         counters: The kernel's raw counter values.
         new: Connections since the previous reading. Filled in by the ``after`` method.
         total: Connections accumulated across readings. Filled in by ``after``.
-        untested: The part of ``total`` to leave out of the chi-square test, because some endpoints
-            may not have had a counter yet. Pass None if all counters start at the same time. If
-            they start independently, pass an empty tuple, and ``after`` fills in the counts.
+        untested: The value of ``total`` when the chi-square test last started over. The test
+            ignores these earlier connections. Pass an empty tuple, which ``after`` fills in, if the
+            counters can start at different times. Pass None if they always start together.
     """
 
     service: str
@@ -110,9 +110,9 @@ class ChainCounters(msgspec.Struct, frozen=True):
             earlier = dict(zip(before.endpoints, counts, strict=False))
             untested = before.untested if before.endpoints == self.endpoints else None
         elif before and self.algorithm is Algorithm.ROUND_ROBIN:
-            # Round robin can be counted in two places. The previous reading used the chain's own
-            # counters, but this one uses per-endpoint counters. Those may have been running for a
-            # long time, so use their current values as the baseline.
+            # With iptables-legacy, the source of a round-robin chain's counts can switch from its
+            # own rules to the endpoints' KUBE-SEP chains, as it just did. The KUBE-SEP counters may
+            # have been running for a long time, so use their current values as the baseline.
             present = zip(self.endpoints, self.counters, strict=False)
             earlier = {name: (counter, 0) for name, counter in present if name in before.endpoints}
 
@@ -218,7 +218,7 @@ class ConnectionStats:
         self._services: dict[SocketAddress, str] = {}
         self._established: _Connections | None = None
         self._unanswered: _Connections | None = None
-        # The unanswered connections that suggest that their endpoint is currently unresponsive.
+        # Like ``_unanswered``, but limited to evidence that an endpoint is unresponsive right now.
         self._recent_unanswered: _Connections = Counter()
         self._ejected: dict[str, Sequence[str]] = {}
         self._refusing: set[tuple[str, str]] = set()  # (Service port, endpoint IP)
@@ -306,7 +306,8 @@ class ConnectionStats:
         tests = sum(p is not None for p in p_values)
 
         # A Service port can have two rows: one for all endpoints, and one for a Local traffic
-        # policy. If it has both, list ejected endpoints only in the first, as they may be remote.
+        # policy. If it has both, leave ejected endpoints out of the Local row, which should list
+        # only endpoints on this node.
         with_cluster_row = {chain.service for chain in chains if not chain.local}
         rows = []
         for chain, p in zip(chains, p_values, strict=True):

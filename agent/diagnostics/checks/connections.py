@@ -15,7 +15,8 @@ T = TypeVar("T")
 
 #: Maximum number of endpoints that one command connects to.
 MAX_ENDPOINTS = 10
-#: Longer than the three seconds that Linux takes to report a neighbor as unreachable.
+#: Linux takes three seconds to give up on an ARP or NDP lookup. Wait longer than that, so that a
+#: failed lookup is reported as "unreachable" rather than as a timeout.
 CONNECT_TIMEOUT_SECONDS = 4.0
 #: A port that IANA hasn't assigned, so it should be closed. Sending to it tests whether a host's
 #: "port closed" errors reach us at all.
@@ -25,8 +26,8 @@ CLOSED_PORT = 4
 class ConnectResult(enum.Enum):
     """The outcome of a connection attempt. The values appear in JSON output and must not change."""
 
-    #: The endpoint replied. A silent UDP port also counts if the same host returns an error for
-    #: ``CLOSED_PORT``, since that shows that a closed port wouldn't be silent.
+    #: The endpoint replied, or its UDP port appears to be open: the host returned no error for that
+    #: port, but did return one for ``CLOSED_PORT``.
     ACCEPTED = "accepted"
     #: A TCP RST or an ICMP "port unreachable" error, from either the endpoint or a REJECT rule.
     REFUSED = "refused"
@@ -87,8 +88,8 @@ class Connection(msgspec.Struct, frozen=True):
     def shows_no_listener(self) -> bool:
         """Whether the result proves that nothing is listening on the endpoint's port.
 
-        A REJECT rule looks the same as a closed port. We can only rule that out if the endpoint is
-        on this node and none of the node's rules blocks the connection.
+        A refusal can come from either a closed port or a REJECT rule. We can see only this node's
+        rules, so a refusal is proof only if the endpoint is local and no rule here blocks it.
         """
         return self.result is ConnectResult.REFUSED and self.is_local and not self.rule
 

@@ -145,7 +145,8 @@ def parse_target(text: str, protocol: str = "", namespace: str = "default") -> E
 def service_argument(service: str) -> str:
     """Format a Service's ``namespace/name`` so that ``parse_target`` reads it back correctly.
 
-    Names that would be misread, such as ``svc/web`` or ``80/tcp``, get an ``svc/`` prefix.
+    Ambiguous names get an ``svc/`` prefix. Without it, ``80/tcp`` would be read as a node port, and
+    the namespace in ``svc/web`` as a kubectl-style resource type.
     """
     return f"svc/{service}" if _KIND.match(service) or _ADDRESS.fullmatch(service) else service
 

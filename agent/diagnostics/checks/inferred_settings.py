@@ -40,8 +40,8 @@ def differing_settings(
 ) -> Iterator[InferredSetting]:
     """Yield each setting whose value, as inferred from the rules, differs from that in ``node``.
 
-    Settings that can't be inferred are skipped. ``masqueradeAll`` is reported if it is on in the
-    rules and off in ``node``, but not the other way around.
+    Settings that can't be inferred are skipped. ``masqueradeAll`` is reported only if it is on in
+    the rules, because ``_masquerades_all`` doesn't distinguish "off" from "unknown".
 
     Raises:
         ParseError: A rule contains an invalid value.

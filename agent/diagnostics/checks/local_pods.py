@@ -35,7 +35,8 @@ def local_pods(
     table. An IP counts as a pod if it is routed directly through a pod's veth or bridge, and the
     proxy's rules would treat its traffic as pod traffic.
 
-    If no pod is found, make up an IP in each subnet on those interfaces, and apply the same test.
+    If no candidate qualifies, try a made-up IP from each subnet that is attached to a pod veth or
+    bridge.
     """
     routes = kernel.route_table(services.family)
     interfaces = _pod_interfaces(links, routes) - {
@@ -67,8 +68,8 @@ def local_pods(
 def _pod_interfaces(links: Links, routes: Iterable[Route]) -> set[str]:
     """Return the veths and bridges that may lead to pods.
 
-    Interfaces with a default route are excluded. If the node is itself a container, as in a kind
-    cluster, its uplink is also a veth.
+    Interfaces with a default route are excluded, because the node's uplink can also be a veth. That
+    happens when the node is itself a container, as in a kind cluster.
     """
     uplinks = {route.interface for route in routes if route.gateway and not route.network.prefixlen}
     return {name for name in links.virtual if not name.startswith(_NON_POD_PREFIXES)} - uplinks

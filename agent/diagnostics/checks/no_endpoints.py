@@ -20,7 +20,8 @@ def explain_no_endpoints(
     """Yield the reasons why a Service port has no usable endpoint, or nothing if all is well.
 
     Each reason is a clause for display, such as ``2 endpoints are not ready``. A ``Local`` traffic
-    policy without local endpoints is reported even if other traffic can use remote ones.
+    policy with no usable endpoint on this node counts as a reason, even if the Service's other
+    traffic policy (internal or external) is ``Cluster`` and still works.
     """
     slices = [slice_ for slice_ in record.slices.values() if slice_.family is node.family]
     endpoints = record.endpoints(node.family).get((port.port_name, port.protocol), ())

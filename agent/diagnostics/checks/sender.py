@@ -156,8 +156,8 @@ def find_sender(
 def _sender_for_pod(services: ServiceIndex, pod: Pod | None, interface: str) -> Sender:
     """Return a sender for ``pod``, or for a made-up pod if it is None.
 
-    We don't look up the pod's interface in the routing table, because the route to a made-up IP may
-    not lead to a pod interface.
+    The sender's interface may be left unknown. Looking it up in the routing table would be
+    unreliable, because the route to a made-up IP may not lead to a pod interface.
     """
     method, value = services.pod_detection
     pod = pod or Pod(pod_sender(services.family, services.pod_detection)[0])

@@ -156,7 +156,8 @@ class ServiceIndex(msgspec.Struct, frozen=True, kw_only=True):
 def destination_text(protocol: str, address: str, port: int) -> str:
     """Format a destination like ``10.96.0.1:80/tcp``.
 
-    An empty or IPv4 loopback address gives the form ``node port 30080/tcp``.
+    An empty address gives the form ``node port 30080/tcp``. So does an IPv4 loopback address, since
+    the iptables rules for node ports on localhost match 127.0.0.0/8.
     """
     if not address or address.startswith("127."):
         return f"node port {port}/{protocol}"

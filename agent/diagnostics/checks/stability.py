@@ -23,15 +23,15 @@ if TYPE_CHECKING:
 #: a second before applying them.
 SETTLE_SECONDS = 2.0
 #: Wait at most this long for the agent's next sync, even if its ``minSyncPeriod`` is longer. The
-#: kubectl plugin runs these commands on nodes, and by default gives up after 30 s.
+#: command has to finish within 30 s, the default timeout when onenth's kubectl plugin runs it.
 _MAX_SYNC_PERIOD_SECONDS = 15.0
 #: The state recorded for a pod that is being deleted. Such a pod always counts as changed, since
 #: its server and its route can disappear at any moment.
 TERMINATING = "terminating"
 #: Maximum number of checks after the initial one. More than one is needed only if objects change.
 _MAX_RECHECKS = 3
-#: These findings' messages contain totals or examples that vary as endpoints come and go, so the
-#: message is ignored when matching findings across checks.
+#: Kinds of findings whose messages contain totals or examples, which vary as endpoints come and go.
+#: The message is ignored when deciding whether such a finding has recurred.
 _SUMMARIES = {
     FindingKind.SERVICE_MISSING,
     FindingKind.SERVICE_UNEXPECTED,
@@ -40,7 +40,8 @@ _SUMMARIES = {
     FindingKind.ROUTE_MISSING,
     FindingKind.CLUSTER_IP_UNROUTABLE,
 }
-#: These findings can have the same message for different rules, so the rule is compared as well.
+#: Kinds of findings that can have the same message for different rules. Such a finding has recurred
+#: only if both the message and the rule match.
 _RULE_KINDS = {FindingKind.RULE_MISSING, FindingKind.RULE_UNEXPECTED, FindingKind.RULE_DIFFERS}
 _CHAIN_KINDS = {FindingKind.CHAIN_MISSING, FindingKind.CHAIN_UNEXPECTED}
 
@@ -112,9 +113,9 @@ def persistent_findings(
 
     A finding is confirmed when it recurs while its Service port and endpoints are unchanged.
 
-    If they keep changing, a finding that recurs in every check is still returned, so that a busy
-    Service can't hide a wrong rule. However, findings about specific endpoints, such as a missing
-    route, are only returned if confirmed.
+    A Service that changes constantly could prevent confirmation and so hide a wrong rule. An
+    unconfirmed finding is therefore still returned if it recurs in every check. The exception is a
+    finding about specific endpoints, such as a missing route, which pod churn alone can cause.
     """
     for _ in range(_MAX_RECHECKS):
         latest = check_again()

@@ -102,7 +102,8 @@ def rules_in_use(candidates: Sequence[ActualRules], kube_proxy_mode: str | None)
     """Return the active proxy's ruleset, or the first candidate if none has proxy rules.
 
     More than one ruleset can have proxy rules, for example after a mode switch. Prefer one whose
-    rules are reachable from a netfilter hook. ``registry.proxy_rank`` breaks ties.
+    rules are reachable from a netfilter hook. If several are, ``registry.proxy_rank`` chooses
+    based on which proxy wrote each ruleset and the mode of any running kube-proxy.
     """
 
     def rank(rules: ActualRules) -> tuple[int, ...]:
@@ -135,8 +136,8 @@ def read_actual(options: RuleSource, config: Config) -> list[FamilyRules]:
 
     actual = _read_kernel(readers, options.families)
     if not any(rules.services.proxy for rules in actual):
-        # A mode's rules aren't read if its binaries are missing. If that happened to the configured
-        # mode, raise an error about the binaries instead of reporting "no rules".
+        # We may have found no rules only because the configured mode's binaries (such as nft) are
+        # missing. In that case, report the missing binaries instead of "no rules".
         registry.configured_mode(config, runner).require_programs()
     return actual
 

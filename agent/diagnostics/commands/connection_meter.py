@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 Connections = Callable[[Family], Iterable[tuple[SocketAddress, SocketAddress]]]
 
 #: How long a connection must go without a reply to count as unanswered. This has to be well under
-#: one second. At that point the client retransmits its SYN, failover selects an endpoint again, and
-#: the conntrack entry that we were watching is replaced.
+#: one second, because after a second the client retransmits its SYN. Failover then selects an
+#: endpoint again, which replaces the conntrack entry that we were watching.
 _REPLY_WAIT_SECONDS = 0.2
 #: How long an unanswered or refused connection counts as evidence that its endpoint is failing. A
 #: limit is needed because a conntrack entry can remain for minutes after the client has given up.
@@ -133,9 +133,9 @@ def _unanswered(family: Family) -> Iterator[tuple[SocketAddress, SocketAddress, 
 
     Conntrack is dumped twice, a short time apart, to skip connections whose reply is in flight.
 
-    ``is_unresponsive`` says whether the connection is evidence that the endpoint is failing. An old
-    connection isn't. Neither is one whose endpoint recently replied only to other clients, since a
-    NetworkPolicy is probably blocking this client.
+    ``is_unresponsive`` says whether the connection is evidence that the endpoint is failing. It is
+    False if the connection has been idle for over ``_RECENT_SECONDS``. It is also False if the
+    endpoint recently replied to other clients but not to this one, which suggests a NetworkPolicy.
     """
     before = {identity for identity, _ in unanswered_dnat(family)}
     if not before:
@@ -155,8 +155,8 @@ def _unanswered(family: Family) -> Iterator[tuple[SocketAddress, SocketAddress, 
     served = _served_clients(family, {entry.endpoint for entry in entries}, timeouts)
     for entry in entries:
         client = client_of(family, entry)
-        # ``_is_recent`` infers an entry's age from the time it has left. That doesn't work for
-        # connections that failover may retry, because failover shortens their conntrack timeout.
+        # Count a connection that failover may still retry as recent. ``_is_recent`` would mistake
+        # it for an old one, because failover shortens the timeout of its conntrack entry.
         awaits_retry = seconds_left(entry) <= 1 and (*client, *entry.destination) in retryable
         is_denied = entry.endpoint in served and client[0] not in served[entry.endpoint]
         is_unresponsive = (awaits_retry or _is_recent(entry, timeouts)) and not is_denied

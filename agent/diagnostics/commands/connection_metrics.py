@@ -107,8 +107,9 @@ class ConnectionMetrics(Worker):
                 _increase(values.service_new, service, new, before=last.service_new)
                 _increase(values.endpoint_new, endpoint, new, before=last.endpoint_new)
                 if stats.established is not None:
-                    # Assign rather than add: with a Local traffic policy, an endpoint can appear in
-                    # two rows that both report the same connections.
+                    # Assign rather than add, to avoid double counting. A Service port with a Local
+                    # traffic policy can have two rows (all endpoints and local endpoints), and both
+                    # report a local endpoint's established connections.
                     values.endpoint_established[endpoint] = stats.established
 
         for labels, count in values.endpoint_established.items():

@@ -60,8 +60,9 @@ def families_in_use(
 ) -> set[Family]:
     """Return the IP families that either have proxy rules or should have them.
 
-    A family should have rules if it is enabled and a Service uses it. If ``objects`` is None, we go
-    by the existing rules. If those contain no Services either, assume that IPv4 should have rules.
+    A family should have rules if it is enabled and a Service uses it. Without ``objects``, the
+    Services are unknown, so return the families that already have proxy rules. If those rules
+    contain no Services at all, also include IPv4 (if enabled).
     """
     needed: set[Family] = set()
     if objects:

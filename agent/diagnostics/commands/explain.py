@@ -76,8 +76,8 @@ def explain_packet(
 ) -> list[Explanation] | TargetWithoutRules:
     """Return an explanation for each address and port that the targets cover, in each IP family.
 
-    If no address and port can be found for some target, such as a Service without rules, the whole
-    result is a ``TargetWithoutRules`` for that target. Warnings are passed to ``notify``.
+    If any target can't be resolved to an address and port (for example, a Service that has no
+    rules), return only a ``TargetWithoutRules`` for that target. Warnings are passed to ``notify``.
 
     Raises:
         InspectionError: The rules or the objects can't be read, or the rules can't be traced.

@@ -86,8 +86,8 @@ class Cluster(NamedTuple):
     def with_full_names(self, services: ServiceIndex) -> ServiceIndex:
         """Return a copy of ``services`` in which truncated Service port names are complete.
 
-        In nftables mode, the names are read from comments, whose length is limited. The full names
-        come from the Service objects.
+        In nftables mode, the names are read from comments in the ruleset, which are cut off at a
+        length limit. The full names come from the Service objects.
         """
         names = {}
         for _, port in self.ports():
@@ -267,8 +267,8 @@ def _for_service(target: ExplainTarget, clusters: Iterable[Cluster]) -> list[str
         if matching := matching_ports(target, choices):
             return list(_missing_rules(*matching[0], cluster))
 
-        # No port matches in this IP family. Prepare a hint with the most specific reason. It is
-        # only returned if no port matches in the other family either.
+        # The target port wasn't found in this IP family. Prepare a hint that says why, in case the
+        # port isn't found in the other family either. More specific reasons overwrite ``fact``.
         names |= {f"{port.port_name or '(no name)'} ({port.port})" for _, port in ports}
         fact = cluster.objects.no_cluster_ip_reasons.get(target.service, "there is no such Service")
         if names:

@@ -176,7 +176,8 @@ class Explainer:
         """Return whether the destination could be a health check node port that has no rule.
 
         Health check node ports don't appear in nftables mode's rules, or in a dump without the
-        filter table. There, any TCP port on a node IP could be one, unless a Service uses it.
+        filter table. In those cases, any TCP port on a node IP is a candidate, unless the rules
+        already assign it to a Service.
         """
         ips = self._services.node_port_ips
         addresses = {"", *(self._host.addresses if ips is None else ips)}
@@ -221,8 +222,8 @@ class Explainer:
         addresses = destinations_of(destination.service, self._services)
 
         # ``_failover_level`` counts the Service's endpoints from a trace. With source-hash load
-        # balancing, a specific client's trace shows only one endpoint, so trace again for an
-        # arbitrary client to see them all.
+        # balancing, a client IP given by the user hashes to just one endpoint. Trace again with the
+        # IP marked as an example, which makes the trace follow every possible hash value.
         algorithm = self._services.algorithm_of(destination.service)
         any_client_trace = result
         if algorithm is Algorithm.SOURCE_HASH and not sender.is_example:
@@ -304,8 +305,8 @@ class Explainer:
         if destination.is_health_check:
             return without_endpoint
 
-        # A packet that passes without DNAT normally means that a rule is missing. Without the
-        # Service objects, though, we can't rule out a health check node port.
+        # A packet that passes without DNAT normally means that a rule is missing. But health check
+        # node ports aren't DNATed either, and we may need the Service objects to recognize them.
         summary = reachability(result)
         passes_without_dnat = (summary, without_endpoint) == (
             Reachability.FAILS,
@@ -490,7 +491,7 @@ class Explainer:
     def _passes_to_endpoint(self, address: str, result: Trace) -> bool:
         """Return whether the packet can pass and is addressed directly to a pod or an endpoint.
 
-        This is what the endpoint's node sees after another node has done the DNAT.
+        Service traffic arrives with such an address when another node has already done the DNAT.
         """
         passes = any(outcome.end is PathEnd.PASSED for outcome in result.outcomes)
         is_pod = any(contains(cidr, address) for cidr in self._services.pod_ranges)

@@ -48,8 +48,8 @@ class Explanation(msgspec.Struct, frozen=True, tag="trace"):
             packet passes.
         failover: How much protection against failing endpoints the destination gets. None if that
             doesn't apply: for a health check port, a non-Service address, or traffic that Cilium
-            handles. For a dump or a kube-proxy node, it is also None if there is no
-            ``onenth-failover`` nftables table.
+            handles. Also None if the ``onenth-failover`` nftables table is absent where it isn't
+            required: in a dump, or on a node that runs kube-proxy.
         algorithm: The load-balancing algorithm that the rules implement.
         connections: The results of real connection attempts (``--connect``).
         has_cilium: Whether Cilium selects the endpoint, bypassing the rules.
@@ -90,7 +90,8 @@ class Explanation(msgspec.Struct, frozen=True, tag="trace"):
     def is_fault(self) -> bool:
         """Whether the result should be reported as a problem.
 
-        An inconclusive result (``DEPENDS``) is a problem only if the destination has no rules.
+        Every result other than ``PASSES`` is a problem, with one exception: a destination that has
+        rules gets the benefit of the doubt if the result is inconclusive (``DEPENDS``).
         """
         is_inconclusive = self.result is Reachability.DEPENDS and self.has_rules
         return self.result is not Reachability.PASSES and not is_inconclusive

@@ -84,9 +84,11 @@ def failover_table_of(rules: FamilyRules, options: RuleSource) -> ActualTable | 
 def apply_ejections(table: ActualTable | None, options: RuleSource, objects: Objects) -> None:
     """Record in ``objects.store`` which endpoints the agent has deliberately left out of the rules.
 
-    The agent *ejects* endpoints on unreachable nodes, and lists them in the table. Their rules
-    shouldn't be reported as missing. The exception is a live node whose agent has stopped: nothing
-    would ever restore those endpoints, so the list is ignored.
+    The agent *ejects* endpoints on unreachable nodes: it removes their rules and lists them in the
+    table. Recording these endpoints keeps their rules from being reported as missing.
+
+    If the table comes from the kernel and no agent is running, record nothing. With no agent to
+    restore the ejected endpoints, their missing rules are a real problem.
     """
     if table and (table.has_agent or options.file):
         adopt_ejections(table, objects.store)
@@ -107,14 +109,15 @@ def check_table(
     *,
     knows_node_ips: bool,
 ) -> FailoverCheck:
-    """Check that the table has the right contents for the failover level inferred from it.
+    """Check the table's rules and sets against the failover level that it appears to implement.
 
     Args:
         table: The table to check.
         destinations: The desired Service ports, or None to skip checking set elements.
         given_level: The level that the user specified, if any. If the table has a different level,
             the result includes a warning.
-        knows_node_ips: Whether ``destinations.node_ips`` is reliable enough to check against.
+        knows_node_ips: Whether we know which IPs serve node ports. If not, as for a dump, the
+            table's node IPs aren't checked.
     """
     findings = list(compare_rules(table))
     if destinations is not None:

@@ -38,8 +38,8 @@ class NodeFacts(msgspec.Struct, frozen=True):
 
     Attributes:
         host: The local IPs and route lookups needed to simulate a packet's path.
-        facts: The inputs for computing the desired rules. Those specific to a proxy mode are added
-            later by ``ActualRules.kernel_facts``.
+        facts: The sysctl values and interface addresses that affect which rules the node should
+            have. ``ActualRules.kernel_facts`` later adds the facts specific to a proxy mode.
         kernel: Queries the live kernel for routes and sysctls. None for a dump.
     """
 

@@ -66,12 +66,13 @@ class Objects(msgspec.Struct, frozen=True, kw_only=True):
         source: ``the manifests`` or ``the API server``, for use in messages.
         no_cluster_ip_reasons: Maps each Service (``namespace/name``) without a cluster IP to the
             reason, such as being headless.
-        failover_annotations: Maps each Service (``namespace/name``) that has the failover
-            annotation to its raw value.
+        failover_annotations: Maps each Service (``namespace/name``) to the raw value of its
+            ``onenth.dev/failover`` annotation, if it has one.
         invalid: Messages about objects, or parts of objects, that get no rules because of an error.
         warnings: Messages about Services that get rules despite a problem, such as an address
             conflict with another Service.
-        unused: Messages about objects in the manifests that can't produce any rules.
+        unused: Messages about valid objects in the manifests that produce no rules, such as an
+            EndpointSlice whose Service is missing.
         unreadable: A ``path: reason`` message for each manifest file that couldn't be read.
     """
 
@@ -104,9 +105,9 @@ def read_objects(config: Config, notify: Notify, mode: Callable[[], str] | None 
     Args:
         config: Specifies the source and the node name.
         notify: Called with a progress message if the API server is slow.
-        mode: Returns the proxy mode to assume instead of the configured one. The mode determines
-            which load-balancing algorithms are available. The callback may block until the node's
-            rules have been read, so it is called only after the API requests have finished.
+        mode: A callback that returns the proxy mode to assume instead of the configured one. The
+            mode determines which load-balancing algorithms are available. The callback runs after
+            the API requests, so that the caller can detect the mode while they are in flight.
 
     Raises:
         ApiUnavailableError: No list arrived from the API server for ``LIST_TIMEOUT`` seconds.

@@ -39,10 +39,11 @@ def render_manifests(
     Args:
         config: Supplies the manifest paths, the proxy mode and the other settings.
         families: The IP families to render, in output order.
-        facts: The kernel features and node IPs to assume. The IPs default to the configured node
-            IPs, those of the Node object, and 127.0.0.1.
+        facts: The kernel features and node IPs to assume. If it lists no IPs, we combine
+            ``config.node_ips``, the Node object's IPs and 127.0.0.1.
         zone: Overrides the Node's zone, unless empty.
-        failover_table: Render the ``onenth-failover`` nftables table instead of the Service rules.
+        failover_table: Instead of the Service rules, render the ``onenth-failover`` nftables table,
+            which steers connections away from failing endpoints.
 
     Raises:
         InspectionError: A manifest path doesn't exist.
@@ -67,8 +68,8 @@ def render_manifests(
 def _render_failover(config: Config, desired: DesiredState, facts: KernelFacts) -> str:
     """Render the failover table as input for nft.
 
-    The output can differ from a real node's table. A running agent copies all of its node's TCP
-    conntrack timeouts into the table, but here we only know those that are set in ``config``.
+    The table's ``ct timeout`` policies can differ from those on a real node. A running agent bases
+    them on the node's TCP conntrack timeouts, but here we only know the timeouts in ``config``.
     """
     family = desired.node.family
     level = config.failover_level

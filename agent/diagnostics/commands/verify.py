@@ -4,7 +4,8 @@ The rules come from the live kernel or from a dump. If the Kubernetes objects ar
 rules are also compared with the desired state. A *finding* is a problem that makes the check fail.
 *Leftovers* are rules, IP sets or interfaces from a proxy or proxy mode that is no longer in use.
 The *failover table* is the ``onenth-failover`` nftables table, whose rules steer connections away
-from failing endpoints. The *failover level* is the setting for how much of that is enabled.
+from failing endpoints. The *failover level* setting (``none``, ``retry``, ``eject`` or ``full``)
+selects which failover features are enabled.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ if TYPE_CHECKING:
     from agent.node_checks.kernel_settings import KernelQueries
     from agent.state.model import FailoverLevel
 
-#: Maximum number of endpoint routes to check. Beyond this, an evenly spaced sample is used.
+#: Maximum number of endpoint IPs to look up routes for. If there are more, we sample them evenly.
 _MAX_ROUTES = 10_000
 #: CPU time budget per IP family for simulating Service connections against firewall rules.
 _FIREWALL_SECONDS = 0.5
@@ -227,8 +228,8 @@ def _object_states(
 ) -> dict[str, object]:
     """Snapshot the Service ports (by name) and endpoints (by IP) that the findings refer to.
 
-    ``persistent_findings`` compares these snapshots between checks, to recognize findings caused by
-    objects that were changing at the time.
+    ``persistent_findings`` compares these snapshots between checks. If an object has changed, a
+    finding about it may only mean that the proxy hasn't caught up yet.
     """
     if not findings:
         return {}
@@ -295,9 +296,9 @@ def _desired_state(
 ) -> DesiredState:
     """Return the desired state to compare the rules with.
 
-    Some of the proxy's settings, such as the masquerade bit, can be inferred from its rules. If the
-    user customized no setting that affects the rules, we use the inferred values. Otherwise, we use
-    the user's settings, and warn about each one that differs from the inferred value.
+    Some of the proxy's settings, such as the masquerade bit, can be inferred from its rules. If all
+    rule-related settings in ``config`` are at their defaults, we use the inferred values.
+    Otherwise, we use ``config``, and warn about each setting that differs from its inferred value.
     """
     desired = prepare_desired_for(actual, config, objects, node)
     if actual.services.proxy is None:
@@ -336,16 +337,18 @@ def _check_failover(
     notes: _Notes,
 ) -> tuple[Finding, ...]:
     if rules.kube_proxy_mode is not None or not (table or node.kernel):
-        # There is nothing to check. If kube-proxy is running, any failover table is a leftover,
-        # which _check_leftovers reports. If a dump has no table, it may just not have been saved.
+        # Skip the check if kube-proxy is running: any failover table is then a leftover, which
+        # _check_leftovers reports. Also skip it for a dump without a failover table, since the user
+        # may have dumped only the Service rules.
         return ()
 
     if table is None:
         result = check_missing_table(rules.family, config, level)
     else:
         destinations = destinations_of(desired, node.facts) if desired else None
-        # Only check the table's node IPs if we know which IPs serve node ports. We don't for a
-        # dump, or if the proxy's rules list none from which to infer nodePortAddresses.
+        # The failover table lists the IPs that serve node ports. Checking that list requires the
+        # live node's addresses and the nodePortAddresses setting. We can't infer the setting if the
+        # proxy's rules have an empty list of node port IPs.
         knows_node_ips = node.kernel is not None and rules.services.node_port_ips != ()
         result = check_table(table, destinations, level, knows_node_ips=knows_node_ips)
     notes.warnings.append(result.warning)
@@ -384,8 +387,9 @@ def _check_loopback(rules: FamilyRules, node: NodeFacts) -> list[Finding]:
 def _inconclusive_firewall_note(rules: FamilyRules, node: NodeFacts) -> str:
     """Return a note for the report if we can't tell whether a firewall blocks pods.
 
-    This simulates one connection from a pod to a cluster IP. The note says what the outcome depends
-    on. It is empty if the rules alone decide the outcome, or there is no cluster IP to try.
+    This simulates one connection from a pod to a cluster IP. If the outcome depends on something we
+    can't evaluate, such as another program's verdict, the note names it. The note is empty if the
+    outcome is certain, or there is no cluster IP to try.
     """
     services = rules.services
     entry = services.sample_cluster_ip()
@@ -440,14 +444,14 @@ def _check_kernel(
 def _check_leftovers(
     options: RuleSource, config: Config, actual: Sequence[FamilyRules], notes: _Notes
 ) -> list[Finding]:
-    """Report leftovers from other proxy modes. A running kube-proxy's table isn't a leftover."""
+    """Report leftovers from other proxy modes. Rules that kube-proxy is using don't count."""
     runner = SubprocessRunner()
     known = {}
     for rules in actual:
         services = rules.services
         if services.proxy is Proxy.EITHER and services.is_attached and services.entries:
-            # onenth and kube-proxy use the same chains in this mode, so there can't be a second
-            # proxy's rules. Tell unused_proxies what we found, so that it needn't read them again.
+            # Proxy.EITHER means iptables mode, where onenth and kube-proxy use the same chains, so
+            # there is no second set of rules to find. Save unused_proxies from rereading iptables.
             known[rules.in_use.mode] = {Proxy.EITHER}
     unused = unused_proxies(config, runner, known)
 
@@ -464,8 +468,9 @@ def _check_leftovers(
         notes.not_checked.append(str(error))
         return []
 
-    # 'cleanup --leftovers' keeps rules that might belong to the running proxy. If such rules are
-    # from a mode other than the active one, report them too, but suggest a restart instead.
+    # 'cleanup --leftovers' keeps rules that might belong to the running proxy. Report such rules
+    # too if they aren't from the active mode. Since cleanup won't remove them, suggest restarting
+    # the proxy, which removes other modes' rules when it takes over.
     kube_proxy_mode = actual[0].kube_proxy_mode
     in_use = rules_in_use([rules.in_use for rules in actual], kube_proxy_mode)
     if in_use.services.proxy and in_use.services.proxy not in unused:

@@ -90,9 +90,10 @@ def by_cluster_ip(keys: Iterable[tuple[str | int, ...]]) -> dict[str, list[str]]
 
 
 def adopt_ejections(table: ActualTable, store: Store) -> None:
-    """Record in ``store`` which endpoints the agent has ejected, according to the table.
+    """Copy the table's ejections to ``store``, the cache of Services and their endpoints.
 
-    Otherwise, the Service rules for those endpoints would wrongly be reported as missing.
+    The desired rules are generated from ``store``. Without this step, they would include the
+    ejected endpoints, whose rules would then wrongly be reported as missing.
     """
     ejected = table.ejected()
     for record in store if ejected else ():
@@ -162,8 +163,9 @@ def compare_elements(
             [destination], table.level, current_alternates, index=destinations
         )
 
-        # Alternates may be missing for good reason: the agent deletes them on shutdown, and
-        # withholds them after loadBalancerSourceRanges changes (see element_syncer.HOLD_SECONDS).
+        # Alternates may be missing for good reason. The agent deletes them on shutdown. It also
+        # withholds them briefly after loadBalancerSourceRanges changes, so that a retry can't let a
+        # newly blocked client through (see element_syncer.HOLD_SECONDS).
         if not table.has_agent or destination.port.source_ranges:
             elements = {
                 e for e in elements if e[0] not in sets.ALTERNATE_MAPS or e in table.elements

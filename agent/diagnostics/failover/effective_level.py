@@ -83,8 +83,8 @@ def effective_level(
     address = destination.address if is_service_ip else ""
     level = table.level_at(protocol, address, destination.port)
 
-    # level_at() returns "eject" for "full" destinations too, as both are listed in the same sets.
-    # So use the node's level instead, unless the Service's annotation caps it at "eject".
+    # level_at() returns "eject" for both "eject" and "full". The destination is really at "full" if
+    # the node is, unless the Service's annotation caps it at "eject".
     if level is FailoverLevel.EJECT and allowed is not level:
         level = table.level
 
@@ -141,7 +141,8 @@ def with_notes(
 def _affinity_prevents_ejection(node_level: FailoverLevel, allowed: FailoverLevel | None) -> bool:
     """Return whether session affinity would lower the level from ``eject`` to ``retry``.
 
-    This mirrors ``ServicePort.failover_on``.
+    Ejecting an endpoint moves the clients that are pinned to it, which only ``full`` may do. This
+    mirrors ``ServicePort.failover_on``.
     """
     return min(node_level, node_level if allowed is None else allowed) is FailoverLevel.EJECT
 

@@ -28,8 +28,9 @@ class Refusals(NamedTuple):
         endpoints: ``(destination IP, destination port, endpoint IP)`` for each endpoint whose last
             reply to a SYN was an RST or an ICMP "unreachable" error.
         destinations: ``(IP, port)`` for each destination that appears to refuse all connections.
-            One of its endpoints has refused, and none has accepted since then or in the last five
-            seconds. It may still have healthy endpoints that no client has tried.
+            One of its endpoints has refused, and the last accepted connection (if any) was both
+            before that refusal and over five seconds ago. The destination may still have healthy
+            endpoints that no client has tried.
     """
 
     endpoints: frozenset[tuple[str, int, str]] = frozenset()
@@ -53,9 +54,8 @@ def find_refusals(
             address, port = destination = str(key[0]), int(key[1])
             endpoints.add((address, port, str(key[2])))
 
-            # Accepted connections refresh the known-good element at most once every
-            # ACCEPTING.seconds. Subtract that from the element's age, since a connection may have
-            # been accepted after the last refresh.
+            # The rules refresh a known-good element at most once per ACCEPTING.seconds, so the last
+            # accepted connection may be that much more recent than the element's age suggests.
             known_good_age = sets.KNOWN_GOOD.seconds - known_good.get(destination, -math.inf)
             if known_good_age - sets.ACCEPTING.seconds > max(age, _MIN_SECONDS_SINCE_ACCEPT):
                 destinations.add(destination)

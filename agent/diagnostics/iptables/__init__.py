@@ -1,1 +1,1 @@
-"""Reads, evaluates and verifies iptables rules. Only the two reader modules perform I/O."""
+"""Reads, evaluates and verifies iptables rules. Only ``reader`` and ``mode_reader`` perform I/O."""

@@ -46,8 +46,8 @@ class LiveNode(NamedTuple):
         table_numbers: Maps nftables table names to their kernel handles, which are used to order
             base chains of equal priority. Empty with ``legacy``.
         other_backend: The other backend's name and tables, if it contains Kubernetes chains.
-        legacy_firewall: With the ``nft`` backend, any iptables-legacy tables other than nat.
-            Packets traverse these too.
+        legacy_firewall: With the ``nft`` backend, any iptables-legacy tables, since packets
+            traverse those too. The legacy nat table is left out: its rules only trigger a warning.
         dormant: The tables that another program has disabled with the nftables ``dormant`` flag.
     """
 
@@ -109,8 +109,8 @@ class IptablesRules:
     def base_chains(self) -> list[BaseChain]:
         """Return the built-in chains that packets traverse.
 
-        On a live node, dormant tables are omitted. If the node uses iptables-nft, the chains of any
-        iptables-legacy tables other than nat are included too.
+        On a live node, dormant tables are omitted. If the node uses iptables-nft, the result also
+        includes the iptables-legacy chains in ``LiveNode.legacy_firewall``.
         """
         if self._live is None:
             return evaluator.base_chains(self._tables)

@@ -198,8 +198,8 @@ def _harmful_steps(result: Trace, mark: int) -> Iterator[tuple[FindingKind, str,
     if outcome.end is not PathEnd.PASSED:
         return
 
-    # If NAT still works under some condition, such as on a particular interface, the foreign rule
-    # may be deliberate, so don't report it.
+    # Only report a rule if DNAT or masquerading fails in every possible outcome of the trace. A
+    # rule that spares some packets, such as those on a particular interface, may be deliberate.
     can_translate = any(other.endpoint for other in [outcome, *result.conditional_outcomes])
     can_masquerade = any(other.masqueraded for other in [outcome, *result.conditional_outcomes])
 

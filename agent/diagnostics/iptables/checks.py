@@ -91,7 +91,8 @@ def address_conflicts(rules: Iterable[IndexedRule], family: Family) -> Iterator[
 def _is_deferred_cleanup(index: RuleIndex, change: Change, *, services_are_known: bool) -> bool:
     """Return whether a difference is just cleanup that the proxy defers to its next full sync.
 
-    In a large cluster, the proxy puts off deleting unused chains and stripping rule comments.
+    In a large cluster, the proxy puts off deleting unused chains. It also omits comments from new
+    per-endpoint rules to save space, but doesn't immediately strip them from existing rules.
 
     If the cluster's Services are unknown, an unused chain only counts as deferred cleanup if it is
     a KUBE-SEP chain. An unused KUBE-SVC chain, for example, could belong to a Service that still

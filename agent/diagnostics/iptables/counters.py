@@ -26,9 +26,9 @@ def read_counters(text: str, *, is_legacy: bool = False) -> TableCounters:
 
     Args:
         text: A dump of either IP family.
-        is_legacy: Whether the dump is from iptables-legacy. There, updating one Service can reset
-            the counters in another's round-robin chain, so the counts are read from the KUBE-SEP
-            chains instead where possible.
+        is_legacy: Whether the dump is from iptables-legacy. If so, the counts for round-robin
+            Services are read from their KUBE-SEP chains where possible, because updating an
+            unrelated Service can reset the counters in their KUBE-SVC and KUBE-SVL chains.
 
     Raises:
         ParseError: ``text`` isn't valid iptables-save output.
@@ -92,8 +92,9 @@ def _with_endpoint_chain_counters(
 
     With iptables-legacy, a change to another Service can rewrite a round-robin chain and so reset
     its counters (see ``agent.modes.iptables.sync.starting_points``). The KUBE-SEP counters survive,
-    but they include every connection to the endpoint. They are therefore no substitute if the port
-    uses session affinity, or has chains for both the Cluster and the Local traffic policy.
+    but don't show which rule sent a connection to the endpoint. So ``chain`` is returned unchanged
+    if several rules can jump to the same KUBE-SEP chain, which happens when the port uses session
+    affinity or has both a KUBE-SVC and a KUBE-SVL chain.
     """
     if chain.algorithm is not Algorithm.ROUND_ROBIN:
         return chain

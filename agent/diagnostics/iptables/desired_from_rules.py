@@ -3,9 +3,9 @@
 This lets ``onenth verify`` work without access to the cluster. The reconstructed Services are
 compiled back into rules, and any actual rule that differs must be inconsistent with the rest.
 
-Most values appear in several rules, which may disagree. Chain names contain a hash computed from
-the protocol and, for KUBE-SEP chains, the endpoint address, so the hash settles those two. For any
-other value, the majority wins.
+Most values appear in several rules, which may disagree. In general, the majority wins. Protocols
+and endpoint addresses are the exception: they are hashed into chain names, so we prefer the value
+that reproduces the hash.
 
 *Dispatch rules* are those in chains such as KUBE-SERVICES that match a packet to its Service port.
 """
@@ -67,7 +67,7 @@ def infer_desired_rules(index: RuleIndex, *, tcp_be_liberal: bool | None = None)
     Args:
         index: The actual rules.
         tcp_be_liberal: The ``nf_conntrack_tcp_be_liberal`` sysctl. The rule that drops INVALID
-            packets is only expected if this is False. If None, the actual rules are trusted.
+            packets is only expected if this is False. If None, that rule is optional.
     """
     node = infer_node_config(index.tables, tcp_be_liberal=tcp_be_liberal)
     rules = RuleSet(node, "tree" if index.has_tree else "flat")
@@ -109,8 +109,8 @@ def infer_node_config(tables: Tables, *, tcp_be_liberal: bool | None = None) -> 
     excluding_pods = [r for r in marking if find_match(r, Source) or find_match(r, InInterface)]
 
     # The jumps to KUBE-NODEPORTS show which IPs serve node ports. Either each IP has its own jump
-    # with a -d match, or one jump matches all local addresses. In the second case, a -d match can
-    # only be the negated one that excludes loopback.
+    # ("-d 10.0.0.1"), or one jump matches all of the node's addresses ("--dst-type LOCAL"). If that
+    # single jump has a -d match, it is there to exclude loopback ("! -d 127.0.0.0/8").
     every_address = not node_port_jumps or any(
         find_match(rule, AddressType) for rule in node_port_jumps
     )
@@ -374,8 +374,8 @@ class _PortReader:
             algorithm=port_algorithm(self._tables, self._hash),
         )
 
-        # Having no KUBE-SEP chains doesn't always mean having no endpoints: with a Local traffic
-        # policy, they may all be on other nodes.
+        # With a Local traffic policy, endpoints on other nodes may get no KUBE-SEP chain. So the
+        # port can have endpoints even if we found no such chains.
         is_local_only = facts.has_endpoints and (facts.internal_local or external_local)
         selection = Selection(
             tuple([endpoints[chain] for chain in self._cluster if chain in endpoints]),

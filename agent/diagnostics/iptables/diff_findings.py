@@ -97,7 +97,10 @@ class _ChangeExplainer:
                     yield from self._explain_chain(change, change.removed, change.added)
 
     def _has_no_rules(self, service: str, changes: Sequence[Change]) -> bool:
-        """Return whether a Service port is absent: it has none of its chains and no stray rules."""
+        """Return whether a Service port is absent from the actual rules.
+
+        That means none of its desired chains exist, and ``changes`` has no rules to remove for it.
+        """
         if any(change.type is not ChangeType.CREATE and change.removed for change in changes):
             return False
         return not any(self._index.tables.chain("nat", chain) for chain in self._desired[service])

@@ -91,7 +91,7 @@ def _chain_items(index: RuleIndex, change: Change) -> Iterator[Item]:
     """Summarize a change to a KUBE-SVC, KUBE-SVL, KUBE-EXT or KUBE-FW chain.
 
     Show any change in the load-balancing algorithm or in each endpoint's share of connections.
-    Otherwise, just name the chain.
+    If there is no such change to show, the summary is just ``chain NAME``.
     """
     chain = change.chain
     actual = [entry.text for entry in index.tables.entries("nat", chain)]

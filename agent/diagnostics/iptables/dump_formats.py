@@ -114,7 +114,8 @@ def _listed_tables(text: str) -> Iterator[tuple[int, list[str], list[str]]]:
             continue
         chain = match[1]
         if chain in _HOOKS:
-            # Every table starts with PREROUTING or INPUT.
+            # Once a table has all of its built-in chains, a PREROUTING or INPUT chain marks the
+            # start of the next table.
             if frozenset(hooks) in _TABLE_BY_HOOKS and chain in _HOOKS[:2]:
                 yield first, hooks, lines
                 first = number

@@ -155,7 +155,7 @@ def _condition(result: MatchResult) -> Condition | None:
 
 
 def _subject(match: str) -> str:
-    """Name the information needed to evaluate a match, such as the interface for ``-i eth0``."""
+    """Name what a match depends on, for display: ``-i eth0`` gives "the incoming interface"."""
     option, _, rest = match.removeprefix("! ").partition(" ")
     if _SOURCE_SET_MATCH.match(match):
         return CLIENT_SET

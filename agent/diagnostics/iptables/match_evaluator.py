@@ -108,8 +108,8 @@ def _evaluate_match(match: Match, packet: PacketAtHook) -> Probability:
 def _reverse_path(words: list[str], packet: PacketAtHook) -> bool | None:
     """Evaluate ``-m rpfilter``, which Calico applies to every packet from a pod.
 
-    We only know the best route back to the source. If it doesn't use the incoming interface,
-    another route still might, so the result is unknown.
+    The filter passes if any route back to the source uses the incoming interface. We only know the
+    best route, so if that route uses a different interface, the result is None (unknown).
     """
     if not packet.incoming or packet.host.route(packet.packet.source) != packet.incoming:
         return None
@@ -170,9 +170,9 @@ def _source(values: list[str], packet: PacketAtHook) -> bool | None:
 def _ip_set(values: list[str], at_hook: PacketAtHook) -> bool | None:
     """Evaluate ``--match-set NAME src|dst[,dst]``, where ``,dst`` adds the destination port.
 
-    A ``src`` lookup returns None (unknown) after SNAT. It also does if the simulated source IP is
-    just an example that stands for any pod or any external client. Sets list individual pods, so
-    the result for that IP would say nothing about the others.
+    A ``src`` lookup returns None (unknown) if SNAT has replaced the source IP, or if that IP is
+    just a placeholder for "any pod" or "any external client". A set may contain some clients and
+    not others, so looking up the placeholder would be misleading.
     """
     packet, state = at_hook.packet, at_hook.state
     if at_hook.host.is_in_ip_set is None or len(values) != 2:

@@ -115,9 +115,10 @@ class RuleIndex:
     def has_old_layout(self) -> bool:
         """Whether the rules were written by kube-proxy 1.25 or older.
 
-        The kubelet of those versions creates KUBE-MARK-DROP, but that chain can survive an upgrade.
-        So we also check that something written by newer versions is missing: either the
-        KUBE-PROXY-FIREWALL chain, or the comment-only rule at the end of a KUBE-FW chain.
+        KUBE-MARK-DROP must exist, since the kubelet of those versions creates it. That alone isn't
+        proof, because the chain can survive an upgrade. Newer proxies write a KUBE-PROXY-FIREWALL
+        chain and end each KUBE-FW chain with a comment-only rule, so one of the two must also be
+        missing.
         """
         nat = self.tables.tables.get("nat", {})
         return "KUBE-MARK-DROP" in nat and (
@@ -172,8 +173,8 @@ class RuleIndex:
     def is_pending_deletion(self, chain: str) -> bool:
         """Return whether a per-Service chain is unreachable and just waiting to be cleaned up.
 
-        In a large cluster, kube-proxy and onenth only delete unused chains periodically. For a
-        small cluster, where they delete them immediately, the result is always False.
+        In a large cluster, kube-proxy and onenth only delete unused chains periodically. In a small
+        cluster, unused chains are deleted immediately, so the result is always False.
         """
         for _ in range(_MAX_JUMPS):
             if not (self._is_large_cluster and chain_names.is_service_chain(chain)):

@@ -72,7 +72,8 @@ def index_services(index: RuleIndex) -> ServiceIndex:
 def index_endpoints(index: RuleIndex) -> Iterator[IndexedEndpoint]:
     """Yield the endpoint of each KUBE-SEP chain that has a DNAT rule.
 
-    An endpoint's session affinity list (``xt_recent``) is named after its chain.
+    ``affinity_list`` is set to the chain's name, which session affinity rules reuse as the name of
+    the endpoint's ``xt_recent`` list.
     """
     for chain in index.tables.tables.get("nat", {}):
         if not chain.startswith(chain_names.SEP):

@@ -86,8 +86,9 @@ def _mark(args: list[str], state: PacketState, _family: Family) -> Action:
 def _connection_mark(args: list[str], state: PacketState, _family: Family) -> Action:
     """Simulate CONNMARK, without tracking the value of the conntrack mark.
 
-    A new connection's mark is 0, so ``--restore-mark`` clears the masked bits of the packet mark.
-    If an earlier rule has set the conntrack mark, the result is unknown.
+    ``--restore-mark`` copies the masked bits of the conntrack mark to the packet mark. A new
+    connection's conntrack mark is 0, so those bits are cleared. If an earlier rule has set the
+    conntrack mark, the result is unknown.
     """
     if "--restore-mark" not in args:
         return mark_connection(state)

@@ -91,8 +91,8 @@ class NftablesRules:
             return 0
         rules = sum(map(len, self._table.chains.values()))
 
-        # Leave out the affinity sets. In kube-proxy's table, they are the sets that declare a
-        # timeout. onenth's declare none, so for its table, name the sets that should be counted.
+        # kube-proxy's affinity sets can be recognized by their timeout. onenth's affinity sets
+        # don't declare a timeout, so for onenth's table, list the sets to count explicitly.
         names = [name for name, listed in self._table.sets.items() if not listed.timeout]
         if self.services.proxy is Proxy.ONENTH:
             names = list(declarations(self.family) | endpoint_maps(self._table.sets))

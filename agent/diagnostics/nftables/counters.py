@@ -2,8 +2,9 @@
 
 In onenth's table, the endpoints of each destination (such as a cluster IP and port) occupy numbered
 *slots*, and *endpoint maps* map a destination and slot to an endpoint. Each map element has a
-counter, and we sum these over all of a Service port's destinations. Some ports instead select an
-endpoint in a chain of their own, a *dedicated chain*. For those, we read the rules' counters.
+counter, and an endpoint's total is the sum over all of its Service port's destinations. Some
+Service ports instead select an endpoint in a chain of their own, a *dedicated chain*. Their counts
+come from the counters on that chain's rules.
 
 kube-proxy's table has no counters, so we count conntrack entries. By default, the kernel keeps an
 entry for at least 10 s after the last packet (``nf_conntrack_tcp_timeout_close``), so polling more
@@ -76,7 +77,7 @@ class MovedSlots:
         self._lost: dict[tuple[_Row, str], int] = {}
 
     def update(self, slots: dict[tuple[_Row, str], dict[str, int]]) -> dict[tuple[_Row, str], int]:
-        """Record the current counters, and return how much of each endpoint's count was wiped out.
+        """Record the current counters, and return the count that each endpoint lost to resets.
 
         ``slots`` maps ``(row, ip:port)`` to the current count of each of that endpoint's slots. The
         result has the same keys, and covers all counter resets seen since the first call.
@@ -182,10 +183,10 @@ class TrackedConnections:
                 zero = _zero_counts(listing, text)
                 has_same_endpoints = row in before and before[row].keys() == zero.keys()
                 self._rows[row] = before[row] if has_same_endpoints else zero
-                # Conntrack doesn't show how an endpoint was chosen, so be conservative about what
-                # counts as load-balanced. Nothing does in a chain with session affinity. Nor does
-                # anything in a destination's second chain, which only serves the clients that are
-                # exempt from a Local traffic policy.
+                # Conntrack doesn't show how an endpoint was chosen, so don't count a connection as
+                # load-balanced if its chain uses session affinity. Also exclude position 1: with a
+                # Local traffic policy, that is the cluster-wide chain, which this destination only
+                # uses for clients that are exempt from the policy.
                 is_balanced = position == 0 and "@affinity-" not in text
                 candidates[key].append(_Candidate(row, is_balanced))
 

@@ -91,8 +91,9 @@ def diff_table(rules: DesiredTable, actual: Listing) -> Iterator[Change]:
 def _without_service_cidrs(chains: Mapping[str, list[str]]) -> dict[str, list[str]]:
     """Remove the rules that drop traffic to unallocated IPs in the ServiceCIDRs.
 
-    This is used when we know of no ServiceCIDRs. The user running this command may just not be
-    allowed to read them while the agent is, so these rules mustn't be reported as unexpected.
+    Used when this command found no ServiceCIDRs, which may only mean that the user has no
+    permission to read them. The agent has its own permissions and may have been right to write
+    these rules, so they mustn't be reported as unexpected.
     """
     return {
         name: [rule for rule in rules if not rule.endswith(f"goto {UNALLOCATED}")]
@@ -222,7 +223,7 @@ def _actual_owners(actual: Listing) -> _Owners:
 
 
 def _destination(address: str, port: int) -> str:
-    """Format a destination as it appears in endpoint map keys, before the slot number."""
+    """Format the destination part of an endpoint map key, such as ``10.96.0.1 . 80``."""
     return f"{address} . {port}" if address else str(port)
 
 
@@ -247,7 +248,8 @@ def _lines(
         for name, rules in chains.items()
     }
     for name, values in elements.items():
-        # Skip session affinity sets, which share their name with the endpoint's chain.
+        # A set with the same name as a chain is an endpoint's session affinity set. Skip it,
+        # because its contents depend on traffic.
         if name not in lines:
             keys = (desired or elements).get(name, ())
             lines[name] = sorted(_element_line(name, *item, keys) for item in values.items())

@@ -149,10 +149,10 @@ class _RuleEvaluator:
         return self._moves + [Move(path) for path in paths]
 
     def _selections(self, statement: Statement, path: Path) -> list[tuple[int, Fraction | None]]:
-        """Return ``(value, probability)`` for each result of a statement's ``numgen`` or hash.
+        """List the values that a statement's ``numgen`` or hash can produce, with probabilities.
 
-        If the statement has neither, or the result is predictable, there is only one pair. Its
-        probability is None.
+        Returns ``[(value, None)]`` if only one value is possible, as with the hash of a known
+        client IP, and ``[(0, None)]`` if the statement has no ``numgen`` or hash.
         """
         match random_numbers(*_expressions(statement)):
             case [RandomNumber("jhash") as hashed]:
@@ -283,9 +283,9 @@ def _expressions(statement: Statement) -> tuple[Expression | None, ...]:
 def _random_selections(statement: Statement) -> list[tuple[int, Fraction | None]]:
     """Return ``(value, probability)`` for a ``numgen`` or hash, treating values as equally likely.
 
-    That is true of ``numgen random``, and of ``numgen inc`` over many connections. A hash of an
-    unknown client IP is also treated as a fresh random draw, because its seed makes it independent
-    of the hashes in other rules.
+    ``numgen random`` is uniform, and so is ``numgen inc`` over many connections. The hash of an
+    unknown client IP is modeled as a new random draw in each rule. Although successive rules hash
+    the same IP, they use different seeds, so their results are independent.
     """
     match statement:
         case Comparison(RandomNumber(modulus=modulus, offset=0), "==", 0) if modulus > 1:

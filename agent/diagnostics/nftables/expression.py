@@ -66,7 +66,8 @@ class Evaluation(NamedTuple):
 
     Attributes:
         sets: The sets and maps of the rule's table.
-        selected: The value to assume for any ``numgen`` or hash, before its offset is added.
+        selected: The number that ``numgen`` and hash expressions yield, before their ``offset`` is
+            added. To simulate a random choice, the caller tries each possible number in turn.
     """
 
     packet: PacketAtHook
@@ -176,7 +177,7 @@ def _compare_without_negation(comparison: Comparison, evaluation: Evaluation) ->
         return evaluation.sets.elements(right).contains(left)
     if isinstance(right, bool):  # "fib ... exists" or "fib ... missing"
         return None if left[0] is None else bool(left[0]) is right
-    if left[0] is False and right == "0":  # "fib ... oif 0" also tests for a missing route
+    if left[0] is False and right == "0":  # "fib ... oif 0" means "fib ... oif missing"
         return True
     if comparison.operator in {"==", "!="}:
         return is_in(left, tuple(_interval(field, evaluation) for field in fields_of(right)))
@@ -189,9 +190,10 @@ def _compare_without_negation(comparison: Comparison, evaluation: Evaluation) ->
 
 
 def _is_avoided_source(comparison: Comparison, at_hook: PacketAtHook) -> bool:
-    """Return whether this is a ``saddr`` match on a CIDR that can't contain the source IP.
+    """Return whether the source IP is known to be outside the CIDR that a ``saddr`` match tests.
 
-    A simulated packet's source can be given as "any IP outside these CIDRs" (``source_avoids``).
+    This applies to packets whose source is given only by exclusion, such as "any IP outside
+    10.244.0.0/16" (see ``Packet.source_avoids``).
     """
     match comparison.left, comparison.right:
         case Payload(field="saddr"), Prefix(cidr) if comparison.operator in {"==", "!="}:
@@ -339,5 +341,5 @@ def _bitwise_value(operation: BinaryOperation, evaluation: Evaluation) -> Value:
     if len(numbers) < len(operands):
         return None
     if operation.operator in {"<<", ">>"} and not all(0 <= n < _WORD_BITS for n in numbers[1:]):
-        return None  # the kernel rejects such a rule
+        return None  # the kernel rejects rules with an out-of-range shift
     return functools.reduce(_BITWISE_OPERATORS[operation.operator], numbers)

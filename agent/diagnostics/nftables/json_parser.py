@@ -1,8 +1,8 @@
 """Parse the output of ``nft -j list`` into the types in ``agent.diagnostics.nftables.rule``.
 
 This is the only module that interprets nft's JSON format (libnftables-json(5)). The JSON doesn't
-include the familiar text form of a rule, so that is taken from ``nft -a list`` and matched up by
-the rule's handle.
+include a rule's text, such as ``tcp dport 80 accept``, so the text is looked up by rule handle in
+the output of ``nft -a list``.
 """
 
 from __future__ import annotations
@@ -188,7 +188,10 @@ def _read_text(text: str) -> tuple[dict[_TableId, dict[tuple[str, int], str]], s
 
 
 def _statements(listed: list[Any]) -> Iterator[Statement]:
-    """Yield a rule's statements, including any nested in a set update, such as ``limit``."""
+    """Yield a rule's statements, including those nested in a set update.
+
+    For example, ``add @clients { ip saddr limit rate 10/second }`` yields ``add``, then ``limit``.
+    """
     for statement in listed:
         if isinstance(statement, str):  # nft prints plain text if there is no JSON form
             is_jump = statement.startswith(("jump ", "goto "))

@@ -92,7 +92,7 @@ class NftablesReader:
         families = [dump.family] if dump.family else Family
         results = [_from_dump(dump, family, tables) for family in families]
 
-        # Reject dumps that parse but don't contain the Services in a usable form.
+        # Reject the dump if its Services are in iptables-nft tables, or all its sets are empty.
         if "KUBE-SERVICES" in dump.text and service_table(tables) is None:
             reason = "the Services are in iptables tables, which nft cannot print in full"
             raise dump.error(reason, command="iptables-save")
@@ -107,7 +107,8 @@ class NftablesReader:
     def counters(self, family: Family) -> TableCounters:
         """Return per-endpoint connection counts from onenth's table.
 
-        If the node has only kube-proxy's table, the counts come from conntrack entries instead.
+        If the node has only kube-proxy's table, which has no per-endpoint counters, the counts come
+        from conntrack entries instead.
         """
         if text := program.list_table(family, self._runner):
             return read_table(Listing(text), self._moved[family])
@@ -117,7 +118,10 @@ class NftablesReader:
 
 
 def _from_dump(dump: Dump, family: Family, tables: Sequence[ListedTable]) -> NftablesRules:
-    """Select one IP family's tables from a dump, with a warning if any belong to iptables-nft."""
+    """Select one IP family's tables from a dump.
+
+    The result has a warning if any tables belong to iptables-nft, as nft can't print them in full.
+    """
     ip = family.nft_name
     own = [table for table in tables if table.family in {ip, "inet"}]
     iptables = reader.iptables_tables(dump.text)

@@ -44,15 +44,15 @@ _IPTABLES_TABLES = ("raw", "mangle", "nat", "filter", "security")
 _IPTABLES_CHAIN = re.compile(
     r'chain"?:? "?(?:KUBE-|(?:(?:PRE|POST)ROUTING|INPUT|FORWARD|OUTPUT)\b)'
 )
-#: Finds ``iif`` and ``oif``, to replace them with ``iifname`` and ``oifname``. Otherwise, nft would
-#: refuse to load a rule whose interface doesn't exist here. The regex's first alternative skips
-#: ``fib`` expressions, where these words are just flags.
+#: Finds ``iif`` and ``oif`` in a dump, to replace them with ``iifname`` and ``oifname``. nft only
+#: loads ``iif eth0`` if eth0 exists, and the temporary namespace has none of the node's interfaces.
+#: The regex's first branch skips expressions like ``fib saddr . iif oif``, which must not change.
 _INTERFACE = re.compile(r"\bfib \w+(?: \. \w+)* \w+|(?<!\S)([io]if)(?!\S)")
 #: Matches an ``include "file"`` statement, which would let a dump read local files. Doesn't match a
 #: Service name at the end of a comment, as in ``comment "shop/include"``.
 _INCLUDE = re.compile(r'(?<!\w[/:-])\binclude(?:\s|\\)*"')
-#: State that is specific to the original machine: table ownership flags, flowtable devices and
-#: element expiration times.
+#: Matches the parts of a dump that only apply to the machine it came from, and are removed before
+#: loading it: table ownership flags, flowtable devices and element expiration times.
 _MACHINE_STATE = re.compile(r"\bflags (?:owner|persist)[a-z, ]*|devices = \{[^}]*\}|expires \d\w+")
 
 
@@ -78,7 +78,7 @@ def read_tables(
         if is_known and name not in known.incomplete:
             continue
         if not is_inet and name == FAILOVER_TABLE:
-            continue  # this table never NATs or blocks a connection's first packet
+            continue  # the failover table never NATs or blocks a connection's first packet
 
         table_id = {"family": "inet" if is_inet else family.nft_name, "name": name}
         try:
@@ -91,7 +91,9 @@ def read_tables(
             continue
 
         for table in listed:
-            table.handle = handle  # ``_list_table`` may have listed a copy with its own handle
+            # Use the real table's handle. To work around an nft bug, ``_list_table`` sometimes
+            # lists a temporary copy of the table, whose handle can differ.
+            table.handle = handle
             if is_known:
                 _remove_iptables_hooks(table)
             tables.append(table)
@@ -115,7 +117,7 @@ def _list_table(table: dict[str, str], runner: Runner) -> tuple[str, str]:
     command = ("list", "table", *table.values())
     text = ""
     if re.fullmatch(r"\w[\w./-]*", table["name"]):
-        # This still fails if the name is an nft keyword or starts with a digit.
+        # nft rejects some names that pass the regex: keywords, and names that start with a digit.
         with contextlib.suppress(ReadError):
             text = nft.output("-t", "-a", *command)
     if not text:
@@ -216,8 +218,8 @@ def _by_interface_name(match: re.Match[str]) -> str:
 def relist() -> None:
     """Load the ruleset on stdin, and print it as JSON and as text, separated by a NUL.
 
-    This is the subprocess's entry point. It modifies the rules of the current network namespace,
-    and exits with nft's error message on failure.
+    This modifies the current network namespace's rules, so ``_load_and_list`` runs it in a
+    subprocess with its own namespace. On failure, it exits with nft's error message.
     """
     nft = NftRunner(SubprocessRunner())
     try:

@@ -147,8 +147,8 @@ class SetElement(msgspec.Struct, frozen=True, gc=False):
 class Comparison(msgspec.Struct, frozen=True):
     """A match such as ``tcp dport != 80``.
 
-    The operator is ``==``, ``!=``, a relational operator such as ``<``, or ``in`` or ``!`` to test
-    flags.
+    The operator either compares values (``==``, ``!=``, ``<`` and so on) or tests flags: ``in``
+    matches if any of the given flags is set, and ``!`` if none is.
     """
 
     left: Expression

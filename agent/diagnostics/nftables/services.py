@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from agent.diagnostics.nftables.rule import ListedTable, SetElement
     from agent.state.model import Family
 
-#: Both proxies' verdict maps. For each proxy, the maps that lead to DNAT come before those that
-#: reject or drop traffic to Services without endpoints.
+#: The names of kube-proxy's and onenth's verdict maps. Each proxy has maps that lead to DNAT, and
+#: maps that reject or drop traffic to Services without endpoints, listed in that order.
 _MAPS = (
     *KUBE_PROXY_MAPS,
     *("no-endpoint-services", "no-endpoint-nodeports"),
@@ -65,7 +65,8 @@ def service_table(
 ) -> ListedTable | None:
     """Return the table that implements Services, or None if neither onenth nor kube-proxy has one.
 
-    If both do, prefer the table that has rules at a NAT hook. In a tie, the running proxy's wins.
+    If both proxies have a table, prefer the one with rules in a nat base chain. In a tie, return
+    kube-proxy's table if ``kube_proxy_runs``, and onenth's otherwise.
 
     onenth itself creates a table named ``kube-proxy`` with one empty chain, which Calico looks for
     to detect nftables mode. That table doesn't count.
@@ -130,8 +131,10 @@ def endpoint_addresses(table: ListedTable) -> set[str]:
 def check_table(table: ListedTable, services: ServiceIndex) -> Iterator[Finding]:
     """Yield problems that are evident from the table alone, without the desired state.
 
-    There are two kinds: an endpoint that can never be selected, and a cluster IP that has no ports.
-    They need their own check because simulating a packet to each Service port wouldn't reveal them.
+    This finds two problems that simulating a packet to each of the table's Service ports misses:
+
+    - An endpoint is never selected, as when ``numgen random mod 2`` indexes a map of three.
+    - An IP is in the table's set of cluster IPs, but no verdict map has an entry for it.
     """
     for chain, statement in table.statements():
         match statement:

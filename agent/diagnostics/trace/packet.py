@@ -86,11 +86,11 @@ class Host(msgspec.Struct, frozen=True):
 
     Attributes:
         addresses: The IPs of the node's interfaces, excluding loopback addresses.
-        route: Returns the outgoing interface for a destination IP, or None if it is unknown.
-        source: Returns the source IP that the node uses for a destination IP, or None if there is
-            no route. Without routing information, ``source`` itself is None.
-        is_in_ip_set: Returns whether the named IP set contains an entry, or None if that is
-            unknown. If the node's IP sets aren't available, ``is_in_ip_set`` itself is None.
+        route: A function that maps a destination IP to the outgoing interface (None if unknown).
+        source: A function that maps a destination IP to the source IP that the node would use (None
+            if there is no route). Only set if the node's routes are available.
+        is_in_ip_set: A function that returns whether the named IP set contains an entry (None if
+            unknown). Only set if the node's IP sets are available.
     """
 
     addresses: frozenset[str] = frozenset()

@@ -122,8 +122,9 @@ class BaseChain(NamedTuple):
 def merge(paths: Iterable[Path], base: int) -> list[Path]:
     """Combine equivalent paths, so that their number doesn't grow exponentially with the rules.
 
-    First, jumps and conditions are trimmed from the end of each path, since they led to no effect.
-    Paths that then have the same steps and packet state become one, with their total probability.
+    Paths with the same steps and packet state become one, with their total probability. Trailing
+    jumps and conditions are ignored in this comparison: for example, jumping to a chain in which no
+    rule matches is equivalent to not jumping at all.
 
     A path that depends on a condition is dropped if another path leaves the packet in the same
     state, because later rules treat both alike. If every path to a state depends on a condition,
@@ -131,7 +132,7 @@ def merge(paths: Iterable[Path], base: int) -> list[Path]:
 
     Args:
         paths: Paths that have reached the same point in a chain.
-        base: How many steps the paths had when they entered that chain. Those are never trimmed.
+        base: How many steps the paths had when they entered that chain. These are always compared.
     """
     merged: dict[tuple[PacketState, Steps], Path] = {}
     states: set[PacketState] = set()

@@ -156,7 +156,7 @@ class Trace(msgspec.Struct, frozen=True):
 
     @property
     def queues(self) -> list[RuleLocation]:
-        """The rules that queue the packet to userspace. The outcomes assume that it is accepted."""
+        """The rules that queue the packet to a userspace program, which is assumed to accept it."""
         return self.rules_with(Effect.QUEUE)
 
     @property

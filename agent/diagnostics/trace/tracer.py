@@ -86,7 +86,7 @@ def trace(
 
 
 def _chain_order(chain: BaseChain) -> tuple[int, int, int]:
-    """Return a sort key for the order in which chains run. The newest table wins a priority tie."""
+    """Return a sort key for the order in which chains run: by priority, then newest table first."""
     called_at = chain.priority
     if chain.is_nat:
         called_at = _NAT_PRIORITIES.get(chain.hook, chain.priority)
@@ -216,8 +216,11 @@ class _Tracer:
     def _needs_nat(self, hook: str, state: PacketState) -> bool:
         """Return whether a nat chain at this hook sees the packet.
 
-        Only the first packet of a tracked connection enters nat chains, and not when it comes back
-        in through ``lo``. Each hook does either DNAT or SNAT, and is skipped once that is done.
+        Only the first packet of a tracked connection enters nat chains. Even that packet skips:
+
+        - The nat chains at PREROUTING and OUTPUT, once it has been DNATed.
+        - The nat chains at INPUT and POSTROUTING, once it has been SNATed.
+        - All nat chains, once it has looped back through ``lo``.
         """
         is_new = state.tracked and self._packet.state in {"NEW", "RELATED"}
         if hook in {"INPUT", "POSTROUTING"}:
@@ -234,7 +237,7 @@ class _Tracer:
         if hook in {"PREROUTING", "INPUT", "FORWARD"}:
             incoming = "lo" if self._has_looped_back else self._packet.interface
         elif hook == "POSTROUTING" and self._packet.interface != "":
-            incoming = None  # only some kernel versions expose the input interface here
+            incoming = None  # only some kernel versions expose the input interface in POSTROUTING
         if hook in {"FORWARD", "OUTPUT", "POSTROUTING"}:
             outgoing = "lo" if self._is_local(state) else self._host.route(state.destination)
 

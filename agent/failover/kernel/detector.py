@@ -34,8 +34,8 @@ _MIN_UNRESPONSIVE_SECONDS = 0.1
 #: The polling interval while any node needs probing, and the interval the rest of the time.
 _BUSY_POLL_SECONDS = 0.1
 _IDLE_POLL_SECONDS = 0.2
-#: Maximum probes per second. Many healthy nodes may have unresponsive pods at once, and with a low
-#: limit, probing those would delay the probe of a node that really is dead.
+#: Maximum probes per second. The limit is high because many healthy nodes may have unresponsive
+#: pods at once, and the probe of a dead node shouldn't have to wait behind all of their probes.
 PROBE_RATE = 2000
 #: If more endpoints than this are unresponsive, stop reading the set and probe every node for
 #: ``_PROBE_ALL_SECONDS``. Otherwise, a flood of unresponsive pods could hide a dead node by filling

@@ -60,9 +60,9 @@ _MAX_REPLIES = 64
 class ProbeTarget(NamedTuple):
     """An IP address to probe, and the TCP port to try if it doesn't reply to a ping.
 
-    "Connection refused" normally proves that the target is alive, but can also be caused by a
-    router's ICMP "port unreachable". Callers that have a more reliable check to fall back on can
-    turn off ``refusal_is_reply``.
+    ``refusal_is_reply`` says whether "connection refused" proves that the target is alive. It
+    usually does, but a router's ICMP "port unreachable" causes the same error. Turn the option off
+    if a failed probe will be followed by a more reliable check.
     """
 
     ip: str
@@ -127,7 +127,8 @@ class _Probe(contextlib.ExitStack):
         is_v6 = self._family == socket.AF_INET6
         protocol = socket.IPPROTO_ICMPV6 if is_v6 else socket.IPPROTO_ICMP
         self._icmp = self._icmp or self._open(socket.SOCK_RAW, protocol)
-        # Only receive from the target, or a router's ICMP error could be mistaken for a reply.
+        # Connect the socket so that it only receives packets from the target. A router's ICMP error
+        # can quote our ping's payload, and would otherwise be mistaken for a reply.
         self._icmp.connect((self._target.ip, 0))
         self._icmp.send(echo_request(self._token, is_v6=is_v6))
 

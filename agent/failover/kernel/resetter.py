@@ -1,8 +1,8 @@
 """The thread that resets established TCP connections to dead endpoints.
 
 An endpoint has *departed* when Kubernetes removes it from a Service port. With ``failover`` set to
-``full``, it has also departed when the agent stops using its node because that is unreachable. If a
-conntrack scan shows that a departed endpoint still has connections, it becomes a *candidate*.
+``full``, an endpoint also departs when the agent finds its node unreachable and stops using it. A
+departed endpoint becomes a *candidate* if a conntrack scan shows that it still has connections.
 
 Candidates are checked in one-second *rounds*. The first round *probes* the endpoint with pings and
 new TCP connections. Later rounds inject SYNs into a sample of its existing connections, to which a
@@ -210,7 +210,8 @@ class Resetter(Worker):
         keys = {candidate: key for key, candidate in self._candidates.items()}
         due = {}
         for candidate in due_candidates(keys, now):
-            # Drop closed connections from the sample, or injecting a SYN would open a new one.
+            # Drop closed connections from the sample. A SYN injected into a closed connection would
+            # start a new handshake.
             sample = conntrack.still_established(self._family, self._samples[candidate])
             self._samples[candidate] = sample
             if not sample or self._key_if_departed(sample[0]) != keys[candidate]:
@@ -255,7 +256,8 @@ class Resetter(Worker):
         failed_probe = [c for c in pods if results.get(pods[c]) is ProbeResult.NO_REPLY]
         unresponsive = _without_traffic([*failed_probe, *challenged], since)
         if self._count_unrecorded_replies() != unrecorded_before:
-            unresponsive.clear()  # a reply that went unrecorded could be from any candidate
+            # The failover table failed to record a reply, which any candidate could have sent.
+            unresponsive.clear()
 
         for candidate, departure in due.items():
             is_conclusive = not candidate.needs_witness or candidate.is_witnessed(
@@ -287,8 +289,8 @@ class Resetter(Worker):
     def _send_syns(self, sender: RawSender, candidate: ResetCandidate) -> bool:
         """Inject a SYN into each of the candidate's sampled connections.
 
-        Returns True if any SYN was sent, or if the route to the endpoint is gone. False means that
-        sending failed for a local reason, so the lack of a reply says nothing about the endpoint.
+        Returns whether a missing reply should count against the endpoint: True if any SYN was sent
+        or the route to the endpoint is gone, and False if sending failed for another reason.
         """
         sent = False
         for entry in self._samples[candidate]:
@@ -301,9 +303,9 @@ class Resetter(Worker):
             return sender.send(source, entry.destination, flags=SYN, sequence=secrets.randbits(32))
 
         # This connection is masqueraded, so the kernel deletes its conntrack entry if a packet
-        # leaves through a different interface than before (nf_nat_oif_changed). Our SYN might, with
-        # multipath routing or after a route change, so give it the sequence number that our rules
-        # exempt from conntrack. The endpoint's reply still matches the entry.
+        # leaves through a different interface than before (nf_nat_oif_changed). That could happen
+        # to our SYN with multipath routing or after a route change, so use the sequence number that
+        # the failover table exempts from conntrack. The endpoint's reply still matches the entry.
         return sender.send(source, entry.endpoint, flags=SYN, sequence=UNTRACKED_SEQUENCE)
 
     def _probe_for_one_round(

@@ -104,8 +104,9 @@ class ReplyReader:
         The rules record an IP's replies only once every 0.2 s, so one just after ``since`` can be
         missed.
         """
-        # A reply's age is the set's timeout minus the element's remaining time. Read the clock
-        # first, or a slow lookup would make old replies look more recent than they are.
+        # A reply arrived at ``now - age``, where its age is the set's timeout minus the element's
+        # remaining time. Read the clock before querying the set, so that a slow query can't make a
+        # reply look more recent than it is.
         now = time.monotonic()
         for family in Family:
             keys = [(ip,) for ip in ips if Family.of(ip) is family]

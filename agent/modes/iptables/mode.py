@@ -166,8 +166,8 @@ class IptablesMode:
     def _can_count(self, family: Family, counter: str) -> bool:
         """Return whether rules can reference an nfacct counter, recreating it if it was deleted.
 
-        The kernel rejects a rule whose counter is missing. Node port rules use one, so a deleted
-        counter would otherwise break every Service that has a node port.
+        The kernel rejects any rule that references a missing counter. Node port rules reference a
+        counter, so without this check, deleting it would break every Service that has a node port.
         """
         return (family, counter) in self._counters and not _create_counter(counter)
 
@@ -200,8 +200,9 @@ class IptablesMode:
     def firewall_version(self, families: Sequence[Family]) -> int | None:
         """Return a hash of the iptables-legacy firewall, or None if it has no DROP or REJECT.
 
-        The nat table and the KUBE-* chains are excluded. iptables-nft stores its rules in nftables,
-        so nftables mode covers those.
+        Callers use the hash to detect firewall changes. It excludes the nat table and the KUBE-*
+        chains. iptables-nft rules are stored in nftables, so they are covered by nftables mode's
+        ``firewall_version``, which is called regardless of the configured mode.
         """
         rules: list[str] = []
         for family in families:

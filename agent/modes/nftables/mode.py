@@ -150,8 +150,9 @@ class NftablesMode:
     def cleanup(self, *, backend: str | None, dry_run: bool) -> list[CleanupResult]:
         """Delete onenth's tables, and return one result per IP family.
 
-        The guard table is kept while ``route_localnet`` is enabled. If ``backend`` is set, the
-        cleanup is limited to that iptables backend, so this does nothing and returns an empty list.
+        The guard table is kept while ``route_localnet`` is enabled. Setting ``backend`` asks to
+        clean up only one iptables backend (``legacy`` or ``nft``), so in that case this method does
+        nothing and returns an empty list.
         """
         if backend is not None:
             return []
@@ -160,8 +161,8 @@ class NftablesMode:
             tables = LeftoverList(functools.partial(self._removable_tables, family))
             removed = tables.clean(family.value, dry_run=dry_run)
 
-            # A real run writes the guard table when it deletes the main IPv4 table, so a dry run
-            # has to report the guard table even if it doesn't exist yet.
+            # With route_localnet on, deleting the main IPv4 table creates the guard table. A dry
+            # run creates nothing, but must still report that the guard table would be left behind.
             writes_guard = dry_run and family is Family.V4 and has_table(family, TABLE)
             has_guard = writes_guard or has_table(family, GUARD_TABLE)
             if not removed.problems and has_guard and routes_localnet():

@@ -40,7 +40,7 @@ T = TypeVar("T")
 #: ``explain`` and ``verify`` make each node list all Services.
 MAX_PARALLEL = 32
 #: Give up on a node that sends nothing for this long. The shorter limit is for NotReady nodes. Both
-#: are scaled up proportionally if the request timeout exceeds ``_DEFAULT_TIMEOUT_SECONDS``.
+#: grow if the request timeout is raised above its default: doubling the timeout doubles them.
 UNRESPONSIVE_TIMEOUT_SECONDS = 8.0
 NOT_READY_TIMEOUT_SECONDS = 2.0
 _DEFAULT_TIMEOUT_SECONDS = 30.0
@@ -161,8 +161,8 @@ class AgentRunner:
         """Cache the onenth version of each new agent image, by running ``--version`` on one node.
 
         If an image's version differs from the plugin's, we discard the output of every node that
-        runs the image. To keep a single misbehaving node from causing that, we recheck a mismatch
-        on a second node, if there is one.
+        runs the image. One node that misreports its version could thus invalidate all the others,
+        so we confirm a mismatch on a second node if possible.
         """
         by_image: dict[str, dict[str, ClusterNode]] = {}
         for node in responsive:

@@ -110,7 +110,7 @@ def _merge(paths: Sequence[str]) -> dict[str, Any]:
 
     The first file to set ``current-context``, or to define a given cluster, user or context, wins.
     """
-    candidates = (Path(os.path.expanduser(path)).absolute() for path in paths if path)  # noqa: PTH111  Path raises for an unknown ~user
+    candidates = (Path(os.path.expanduser(path)).absolute() for path in paths if path)  # noqa: PTH111  Path.expanduser() raises for an unknown ~user
     files = {p: parse_kubeconfig(p) or {} for p in candidates if p.exists()}
     if not files:
         raise ValueError("it does not exist. Select another one with --kubeconfig or KUBECONFIG")

@@ -1,12 +1,13 @@
 """Exec into onenth's agent pods, and test other pods' ports by port-forwarding, over WebSockets.
 
-The official Python client's exec has its own TLS and proxy settings, and no size or time limits.
-Instead, ``ClusterClient`` opens the socket, and websocket-client only speaks the protocol over it.
+We avoid the official Python client's exec, which has its own TLS and proxy settings and no size or
+time limits. Our API client (``ClusterClient``) opens the socket, and the websocket-client library
+only speaks the protocol over it.
 
 We use version 4 of the Kubernetes streaming protocol so that we can tell a dead node from a slow
 command. With v4, the API server proxies the WebSocket to the node, so replies to the handshake and
-to pings prove that the node is alive. With v5, the API server would reply to both itself, while
-waiting 30 s for the kubelet.
+to pings prove that the node is alive. With v5, the API server would send those replies itself, even
+while waiting 30 s for a dead node's kubelet.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ if TYPE_CHECKING:
 MAX_OUTPUT = 32 * 2**20
 _PROTOCOL = "v4.channel.k8s.io"
 _STDOUT, _STDERR, _STATUS = _CHANNELS = (1, 2, 3)
-#: A node is considered unresponsive after this many consecutive read timeouts. We ping it after
-#: each earlier timeout, so a live node sends something even if the command prints nothing.
+#: A node is considered unresponsive after this many consecutive read timeouts. Until then, each
+#: timeout triggers a ping, so a live node sends something even if the command prints nothing.
 _MAX_READ_TIMEOUTS = 4
 #: ``listens_at_localhost`` forwards two ports: the port under test, and a *control port* that
 #: should always be closed. Each port gets a data channel followed by an error channel. These are

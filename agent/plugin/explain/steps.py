@@ -1,12 +1,16 @@
 """Run ``kubectl onenth explain``: collect facts, check them, and build the report.
 
 If objects change midway, the facts may be inconsistent and show a failure that isn't real. The run
-is therefore repeated if the Service changed. A run that found a failure is also repeated if a
-relevant NetworkPolicy, Node or agent, or the client pod, changed.
+is therefore repeated if the Service changed. A run that found a failure is also repeated if any of
+these changed:
 
-Endpoints change too often to repeat the run each time, so ``facts/changes.py`` discards the
-transient failures that they cause. An endpoint change does trigger a repeat if it may explain why a
-node drops connections under a Local traffic policy.
+- The client pod.
+- A relevant NetworkPolicy, Node or agent pod.
+- An endpoint on a node that drops connections under a Local traffic policy, since the node may have
+  been without a local endpoint only briefly.
+
+Other endpoint changes are too frequent to repeat the run for. Instead, ``facts/changes.py``
+discards the transient failures that they cause.
 """
 
 from __future__ import annotations

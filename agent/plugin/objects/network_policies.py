@@ -164,7 +164,7 @@ class PolicyRule(NamedTuple):
 
     @property
     def namespace(self) -> str:
-        """The policy's namespace, which applies to peers without a ``namespaceSelector``."""
+        """The policy's namespace. A ``podSelector`` on its own matches only pods in it."""
         return self.policy.partition("/")[0]
 
     @property

@@ -180,8 +180,8 @@ class PodObject(Struct, frozen=True):
     def declares_ports(self) -> bool:
         """Whether every regular container declares at least one port.
 
-        Checking for any port in the pod wouldn't be enough: a service mesh's injected proxy may
-        declare ports even though the application declares none.
+        If so, ``ports`` probably includes the application's ports. Otherwise, it might hold only
+        the ports of a service mesh's injected proxy.
         """
         return all(container.ports for container in self.spec.containers or ())
 

@@ -144,7 +144,7 @@ class ServiceFacts:
         external_name: The DNS name without a trailing dot. Empty unless the type is ExternalName.
         other_proxy: The value of the ``service.kubernetes.io/service-proxy-name`` label, which
             makes onenth ignore the Service, or None if the label is absent.
-        definition: An opaque value for detecting changes to the Service, excluding its endpoints.
+        definition: An opaque value for detecting changes to the Service. Endpoints don't affect it.
     """
 
     def __init__(
@@ -171,7 +171,7 @@ class ServiceFacts:
             if not endpoint.conditions or endpoint.conditions.ready is not False:
                 self.ready_addresses.append(ip)
 
-        # Run the objects through the agent's own store to get the same ports and endpoints.
+        # Store is the agent's Service cache, so it derives the ports and endpoints that nodes see.
         store = Store(node_name="")
         store.replace_services([service])
         store.replace_slices(slices)
@@ -228,14 +228,15 @@ class ServiceFacts:
         return self._locations.get(ip, Location())
 
     def port_name(self, spec: PortSpec) -> str:
-        """Return the name used in rules: ``namespace/name:port``, without ``:port`` if unnamed."""
+        """Return a port's full name, such as ``shop/web:http``, or ``shop/web`` if unnamed."""
         return f"{self.name}:{spec.name}" if spec.name else self.name
 
     def matching_specs(self, target: ExplainTarget) -> list[PortSpec]:
         """Return the Service ports that match the port and protocol that the user asked about.
 
-        Clients of a DNS-only Service can connect to undeclared ports too. So if none of its ports
-        match, a port is made up with the requested number (0 if the user gave none).
+        Clients of a DNS-only Service connect straight to the endpoints, so they can use any port.
+        If such a Service declares no matching port, the result is a synthetic ``PortSpec`` with the
+        requested port number (0 if the user gave no port).
         """
         specs = matching_ports(target, ((spec.name, spec.port, spec) for spec in self.port_specs))
         specs = [spec for spec in specs if target.protocol in {"", spec.protocol.lower()}]
@@ -307,10 +308,12 @@ class ServiceFacts:
     ) -> list[Expectation]:
         """Return the sets of endpoints that ``node`` may correctly use for a destination.
 
-        There is normally one set, which is empty if the port has no usable endpoints. An external
-        destination with ``externalTrafficPolicy: Local`` has two: one for external clients, then
-        one for in-cluster clients, which are exempt from the policy. The list is empty for a health
-        check node port or an unknown port.
+        There is normally one set. The special cases are:
+
+        - A health check node port or an unknown port: no sets.
+        - A port with no usable endpoints: one empty set.
+        - An external destination with ``externalTrafficPolicy: Local``: a set for external clients,
+          then a set for in-cluster clients, which are exempt from the policy.
         """
         if destination.is_health_check or (family, destination.service) not in self._ports:
             return []

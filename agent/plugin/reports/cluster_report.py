@@ -26,7 +26,7 @@ class OverallResult(enum.Enum):
     """The combined result for all nodes. The values are a stable part of the JSON output."""
 
     OK = "ok"
-    #: Takes precedence over INCOMPLETE if there are both problems and unchecked nodes.
+    #: Problems were found, whether or not every node could be checked.
     FAULTY = "faulty"
     #: No problems were found, but some nodes couldn't be checked.
     INCOMPLETE = "incomplete"

@@ -112,7 +112,8 @@ def check_endpoints(endpoints: Iterable[str]) -> None:
 def check_counts(numbers: Iterable[float | None]) -> None:
     """Raise ValueError if a number is outside the range of an unsigned 64-bit counter.
 
-    Without this bound, a sum could exceed Python's limit for converting integers to strings.
+    Huge counts could crash the plugin when it prints their sum, because Python refuses to format
+    an integer of more than 4,300 digits.
     """
     if not all(0 <= number < _MAX_COUNT for number in numbers if number):
         raise ValueError("invalid number")

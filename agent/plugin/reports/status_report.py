@@ -57,7 +57,7 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
         sync_age: Seconds since the most recent sync of any IP family, by the node's own clock.
         pending: The number of changes waiting to be synced.
         quarantined: The number of Services whose rules the kernel rejected.
-        ejected: The number of other nodes whose endpoints this node avoids as unreachable.
+        ejected: The number of other nodes that this node considers unreachable and avoids.
         problems: Why the node is not healthy.
         notes: Reasons why failover works only partially. They don't make the node unhealthy.
     """

@@ -58,7 +58,8 @@ class EndpointTotals(msgspec.Struct, kw_only=True):
 
     Attributes:
         per_second: The rate of new connections.
-        total: The number of load-balanced connections, excluding those pinned by session affinity.
+        total: The number of load-balanced connections. Connections pinned by session affinity
+            bypass load balancing, so they aren't counted.
         unanswered: The number of connections still waiting for their first reply.
         failures: Maps each failure state to the nodes that report it. The states are ``REFUSES``,
             ``NO ANSWER`` and ``ejected`` (avoided because the endpoint's node is unreachable).
@@ -76,9 +77,10 @@ class EndpointTotals(msgspec.Struct, kw_only=True):
     def add(self, node: str, rows: Sequence[EndpointRow]) -> None:
         """Add the rows that one node reports for this endpoint.
 
-        With a ``Local`` traffic policy, the endpoint can have one row for local and one for
-        cluster-wide load balancing. Each row counts its own new connections, so those are summed.
-        Both rows show the same established and unanswered connections, so those are counted once.
+        With a ``Local`` traffic policy, a node can report the endpoint twice: once for traffic that
+        must stay on the node, and once for traffic that may go to any node. The two rows count
+        different new connections, so ``per_second`` and ``total`` are summed. ``established`` and
+        ``unanswered`` are duplicated in both rows, so they are counted once.
         """
         self.per_second += sum(row.per_second for row in rows)
         self.total += sum(row.total for row in rows)
@@ -160,7 +162,8 @@ def top_report(
 
 
 def _matches(row: Row, name: str) -> bool:
-    is_same_port = row.service in {name, name[:MAX_COMMENT]}  # nftables mode truncates names
+    # In nftables mode, ``row.service`` comes from a comment in the ruleset, which may be truncated.
+    is_same_port = row.service in {name, name[:MAX_COMMENT]}
     return not name or is_same_port or row.service.startswith((f"{name}/", f"{name}:"))
 
 

@@ -49,8 +49,9 @@ def decode_verification(output: CommandOutput) -> NodeVerification:
     """Parse one node's output of ``onenth verify -o json``.
 
     Raises:
-        InvalidResponseError: The output is malformed, or the command failed. Exit status 1 is only
-            accepted together with findings, because a crash produces the same status.
+        InvalidResponseError: The output is malformed, or the command failed. The command exits with
+            status 1 both when it has findings and when it crashes, so status 1 without findings
+            counts as a failure.
     """
     result = decode_json(output, NodeVerification)
     if output.exit_code and not result.findings:

@@ -52,8 +52,8 @@ if TYPE_CHECKING:
 _HINT = re.compile(r"^:(?:KUBE-IPTABLES-HINT|KUBE-KUBELET-CANARY)", re.MULTILINE)
 _SERVICES = re.compile(r"^:KUBE-SERVICES ", re.MULTILINE)
 _NAT = re.compile(r"^\*nat$(?P<body>.*?)^COMMIT$", re.MULTILINE | re.DOTALL)
-#: Matches a nat table jump to KUBE-SERVICES in iptables-save output. The filter table has similar
-#: jumps, which are told apart by their ``--ctstate`` match.
+#: Matches a nat table jump to KUBE-SERVICES in iptables-save output. Jumps with ``--ctstate`` are
+#: excluded because they belong to the filter table, which also has a KUBE-SERVICES chain.
 SERVICES_JUMP = re.compile(
     rf"\n-A (PREROUTING|OUTPUT) (?!.*--ctstate).*-j {chain_names.SERVICES}\n"
 )
@@ -217,7 +217,7 @@ def choose(wanted: str, runner: Runner) -> BackendChoice:
 def require_other_backend_empty(choice: BackendChoice, runner: Runner) -> None:
     """Raise OtherBackendError if the backend that wasn't chosen has a KUBE-SERVICES nat chain.
 
-    Packets traverse the rules of both backends, so those rules would conflict with ours.
+    Packets traverse both backends, so Service rules in the other backend would conflict with ours.
     """
     other = choice.backend.other
     for family in Family:
@@ -268,7 +268,7 @@ def _try_save(tool: Tool | None, family: Family, table: str, runner: Runner) -> 
 
 
 class SavedBackends(NamedTuple):
-    """Rule dumps from the installed backends, and which backend's dumps the caller should use.
+    """The rule dumps of all installed backends, and the backend that ``save_backends`` selected.
 
     Attributes:
         tool: The binary of the selected backend.
@@ -315,9 +315,9 @@ def save_backends(wanted: str, families: Sequence[Family], runner: Runner) -> Sa
 def _backend_in_use(texts: dict[tuple[Backend, Family], str], runner: Runner) -> Backend:
     """Work out from the dumps which backend holds the Service rules.
 
-    If exactly one backend has a jump to KUBE-SERVICES, return it. Otherwise, if exactly one has
-    that chain, return it. As a last resort, return the kubelet's backend if it was readable, and
-    the other backend if not.
+    Prefer the backend that has a jump to KUBE-SERVICES. On a tie (both or neither), prefer the
+    backend that has the KUBE-SERVICES chain. On another tie, return the kubelet's backend, or the
+    other backend if the kubelet's couldn't be read.
     """
     chain = f"\n:{chain_names.SERVICES} "
     with_services = {backend for (backend, _), text in texts.items() if chain in text}

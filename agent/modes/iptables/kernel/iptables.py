@@ -45,9 +45,8 @@ if TYPE_CHECKING:
 #: transaction normally takes about two seconds.
 TIMEOUT = 120.0
 _NO_CHAIN = "No chain/target/match by that name"
-#: What iptables prints when it fails with errno 0. With iptables-nft 1.8.10, it can simply mean
-#: that the requested chain is missing. That happens if the table's last built-in chain exists, and
-#: the requested name sorts before that chain's name.
+#: What iptables prints when it fails with errno 0. The message can be misleading: iptables-nft
+#: 1.8.10 sometimes prints it when the requested chain simply doesn't exist.
 _ERRNO_ZERO_MESSAGE = "Incompatible with this kernel"
 
 
@@ -68,9 +67,10 @@ def table_monitor() -> TableMonitor:
 
 
 class Iptables:
-    """Reads and writes the rules of one backend and IP family (the ``Kernel`` protocol).
+    """Reads and writes the rules of one backend and IP family.
 
-    Methods that query the kernel raise ReadError on failure.
+    Implements the ``Kernel`` protocol from ``agent.modes.iptables.sync.kernel_interface``. Methods
+    that query the kernel raise ReadError on failure.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class Iptables:
             self._restore_or_raise(text)
 
     def _writing(self, text: str) -> contextlib.AbstractContextManager[None]:
-        """Return a context that keeps the monitor from blaming our write on another program."""
+        """Return a context in which writing ``text`` isn't reported as another program's change."""
         if self._monitor:
             return self._monitor.writing(text.count("\n"), transactions=text.count("\nCOMMIT"))
         if self._legacy_monitor:
@@ -146,9 +146,9 @@ class Iptables:
     def hashes(self, table: str, chains: Collection[str]) -> dict[str, bytes] | None:
         """Map each of ``chains`` that exists to a hash of its rules, ignoring counters.
 
-        Returns None if hashes are unavailable, which only happens on legacy. There, only the nat
-        table is hashed, because the others are small enough to read in full. Hashing on legacy also
-        needs python-iptables, and is turned off for good if that library fails once.
+        On nft, any table can be hashed. On legacy, this returns None for tables other than nat,
+        because they are small enough to read in full. It also returns None for the legacy nat table
+        if python-iptables is missing or has ever failed.
         """
         if self.tool.backend is Backend.NFT:
             return nftables_netlink.hashes(self.family, table, chains)

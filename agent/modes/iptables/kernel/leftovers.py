@@ -154,7 +154,7 @@ def clean_tables(tool: Tool, family: Family, runner: Runner, *, dry_run: bool) -
                 writer.write(transaction)
         except RestoreError as error:
             problems.append(str(error))
-            break  # the next transactions delete chains that this one should have emptied
+            break  # later transactions would try to delete chains that we just failed to empty
         verbs.update(line[:2] for update in transaction for line in update.lines)
 
     summary = f"{pluralize(verbs['-X'], 'chain')} and {pluralize(verbs['-D'], 'jump')}"

@@ -1,8 +1,9 @@
 """Hash individual iptables-legacy chains with python-iptables, in a child process.
 
-In a large cluster, the periodic check for modified rules samples a few thousand out of 100,000
-rules. ``iptables-legacy-save`` can only print whole tables, and parsing its output would dominate
-the cost of the check. Comparing hashes avoids that.
+The agent periodically checks that its rules are intact. In a large cluster, each check covers only
+a few thousand out of 100,000 rules, but ``iptables-legacy-save`` can only print whole tables, which
+are slow to parse. Hashes let the check skip the dump when the chains still match their last known
+good hashes.
 """
 
 from __future__ import annotations

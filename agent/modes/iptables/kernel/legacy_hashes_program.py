@@ -34,7 +34,8 @@ _VERSIONS = {"xtables": 12, "ip4tc": 2, "ip6tc": 2}
 
 def main(directory: str, family: str, table: str) -> None:
     """Hash the chains named on standard input, then exit the process instead of returning."""
-    os.environ["XTABLES_LIBDIR"] = directory  # otherwise python-iptables runs ldconfig to find it
+    # Without this variable, python-iptables runs ldconfig to locate the xtables extensions.
+    os.environ["XTABLES_LIBDIR"] = directory
 
     # Stub out iptc/__init__.py, which imports modules that we don't need.
     package = sys.modules["iptc"] = types.ModuleType("iptc")
@@ -45,8 +46,8 @@ def main(directory: str, family: str, table: str) -> None:
     util.load_kernel = lambda _: None
     util.find_libc = lambda: ctypes.CDLL(None)
     util.find_library = lambda name, *_: _load_library(directory, name)
-    # Replace re and shlex with the ``util`` stub too. They are slow to import, and python-iptables
-    # only needs them to handle rules as text.
+    # Stub out re and shlex, reusing ``util`` as the dummy module. Both are slow to import, and
+    # python-iptables only needs them to handle rules as text, which this script never does.
     util.compile = str
     sys.modules.update(re=util, shlex=util, socket=_socket)
 
@@ -75,7 +76,8 @@ def main(directory: str, family: str, table: str) -> None:
 def _load_library(directory: str, name: str) -> tuple[ctypes.CDLL, int]:
     """Load a shared library, and return it with its soname version.
 
-    A name that isn't in ``_VERSIONS`` refers to python-iptables' own C library, with version 0.
+    The names in ``_VERSIONS`` are system libraries. Any other name refers to python-iptables' own C
+    library in ``directory``, whose version is reported as 0.
     """
     version = _VERSIONS.get(name, 0)
     bundled = f"{directory}/lib{name}{EXTENSION_SUFFIXES[0]}"

@@ -5,8 +5,8 @@ Each reported change triggers an *audit*, which copies the table out of the kern
 with the expected rules, so reports are rate-limited. A change that doesn't affect the size is left
 to the periodic audit.
 
-The socket option and ``struct ipt_getinfo`` are defined in ``linux/netfilter_ipv4/ip_tables.h``.
-IPv6 uses the same number and layout.
+Sizes come from the ``IPT_SO_GET_INFO`` socket option, which returns a ``struct ipt_getinfo`` (see
+``linux/netfilter_ipv4/ip_tables.h``). IPv6 uses the same option number and struct layout.
 """
 
 from __future__ import annotations
@@ -110,7 +110,8 @@ class LegacyMonitor:
     def writing(self) -> Iterator[None]:
         """Wrap one of our own writes, so that its size change isn't reported.
 
-        A table that looks flushed after the write is still reported.
+        A table that looks flushed afterward is still reported, because another program may have
+        flushed it while we were writing.
         """
         self._poll_sizes()
         yield

@@ -29,13 +29,15 @@ _TABLES = ("raw", "mangle", "nat", "filter", "security")
 _INCOMPATIBLE_CHAIN = "is incompatible, use 'nft' tool"
 #: With this error, iptables 1.8.9 has already printed the chain up to the offending rule.
 _INCOMPATIBLE_RULE = "Parsing nftables rule failed"
-#: The error from listing another program's nftables base chain, or a chain that was just deleted.
-#: iptables 1.8.10 sometimes prints only "line N failed", such as for the first chain in its input.
+#: Matches the error for a chain that iptables can't find, because the chain was just deleted or is
+#: another program's native nftables base chain. iptables 1.8.10 sometimes prints only "line N
+#: failed" instead, for example if the chain is the first in its input.
 _NO_CHAIN = re.compile(r"line \d+ failed$|No chain/target/match by that name", re.MULTILINE)
 #: Maximum chains per iptables-restore process, whose run time is quadratic in the number of chains.
 _MAX_CHAINS_PER_PROCESS = 1000
-#: Chain names that can be passed to ``-S``: up to 28 printable ASCII characters that don't look
-#: like an option. Backslashes are excluded, as our netlink code uses them to escape invalid UTF-8.
+#: Chain names that can be passed to ``-S``: up to 28 printable ASCII characters, not starting with
+#: ``-`` or ``!``. A name with a backslash is excluded because it may not be the chain's real name:
+#: when we read names over netlink, invalid UTF-8 is replaced with backslash escapes.
 _LISTABLE = re.compile(r"(?![-!])[ -\[\]-~]{1,28}")
 _CHAIN = re.compile(r"^(?=-[NP] )", re.MULTILINE)
 _COUNTERS = re.compile(r"^(-A .*) -c (\d+) (\d+)(?= |$)", re.MULTILINE)
@@ -138,9 +140,10 @@ def _save_unlistable_chain(family: Family, table: str, chain: str) -> str:
 def read_incompatible_chain(family: Family, table: str, chain: str) -> list[str] | None:
     """Approximate a chain that iptables can't list by reading its jump targets over netlink.
 
-    Only each rule's target is known. The first jump to a given target is shown as ``-j TARGET``. If
-    onenth itself writes such a jump in this chain, the full text of onenth's rule is shown instead.
-    Repeated jumps and all other rules become the ``UNREADABLE`` placeholder.
+    Match conditions aren't read, so a jump is shown as just ``-j TARGET``. If onenth normally
+    writes a jump from this built-in chain to that target, the rule is assumed to be onenth's and is
+    shown in full. Further jumps to the same target, and rules that aren't jumps, become the
+    ``UNREADABLE`` placeholder.
 
     Returns:
         The rules as ``-A CHAIN ...`` lines, or None if the chain doesn't exist.

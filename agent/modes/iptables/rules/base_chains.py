@@ -73,8 +73,8 @@ class BaseJump(msgspec.Struct, frozen=True):
     def is_same(self, printed: Rule | None) -> bool:
         """Return whether a rule read from the kernel (None if unparsable) is this jump.
 
-        The rule still counts if some of the jump's match conditions are missing from it, because
-        some iptables binaries omit one when printing a rule.
+        The targets must be equal, but ``printed`` may have only a subset of this jump's match
+        conditions, because some iptables binaries omit a condition when printing a rule.
         """
         return (
             printed is not None
@@ -106,8 +106,9 @@ JUMPS: tuple[BaseJump, ...] = (
     _jump("nat", "POSTROUTING", chain_names.POSTROUTING, "kubernetes postrouting rules"),
 )
 #: The jumps to KUBE-FIREWALL, the kubelet's chain that holds the localnet guard. They are added
-#: whenever the guard is needed. As in kube-proxy, they are never deleted: the kubelet uses the same
-#: jumps, and the ``route_localnet`` sysctl, which makes the guard necessary, stays on.
+#: whenever the guard is needed. Like kube-proxy, onenth never deletes them, because the kubelet
+#: uses the same jumps. Also, the ``route_localnet`` sysctl is never turned back off, so 127.0.0.0/8
+#: would be exposed without the jumps.
 KUBELET_JUMPS: tuple[BaseJump, ...] = (
     BaseJump("filter", "INPUT", rule(to=Jump(chain_names.KUBELET_FIREWALL))),
     BaseJump("filter", "OUTPUT", rule(to=Jump(chain_names.KUBELET_FIREWALL))),
@@ -126,8 +127,8 @@ def misplaced_jumps(jumps: Iterable[BaseJump], present: Sequence[Rule | None]) -
 
     Args:
         jumps: The jumps expected in one built-in chain, in insertion order.
-        present: The chain's actual rules, normalized with ``canonical``. They must include all of
-            ``jumps``. Unrelated rules may be None.
+        present: The chain's actual rules, each normalized for comparison by ``canonical()``. All of
+            ``jumps`` must be among them. Entries for unrelated rules may be ``None``.
     """
     desired = [jump for jump in reversed([*jumps]) if jump not in KUBELET_JUMPS]
     positions = [present.index(canonical(jump.rule)) for jump in desired]

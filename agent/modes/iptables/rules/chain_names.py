@@ -19,8 +19,8 @@ FW = "KUBE-FW-"
 SEP = "KUBE-SEP-"
 #: The prefix of *branch* chains, which split a long chain such as KUBE-SERVICES into a search tree
 #: (see the ``dispatch`` module). The prefix starts with KUBE-SVC- so that if kube-proxy replaces
-#: onenth, it deletes the branches as stale Service chains. Leftover branches would keep it from
-#: deleting the Service chains that they jump to.
+#: onenth, it deletes the branches as stale Service chains. Otherwise the branches would remain, and
+#: kube-proxy couldn't delete any Service chain that a branch still jumps to.
 TREE = "KUBE-SVC-TREE-"
 
 SERVICES = "KUBE-SERVICES"
@@ -57,7 +57,8 @@ def endpoint_chain(port_name: str, protocol: str, endpoint: str) -> str:
 def tree_chain(root: str, path: str) -> str:
     """Return the name of a branch chain, which is the same on every node.
 
-    ``root`` identifies the tree, as in ``nat/KUBE-SERVICES``, and ``path`` the branch within it.
+    ``root`` is the table and chain at the top of the tree, such as ``nat/KUBE-SERVICES``. ``path``
+    identifies the destinations that the branch covers, such as ``address a60/16`` for 10.96.0.0/16.
     """
     return TREE + service_hash(root, path)[:_TREE_HASH_CHARS]
 

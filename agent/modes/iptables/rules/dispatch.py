@@ -51,7 +51,7 @@ MAX_INLINE_RULES = 2
 _DIGIT_BITS = 4
 _PROTOCOLS = ("tcp", "udp", "sctp")
 _PORT_BITS = 16
-#: Stands in for the IP in the key of a node port rule, so that it sorts after every real IP.
+#: Node port rules match no IP, so their keys use this value instead. It sorts after every real IP.
 _NO_ADDRESS = 1 << 128
 _KEY = operator.itemgetter(0)
 
@@ -183,7 +183,8 @@ class Dispatch:
             entries = self._entries[place]
             root = _Chain([], [])
             built = {place.value: root}
-            # Rules that match an IP and rules for node ports form separate trees under one root.
+            # Node port rules have no IP to branch on, so split them separately from the other
+            # rules. Both groups are added to the same root chain.
             first_node_port = bisect_left(
                 entries, _NO_ADDRESS << _DIGIT_BITS + _PORT_BITS, key=_KEY
             )
@@ -212,9 +213,11 @@ class Dispatch:
     def _fill(
         self, chain: _Chain, place: DispatchChain, address_bits: int, start: int, stop: int
     ) -> dict[ChainId, _Chain]:
-        """Add the rules ``self._entries[place][start:stop]`` to ``chain``, splitting if needed.
+        """Add a slice of the dispatch chain ``place``'s sorted rules to ``chain``.
 
-        Returns the new or rebuilt branches at every depth. Unaffected branches are reused.
+        If the slice ``[start:stop]`` has too many rules, it is split into branches recursively.
+        Returns the branches that were created or rebuilt. A branch whose rules haven't changed is
+        reused and isn't returned.
         """
         entries = self._entries[place]
         outdated = self._outdated[place]

@@ -1,8 +1,9 @@
 """The desired iptables rules for one IP family, updated incrementally.
 
-Each Service's compiled chains are cached until the Service, its endpoints or the node change. All
-other chains are called *shared*. They include the *dispatch chains*, such as KUBE-SERVICES, which
-match a packet to its Service port and are laid out either as a flat list or as a search tree.
+Each Service's compiled chains are cached until the Service, its endpoints or the node change.
+Chains that don't belong to a single Service are called *shared*. They include the *dispatch
+chains*, such as KUBE-SERVICES, which match a packet to its Service port and are laid out either as
+a flat list or as a search tree.
 """
 
 from __future__ import annotations

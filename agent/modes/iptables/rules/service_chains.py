@@ -203,7 +203,8 @@ class _Compiler:
     def _no_endpoints_rule(self, address: str) -> tuple[str, str, Jump]:
         """Return ``(comment, address, target)`` for a rule that blocks traffic with no endpoint.
 
-        The target is REJECT if no node has a usable endpoint, and DROP if only other nodes do.
+        The target is REJECT if the port has no usable endpoints at all. It is DROP if the traffic
+        policy is Local and all usable endpoints are on other nodes.
         """
         if self.selection.usable:
             return f"{self.name} has no local endpoints", address, DROP
@@ -319,8 +320,9 @@ class _Compiler:
         """
         comment = Comment(f"{self.name} loadbalancer IP")
         allowed = list(self.port.source_ranges)
-        # If a load balancer IP is assigned to this node, the node's own connections to that IP also
-        # use it as their source. Allow those whenever the node's IP is allowed.
+        # When this node connects to a load balancer IP that is assigned to one of its interfaces,
+        # the source address is that IP rather than the node IP. So if the node IP is an allowed
+        # source, allow the load balancer IPs as sources too.
         if self.node.ip and any(contains(cidr, self.node.ip) for cidr in allowed):
             allowed += self.port.load_balancer_ips
         rest = f"other traffic to {self.name} will be dropped by {chain_names.PROXY_FIREWALL}"

@@ -6,16 +6,18 @@ rest: per-Service chains, and the *branch* chains that split a long root chain i
 *round* is a series of audits whose samples together cover every chain. Between audits, chains that
 another program is known to have changed are checked immediately.
 
-Reading rules with iptables is slow, so we remember the hash that each chain had when it was last
-known to be correct. Only chains with a different or unknown hash are read, and their rules are
-compared semantically rather than as text. If a table can't be hashed, the whole sample is read.
+Reading a chain with iptables is much slower than hashing the kernel's copy of it, so we remember
+the hash that each chain had when it was last known to be correct. Only chains with a different or
+unknown hash are read, and their rules are compared semantically rather than as text. If a table
+can't be hashed, the whole sample is read.
 
-The nft backend provides a count of *foreign changes*, meaning writes by other programs. If there
-have been none since the last full sync, the audit is skipped. If there were none during a sync, the
-chains that it wrote must be correct, so their hashes are recorded right away.
+With iptables-nft, we can count *foreign changes*, meaning writes by other programs. The audit is
+skipped if there have been none since the last *full sync*, which checks and repairs every chain. If
+no other program wrote during a sync, the chains written by that sync must be correct, so their
+hashes are recorded right away.
 
-On the legacy backend, the count is None, so we can never rule out a write by another program.
-There, a chain's hash is only recorded after an audit has compared its rules.
+With iptables-legacy, no such count is available, so we can never rule out a foreign change. A
+chain's hash is therefore only recorded after an audit has compared its rules.
 """
 
 from __future__ import annotations
@@ -206,11 +208,13 @@ class Audit:
     ) -> None:
         """Postpone per-Service chains that have no known hash until the last audit of the round.
 
-        On legacy, the chains that a sync writes have no known hash, and reading them means dumping
-        the whole table. Postponing them avoids paying for that in every audit of a busy cluster.
+        With iptables-legacy, a newly written chain has no known hash, so checking it means dumping
+        the whole table. On a busy cluster, nearly every audit would have to do that.
 
-        ``sample`` is modified in place. Normally, such chains are removed from it. In the last
-        audit of the round (``ended``), every nat chain without a known hash is added instead.
+        Args:
+            sample: The nat chains to check. Postponed chains are removed from it in place.
+            ended: Whether this is the last audit of the round. If so, nothing is postponed, and
+                every nat chain without a known hash is added to ``sample``.
         """
         known = self._hashes["nat"]
         if ended:
@@ -303,7 +307,7 @@ class Audit:
     def _find_stray_chains(self) -> list[Drift]:
         """Report the per-Service and branch chains that are in the kernel but no longer needed.
 
-        Chains that we already know we can't delete aren't reported.
+        A chain isn't reported if a sync has already tried and failed to delete it.
         """
         expected = self._all_expected()
         undeletable = self._planner.accepted.undeletable

@@ -18,8 +18,8 @@ class TableUpdate(msgspec.Struct):
     #: Chains to create or overwrite, mapped to their new rules (without the ``-A CHAIN`` prefix).
     chains: dict[str, Sequence[str]] = {}
     lines: list[str] = []  # commands to run after ``chains`` is written, such as "-X CHAIN"
-    #: Extra ``-A`` commands, used only if ``update_writer`` has to split this update into several
-    #: transactions. They run first, so that a rule that moves between chains is never missing.
+    #: ``-A`` commands to run first if this update is too large for one transaction and is split.
+    #: When a rule moves between chains, they add it to the new chain before the old one loses it.
     before_parts: list[str] = []
 
     def __bool__(self) -> bool:
@@ -46,7 +46,7 @@ class TableUpdate(msgspec.Struct):
         parts = [f"*{self.table}", *(f"\n:{chain} - [0:0]" for chain in reversed(names))]
         for chain in names:
             if rules := self.chains[chain]:
-                # Keep the two strings separate: concatenating them would copy all the rules again.
+                # Avoid ``start + start.join(rules)``, which would copy all the rules again.
                 start = f"\n-A {chain} "
                 parts += [start, start.join(rules)]
         parts += [f"\n{line}" for line in self.lines]

@@ -44,7 +44,7 @@ _UDP_DISPATCH = re.compile(
 class KernelView(msgspec.Struct):
     """What the sync planner needs to know about the rules that are currently in the kernel."""
 
-    #: The rules of each existing chain, or None if they are known not to be the desired ones.
+    #: The rules of each existing chain. None marks a chain that is outdated or no longer needed.
     chains: dict[ChainId, tuple[str, ...] | None]
     #: The filter table's per-Service rules, such as REJECT, keyed by dispatch chain. Rules in a
     #: subchain are listed under the root of its tree, such as KUBE-SERVICES.
@@ -55,8 +55,9 @@ class KernelView(msgspec.Struct):
     #: In a partial sync, the dispatch chains that need to be diffed. None means a full sync, which
     #: diffs every chain.
     changed: set[ChainId] | None = None
-    #: The UDP ``(IP, port)`` pairs in dispatch chains that are about to be rewritten or deleted.
-    #: Their conntrack entries may become stale. The IP is "" for a node port.
+    #: The UDP ``(IP, port)`` destinations in dispatch chains that are about to be rewritten or
+    #: deleted. If a destination is removed, its conntrack entries become stale. The IP is "" for a
+    #: node port.
     udp_destinations: set[tuple[str, int]] = set()
 
 

@@ -1,8 +1,8 @@
 """Plan the iptables-restore updates that turn the kernel's current rules into the desired ones.
 
-A chain either belongs to one Service or is *shared*. The shared chains include *static* chains,
-such as KUBE-MARK-MASQ, and *dispatch* chains, such as KUBE-SERVICES, which match a packet to its
-Service and may be split into a tree of *branches* (see ``rules.dispatch``).
+A chain either belongs to one Service or is *shared*. Among the shared chains, *static* chains such
+as KUBE-MARK-MASQ don't depend on Services. *Dispatch* chains such as KUBE-SERVICES match a packet
+to its Service, and may be split into a tree of subchains, or *branches* (see ``rules.dispatch``).
 
 A *full sync* diffs every chain against the kernel. A *partial sync* diffs only what has changed,
 against the rules that were last applied. Either way, a ``KernelView`` holds the current rules.
@@ -92,7 +92,7 @@ class Planner:
     def new_chains(
         self, services: Iterable[Key], view: KernelView, limit: int
     ) -> Iterator[TableUpdate]:
-        """Yield batches of nat chains to write ahead of the main transaction, to keep it small.
+        """Yield batches of nat chains to write first, so that ``plan`` has less to write at once.
 
         These are the static chains and Service chains that are missing or outdated, plus any new
         branches. If there are at most ``limit`` such chains, nothing is yielded.
@@ -178,7 +178,8 @@ class Planner:
         """Record that the ``plan`` for ``services`` was applied successfully."""
         accepted = self.accepted
         accepted.shared |= plan.shared
-        self.rules.dispatch.take_changed()  # discard: a full sync has already covered these
+        # Clear the record of changed dispatch chains, which a full sync doesn't otherwise consume.
+        self.rules.dispatch.take_changed()
         for chain in accepted.shared.keys() - {*self.rules.shared_ids(), *_CANARIES}:
             del accepted.shared[chain]
         for key in services:

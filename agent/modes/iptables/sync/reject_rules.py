@@ -5,11 +5,15 @@ endpoints. iptables can't update two tables atomically, so a packet that arrives
 could be neither DNATed nor rejected. To prevent that, a sync updates filter, then nat, then filter
 again, so that every packet gets either the old or the new behavior:
 
-- A new rule is normally added before the nat update, as it can't match while its destination is
-  still DNATed. There are two exceptions, in which it is added afterward: this sync starts to DNAT
-  the destination, or an old rule for that destination has to stay until after the nat update.
 - An old rule is removed after the nat update if its destination will be DNATed, so that packets are
   rejected until DNAT takes over. Otherwise, it is removed before.
+- A new rule is normally added before the nat update, as it can't match while its destination is
+  still DNATed. It is added afterward in two cases:
+
+  - This sync starts to DNAT the destination. Until then, the rule would catch too much. For
+    example, the DROP rule for ``loadBalancerSourceRanges`` would also drop the allowed clients.
+  - An old rule for the destination stays until after the nat update. The new rule would come first
+    in the chain and override the old one too early.
 
 The rules live in *dispatch chains*, such as KUBE-SERVICES, which may be split into a tree of
 subchains called *branches*. A destination is an ``(IP, protocol, port)`` tuple, in which the IP is
@@ -89,9 +93,9 @@ class RejectRules:
                 update.chains[chain] = actual = texts
 
         if chain in self.before.chains:
-            # The rules in ``kept`` move from their branch to the top-level chain. If the update is
-            # split into several transactions, the branch loses them before the top-level chain is
-            # rewritten. Append them to that chain first, so that they are never missing.
+            # ``before`` puts the ``kept`` rules in the top-level chain, even if they are now in a
+            # branch. If ``before`` is too large and gets split, branches are rewritten first, which
+            # would leave those rules briefly missing. Append them to the top-level chain up front.
             self.before.before_parts += [f"-A {chain} {text}" for text in self.kept.get(chain, [])]
 
 
@@ -145,7 +149,7 @@ def rules_below(filters: Mapping[str, Sequence[str]], root: str) -> Iterator[str
             if rule is None or any(isinstance(match, UnknownMatch) for match in rule.matches):
                 continue
             if not text.isprintable():
-                continue  # a newline in a comment would corrupt the input if we wrote it back
+                continue  # a newline in the rule's comment would corrupt iptables-restore input
             match rule.target:
                 case Jump(target) if chain_names.is_tree_chain(target):
                     if target not in seen:

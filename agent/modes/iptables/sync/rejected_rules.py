@@ -2,8 +2,8 @@
 
 iptables-legacy reports every kernel error against the ``COMMIT`` line. To find the culprits, we
 bisect the failed update by loading subsets of its rules into a scratch chain that nothing jumps to.
-Accepted subsets stay in that chain, which also catches rules that fail only in combination. If the
-scratch chain accepts every rule, no Service is to blame for the error.
+Each trial includes the rules accepted so far, in order to catch rules that fail only in combination
+with others. If the kernel accepts every rule in the scratch chain, no Service is to blame.
 """
 
 from __future__ import annotations

@@ -7,12 +7,12 @@ deleted, because a chain can't be deleted while anything jumps to it. Individual
 by passing their iptables-save text to ``-D``.
 
 A chain that another program jumps to can't be deleted, so it is only flushed, which turns the jump
-into a no-op. If such a chain doesn't depend on Services, ``exclude_referenced_chains`` can preserve
-its rules as well.
+into a no-op. ``exclude_referenced_chains`` can prevent the flush for chains that still work without
+a running proxy, such as KUBE-MARK-MASQ.
 
 The kubelet's chains (KUBE-IPTABLES-HINT, KUBE-KUBELET-CANARY, KUBE-FIREWALL) are left alone. So are
-the jumps to KUBE-FIREWALL, no matter who added them: ``route_localnet`` remains enabled, and that
-chain keeps other hosts from reaching 127.0.0.0/8.
+the jumps to KUBE-FIREWALL, even if a proxy added them. Removing the rules doesn't turn off the
+``route_localnet`` sysctl, so KUBE-FIREWALL must still keep other hosts from reaching 127.0.0.0/8.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ IPVS_CHAINS = {
     ),
 }
 #: IPVS mode's jumps from built-in chains, as ``(table, built-in chain, rule)``. iptables mode also
-#: jumps to KUBE-PROXY-FIREWALL, but with different rules.
+#: jumps to KUBE-PROXY-FIREWALL, so it takes the whole rule to tell which mode added a jump.
 _IPVS_JUMPS = {
     ("filter", source, canonical(rule(Comment(comment), to=Jump(chain))))
     for source, chain, comment in (
@@ -121,7 +121,8 @@ def cleanup_transactions(saved: SavedRules) -> list[list[TableUpdate]]:
     """
     referenced = foreign_jumps(saved).keys()
     shared_updates: list[TableUpdate] = []
-    service_chains: list[str] = []  # also KUBE-MARK-MASQ, as the per-Service chains jump to it
+    # Includes KUBE-MARK-MASQ, which can't be deleted while per-Service chains still jump to it.
+    service_chains: list[str] = []
     for table, chains in saved.items():
         update = TableUpdate(table)
         for chain, rules in chains.items():
@@ -179,8 +180,9 @@ def exclude_referenced_chains(
 def exclude_forward_chain(chains: dict[str, list[str]], *, drops_by_policy: bool) -> bool:
     """Protect KUBE-FORWARD from cleanup if nftables mode still needs it.
 
-    That is the case if iptables drops forwarded packets by default, because an accept verdict in
-    onenth's nftables table can't override a drop in another table.
+    KUBE-FORWARD accepts forwarded Service traffic. If iptables drops forwarded packets by default,
+    nftables mode needs that chain too: an accept verdict in onenth's own nftables table can't
+    override a drop in the iptables filter table.
 
     Args:
         chains: The filter table's rules by chain. To protect KUBE-FORWARD, the chain and the jump

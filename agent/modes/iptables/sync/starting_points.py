@@ -3,12 +3,12 @@
 Round robin uses ``-m statistic --mode nth`` rules, whose counters reset whenever they are written.
 To avoid always favoring the same endpoint, we set their ``--packet`` offsets just before each
 write. The desired rules always say ``--packet 0`` and rule comparisons ignore the option, so a
-different offset never counts as drift or causes a rewrite after an agent restart.
+chain isn't considered outdated just because it has different offsets in the kernel.
 
 iptables-nft resets only the counters of the rules being written, but iptables-legacy replaces the
-whole table and resets them all. If other Services change often, a low-traffic Service would then
-only ever use one endpoint. With iptables-legacy, writes therefore also pick new starting points for
-chains that haven't changed.
+whole table and resets them all. On a busy cluster, a low-traffic Service's counters could be reset
+between every two connections, sending them all to the same endpoint. With iptables-legacy, writes
+therefore also pick new starting points for chains that haven't changed.
 """
 
 from __future__ import annotations
@@ -49,8 +49,9 @@ class StartingPoints:
     def apply(self, updates: Sequence[TableUpdate]) -> list[TableUpdate]:
         """Return ``updates`` with new starting points, without modifying the originals.
 
-        With ``restarts_all``, unchanged round-robin chains are added to the nat updates too. Their
-        jump targets have to exist, so every desired chain must be in the kernel or in ``updates``.
+        With ``restarts_all``, unchanged round-robin chains are added to the nat updates too.
+        Writing them fails if a jump target is missing, so the caller must ensure that every desired
+        chain is either already in the kernel or in ``updates``.
         """
         if not self._rules.round_robins:
             return list(updates)

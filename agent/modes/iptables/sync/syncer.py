@@ -110,7 +110,9 @@ class IptablesSyncer(FamilySyncer):
                 yield from ((chain, port_name(owner)) for chain, _ in compiled.chains)
 
     def sync(self, store: Store, *, full: bool = False) -> SyncResult:
-        """Apply the changes in ``store``, as a full sync if ``full`` or ``needs_full`` is set.
+        """Update the kernel's rules to match the Services and endpoints in ``store``.
+
+        This is a full sync if ``full`` or ``self.needs_full`` is set, and a partial sync otherwise.
 
         Raises:
             RestoreError: A transaction failed, and quarantining a Service could not resolve it.
@@ -199,7 +201,10 @@ class IptablesSyncer(FamilySyncer):
     def _write_new_chains(
         self, services: Sequence[Key], view: KernelView, max_chains: int, outcome: SyncResult
     ) -> None:
-        """Write chains in batches ahead of the main transaction, and update ``view`` to match."""
+        """Write new and outdated nat chains in batches, to keep the sync's main transaction small.
+
+        The chains are recorded in ``view``, so that the planner treats them as up to date.
+        """
         updates = self.planner.new_chains(services, view, max_chains)
         while (update := next(updates, None)) is not None:
             try:
@@ -216,7 +221,7 @@ class IptablesSyncer(FamilySyncer):
     ) -> None:
         """Quarantine the Services whose rules the kernel rejected.
 
-        Re-raises ``error`` in a partial sync, or if there is no new Service to blame for it.
+        Re-raises ``error`` in a partial sync, or if no additional Service can be quarantined.
         """
         if error.kind is not RestoreErrorKind.INPUT or not outcome.full:
             raise error
@@ -261,7 +266,8 @@ class IptablesSyncer(FamilySyncer):
                 self._restore(self._starting_points.apply(updates), outcome)
             except RestoreError as error:
                 outcome.deletion_error = error
-                # Skip the chain that the error names. If it names none, give up on all of them.
+                # Retry without the chain that failed. If the error doesn't say which one that was,
+                # treat all remaining chains as undeletable.
                 verb, _, chain = error.rule.partition(" ")
                 failed = {(error.table, chain)} if verb == "-X" else chains
                 undeletable |= failed

@@ -1,8 +1,7 @@
 """Apply table updates, splitting them into parts if the kernel rejects them as too large.
 
-This only happens with iptables-nft, where a transaction must fit in the netlink socket buffer. Each
-part is a transaction of its own, so the parts are ordered to never expose a half-programmed
-Service:
+Only iptables-nft has a size limit: a transaction must fit in the netlink socket buffer. Each part
+is a transaction of its own, so the parts are ordered to never expose a half-programmed Service:
 
 - A chain is written after the chains that it jumps to. This is also safe when KUBE-SERVICES is
   split into subchains by IP prefix. Each subchain has all the rules for its prefix, so an updated
@@ -136,7 +135,8 @@ class UpdateWriter:
             error.rule = error.rule.replace(copy, chain)
             raise
 
-        # A goto never returns, so the rules appended after it see no packets until it is deleted.
+        # Divert traffic to the copy with a goto, which, unlike a jump, doesn't return to ``chain``.
+        # The rules appended below therefore see no packets until the goto is deleted.
         self.write([TableUpdate(table, {chain: (f"-g {copy}",)})])
         self._write_lines(table, [f"-A {chain} {rule}" for rule in rules])
         last = TableUpdate(table, lines=[f"-D {chain} -g {copy}"])

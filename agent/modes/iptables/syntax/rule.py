@@ -12,7 +12,7 @@ import msgspec
 from agent.modes.iptables.syntax.tokenizer import quote
 
 
-def _not(negated: bool) -> str:  # noqa: FBT001  the only argument
+def _not(negated: bool) -> str:  # noqa: FBT001  a lone argument needs no keyword
     return "! " if negated else ""
 
 
@@ -149,8 +149,8 @@ class Statistic(Value, frozen=True):
 class Nth(Value, frozen=True):
     """``-m statistic --mode nth``: matches exactly one out of every ``one_in`` connections.
 
-    ``--packet`` only sets the counter's initial value. It isn't stored, so rules that differ only
-    in that option compare equal.
+    ``--packet`` only sets the counter's initial value. This class has no field for it, so rules
+    that differ only in that option compare equal.
     """
 
     one_in: int

@@ -64,8 +64,9 @@ _GENERIC = {"-s", "-d", "-i", "-p", "-o", "-f", "-4", "-6"}
 _WITHOUT_VALUE = {"-f", "-4", "-6"}
 #: Match extensions that are parsed one option at a time, using ``_OPTIONS``.
 _EXTENSIONS = {"comment", "tcp", "udp", "sctp", "addrtype", "mark", "conntrack", "nfacct"}
-#: Recognized options, each of which takes one argument. The parser skips the ``-m NAME`` before
-#: them, so each maps to the prefix to restore if it has to be kept as ``UnknownMatch`` text.
+#: Recognized options, each of which takes one argument. The values are prefixes for
+#: ``UnknownMatch`` text, which put back the ``-m NAME`` that the parser skipped. For example, the
+#: unsupported ``--mark 0x1/0xff`` is kept as ``-m mark --mark 0x1/0xff``.
 _OPTIONS = {
     **dict.fromkeys(("-s", "-d", "-i", "-p", "--comment", "--dport", "--ctstate"), ""),
     **dict.fromkeys(("--src-type", "--dst-type"), "-m addrtype "),
@@ -130,9 +131,9 @@ def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
 
 
 def _is_same_rule(text: str, other: str) -> bool:
-    # Parsing is slow, so if the targets are identical, compare only the text before them. That is
-    # usually just a source IP, which a regex can check, or one of a few common strings, for which
-    # ``_is_equivalent`` has a cached result.
+    # If the targets are identical, comparing only the matches usually avoids a slow parse. Most are
+    # either a lone source IP ("-s 10.0.0.1" vs. "-s 10.0.0.1/32"), which a regex can check, or a
+    # string that many rules share, so that ``_is_equivalent`` has the result cached.
     matches, _, target = text.partition(" -j ")
     other_matches, _, other_target = other.partition(" -j ")
     if target and target == other_target:

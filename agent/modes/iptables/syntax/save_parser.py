@@ -88,7 +88,9 @@ def parse_save(text: str) -> dict[str, dict[str, list[str]]]:
 def read_save(text: str, first_line: int = 1) -> SaveOutput:
     """Parse a dump, keeping its counters, chain policies, line numbers and comment lines.
 
-    This also accepts iptables-restore input for empty tables, where ``-I CHAIN`` prepends a rule.
+    ``text`` can also be iptables-restore input, which is interpreted as if the tables started out
+    empty. An ``-I CHAIN`` line puts its rule at the start of the chain.
+
     ``first_line`` is the line number at which ``text`` starts, if it is part of a larger file.
     """
     saved = SaveOutput()

@@ -2,9 +2,10 @@
 
 With ``nftablesMode: Auto``, Calico's Felix uses nftables only as long as a table named
 ``kube-proxy`` contains a chain, and restarts when that changes
-(https://github.com/projectcalico/calico/pull/11629). On such a node, onenth's nftables mode
-therefore leaves a *marker*: a ``kube-proxy`` table with a single chain that sees no traffic. If
-kube-proxy later adds its own chains, the table is treated as kube-proxy's again.
+(https://github.com/projectcalico/calico/pull/11629). Where Calico uses nftables, onenth's nftables
+mode therefore replaces kube-proxy's table with a *marker*: a ``kube-proxy`` table with a single
+chain that sees no traffic. If kube-proxy later adds its own chains, the table is treated as
+kube-proxy's again.
 
 Functions that query the kernel raise KernelError on failure.
 """

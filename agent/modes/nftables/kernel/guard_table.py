@@ -1,9 +1,12 @@
 """The guard table, which keeps other hosts from reaching 127.0.0.0/8 (CVE-2020-8558).
 
-The ``route_localnet`` sysctl exposes loopback addresses to the network. onenth's main table blocks
-such traffic, and the guard table covers the times when the main table doesn't exist. It is written
-just before the sysctl is enabled. If the sysctl is on, it is also written just before the main
-table is deleted. Like KUBE-FIREWALL in iptables mode, it stays for as long as the sysctl is on.
+The ``route_localnet`` sysctl exposes loopback addresses to the network. onenth's main nftables
+table, which holds the Service rules, blocks such traffic. The guard table does the same job when
+the main table doesn't exist.
+
+The guard table is written just before the sysctl is enabled, and again before the main table is
+deleted with the sysctl still on. Like KUBE-FIREWALL in iptables mode, the guard table stays for as
+long as the sysctl is on.
 """
 
 from __future__ import annotations

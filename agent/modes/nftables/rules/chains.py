@@ -11,11 +11,11 @@ A new connection to a Service takes two map lookups:
 
 An entry chain doesn't mention any Service, so Services with the same number of endpoints can share
 one. Round robin is the exception, because it takes the slot number from a counter that is part of
-the rule. Each round-robin Service port therefore has its own entry chains, and shares its endpoint
-maps with only a few other ports (see ``map_numbers``).
+the rule. Each round-robin Service port therefore has its own entry chains. A map that many chains
+use is slow to write, so round-robin ports are spread over several maps (see ``map_numbers``).
 
-TCP, UDP and SCTP have separate endpoint maps. A map's declaration must name a protocol for the
-endpoint's port, and nft implicitly matches on that protocol in every rule that DNATs with the map.
+TCP, UDP and SCTP need separate endpoint maps. A map declares its port field with a protocol, as in
+``tcp dport``, and nft then restricts every rule that DNATs with that map to that protocol.
 
 With a Local traffic policy, this node's endpoints are listed in a second range of slots, starting
 at ``FIRST_LOCAL_SLOT``. One destination can need both ranges, because ``externalTrafficPolicy:
@@ -106,12 +106,13 @@ def number_expression(algorithm: Algorithm, count: int) -> str:
 def declarations(family: Family) -> dict[str, str]:
     """Return the declarations of the sets and maps that always exist, keyed by name.
 
-    They all use ``typeof`` rather than ``type``. When nft 1.1.3 writes a set declared with ``type``
-    or an anonymous map, the result crashes older nft binaries on the same node, such as the host's
-    or kube-proxy's (kubernetes/kubernetes#136786).
+    They all use ``typeof`` rather than ``type``, to avoid crashing older nft binaries on the node,
+    such as the host's or kube-proxy's. Those binaries crash on reading an anonymous map or a
+    ``type`` set that nft 1.1.3 wrote (kubernetes/kubernetes#136786).
     """
     ip = family.nft_name
-    node_port = "meta l4proto . tcp dport"  # only sets the key type, so it fits UDP and SCTP too
+    # In a key, "tcp dport" only declares a port number field, which can hold UDP or SCTP ports too.
+    node_port = "meta l4proto . tcp dport"
     service = f"{ip} daddr . {node_port}"
     declared = {
         CLUSTER_IPS: f"set {CLUSTER_IPS} {{ typeof {ip} daddr ; }}",
@@ -340,10 +341,12 @@ def _nat_chains(node: NodeConfig) -> dict[str, NftChain]:
 def loopback_guard() -> dict[str, NftChain]:
     """Return the chains that protect 127.0.0.0/8 when route_localnet is on (CVE-2020-8558).
 
-    They are safe to install unconditionally, because with the sysctl off, the kernel drops the same
-    packets anyway. They run after conntrack, so that replies are allowed. They run before DNAT for
-    two reasons: other programs can still DNAT to 127.0.0.1, and a neighboring host can't reach a
-    node port by sending to 127.0.0.1.
+    The chains are safe to install unconditionally, because with the sysctl off, the kernel drops
+    the same packets anyway.
+
+    They run after conntrack, so that replies are allowed, but before DNAT, so that they see the
+    original destination. A neighboring host's packet to a node port on 127.0.0.1 is therefore
+    dropped, while a packet that another program DNATs to 127.0.0.1 gets through.
     """
     verdicts = ("ct state established,related accept", "ct status dnat accept", "drop")
     rules = tuple(
@@ -397,7 +400,7 @@ def _cluster_ip_chains(node: NodeConfig) -> dict[str, NftChain]:
 
 
 def base_chains(node: NodeConfig) -> dict[str, NftChain]:
-    """Return all Service-independent chains, hooked or not. Jump targets come first."""
+    """Return all Service-independent chains, hooked or not, each after the chains it jumps to."""
     ip = node.family.nft_name
     service = f"{ip} daddr . meta l4proto . th dport vmap"
     port = "meta l4proto . th dport vmap"

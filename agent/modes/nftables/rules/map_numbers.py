@@ -29,9 +29,10 @@ class MapNumbers:
     def __init__(self, existing_chains: Iterable[str] = ()) -> None:
         """Start with the assignments that are encoded in the names of ``existing_chains``.
 
-        ``existing_chains`` lets a caller reproduce the kernel's numbering, to compare the desired
-        table with the kernel's. Don't write such a table: these assignments don't count toward
-        ``PORTS_PER_MAP``, so its maps could be overfull.
+        Diagnostics pass the names of the kernel's chains, so that the desired rules get the same
+        map numbers as the installed rules and can be compared with them. Never do so for rules that
+        will be applied: assignments read from chain names don't count toward ``PORTS_PER_MAP``, so
+        a map could end up with too many ports.
         """
         self._map_counts = Counter[str]()  # the number of maps allocated so far, per protocol
         #: A free list per protocol. A map with room for three more ports is listed three times.

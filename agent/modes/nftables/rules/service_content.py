@@ -102,7 +102,8 @@ def _slot(endpoint: Endpoint) -> str:
 def _has_own_chains(port: ServicePort) -> bool:
     """Return whether a port gets a rule per endpoint instead of elements in an endpoint map."""
     if port.algorithm is Algorithm.ROUND_ROBIN and port.external_local:
-        # With a map, each of the port's entry chains would need up to four costly lookup rules.
+        # Rules that look up an endpoint map are slow to write. Each of this port's entry chains
+        # would need up to four: for pods, for the node, for external clients, and as a fallback.
         return True
     return port.algorithm is Algorithm.SOURCE_HASH or has_costly_endpoints(port)
 
@@ -132,10 +133,10 @@ def _port_slots(
     if port.algorithm is not Algorithm.ROUND_ROBIN:
         return cluster, local
 
-    # Rewriting a rule resets its counter to the first slot, so frequent changes would favor the
-    # endpoint in that slot. To avoid that, rotate the slots whenever the rules are rewritten. For a
-    # port with its own chains, that happens on any endpoint change. For a port that uses an
-    # endpoint map, it happens only when the number of endpoints changes.
+    # A round-robin rule has a counter that selects the next slot. Rewriting the rule resets the
+    # counter, so frequent changes would favor the endpoint in the first slot. To avoid that, rotate
+    # the slots on every rewrite. A port with its own chains is rewritten on any endpoint change; a
+    # port that uses an endpoint map, only when the number of endpoints changes.
     if _has_own_chains(port):
         keeps_counters = (cluster, local) == before
     else:
@@ -161,8 +162,8 @@ def compile_service(
         before: The Service's previous content, so that endpoints can keep their slots. With None,
             slots are assigned from scratch.
         map_numbers: Which round-robin endpoint map to use for each of the ``round_robin_ports``.
-        write: A number that differs for each change. It seeds the choice of the endpoint at which
-            round robin starts.
+        write: A seed for choosing the endpoint at which round robin starts. It should differ each
+            time the Service's rules are rewritten.
     """
     content = ServiceContent()
     for port, selection in ports:
@@ -344,8 +345,9 @@ class _PortCompiler:
         """
         algorithm = self.port.algorithm
         seeds = hash_seeds(slots) if algorithm is Algorithm.SOURCE_HASH else {}
-        # Slot order depends on the Service's history. Only round robin needs that order, so the
-        # other algorithms sort the endpoints to get reproducible rules.
+        # Round robin keeps the slot order, which determines the endpoint that it starts with. That
+        # order depends on past endpoint changes, so the other algorithms use a fixed order instead:
+        # the same endpoints then always produce the same rules.
         *first, last = slots if algorithm is Algorithm.ROUND_ROBIN else seeds or sorted(slots)
 
         rules = []
@@ -374,7 +376,11 @@ class _PortCompiler:
         return f"endpoint-{self.id}/{ip.replace(':', '.')}/{port}"
 
     def _own_entry(self, kind: str) -> str:
-        """Add an entry chain just for this port, and return its name. See ``EntryChain.kind``."""
+        """Add an entry chain just for this port, and return its name.
+
+        ``kind`` is ``cluster`` for a cluster IP. For other destinations, it is ``local`` with
+        ``externalTrafficPolicy: Local`` and ``external`` otherwise.
+        """
         everywhere = f"goto everywhere-{self.id}" if self.cluster else ""
         here = f"goto here-{self.id}" if self.local else ""
         if kind == "cluster":

@@ -6,7 +6,8 @@ each endpoint gets 1/n of the client IPs.
 
 Despite the keyword ``mod``, the kernel scales the hash instead of taking a remainder
 (``reciprocal_scale`` in ``net/netfilter/nft_hash.c``). A rule therefore matches the hashes below a
-threshold. Adding or removing an endpoint barely moves the thresholds, so most clients keep their
+threshold: ``mod 10`` yields 0 for the lowest tenth of all hashes, and ``mod 11`` for the lowest
+eleventh. Adding or removing an endpoint barely moves the thresholds, so most clients keep their
 endpoint.
 
 All nodes must make the same choice, even during a rolling upgrade, so never change how the order

@@ -3,8 +3,8 @@
 ``DesiredTable.changes`` generates a partial sync: the difference from the *accepted* content, which
 is what was last applied to the kernel. ``DesiredTable.full_sync_commands`` overwrites whatever the
 table contains. Either result is meant to be applied as one transaction. Neither recreates the
-table, so its counter of invalid packets survives. So do the client IPs recorded for session
-affinity, unless the Service's affinity timeout was lowered.
+table, so both preserve its counter of conntrack-invalid packets. They also preserve the client IPs
+recorded for session affinity, unless the Service's affinity timeout was lowered.
 
 Objects that several Services may need, such as common chains, are called *shared*. They are
 reference counted, and deleted along with their last user.
@@ -118,8 +118,8 @@ class DesiredTable:
     def restart_round_robins(self, everything: Iterable[ServiceRecord]) -> None:
         """Choose a new first endpoint for every round-robin Service port.
 
-        Call this before a full sync. Rewriting the rules resets their round-robin counters, which
-        would otherwise favor the same endpoint every time.
+        Call this before a full sync, which resets the rules' round-robin counters. Otherwise, the
+        first connection after every full sync would go to the same endpoint.
         """
         self._restarts += 1
         for record in everything:

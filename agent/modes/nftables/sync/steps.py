@@ -47,7 +47,8 @@ _VERDICT_MAPS = (
 )
 #: nft prints protocol numbers instead of names if /etc/protocols is missing.
 _PROTOCOL_NAMES = {"6": "tcp", "17": "udp", "132": "sctp"}
-#: Any chain longer than this has a rule per endpoint, and so is safe to write backward in parts.
+#: Only chains with a rule per endpoint can exceed this many rules. The length thus identifies the
+#: chains that are safe to write backward in parts (see the module docstring).
 _MAX_FIXED_RULES = 16
 
 #: ``(set or map name, key)``
@@ -88,8 +89,9 @@ def listed_content(text: str, table: DesiredTable, desired: TableContent) -> Tab
 
     ``skeleton`` must already have been applied, as the fixed chains are assumed to be correct.
 
-    nft prints rules differently than we write them. If that is a chain's only difference, the
-    result holds the chain object from ``desired``, so that the two compare equal.
+    nft reformats rules when it prints them, such as ``3600s`` as ``1h``. A listed chain that
+    differs from the desired chain only in formatting is returned in its desired form, so that it
+    doesn't appear to have changed.
     """
     listing = Listing(text)
     content = table.content(services=())
@@ -184,7 +186,7 @@ class StepPlanner:
             yield Step(empty + "".join(rules), service, parts)
 
     def _elements(self, owners: Mapping[Element, Key]) -> Iterator[Step]:
-        """Yield a step per changed destination, and per addition to HAIRPIN or CLUSTER_IPS."""
+        """Yield a step per changed destination, and per new hairpin or cluster IP set element."""
         destinations: dict[tuple[str, ...], list[Element]] = defaultdict(list)
         for name in (*self._endpoint_maps, *_VERDICT_MAPS):
             old = self._old.elements.get(name, {})
@@ -197,7 +199,8 @@ class StepPlanner:
         for elements in destinations.values():
             service = next((owners[element] for element in elements if element in owners), None)
             yield self._destination_step(elements, service)
-        # Add cluster IPs last: once an IP is in this set, packets that weren't DNATed are rejected.
+        # Add cluster IPs last. Packets to an IP in this set are rejected unless they were DNATed,
+        # so the map elements that DNAT them must already be in place.
         yield from self._set_additions(chains.CLUSTER_IPS)
 
     def _destination(self, name: str, key: str) -> tuple[str, ...]:

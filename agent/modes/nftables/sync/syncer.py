@@ -41,8 +41,8 @@ _SERVICE_ERROR_KINDS = (RestoreErrorKind.INPUT, RestoreErrorKind.TOO_LARGE)
 class NftablesSyncer(FamilySyncer):
     """Syncs onenth's table for one IP family, and detects changes by other programs (*drift*).
 
-    With ``keeps_marker``, each full sync also adds an empty marker chain to the ``kube-proxy``
-    table, so that Calico keeps auto-detecting nftables.
+    With ``keeps_marker``, each full sync also adds an empty *marker chain* to the ``kube-proxy``
+    table, because Calico auto-detects nftables by looking for a chain in that table.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class NftablesSyncer(FamilySyncer):
         )
 
     def sync(self, store: Store, *, full: bool = False) -> SyncResult:
-        """Apply the store's changes to the kernel, with a full sync if requested or needed.
+        """Write the Services that changed in ``store``, or do a full sync if requested or needed.
 
         Raises:
             RestoreError: A transaction failed. The next sync will be a full one.
@@ -102,9 +102,9 @@ class NftablesSyncer(FamilySyncer):
         self.needs_full = True  # until this attempt has succeeded
         outcome.services = len(self.rules.pending)
         if outcome.full:
-            # Rewriting the rules resets their round-robin counters, so vary which endpoint comes
-            # first, or the same one would always be favored. The first sync can skip this, because
-            # compiling the Services has just made that choice.
+            # A full sync resets the round-robin counters, so pick new starting endpoints to avoid
+            # always favoring the same ones. The first sync skips this, because starting endpoints
+            # were just picked when the Services were compiled.
             if self._foreign_changes is not None:
                 self.rules.restart_round_robins(store)
             self._replace(store, outcome)
@@ -131,9 +131,10 @@ class NftablesSyncer(FamilySyncer):
     def audit_changes(self) -> list[Drift]:
         """Like ``audit``, but don't request a full sync just because notifications were lost.
 
-        A large sync can itself lose notifications if another program is busy writing too, so each
-        full sync could trigger the next. After a loss, this method therefore only checks that the
-        table still has active rules, and leaves the full sync to the periodic ``audit``.
+        A large sync can itself cause lost notifications if another program is writing at the same
+        time. Answering every loss with an immediate full sync could therefore loop forever.
+        Instead, this method only checks that the table still has active rules, and leaves the full
+        sync to the periodic ``audit``.
         """
         if self._kernel.foreign_changes() != self._foreign_changes:
             return [Drift(self._qualified_name(TABLE), "", "changed")]
@@ -184,7 +185,9 @@ class NftablesSyncer(FamilySyncer):
         except RestoreError as error:
             if error.kind is not RestoreErrorKind.TOO_LARGE:
                 raise
-            is_replaced = False  # a dry run in the search for rejected Services was too large
+            # The kernel rejected the sync, and a dry run to find the offending Services was too
+            # large for one transaction. Fall back to writing in steps.
+            is_replaced = False
         if not is_replaced:
             self._replace_in_steps(store, outcome)
             # Delete kube-proxy's table last, as it serves the Services that aren't written yet.
@@ -213,7 +216,9 @@ class NftablesSyncer(FamilySyncer):
                 if commands.startswith(self._delete_commands(TABLE)):
                     self._quarantine_rejected(store, error, outcome)
                     commands = self.rules.full_sync_commands(existing.chains, existing.sets)
-                else:  # another onenth version or program may have declared a set differently
+                else:
+                    # Another program or onenth version may have left a set whose declaration
+                    # conflicts with ours. Recreating the table removes that set.
                     commands = self._delete_commands(TABLE) + self.rules.full_sync_commands()
 
     # Writing in steps --------------------------------------------------------------------
@@ -300,7 +305,8 @@ class NftablesSyncer(FamilySyncer):
         if error.kind is RestoreErrorKind.TOO_LARGE:
             if len(step.commands) < MIN_TRANSACTION_CHARS:
                 raise error
-            return {step.service: str(error)}  # such as one rule with thousands of source ranges
+            # The step is too large and can't be split, like a rule with thousands of source ranges.
+            return {step.service: str(error)}
 
         # Confirm with a dry run that the Service is rejected even on its own in a fresh table.
         try:

@@ -1,6 +1,6 @@
 """Check that the cluster DNS Service has a ready endpoint.
 
-This check runs even if the user didn't name a client pod with ``--from``.
+A DNS outage affects almost every pod, so this check doesn't need a specific client (``--from``).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:
-    """Report why the DNS Service has no ready endpoints, unless the client doesn't use it."""
+    """If the client uses the DNS Service and no endpoint is ready, report the cause."""
     dns = facts.dns
     if dns is None or dns.outage is None or not _uses_cluster_dns(facts.client):
         return
@@ -36,7 +36,8 @@ def check(facts: Facts) -> Iterator[Conclusion]:
         text = f"the cluster's DNS {name} has no ready endpoint: {cause.text}"
         servers = dns.kubelet.servers
         if servers and set(servers).isdisjoint(dns.cluster_ips):
-            # The kubelet points pods at a different server, which may not depend on this Service.
+            # The kubelet's clusterDNS isn't this Service's IP, so pods query some other server.
+            # That server may work without this Service, so report only a note.
             note = (
                 f"Pods query {abbreviate_list(servers)}."
                 " Lookups fail if that server forwards to this Service."

@@ -23,7 +23,7 @@ class Severity(enum.Enum):
 
     #: A client that should be able to connect can't. Only this severity causes exit code 1.
     FAULT = "fault"
-    #: Every connection might fail, but we can't tell, so the verdict must not claim success.
+    #: We can't rule out that every connection fails, so the verdict must not claim success.
     INCONCLUSIVE = "inconclusive"
     NOTE = "note"
 

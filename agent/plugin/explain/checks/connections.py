@@ -67,7 +67,8 @@ def _fails_on_own_node(failures: Sequence[Attempt]) -> Conclusion:
     endpoints = _format_endpoints(failures)
     text = f"connections to {endpoints} fail even from {place}: {_format_results(failures)}"
 
-    # A firewall rule that blocks the node's own connections doesn't necessarily affect pods.
+    # If firewall rules explain every failure, report only a note. The test connections came from
+    # the node itself, and the same rules may not block client pods.
     is_firewalled = all(failure.connection.rule for failure in failures)
     severity = Severity.NOTE if is_firewalled else Severity.FAULT
     return Conclusion(text, tuple(_failure_notes(failures)), severity)

@@ -165,9 +165,9 @@ def _check_egress(
 def _check_path(facts: Facts, path: Facts, pod: PodObject, run_checks: _Runner) -> list[Conclusion]:
     """Run all checks on ``path``, the facts about the pod's connection to its DNS server.
 
-    If there are definite failures, returns only those. Otherwise, returns the less severe
-    conclusions. To avoid repetition, it omits any of these that also apply to ``facts``, the
-    connection that the user asked about.
+    Returns only the definite failures, if there are any. Otherwise, returns the less severe
+    conclusions, except those already reported for the connection that the user asked about
+    (``facts``).
     """
     server = next(iter(path.services), path.target.address)
     conclusions = run_checks(path)
@@ -188,7 +188,7 @@ def _check_path(facts: Facts, path: Facts, pod: PodObject, run_checks: _Runner) 
 
 
 def _prefixed(prefix: str, conclusions: Iterable[Conclusion]) -> list[Conclusion]:
-    """Prefix each conclusion's text, and mark it as affecting both IP families."""
+    """Prefix each conclusion's text, and clear its IP family: DNS problems affect both."""
     return [
         replace(conclusion, text=f"{prefix} {conclusion.text}", family=None)
         for conclusion in conclusions
@@ -198,9 +198,10 @@ def _prefixed(prefix: str, conclusions: Iterable[Conclusion]) -> list[Conclusion
 def _check_foreign_server(dns: DnsFacts, pod: PodObject) -> Iterator[Conclusion]:
     """Report that the pod's DNS server is neither a Service nor a cache on the pod's node.
 
-    Nothing is reported if a test lookup at that server succeeded. Without a test lookup, we give
-    the benefit of the doubt to a private IP that the pod sets in its ``dnsConfig``. Such a server
-    may well forward to the cluster DNS, so it is reported as a note rather than a failure.
+    With ``--connect``, nothing is reported if the server resolved the Service's name correctly.
+
+    If the server wasn't tested and is a private IP from the pod's ``dnsConfig``, the result is a
+    note rather than a failure, because such a server may well forward to the cluster DNS.
     """
     if dns.lookup and not any(_check_lookup(dns)):
         return

@@ -36,9 +36,9 @@ def _check_name(dns: DnsFacts, service: ServiceFacts) -> Iterator[Conclusion]:
         remedy = "To point to an IP, use a Service without a selector and an EndpointSlice."
         yield Conclusion(text, (remedy,) if parse_ip(name) else ())
     elif domain == dns.kubelet.domain:
-        # The name points to another Service in this cluster. We already followed such names while
-        # collecting the facts, up to a hop limit. Still having one here means that the
-        # ExternalNames form a loop or too long a chain.
+        # The name points to another Service in this cluster. Such aliases were already followed, up
+        # to a hop limit, when the facts were collected. An alias that is still unresolved must be
+        # part of a loop or of a chain that exceeds the limit.
         yield Conclusion(f"its externalName {name} leads to a loop or too many aliases")
     elif dns.abbreviated_service:
         fqdn = full_name(dns.abbreviated_service, dns.kubelet.domain)

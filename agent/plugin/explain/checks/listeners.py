@@ -54,8 +54,7 @@ class _RefusedPort:
     Each ``wrong_*`` or ``only_*`` method tests one explanation, and returns None if it doesn't fit.
 
     Several pods may have refused, so we pick one to examine, called "the pod" below. We prefer a
-    pod that also got follow-up connections to its other ports and IPs, as those show where it
-    listens.
+    pod whose other ports and IPs were tested too, because the results show where it does listen.
     """
 
     def __init__(self, facts: Facts, port: CheckedPort, refusals: Sequence[Attempt]) -> None:
@@ -70,7 +69,7 @@ class _RefusedPort:
         self._pod_name = self._pod.name if self._pod else self._endpoint.pod
 
     def wrong_family(self) -> Conclusion | None:
-        """Detect a dual-stack pod that listens only on its IP of the other family."""
+        """Detect a dual-stack pod that refuses on IPv6 but accepts on IPv4, or vice versa."""
         endpoint = self._endpoint
         family = self._port.family.value
         for listener in self._other_ports(ConnectResult.ACCEPTED):

@@ -162,7 +162,8 @@ def _similar_labels(
     values = set(selector.values())
     names_by_labels: dict[frozenset[tuple[str, str]], list[str]] = {}
     for pod in pods:
-        # Assume that a typo affects the key or the value, so that the other one still matches.
+        # Keep the labels that share a key or a value with the selector. A typo is unlikely to
+        # affect both.
         related = [
             (key, value) for key, value in pod.labels.items() if key in selector or value in values
         ]

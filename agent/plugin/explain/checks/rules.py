@@ -64,8 +64,9 @@ def _fault_text(facts: Facts, failing: Sequence[DestinationGroups]) -> str:
     if _is_address_without_service(facts):
         return first_group.diagnosis.cause or text
 
-    # Count the other failing nodes. If the message is about a cluster-internal destination, leave
-    # out nodes where only external destinations, such as node ports, fail.
+    # Count the nodes for "they also fail on N other nodes". If ``text`` is about a cluster-internal
+    # destination, that claim would be false for nodes where only external destinations (such as
+    # node ports) fail, so leave those nodes out.
     failing_nodes: set[str] = set()
     for destination in failing:
         if first.external or not destination.external:
@@ -85,7 +86,7 @@ def _first_warning(facts: Facts, destinations: Sequence[DestinationGroups]) -> s
     has_health_check = any(port.service.has_health_check for port in facts.ports)
     # With externalTrafficPolicy: Local, nodes without an endpoint are supposed to drop external
     # traffic. Don't mention that if a load balancer's health check avoids those nodes, or if the
-    # user only asked about the Service in general.
+    # user asked about the Service by name without specifying a client.
     is_about_service = facts.client.is_unspecified and bool(facts.target.service)
     ignores_external_drops = has_health_check or is_about_service
 
@@ -101,7 +102,7 @@ def _first_warning(facts: Facts, destinations: Sequence[DestinationGroups]) -> s
 
 
 def _is_address_without_service(facts: Facts) -> bool:
-    """Return whether the target is an IP that the nodes neither treat as a Service nor block."""
+    """Return whether the target is a plain IP: no node has Service rules for it or blocks it."""
     for trace in facts.client_traces():
         is_blocked = any(outcome.end is not PathEnd.PASSED for outcome in trace.trace.outcomes)
         if is_blocked or trace.has_rules:

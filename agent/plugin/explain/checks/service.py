@@ -25,8 +25,8 @@ def check(facts: Facts) -> Iterator[Conclusion]:
     if facts.service:
         yield from _check_spec(facts, facts.service)
     elif facts.target.service:
-        # The Service doesn't exist. If nodes still have rules for it, leave the report to
-        # ``rules.check``.
+        # The Service doesn't exist. If nodes still have netfilter rules for it, say nothing here,
+        # because ``rules.check`` reports those stale rules.
         if not facts.client_traces():
             yield _missing_service(facts)
     elif facts.client.is_external and _is_cluster_ip(facts):
@@ -64,7 +64,8 @@ def _unchecked_addresses(facts: Facts) -> Iterator[Conclusion]:
         text = f"only {checked} of {total:,} addresses and ports were checked"
         yield Conclusion(text, ("Pass svc/NAME:PORT to check one port.",), severity=Severity.NOTE)
 
-    # This Service's DNS name may resolve to the IP of another Service.
+    # If this Service's DNS name resolves to another Service's IP, point out that the other
+    # Service's pods and policies weren't checked.
     services = sorted({trace.destination.service for trace in facts.client_traces()} - {""})
     if services:
         text = f"it points to {abbreviate_list(services)}, whose pods and policies were not checked"

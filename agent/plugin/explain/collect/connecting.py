@@ -51,9 +51,9 @@ def connect_to_endpoints(agent_runner: AgentRunner, facts: Facts) -> None:
 
         changed_ips = take_snapshot(agent_runner.client, facts)
         connections.interrupted = {endpoint for endpoint in endpoints if endpoint.ip in changed_ips}
-        # Failures of recently changed pods may be transient. For the first round, count every
-        # change since the command started, because a new pod may not have been listening yet. For
-        # later rounds, count only the changes during that round.
+        # A connection to a recently changed pod may fail only briefly, for example because a new
+        # pod isn't listening yet. In the first round, "recently" means since the command started.
+        # In later rounds, it means during that round.
         unstable_ips = facts.changed_ips if number == 0 else changed_ips
         if _is_conclusive(facts, unstable_ips):
             return
@@ -71,9 +71,10 @@ def _is_conclusive(facts: Facts, unstable_ips: set[str]) -> bool:
     if not accepting and is_refusal_confirmed:
         return True  # The pods aren't listening; probe_failing_pods() investigates why.
 
-    # Find failures that may point to the network. Skip those that a NetworkPolicy could explain.
-    # Also skip an endpoint that accepted nothing while other endpoints did, which points to the
-    # pod. Another round is only needed if all the remaining failures may be transient.
+    # Collect the failures that suggest a network problem. Skip those that a NetworkPolicy could
+    # explain. If some endpoints accept connections, also skip endpoints that accept none, because
+    # their pods are the likelier cause. Another round is needed only if every collected failure
+    # involves a recently changed endpoint.
     failing_ips = set()
     for attempt in attempts:
         if not attempt.connection.has_failed or may_deny_attempt(facts, attempt):
@@ -86,7 +87,7 @@ def _is_conclusive(facts: Facts, unstable_ips: set[str]) -> bool:
 def _can_be_tried(endpoint: ServiceEndpoint) -> bool:
     """Return whether a test connection to the endpoint would be informative.
 
-    A UDP test is only meaningful from the endpoint's own node, so that node must be known.
+    UDP endpoints are only tested from their own node, so that node must be known.
     """
     if endpoint.protocol == "udp":
         return bool(endpoint.port and endpoint.node)

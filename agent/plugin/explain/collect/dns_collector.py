@@ -174,9 +174,11 @@ class DnsCollector:
         return self._paths.collect(parse_target(_dns_target(server)), None, connect=False)
 
     def _query(self, server: str, name: str) -> list[Connection]:
-        """Query a DNS server from the first of the client's nodes that has a running agent.
+        """Have one node query the DNS server ``server`` for ``name``.
 
-        If ``server`` is a Service IP, the node queries the Service's endpoints individually.
+        Of the nodes where the client's connections start or enter the cluster, the first with a
+        running onenth agent is used. If ``server`` is a Service IP, the node queries the Service's
+        endpoints individually.
         """
         arguments = explain_arguments("node", [_dns_target(server)], f"--resolve={name}")
         for node in self._paths.client_nodes:
@@ -236,7 +238,7 @@ def _dns_target(server: str) -> str:
 
 
 def _resolved_ips(queries: Iterable[Connection]) -> list[str]:
-    """Return up to ``MAX_ENDPOINTS`` resolved IPs, skipping any that an endpoint can't have."""
+    """Return up to ``MAX_ENDPOINTS`` resolved IPs, except loopback, link-local or unspecified."""
     ips = set()
     for query in queries:
         if query.dns is None:

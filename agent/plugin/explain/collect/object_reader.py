@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from agent.plugin.api.cluster_client import ClusterClient
     from agent.plugin.explain.facts.model import Facts
 
-#: Maximum number of Services to look up for one IP. Each port can belong to a different Service.
+#: Maximum number of Services to look up for one IP. Several Services can share an external or load
+#: balancer IP by using different ports.
 _MAX_SERVICES = 20
 
 
@@ -51,7 +52,8 @@ class ObjectReader:
         """Fetch all NetworkPolicies, and the pods in the Services' namespaces.
 
         All of the cluster's pods are fetched if they are needed to evaluate the policies. If the
-        user may have mixed up namespaces, the likely ones go in ``facts.other_namespaces``.
+        Service or its pods are missing but matching ones exist in other namespaces, those
+        namespaces are recorded in ``facts.other_namespaces``.
         """
         try:
             facts.policies = self._list_policies()
@@ -92,8 +94,11 @@ class ObjectReader:
 def _policies_need_all_pods(facts: Facts) -> bool:
     """Return whether evaluating the NetworkPolicies requires the pods of every namespace.
 
-    It does if an endpoint's pod isn't among those fetched so far. It also does if a policy applies
-    and the user named no client pod, because the clients that it allows could be in any namespace.
+    All pods are needed in two cases:
+
+    - An endpoint's pod isn't among those fetched so far.
+    - A policy applies and the user named no client pod. We then look for pods that the policy
+      allows, which could be in any namespace.
     """
     for endpoint in facts.endpoints(MAX_ENDPOINTS):
         if facts.pods.of_endpoint(endpoint) is None:

@@ -137,8 +137,9 @@ class PathCollector:
         take_snapshot(self._agent_runner.client, facts)
         self._trace(facts, [facts.nodes[name] for name in sorted(names)])
 
-        # A short-lived pod can come and go between two snapshots. If an IP has newly appeared in
-        # the rules but is in no snapshot, treat it as a changed endpoint rather than a stale one.
+        # An IP that appeared in the rules during the wait but is in no snapshot probably belongs to
+        # a pod that came and went between two snapshots. Mark the IP as changed, so that its rules
+        # aren't reported as outdated.
         known_ips = {endpoint.ip for endpoint in facts.endpoints()}
         for name in names:
             facts.changed_ips |= _ips_in_rules(facts, name) - earlier_ips[name] - known_ips

@@ -97,7 +97,8 @@ def _refusing_pods(facts: Facts) -> Iterator[_FailingPod]:
     for port, current_port in zip(facts.ports, facts.snapshots[-1].ports, strict=True):
         endpoints = [refusal.endpoint for refusal in connections.refusals(port.endpoints)]
         if connections.attempts_to(port.endpoints) and not connections.accepting(port.endpoints):
-            # No pod has accepted a connection, so pods that have started since may refuse too.
+            # None of the tested pods accepted a connection. Pods that started or changed while this
+            # command was running probably have the same problem, so they are candidates too.
             endpoints += [new for new in current_port.endpoints if new.ip in facts.changed_ips]
 
         usable = set(current_port.endpoints) - connections.interrupted

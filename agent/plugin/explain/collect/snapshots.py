@@ -132,8 +132,8 @@ def changed_services(facts: Facts) -> set[str]:
 def changed_local_endpoints(facts: Facts) -> set[str]:
     """Return the endpoints whose changes may explain a failure under a Local traffic policy.
 
-    With that policy, a node drops connections whenever it has no endpoint of its own. This looks
-    for endpoints that changed on the nodes that were found dropping connections.
+    With that policy, a node drops connections whenever it has no endpoint of its own. If one of
+    that node's endpoints changed during the run, the drops may have been temporary.
     """
     nodes: set[str] = set()
     for destination in group_by_destination(facts):

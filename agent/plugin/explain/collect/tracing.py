@@ -84,9 +84,11 @@ def _trace_first_hop(
 ) -> tuple[ClusterNode, dict[Family | None, str]]:
     """Work out which node should DNAT a packet that is sent to the IP of the node ``owner``.
 
-    That is normally ``owner``. However, a packet from a pod on another node traverses the pod's
-    node first, so it is traced there. If the target is also a Service's external IP, the pod's node
-    does the DNAT itself. Otherwise, that trace is stored in ``facts.first_hop``.
+    That is normally ``owner``. If the client is a pod on another node, the packet is first traced
+    on the pod's node, with two possible results:
+
+    - The pod's node does the DNAT itself, because the target is also a Service's external IP.
+    - The pod's node leaves the DNAT to ``owner``. The trace is stored in ``facts.first_hop``.
 
     Returns the node that should DNAT, and the ``--from`` value to use there for each IP family. If
     the packet was masqueraded on the way, that value is its new source IP.
@@ -197,9 +199,9 @@ def _packets_between_nodes(
     facts: Facts, client_nodes: Sequence[ClusterNode]
 ) -> list[ForwardedPacket]:
     """Return one packet for each endpoint that gets packets from another node."""
-    # If the user selected nodes with --node or -l, don't run commands on any others, nor on those
-    # that failed to respond. When the client is a pod or the target is a node's IP, however, there
-    # is just one client node, and its packets must be followed to whichever nodes they reach.
+    # Normally, follow packets only to client nodes that responded, so that commands run only on the
+    # nodes selected by --node or -l. The exception is when the client is a pod or the target is a
+    # node's IP. Only one node has been traced then, so follow its packets to any node.
     only_client_nodes = facts.client.pod is None and len(facts.client_responses) == len(
         client_nodes
     )

@@ -70,8 +70,8 @@ class ConnectFacts:
     Attributes:
         endpoint_count: The number of endpoints eligible for testing. ``attempts`` may cover only a
             sample of them.
-        pod_ports: The results of searching for the port that a pod really listens on. When a pod
-            refuses a connection or isn't ready, its node tries each likely port.
+        pod_ports: Extra test connections, made to find out which port a pod really listens on. When
+            a pod refuses a connection or isn't ready, its node tries the ``candidate_ports``.
         at_localhost: Maps ``(pod name, port)`` to whether the pod listens on localhost, for the
             ports that could be checked with a port-forward.
         interrupted: Endpoints that changed while being tried, so their failures prove nothing.
@@ -111,9 +111,12 @@ def candidate_ports(
 ) -> list[ServiceEndpoint]:
     """Return the IP, port and protocol combinations that the pod might really be listening on.
 
-    Each one differs from ``endpoint``, which must be TCP or UDP, by a plausible mistake. The server
-    may use the pod's other IP, or UDP instead of TCP or vice versa. Or it may use a different port:
-    the targetPort, a container port, a readiness probe's port or the Service port.
+    The candidates cover common configuration mistakes. They are variations on ``endpoint``, which
+    must be TCP or UDP:
+
+    - Each of the pod's IPs, since a dual-stack pod may listen in only one IP family.
+    - UDP instead of TCP, or vice versa.
+    - The targetPort, a container port, a readiness probe's port or the Service port.
     """
     candidates = [endpoint._replace(ip=ip) for ip in pod.ips.values()]
     candidates.append(endpoint._replace(protocol=_OTHER_PROTOCOL[endpoint.protocol]))

@@ -1,14 +1,14 @@
 """Discard failures caused by pods that started or stopped during ``kubectl onenth explain``.
 
 API objects, rules and routes are read at different times, so a routine rollout can look like a
-broken Service. The collector therefore takes a new snapshot of the Service and its pods after each
-step, and records the endpoints that changed in ``Facts.changed_ips``. This module removes the
-failures that those changes explain, so that the checks don't have to. It keeps the failures that a
-replacement pod would run into too: a firewall, a missing route to another node, or a problem shared
-by all replicas.
+broken Service. The command therefore takes a snapshot of the Service and its pods after each step,
+and records the endpoints that changed in ``Facts.changed_ips``. This module removes the failures
+that those changes explain before the results are analyzed. It keeps the failures that a replacement
+pod would run into too: a firewall, a missing route to another node, or a problem shared by all
+replicas.
 
-If other objects change, ``steps.py`` repeats the whole run. See also
-``agent.diagnostics.checks.stability``, which applies the same principle on a single node.
+Changes to other objects, such as the Service itself, are handled in ``steps.py`` by repeating the
+run. ``agent.diagnostics.checks.stability`` discards transient failures on a single node.
 
 A *trace* is a node's simulation of a packet, and an *attempt* is a real test connection.
 """
@@ -57,11 +57,12 @@ def expected_endpoints(
 ) -> list[Expectation]:
     """Return the sets of endpoints that ``node``'s rules may have for ``destination``.
 
-    The rules are correct if they match any one set. If endpoints changed during the run, every
-    snapshot contributes its own sets, because we don't know which state the node had synced.
+    The rules are correct if they match any one set. If endpoints changed during the run, we don't
+    know which changes the node had synced. The result then includes the sets from every snapshot,
+    and allows each changed endpoint to be either present in the rules or absent.
 
-    For the same reason, each changed endpoint may be either present in the rules or absent. That
-    doesn't excuse rules with no endpoints at all: those must match a snapshot exactly.
+    Rules with no endpoints at all mean an outage, so they are accepted only if some snapshot also
+    has no endpoints for this node to use.
     """
     name = service_of(destination)
     if not facts.changed_ips:
@@ -107,7 +108,7 @@ def _discard_from_traces(facts: Facts) -> None:
 def _stable_trace(trace: NodeTrace, changed_ips: set[str], local_ips: set[str]) -> NodeTrace:
     """Return the trace without its transient failures, and with its result recomputed.
 
-    ``local_ips`` is the subset of ``changed_ips`` that is, or may be, on the traced node.
+    ``local_ips`` holds the ``changed_ips`` whose node is either the traced node or unknown.
     """
     faults = []
     unrouted_ips: set[str] = set()
@@ -170,8 +171,9 @@ def _is_transient(
     if endpoint.ip not in facts.changed_ips or not failure.is_from_own_node:
         return False
 
-    # The pod changed before or after the attempt, but not during it. That could still be the cause:
-    # a server may start listening after its pod becomes ready, and the kubelet reports exits late.
+    # The pod changed before or after the attempt, which can still explain the failure. A new pod
+    # may be marked ready before its server listens, and a server that has exited looks ready until
+    # the kubelet reports the exit.
     #
     # If another replica accepted a connection, blame the change. Otherwise, look for evidence that
     # the failure is real: another replica failed too, or the pod listens on the wrong IP or port.
@@ -206,7 +208,10 @@ def _listens_elsewhere(facts: Facts, port: CheckedPort, endpoint: ServiceEndpoin
 
 
 def _discard_endpoints_without_pods(facts: Facts) -> None:
-    """Remove endpoints whose pods were deleted before we could read their labels."""
+    """Remove endpoints whose pods were deleted before we could fetch them.
+
+    Without a pod's labels, we can't tell which selectors and NetworkPolicies match it.
+    """
     for position, port in enumerate(facts.ports):
         if facts.pods.selected_by(port.service) is None:
             continue

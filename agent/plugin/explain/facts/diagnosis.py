@@ -40,8 +40,9 @@ class Diagnosis(msgspec.Struct, frozen=True):
         intent: The Service setting that deliberately restricts the node's endpoints or clients,
             such as "internalTrafficPolicy is Local". Empty if there is none.
         notes: Further details and suggested fixes.
-        endpoints: The endpoints (``ip:port``) that the trace leads to. Left empty if each node is
-            meant to have its own, as with a Local traffic policy, so that the nodes form one group.
+        endpoints: The endpoints (``ip:port``) that the trace leads to. Left empty if they are meant
+            to vary by node, as with a Local traffic policy. Listing them would make the nodes'
+            diagnoses differ, which would prevent grouping.
         is_outdated: Whether the rules disagree with the Service or its EndpointSlices.
         cause: The main reason why connections may fail. If it is empty, callers use ``text``.
     """
@@ -108,7 +109,9 @@ def diagnose(traced: NodeTrace, expectations: Sequence[Expectation]) -> Diagnosi
 
     cause = _cause(traced)
     if not (traced.trace.endpoints or _is_blocked_by_proxy(traced)):
-        differences = []  # A firewall may have blocked the packet before the Service's rules.
+        # A firewall may have blocked the packet before it reached the Service's rules, so the trace
+        # doesn't prove that endpoints are missing from those rules.
+        differences = []
     elif expected and differences and result is Reachability.PASSES:
         cause = differences[0]
         has_stale_endpoint = bool(traced.trace.endpoints - expected.endpoints)
@@ -173,8 +176,8 @@ def _cause(traced: NodeTrace) -> str:
 def _depends_on_client(traced: NodeTrace) -> bool:
     """Return whether the result depends only on who the client is.
 
-    We assume so if a rule looks up the client in a set, or if every rule that blocks the packet
-    belongs to a NetworkPolicy implementation.
+    We assume so if the result hinges on whether the source IP is in an IP set, or if every rule
+    that blocks the packet belongs to a NetworkPolicy implementation.
     """
     if traced.faults:
         return False
@@ -224,8 +227,8 @@ def diagnose_untranslated(traced: NodeTrace, text: str, *, is_example: bool) -> 
     Args:
         traced: The packet's trace on this node.
         text: The summary to use if no rule blocks the packet.
-        is_example: Whether the packet originally came from an example client, in which case being
-            blocked by a NetworkPolicy is not a failure.
+        is_example: Whether the client is only an example. If so, being blocked by a NetworkPolicy
+            is not a failure, because the policy may allow the real clients.
     """
     if is_example and _depends_on_client(traced):
         return DEPENDS_ON_CLIENT

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 #: The name of the cluster DNS Service under kubeadm and most providers.
 DNS_SERVICE = "kube-system/kube-dns"
-#: Distributions that use another name, such as RKE2 and Kubespray, keep this label.
+#: The DNS Service has this label even where it isn't named kube-dns, as in RKE2 and Kubespray.
 DNS_LABEL = "k8s-app=kube-dns"
 #: Pods can reach these Services without DNS, because the kubelet gives them the IPs.
 _KNOWN_BY_ADDRESS = ("default/kubernetes", DNS_SERVICE)
@@ -54,10 +54,10 @@ def connects_by_address(pod: PodObject, target: ExplainTarget) -> bool:
 
     This is only assumed for a pod that uses its node's resolver, and only in two cases:
 
-    - The pod is a cluster component. These avoid cluster DNS on purpose: they must start before it
-      does, and CoreDNS must not query itself.
-    - The target is the API server or the DNS Service, whose IPs the kubelet gives to pods. This
-      case doesn't apply if the user asked about the Service's FQDN.
+    - The pod is a cluster component. Such pods avoid cluster DNS on purpose: they must start before
+      DNS is available, and CoreDNS must not query itself.
+    - The target is the API server or the DNS Service, whose IPs the kubelet gives to pods. If the
+      user gave the target as an FQDN, however, we assume that the pod needs to resolve that name.
     """
     needs_no_name = target.service in _KNOWN_BY_ADDRESS and not target.domain
     return uses_node_resolver(pod) and (pod.is_cluster_component or needs_no_name)

@@ -31,7 +31,7 @@ class ForwardedPacket(NamedTuple):
         first_node: The name of the client's node, which selected the endpoint.
         trace: The packet's trace on ``first_node``.
         is_masqueraded: Whether ``first_node`` masquerades the packet. If the endpoint is on the
-            same node, ``source`` is still the original IP.
+            same node, ``source`` is still the original IP, because filtering precedes masquerading.
     """
 
     endpoint: ServiceEndpoint

@@ -51,7 +51,7 @@ class CheckedPort(NamedTuple):
 
 
 class FirstHop(NamedTuple):
-    """The traces of a packet leaving the client pod's node on its way to another node's IP."""
+    """The traces on the client pod's node when the target is, e.g., ``OTHER_NODE_IP:30080``."""
 
     node: str
     answer: NodeTraces | NoResponse
@@ -139,13 +139,16 @@ class Facts:
         ports: The Service ports that match the target, with the endpoints seen in any snapshot.
         destinations: The addresses and ports that should be reachable on each client node. None
             unless the target names an existing Service.
-        pods: At least the pods in the Services' namespaces, if the user is allowed to list them.
+        pods: The pods in the Services' namespaces, or in all namespaces if needed to evaluate
+            NetworkPolicies. Omits pods that the user isn't allowed to list.
         other_namespaces: Namespaces that the user may have meant. If the Service doesn't exist,
-            those with a Service of that name. If it selects no pods, those with matching pods.
+            these have a Service of the same name. If the Service selects no pods, these have pods
+            that match its selector.
         policies: The NetworkPolicies, or None if they, or the pods needed to evaluate them,
             couldn't be read.
         client_responses: The traces from each client node, keyed by node name. If the target is a
-            node's IP, the only entry is for the node that should DNAT the packet.
+            node's IP, the only entry is for the node that should DNAT the packet, normally the node
+            with that IP.
         first_hop: The traces from the client pod's node, if the target is another node's IP and the
             pod's node has no Service rules for it. Otherwise None.
         endpoint_responses: Packets that a client node forwards to another node, each paired with

@@ -53,8 +53,8 @@ _HEALTH_CHECK = "reaches the proxy, which serves load balancer health checks"
 class NodeGroup(msgspec.Struct, frozen=True):
     """Nodes with the same diagnosis.
 
-    ``trace`` is a sample from one of the nodes, or None if it isn't worth showing. It is shown if
-    the group fails or differs unexpectedly from the others, or if there was only one trace anyway.
+    ``trace`` is one node's trace to show in the report, or None. A trace is generally included if
+    the group fails, differs unexpectedly from other groups, or holds its section's only result.
     """
 
     nodes: list[str]
@@ -99,8 +99,8 @@ def group_by_destination(facts: Facts) -> list[DestinationGroups]:
     destinations = [*_on_first_hop(facts), *_on_client_nodes(facts)]
     for destination in _on_endpoint_nodes(facts):
         is_expected = all(group.diagnosis.is_expected for group in destination.groups)
-        # Unless the client is a specific pod, the source IPs are only examples, so the endpoints'
-        # nodes are only worth showing if something is wrong there.
+        # Show the endpoints' nodes only if the client is a specific pod or something is wrong. For
+        # other clients, the source IPs are usually made up, so a success is of little interest.
         if facts.client.pod or not is_expected:
             destinations.append(destination)
     return sorted(destinations, key=lambda destination: not destination.faults)
@@ -113,7 +113,7 @@ def nodes_with_outdated_rules(facts: Facts) -> set[str]:
     """
     nodes: set[str] = set()
     if not (facts.ports or facts.client_traces()):
-        return nodes  # No node has rules for the target, and none needs any.
+        return nodes  # The target matches no Service port, so it is correct to have no rules.
     for destination in _on_client_nodes(facts):
         for group in destination.groups:
             if group.diagnosis.is_outdated:
@@ -170,7 +170,7 @@ def _on_client_nodes(facts: Facts) -> Iterator[DestinationGroups]:
 
 
 def _destinations(facts: Facts) -> Sequence[tuple[Family, ServiceDestination]]:
-    """Return the target Service's destinations or, if unknown, the ones that the nodes traced."""
+    """Return the destinations of the Service the user named, falling back to the traced ones."""
     if facts.destinations is not None:
         return facts.destinations
     traces = facts.client_traces()

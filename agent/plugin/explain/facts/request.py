@@ -39,8 +39,8 @@ class ServiceClient(NamedTuple):
     """The client given with ``--from``, resolved against the cluster's pods and nodes.
 
     Attributes:
-        sender: A value for ``onenth explain --from``, such as an IP or ``outside``. Empty if the
-            user named a pod or omitted ``--from``.
+        sender: The ``--from`` value to pass to ``onenth explain`` on the nodes, such as an IP or
+            ``outside``. Empty if the user named a pod or omitted ``--from``.
         pod: The pod named by ``--from pod/NAME`` or owning the IP in ``sender``, if any.
         is_external: Whether the client is outside the cluster, that is, neither a pod nor a node.
     """

@@ -80,8 +80,8 @@ def brief_caveats(caveats: Sequence[str], subjects: Collection[str]) -> list[str
     """Condense the caveats to at most two lines, for output without ``-o wide``.
 
     The first line is the most important caveat, shortened to fit. The second lists up to three
-    things that weren't checked, taken from ``subjects``. If ``subjects`` is empty and the caveats
-    didn't all fit, the second line just points to ``-o wide``.
+    ``subjects``, which name things that weren't checked, such as "return routes". Without subjects,
+    the second line just points to ``-o wide``, and appears only if a caveat was cut or omitted.
     """
     lines = []
     if caveats:
@@ -149,11 +149,10 @@ def _nfqueue_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> Iterato
 
 
 def _selected_pod_caveats(facts: Facts) -> Iterator[str]:
-    """Yield caveats about the pods that match the Service's selector.
+    """Yield up to two caveats about the selector of each Service that has endpoints.
 
-    One lists the pods that aren't endpoints. Another warns if the endpoints' labels differ from
-    each other, which suggests that the selector matches more than one workload. Services without
-    endpoints are skipped.
+    The first lists the selected pods that aren't endpoints. The second warns if the endpoints' pods
+    have differing labels, which suggests that the selector matches more than one workload.
     """
     serving_pods = {endpoint.pod for endpoint in facts.endpoints()}
     for service in unique(port.service for port in facts.ports if port.endpoints):

@@ -103,7 +103,7 @@ def explain_report(facts: Facts, conclusions: list[Conclusion]) -> ExplainReport
 
 
 def _next_step(facts: Facts) -> str:
-    """Suggest running ``top``, or return "" if the target isn't a Service with a cluster IP."""
+    """Suggest ``kubectl onenth top``, or return "" if there is no Service with a cluster IP."""
     service = next(iter(facts.services), None)
     if service is None or facts.is_dns_only:
         return ""

@@ -4,11 +4,11 @@ Each problem or observation that the checks find is a *conclusion*. The most sev
 the verdict:
 
 - A *fault* (a definite failure) or an inconclusive result is reported on its own.
-- A mere note is followed by "otherwise connections pass".
+- A *note* (anything less severe) is followed by "otherwise connections pass".
 - With no conclusions, the verdict says that connections pass, and on which nodes.
 
-Unless real TCP connections were tested successfully, it only claims that "the rules let connections
-pass".
+The verdict says "connections pass" only if real TCP connections were made and all succeeded. In
+other cases it makes the weaker claim that "the rules let connections pass".
 """
 
 from __future__ import annotations

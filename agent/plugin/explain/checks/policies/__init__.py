@@ -41,7 +41,8 @@ def check(facts: Facts) -> list[Conclusion]:
 
     - Test connections show that the CNI plugin doesn't enforce policies.
     - Another of the checked Service ports is open, which suggests that this one is blocked on
-      purpose. This doesn't apply if a policy rule looks like a failed attempt to open the port.
+      purpose. However, the denial remains a failure if a policy rule mistakenly allows the
+      Service's port instead of its targetPort.
     """
     policies = facts.policies
     if policies is None:
@@ -100,8 +101,8 @@ def _distinct_packets(
 ) -> list[ForwardedPacket]:
     """Return up to ``MAX_EVALUATED`` packets to ``port``, one per (source IP, endpoint) pair.
 
-    When the client is "any pod", each node simulates it with a different example IP. These IPs
-    count as just two sources: one for masqueraded packets, and one for the rest.
+    When the client is "any pod", each node simulates it with a different example IP. Those packets
+    are equivalent, so at most two are kept per endpoint: one masqueraded and one not.
     """
     endpoints = set(port.endpoints)
     distinct = {}
@@ -119,8 +120,9 @@ def _distinct_packets(
 def _unenforced_policies(facts: Facts, policies: Policies) -> list[str]:
     """Return the names of the policies that should have blocked a test connection but didn't.
 
-    Returns an empty list if policies may be enforced after all. That is the case if a connection
-    that they should block did fail, or if Cilium or an NFQUEUE program handles the traffic.
+    Returns an empty list if there is any sign that policies are enforced: a test connection that
+    should be blocked did fail, or the traffic goes through Cilium or an NFQUEUE program, either of
+    which can enforce policies.
     """
     if any(trace.depends_on_program for trace in facts.all_traces()):
         return []

@@ -122,8 +122,8 @@ class AnyClientCheck:
         Blocking external clients may be deliberate, so by default it is reported as a note. It
         becomes a failure in two cases:
 
-        - The rules block all external clients, and the user asked about external access. Asking
-          about an IP or a node port counts as that.
+        - The rules block all external clients, and the user either specified an external client or
+          asked about an IP or node port rather than a Service name.
         - The rules have ipBlocks that are evidently meant to admit external clients, but
           masquerading hides those clients' IPs.
         """
@@ -142,8 +142,8 @@ class AnyClientCheck:
         # The packet was masqueraded, so the ipBlocks are matched against a node's IP.
         denial = masquerade_denial(policies, is_external=packet.trace.destination.is_external)
         if all(block.contains(packet.endpoint.ip) for block in blocks):
-            # Every ipBlock covers the endpoint's own IP, so they may be meant for pods rather than
-            # for external clients.
+            # Every ipBlock contains the endpoint's IP, which is a pod IP. The blocks may therefore
+            # be meant to admit pods rather than external clients.
             return dataclasses.replace(denial, notes=(), severity=severity)
         has_only_blocks = all(len(rule.ip_blocks) == len(rule.peers) for rule in rules)
         if not (has_only_blocks or self._port.service.has_source_ranges):

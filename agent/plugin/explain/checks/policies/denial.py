@@ -35,7 +35,7 @@ class Denial:
         cause: Completes the sentence "NetworkPolicy NAME ...", as in "allows no external client".
         severity: INCONCLUSIVE if the outcome depends on the CNI plugin, and NOTE if the restriction
             is probably deliberate.
-        is_mistake: Whether a policy rule looks like a failed attempt to allow the blocked port.
+        is_mistake: Whether a rule seems to allow the Service's port where the targetPort was meant.
         endpoints: The affected endpoints, which the caller fills in.
     """
 

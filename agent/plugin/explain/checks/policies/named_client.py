@@ -135,8 +135,8 @@ class NamedClientCheck(DenialExplainer):
                 yield self._denial_at_own_node_port(client, packet)
             return
 
-        # On an overlay network, the source may be the node's tunnel IP instead. We don't know that
-        # IP, but it comes from the pod CIDR, so use the endpoint's IP as a stand-in.
+        # On an overlay network, the source may be the node's tunnel IP instead. We don't know the
+        # tunnel IP, so use the endpoint's IP as a stand-in: both come from the cluster's pod CIDR.
         allows_tunnel = self._has_peer(rules, Party(endpoint.ip))
         if allows_node != allows_tunnel:
             cause = "sees a node as the client, and may not allow its address"
