@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from bench.harness.figures import Figure
     from bench.harness.scale import Scale
 
-#: Benchmarks by name, in run order. The first three share API servers and an agent. "storm" is the
-#: last of those because it modifies the cluster.
+#: Benchmarks by name, in run order. "start", "memory" and "storm" share API servers and an agent.
+#: "storm" modifies the shared cluster, so it has to run after the other two.
 BENCHMARKS: dict[str, Callable[[Scale, Clusters], Iterator[Figure]]] = {
     "start": startup.measure,
     "memory": memory.measure,
@@ -131,7 +131,8 @@ def run(scale: Scale, names: list[str]) -> list[Figure]:
         if USES_SHARED_CLUSTERS.intersection(names):
             clusters.of(memory.FEW, scale.endpoints)
             clusters.of(scale.services, scale.endpoints)
-            store(scale.services, scale.endpoints)  # cache the objects while the servers start
+            # While the API servers start, generate and cache the Services for later benchmarks.
+            store(scale.services, scale.endpoints)
         for name in sorted(names, key=list(BENCHMARKS).index):
             if name not in USES_SHARED_CLUSTERS:
                 clusters.close()  # idle agents and API servers would add noise

@@ -32,8 +32,8 @@ START_SERVER_CPU = 2.4
 
 # Memory
 
-#: The agent's RSS in MiB. The first limit applies with up to 20 Services, and the other two with
-#: 5,000. This much memory has to be reserved on every node.
+#: The agent's RSS in MiB, which has to be reserved on every node. ``MEMORY_FIXED`` applies with up
+#: to 20 Services, and the limit for each proxy mode applies with 5,000.
 MEMORY_FIXED = 90.0
 MEMORY_IPTABLES = 230.0
 MEMORY_NFTABLES = 180.0
@@ -41,7 +41,7 @@ MEMORY_NFTABLES = 180.0
 # Full syncs in iptables mode
 
 #: A factor that relaxes the limits for nft, where a full sync also reads back and hashes every
-#: chain for later audits. It allows 1.5 s of CPU time for hashing on top of a 2.75 s sync.
+#: chain for later audits. Allowing 1.5 s for hashing on top of a 2.75 s sync gives 4.25 / 2.75.
 _HASHING_FACTOR = 1.55
 #: Minimum speedup of a first sync over a single restore on nft, at 2,000 Services. The time for a
 #: single restore grows more than quadratically, so the speedup is lower in a quick run.
@@ -52,8 +52,9 @@ FIRST_SYNC_SPEEDUP_QUICK = 5 / _HASHING_FACTOR
 #: higher in the smaller cluster of a quick run.
 FIRST_SYNC_OVER_LEGACY = 3 * _HASHING_FACTOR
 FIRST_SYNC_OVER_LEGACY_QUICK = 4.5 * _HASHING_FACTOR
-#: A first sync on legacy, relative to a bare restore of the same input. The agent first reads three
-#: tables, a fixed cost of 5 to 10 ms that matters more in a quick run, whose sync takes 0.2 s.
+#: A first sync on legacy, relative to a bare restore of the same input. Before writing, the agent
+#: spends a fixed 5 to 10 ms reading the existing tables. The limit is higher in a quick run, where
+#: that cost is a larger share of the 0.2 s sync.
 FIRST_SYNC_OVER_BARE = 1.35
 FIRST_SYNC_OVER_BARE_QUICK = 1.4
 #: One first sync of 10,000 Services, relative to ten of 1,000. This catches quadratic costs.
@@ -78,7 +79,7 @@ WIDE_CHANGE_MEDIAN_QUICK = 2.0
 OWN_CHANGE_MS = 2.0
 OWN_CHANGE_GROWTH = 1.5
 #: Replaces ``OWN_CHANGE_MS`` for a Service with 1,000 endpoints. Its whole chain is rewritten, and
-#: every endpoint is recompiled. A cache would save up to 15 ms, but make the code harder to read.
+#: every endpoint is recompiled.
 OWN_WIDE_CHANGE_MS = 20.0
 
 # A burst ("storm") of endpoint changes within a few seconds
@@ -93,8 +94,8 @@ STORM_LATENCY_SECONDS = 2.0
 # 20 changes per second in nftables mode, relative to a bare nft run that replaces one endpoint
 
 #: The p99 time until a change is in the kernel, during which connections still go to a removed
-#: endpoint. Results range from 18 to 27, because the minimum interval between syncs is fixed while
-#: the baseline depends on the machine's speed.
+#: endpoint. The ratio ranges from 18 to 27 between machines: a faster machine shortens the bare nft
+#: run, but not the agent's fixed minimum interval between syncs.
 CHURN_LATENCY = 35.0
 #: CPU time of the agent and nft per change. This guards against lowering the latency by syncing
 #: more often at the expense of CPU time.
@@ -105,9 +106,8 @@ CHURN_CPU = 1.8
 #: CPU milliseconds for an audit on nft. Audits keep running on every node, even if nothing changes.
 AUDIT_MS = 150.0
 #: An audit on legacy that reads the rules with python-iptables, relative to one that uses
-#: iptables-save. The goal was to cut an audit from its original 1.23 s to 0.41 s. An audit with
-#: iptables-save now takes 0.75 s, so one that takes half as long meets the goal. A quick run skips
-#: this comparison, because loading the library would dominate.
+#: iptables-save. The goal is at most 0.41 s per audit, roughly half of the 0.75 s measured with
+#: iptables-save. A quick run skips this comparison, because loading the library would dominate.
 AUDIT_LEGACY_SHARE = 1 / 2
 #: ``onenth verify``, relative to iptables-save, which is the minimum cost of reading the rules.
 #: Results range from 2.15 to 2.55, depending on the machine.
@@ -120,8 +120,9 @@ NFTABLES_OVER_BARE = 2.0
 #: An endpoint change in a large cluster, relative to a small cluster. Only the changed Service is
 #: written, so the size should hardly matter.
 NFTABLES_CHANGE_GROWTH = 1.5
-#: Minimum speedups over iptables mode, which are the reason to use nftables mode. The required
-#: speedup for one change grows with the number of Services, because iptables mode gets slower.
+#: Minimum speedups over iptables mode. The required speedup for one change grows with the number of
+#: Services, because a larger cluster slows down a change in iptables mode but hardly affects
+#: nftables mode.
 NFTABLES_FIRST_SYNC_SPEEDUP = 3.0
 NFTABLES_CHANGE_SPEEDUP = 10.0
 NFTABLES_CHANGE_SPEEDUP_FIXED = 2.0
@@ -159,7 +160,7 @@ ALGORITHM_MEMORY = 250
 #: The ``verify``, ``explain`` and ``top`` commands, relative to the ``random`` algorithm.
 ALGORITHM_COMMAND = 4
 
-# Load-balancing algorithms, with the largest Services that docs/security.md allows
+# Load-balancing algorithms, with the largest Services that docs/concepts/security.md allows
 
 #: Syncing maximum-size Services, relative to the ``random`` algorithm. Any tenant can select an
 #: algorithm, so none may be far more expensive. The worst case varies from 3.3 to 4.8 between runs.
@@ -202,20 +203,21 @@ NODES_BASELINE = "fbbe34dc"
 
 # Failover while endpoints refuse connections, for a client on Linux 6.5 or newer
 
-#: Time until "connection refused" from a Service address that has never accepted a connection. This
-#: delays clients that have a fallback, such as from IPv6 to IPv4.
+#: Time until "connection refused" from a Service address that has never accepted a connection. A
+#: client that tries IPv6 first, for example, waits this long before it falls back to IPv4.
 FIRST_REFUSAL_MS = 20.0
 #: The p99 time until a connection succeeds or is refused. Client timeouts can be as low as 100 ms.
 REFUSAL_P99_MS = 50.0
-#: The worst-case time until "connection refused". Failover may drop an endpoint's RST so that the
-#: client retransmits its SYN, which takes a second. It does so at most once per connection.
+#: The worst-case time until "connection refused". To retry on another endpoint, failover may drop
+#: an RST and wait a second for the client to retransmit its SYN. The limit allows for one such
+#: wait.
 SLOWEST_REFUSAL_MS = 1100.0
 #: Time until a connection fails when a NetworkPolicy rejects it with ICMP. The error must reach the
 #: client immediately, so the limit is less than a single retry would take.
 REJECTION_MS = 4.0
 #: The percentage of connections that fail when a quarter of the endpoints refuse, and traffic is
-#: too light for the node to learn which ones. A single attempt would fail 25% of the time, and
-#: three independent attempts 1.6%.
+#: too light for the node to learn which ones. For comparison, 25% would fail without retries, and
+#: 1.6% (0.25 ** 3) if each connection tried up to three random endpoints.
 QUIET_FAILURES_PERCENT = 2.5
 
 # The kubectl plugin

@@ -100,8 +100,8 @@ def test_flushed_tables_are_restored(cluster: Cluster, web: Workload, service: S
     for table in ("nat", "filter"):
         node.run(*restore, stdin=without_service_rules(save(node, family, table)))
 
-    # The agent may restore the rules before we can see that they are gone, so use its metrics to
-    # confirm that it noticed.
+    # The agent may restore the rules before we can see that they are gone, so check its metrics
+    # instead. The flush removed many chains, so expect the count to rise by several.
     wait_for("the loss is reported", lambda: drifted_chains(node, family) > drifted + 4)
     wait_equal("the rules are back", lambda: service_rules(node, family), rules)
     tally = connect(node, service.ip, 80, 60)

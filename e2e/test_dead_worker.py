@@ -2,7 +2,7 @@
 
 The client runs on the surviving worker, whose agent must *eject* the dead one: stop sending traffic
 to its endpoints without waiting for Kubernetes. The workers use different proxy modes, so the test
-runs once for each.
+runs twice, with the workers swapping roles.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ The commands are grouped into scenarios (see ``e2e.framework.scenarios``), each 
 the previous one. They run in a copy of the repository with a separate kubeconfig, and need a
 running Docker daemon and access to container registries.
 
-The docs use kind's default cluster name, so the tests fail if that cluster already exists. minikube
-gets a new profile.
+The docs use kind's default cluster name, so the kind tests fail if that cluster already exists. The
+minikube tests avoid such conflicts by creating a new profile.
 """
 
 from __future__ import annotations

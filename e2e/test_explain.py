@@ -38,8 +38,8 @@ def _environment(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> 
 def _services(cluster: Cluster) -> Iterator[dict[int, str]]:
     """Two Services for three pods that are continuously replaced by rolling restarts.
 
-    Maps each targetPort to the Service's ``namespace/name``. The pods listen on ``PORT``, so the
-    Service with targetPort 7002 is broken.
+    Maps each targetPort to the Service's ``namespace/name``. One Service targets ``PORT`` and
+    works. The other is deliberately broken: it targets port 7002, where nothing listens.
     """
     workload = cluster.workload("rolling", 3, cluster.nodes)
     services = {}
@@ -89,9 +89,10 @@ def system_object_names(cluster: Cluster, kind: str) -> list[str]:
 def test_every_service_in_a_new_cluster_is_healthy_from_every_pod(
     cluster: Cluster, environment: Mapping[str, str]
 ) -> None:
-    """System pods that don't use the cluster's DNS must not be reported as misconfigured.
+    """``explain`` reports no problems, even from system pods that bypass the cluster's DNS.
 
-    CoreDNS, the control plane and the agents use their node's DNS servers on purpose.
+    CoreDNS, the control plane and onenth's agents use their node's DNS servers on purpose, which
+    must not be mistaken for a misconfiguration.
     """
     pods, services = system_object_names(cluster, "pods"), system_object_names(cluster, "services")
     commands = [f"explain {service} --connect" for service in services]

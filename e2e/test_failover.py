@@ -5,10 +5,10 @@ again when a SYN is refused or unanswered. ``eject`` stops using a dead node's e
 Kubernetes notices the failure, and resets their connections once Kubernetes removes them. ``full``
 resets those connections without waiting for the removal.
 
-The agents run at the default level, or the one given by ``--failover``. There is one Service for
-each level up to that one, all selecting the same four pods. Clients on an iptables node and an
-nftables node connect to all the Services concurrently. A *stream* is the traffic from one client to
-one Service in one IP family.
+onenth's agents run at their default level, unless pytest's ``--failover`` option overrides it. The
+tests create a Service for the agents' level and for each lower level, all selecting the same four
+pods. Clients on an iptables node and an nftables node connect to all the Services concurrently. A
+*stream* is the traffic from one client to one Service in one IP family.
 
 The measurements are written to failover.json in the artifacts directory. With ``--kube-proxy``, the
 same scenarios measure kube-proxy instead, but don't assert on its failure rates.
@@ -64,7 +64,8 @@ RESET_AFTER_EJECTION_SECONDS = 10
 SLACK_SECONDS = 10
 #: The tolerated failure rate at the ``retry`` level when half of the endpoints are dead. A
 #: connection fails only if every SYN picks a dead endpoint. Since Linux 6.5, a client sends five
-#: SYNs in 5 s, so 1/32 of the connections fail. Older kernels send three, so 1/8 do.
+#: SYNs in 5 s, so 1/32 of the connections fail. Older kernels send three, so 1/8 do. Both limits
+#: add a small margin. The sysctl is new in Linux 6.5, so its presence tells the kernels apart.
 DEAD_NODE_FAILURE_RATE = (
     0.04 if Path("/proc/sys/net/ipv4/tcp_syn_linear_timeouts").exists() else 0.135
 )
@@ -135,9 +136,9 @@ def _levels(cluster: Cluster, pytestconfig: pytest.Config) -> Iterator[tuple[str
 
 @pytest.fixture(scope="module", name="client_nodes")
 def _client_nodes(cluster: Cluster) -> list[Host]:
-    """The nodes that host the clients while another node is down.
+    """The first and last nodes, which host the clients while the second node is down.
 
-    In kind, the two use different proxy modes.
+    In kind, the two client nodes use different proxy modes.
     """
     return [*cluster.nodes[:1], *cluster.nodes[1:][-1:]]
 
@@ -181,7 +182,7 @@ def expose_at_each_level(
     services = {
         level: expose(workload, ports, {"onenth.dev/failover": level}) for level in levels[:-1]
     }
-    services[levels[-1]] = expose(workload, ports)  # inherits the agents' level
+    services[levels[-1]] = expose(workload, ports)  # no annotation: uses the agents' level
     for service in services.values():
         wait_programmed(cluster, service, ENDPOINTS, nodes)
     return services
@@ -214,8 +215,8 @@ def test_connection_attempts_succeed_during_rollouts(
 
     results.add_counts("rollouts", streams)
     # Give IPv6 a longer timeout, because with any proxy, a new pod can be unreachable for up to a
-    # second. The node sends it no neighbor solicitation until duplicate address detection has
-    # finished on the pod's link.
+    # second. Its node can't resolve the pod's MAC address until duplicate address detection has
+    # finished on the node's end of the veth pair.
     assert_refusals_are_hidden(streams, ipv6_timeout=LONG_TIMEOUT)
 
 
@@ -264,7 +265,7 @@ def _failure(
                 cluster.wait_node(node, ready="Unknown")
                 noticed = time.time()
                 # To tell when Kubernetes removes the dead endpoints, watch the Service without
-                # failover. Nothing else changes its rules.
+                # failover. At higher levels, ejection can drop them from the rules sooner.
                 wait_programmed(cluster, services[levels[0]], ENDPOINTS // 2, client_nodes)
                 removed = time.time()
                 time.sleep(SECONDS_AFTER_REMOVAL)
@@ -322,7 +323,7 @@ def test_no_connection_fails_after_dead_endpoints_are_removed(
 ) -> None:
     """Stale conntrack entries must not steer new connections to the dead node.
 
-    That could happen when a client reuses a source port.
+    A new connection can match a stale entry if the client reuses a source port.
     """
     end = failure.removed + SECONDS_AFTER_REMOVAL
     streams = [stream.between(failure.removed, end) for stream in failure.streams]

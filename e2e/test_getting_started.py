@@ -1,4 +1,4 @@
-"""Run the commands in the "See it work" section of docs/getting-started.md."""
+"""Run the commands in the "See it work" section of docs/get-started/kind.md."""
 
 from __future__ import annotations
 

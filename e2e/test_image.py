@@ -175,7 +175,10 @@ def test_watch_tests_pass_inside_the_image(docker: Docker, tmp_path: Path) -> No
 def test_agent_becomes_ready_with_legacy_certificates(
     docker: Docker, container: str, chains: Path
 ) -> None:
-    """Go accepts these certificates, but Python's default TLS settings can reject them."""
+    """The agent connects to API servers that present any of the ``_LEGACY_CERTIFICATES``.
+
+    Go clients accept these certificates, but Python's default TLS settings can reject them.
+    """
     servers = f"{container}-servers"
     docker(
         "run", "--detach", "--name", servers, "--network", "none", "--env", "PYTHONPATH=/src",
@@ -211,7 +214,7 @@ def test_init_writes_sysctls_only_if_privileged(docker: Docker, container: str) 
         "--env", "ONENTH_CONNTRACK_MAX_PER_CORE=0",
     )  # fmt: skip
     name = "net/ipv4/conf/all/route_localnet"
-    # A new network namespace inherits the host's value, so reset it.
+    # Start with route_localnet off. A new network namespace can inherit a 1 from the host.
     docker(
         *command, "--privileged", "--entrypoint", "sh",
         IMAGE, "-c", f"echo 0 > /proc/sys/{name}",

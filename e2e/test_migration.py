@@ -44,7 +44,8 @@ class Observer:
         self._clients = cluster.workload("clients", len(cluster.nodes), cluster.nodes)
         self._web = self._start_web_pods()
         self._web_service = expose(self._web, type="NodePort")
-        # Long-lived connections need pods that are never replaced.
+        # Replacing the web pods would break long-lived connections, so send those to a second
+        # Service. Its endpoints are the client pods, which are never replaced.
         self._stable_service = expose(self._clients, type="NodePort")
 
     @contextlib.contextmanager
@@ -62,7 +63,10 @@ class Observer:
         assert_no_failures([*web_reports, *stable_reports])
 
     def check_step(self, *, onenth_nodes: Sequence[Host]) -> None:
-        """Assert that each node runs only the expected proxy, has fresh rules, and is healthy."""
+        """Assert that ``onenth_nodes`` run only onenth, and the other nodes only kube-proxy.
+
+        Every node must also pick up endpoint changes and pass the load balancer's health check.
+        """
         nodes = {node.name for node in self._cluster.nodes}
         migrated = {node.name for node in onenth_nodes}
         assert self._nodes_running(SELECTOR) == migrated
@@ -109,7 +113,7 @@ class Observer:
 
 @pytest.fixture(scope="module", name="observer")
 def _observer(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Observer]:
-    """An Observer for the shared cluster, whose usual agents are uninstalled for this module."""
+    """Uninstall onenth from the test cluster while this module runs, and yield an Observer."""
     if not isinstance(cluster, KindCluster):
         pytest.skip("needs --provider kind")
     directory = tmp_path_factory.mktemp("haproxy")
@@ -132,7 +136,7 @@ def _operator(cluster: Cluster, mode: str, tmp_path: Path) -> Iterator[Operator]
 
 
 def make_agent_crash_loop(cluster: Cluster, operator: Operator) -> None:
-    """Upgrade the release with an invalid setting, and wait for the pod to restart."""
+    """Give onenth's Helm release an invalid setting, and wait until an agent has restarted."""
     operator.shell(
         f"helm upgrade onenth deploy/chart -n {SYSTEM} --reuse-values"
         " --set settings.ONENTH_IPTABLES_SYNC_PERIOD=often"

@@ -49,8 +49,9 @@ if not os.fork():
 class PluginRunner:
     """Runs ``kubectl onenth`` in the test namespace when called.
 
-    ``service`` is the Service to inspect. It has one pod per node, and ``pods`` holds those pods by
-    node name.
+    Attributes:
+        service: The Service to inspect, which has one pod on each node.
+        pods: The Service's pods, keyed by node name.
     """
 
     environment: Mapping[str, str]
@@ -76,7 +77,7 @@ def _plugin(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Plugi
 
 @contextlib.contextmanager
 def firewall_on(node: Host) -> Iterator[None]:
-    """Make a node drop TCP packets that it forwards to the echo servers, during the block."""
+    """During the block, make a node drop forwarded TCP packets bound for the test pods' port."""
     node.run("nft", "--file", "-", stdin=FIREWALL)
     try:
         yield
@@ -146,7 +147,10 @@ def test_explain_from_a_pod_finds_a_firewall_on_an_endpoint_node(
 
 
 def test_a_healthy_service_and_its_dns_lookup_pass_from_a_pod(plugin: PluginRunner) -> None:
-    """The plugin asks the kubelet for the pod's DNS server, so it doesn't have to assume one."""
+    """``explain`` reports success, with no "The result assumes ..." caveat.
+
+    The plugin would add that caveat if it couldn't get the pod's DNS settings from the kubelet.
+    """
     client = f"pod/{next(iter(plugin.pods.values())).name}"
 
     result = plugin(
@@ -185,7 +189,7 @@ def test_explain_tells_a_localhost_only_server_from_a_wrong_target_port(
 
 
 def test_top_sums_the_connections_of_all_nodes(cluster: Cluster, plugin: PluginRunner) -> None:
-    """Three nodes open 10 connections each."""
+    """Three nodes open 10 connections each, so ``top`` must report a total of 30."""
     for node in cluster.nodes:
         assert connect(node, plugin.service.ip, 80, 10).answered == 10
 

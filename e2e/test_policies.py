@@ -72,7 +72,8 @@ def test_external_policy_local_preserves_the_client_address(
     tally = connect(cluster.outside, with_pods, port, 60)
     assert tally.failures == {}
     assert set(tally.peers) == {cluster.outside.ips[family]}
-    # Poll, because the node without endpoints refuses connections until it syncs its drop rule.
+    # Until the node without endpoints has synced its drop rule, connections to it are refused
+    # instead of timing out, so poll.
     wait_equal(
         "the node without endpoints drops connections",
         lambda: connect(cluster.outside, without_pods, port, 3, timeout=1).failures,

@@ -46,8 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput") or not config.getoption("numprocesses", None):
         user_env.isolate_environment()
 
-    # The agent configures structlog on the first log call, so trigger that now. A test that
-    # captured logs first would leave structlog configured with the library's defaults instead.
+    # Log once now to apply the agent's structlog settings. The agent's logger applies them only if
+    # structlog is still unconfigured, and capturing logs in a test marks structlog as configured.
     logs.get().debug("the tests begin")
 
 

@@ -31,7 +31,7 @@ _RANDOM, _ROUND_ROBIN, _SOURCE_HASH = Algorithm
 
 
 def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
-    """In each proxy mode, compare ``random`` with every other algorithm that it supports."""
+    """In each proxy mode, compare ``random`` with every other algorithm that the mode supports."""
     logs.setup("json", stream=io.StringIO())
     scale = dataclasses.replace(scale, services=min(scale.services, _SERVICES))
     for mode in MODE_ALGORITHMS:

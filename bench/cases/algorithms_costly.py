@@ -1,7 +1,7 @@
 """Measure the worst-case sync cost of the load-balancing algorithms.
 
 Any tenant can select an algorithm, so this uses Services up to the largest that the agent's size
-limits allow (see docs/security.md).
+limits allow (see docs/concepts/security.md).
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ if TYPE_CHECKING:
     from bench.harness.scale import Scale
 
 _PROTOCOLS = ("TCP", "UDP", "SCTP")
-#: In iptables mode, skip scenarios in which a Service's ``ports * endpoints`` exceeds this. They
-#: take minutes and show little, because random and round robin need the same number of rules.
+#: In iptables mode, skip scenarios in which a Service's ``ports * endpoints`` exceeds this. Such
+#: scenarios take minutes and show little: the mode's only two algorithms, random and round robin,
+#: need the same number of rules.
 _MAX_IPTABLES_ENDPOINTS = 2500
 
 

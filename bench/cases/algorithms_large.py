@@ -34,8 +34,8 @@ _OTHER_ALGORITHMS = (_ROUND_ROBIN, _SOURCE_HASH)
 #: Additional, smaller Service counts, at which only full syncs are measured.
 _SMALLER_SIZES = (1000, 2000)
 _COMMAND_ROUNDS = 3
-#: Full syncs are timed more often than commands. Their timings vary by a factor of two, and the
-#: result is close to its pass/fail limit.
+#: How many times to measure a full sync. The timings vary by a factor of two and the result is
+#: close to its pass/fail limit, so this needs more samples than the CLI commands do.
 _SYNC_ROUNDS = 7
 
 
@@ -77,9 +77,9 @@ def _changes(nodes: Mapping[Algorithm, VariantNode], scale: Scale, size: str) ->
     for kind in (changes.Endpoint, changes.RemovedEndpoint):
         name = f"one {kind.name}, {size}"
         rounds = change_rounds(nodes, kind(scale), scale.turns // 2)
-        # This result has no limit, since limits.ROUND_ROBIN_CHANGE is meant for 1,000 Services. The
-        # cost grows with the cluster, because each round-robin counter needs a chain and nft reads
-        # all chains on every run.
+        # limits.ROUND_ROBIN_CHANGE is meant for 1,000 Services, so it isn't enforced here. A change
+        # costs more in a larger cluster, because each round-robin Service port has its own chains
+        # and nft reads all chains on every run.
         yield compared(name, rounds, (_ROUND_ROBIN, _RANDOM), limit=None)
         cost = 1000 * median([seconds[_SOURCE_HASH] for seconds in rounds])
         yield Figure(f"{name}, {_SOURCE_HASH}", cost, "ms", limits.SOURCE_HASH_LARGE_CHANGE_MS)

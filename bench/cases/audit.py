@@ -1,8 +1,8 @@
 """Measure an audit in iptables mode: the periodic check of the kernel's rules for drift.
 
-On the nft backend, an audit first reads a counter to see whether another program has changed any
-rules. If not, the audit is done. Otherwise, it hashes a sample of the chains and compares the
-hashes with those recorded when the chains were synced.
+On the nft backend, netlink notifications tell the agent when another program changes any rules. If
+there were no such changes, the audit ends early. Otherwise, it hashes a sample of the chains and
+compares the hashes with those recorded when the chains were synced.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 _MS_PER_SECOND = 1000.0
 _ROUNDS = 9
-#: Number of audits needed to cover every chain, as each samples at least 5% of them.
+#: Number of audits needed to cover every chain. Each samples at least 5% of the chains, but the
+#: sample size is rounded down, so 20 audits may not be enough.
 _AUDITS_PER_PASS = 21
 _LEGACY_ENDPOINTS = 5
 

@@ -116,8 +116,9 @@ def latencies(changed_at: Sequence[float], syncs: Sequence[tuple[float, float]])
     Raises:
         RuntimeError: No sync finished after the last change.
     """
-    # Work out when each sync's oldest change was made. Logged latencies are rounded, so subtract
-    # half the interval between changes to be sure that the estimate isn't too late.
+    # Estimate when each sync's oldest change was made. Logged latencies are rounded, and an
+    # estimate that is slightly late would attribute that change to the previous sync. To prevent
+    # this, subtract half the interval between changes.
     oldest = [end - latency - 0.5 / _CHANGES_PER_SECOND for end, latency in syncs]
     if not syncs or syncs[-1][0] < changed_at[-1]:
         raise RuntimeError("not all changes reached the kernel")

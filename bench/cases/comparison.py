@@ -54,7 +54,8 @@ _LISTED = {
 #: The proxies reach the API server at this IP, so that their traffic can be counted separately. The
 #: server's internal clients and the benchmark use 127.0.0.1.
 _PROXY_ADDRESS = "127.0.0.2"
-#: With an older etcd, kube-apiserver can't serve consistent lists from its watch cache (KEP-2340).
+#: The oldest etcd with which kube-apiserver serves consistent lists from its watch cache
+#: (KEP-2340). An older version would inflate the server-side cost of a proxy's startup.
 _MIN_ETCD = (3, 5, 13)
 #: Counts the bytes that the API server sends to a proxy. The rule is added with iptables-legacy to
 #: keep it separate from the proxies' rules, which are in nftables.
@@ -185,8 +186,9 @@ class _Comparison:
         began = time.monotonic()
         server_before = self._server_cpu_seconds()
         with self._running(proxy, mode) as process:
-            # Stop measuring the API server as soon as the lists are complete. Over a long first
-            # sync, its idle load would drown out the cost of serving them.
+            # Stop measuring the API server once the proxy has listed Services and EndpointSlices.
+            # If we waited for a long first sync, the server's idle load would drown out the cost of
+            # the list requests.
             self._wait_for_lines(_LISTED[proxy], 2)
             idle_cpu = idle_load * (time.monotonic() - began)
             server_cpu = self._server_cpu_seconds() - server_before - idle_cpu

@@ -1,9 +1,9 @@
 """Measure a single change in iptables mode, from its watch event until the rules are applied.
 
 The measurement includes decoding the event. After each change, the benchmark times a baseline
-called a *bare restore*. It runs iptables-restore without the agent, to rewrite one KUBE-SVC chain
-of the same size with the rules that it already has. Results compare CPU time, including child
-processes (see ``bench.harness.timing``). The elapsed time is printed alongside.
+called a *bare restore*: running iptables-restore without the agent, to rewrite one KUBE-SVC chain
+with its existing rules. That chain is as large as the changed Service's. Results compare CPU time,
+including child processes (see ``bench.harness.timing``). The elapsed time is printed alongside.
 
 The agent's *own CPU time*, which it spends before starting iptables-restore, is also reported.
 """
@@ -102,7 +102,10 @@ def _time(function: Callable[[], object]) -> Duration:
 def _ratio_figures(
     scale: Scale, backend: Backend, change: Change, pairs: list[Pair]
 ) -> Iterator[Figure]:
-    """Yield the median ratio to a bare restore, plus the p99 for an endpoint change on nft."""
+    """Yield the median ratio of the agent's CPU time to that of a bare restore.
+
+    For an endpoint change on iptables-nft, also yield a p99 result.
+    """
     agent_cpu, bare_cpu = [pair.agent.cpu for pair in pairs], [pair.bare.cpu for pair in pairs]
     elapsed = [pair.agent.wall for pair in pairs], [pair.bare.wall for pair in pairs]
     details = {

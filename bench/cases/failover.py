@@ -2,8 +2,8 @@
 
 The failover *level* selects what the agent does about failures. ``none`` does nothing, and is the
 baseline. ``retry`` retries failed connection attempts on another endpoint. ``eject`` also stops
-using endpoints on dead nodes. Since it includes ``retry``, syncs aren't measured for ``retry``
-alone.
+using endpoints on dead nodes. Sync overhead is only measured for ``eject``, which does all the work
+that ``retry`` does.
 """
 
 from __future__ import annotations

@@ -2,15 +2,15 @@
 
 The usual baseline is a *bare restore*: one run of iptables-restore that loads all rules, without
 the agent. The agent and the baseline take turns, and the result is the median ratio of their CPU
-times (see ``bench.harness.timing``). Both start with the rules already compiled, because
-``bench.cases.startup`` measures compilation.
+times (see ``bench.harness.timing``). The time to compile the rules is excluded here, and measured
+by ``bench.cases.startup`` instead.
 
-When the agent uses iptables-nft ("nft"), the bare restore loads the rules in the order that
-kube-proxy writes them. At the full cluster size, that would take too long on nft, so the bare
-restore uses iptables-legacy ("legacy") instead.
+There are three such comparisons, on iptables-nft ("nft") and iptables-legacy ("legacy"):
 
-When the agent uses legacy, the bare restore loads the rules in the agent's order, which is faster
-than kube-proxy's.
+- Both on nft, with the bare restore loading the rules in kube-proxy's order. This uses a smaller
+  cluster, because that restore would take too long at full size.
+- The agent on nft and the bare restore on legacy, at full size.
+- Both on legacy, with the rules in the agent's order, which loads faster than kube-proxy's.
 """
 
 from __future__ import annotations
@@ -121,8 +121,8 @@ def _ratio(
 def _bare_nft(text: str, timeouts: list[ToolTimeoutError]) -> float:
     """Return the CPU seconds of a bare restore in an empty namespace, even if it times out.
 
-    A timeout is appended to ``timeouts`` instead of being raised. It cuts the baseline short, so
-    the agent's speedup is understated.
+    A timeout is appended to ``timeouts`` instead of being raised. The returned time then covers
+    only part of the restore, so the agent's speedup is understated.
     """
 
     def restore() -> None:

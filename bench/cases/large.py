@@ -1,7 +1,8 @@
 """Measure iptables mode with 20,000 Services, to find costs that grow faster than the cluster.
 
-Each step is also measured with 5,000 Services, and the note next to each result compares the actual
-growth with the expected growth. The results have no pass/fail limits.
+The steps measured are compiling the rules, the first sync, a later full sync, an endpoint change,
+and an audit (drift check). Each is also measured with 5,000 Services, and the note next to its
+result compares the actual growth with the expected growth. The results have no pass/fail limits.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ if TYPE_CHECKING:
 
 _SERVICES, _ENDPOINTS, _SIZE_RATIO = 20_000, 5, 4
 _CHANGES, _AUDITS = 5, 3
-#: Yields pod numbers that no Service uses yet. The runs for both iptables backends share this
-#: counter because they modify the same cached Services. If the second run reused a number, its
-#: update might change nothing.
+#: Yields numbers for replacement pods. A pod's number determines its IP. Both iptables backends are
+#: measured on the same cached Services, so they share this counter. Otherwise, the second run would
+#: repeat the first run's updates, which would no longer change anything.
 _UNUSED_PODS = itertools.count(_SERVICES * _ENDPOINTS)
 
 

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from bench.harness.scale import Scale
 
 _NODES = 1000
-#: The network namespace that simulates all endpoints (see ``Pods``) also owns the node IPs, so it
-#: replies when the agent probes a node.
+#: Node IPs count up from here. They lie in the IP range of the network namespace that simulates all
+#: endpoints (see ``Pods``), so that namespace also replies when the agent probes a node.
 _FIRST_NODE_IP = ipaddress.IPv4Address("10.190.0.1")
 _SERVER_IP = "198.18.0.1"
 _STARTS = 5

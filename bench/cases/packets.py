@@ -114,16 +114,19 @@ def _to_any_service(services: int) -> Target:
 
 
 def _one_of_few(services: int) -> str:
-    """Return one of ten evenly spaced cluster IPs, so that all nodes get comparable traffic."""
+    """Return one of ten cluster IPs that are evenly spaced among the node's Services.
+
+    This way, a node with many Services sends to as few destinations as the baseline node does.
+    """
     number = random.randrange(_FEW_SERVICES)  # noqa: S311 (test load)
     return objects.cluster_ip(
         number * services // _FEW_SERVICES + number % (services // _FEW_SERVICES)
     )
 
 
-#: Maps each kind of flow to (function that picks a destination, limit for "tree", limit for "map").
-#: nftables mode rejects packets to an unused port of a cluster IP, so that kind of flow isn't
-#: measured there.
+#: Maps each kind of flow to a function that picks its destination, and to the pass/fail limits for
+#: the "tree" and "map" nodes. Flows to an unused port of a cluster IP aren't measured in nftables
+#: mode, which rejects them.
 _FLOW_KINDS: dict[str, tuple[Callable[[int], Target], float | None, float | None]] = {
     "to a non-Service IP": (_to_non_service_ip, limits.FLOW_IN_TREE, limits.FLOW_IN_MAP),
     "to an unused cluster IP port": (_to_unused_port, limits.FLOW_IN_TREE, None),

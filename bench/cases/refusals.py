@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 _CONNECTIONS = 600
 _SHORT_TIMEOUT_SECONDS = 0.1
 _LONG_TIMEOUT_SECONDS = 5.0
-#: Where one Service yields too few samples, this many Services are measured together.
+#: Number of Services in ``_never_accepted`` and ``_low_traffic``, which get only a few samples from
+#: each Service. Also the number of connections in ``_rejected``.
 _SERVICES = 20
 #: Connections per Service in the low-traffic scenario.
 _LOW_TRAFFIC_CONNECTIONS = 40
@@ -71,9 +72,10 @@ def _times(results: Sequence[_ConnectResult]) -> list[float]:
 
 
 def _never_accepted(cluster: FailoverCluster) -> Figure:
-    """Measure the time until "connection refused" for Services whose pods don't listen on IPv6.
+    """Measure the time until "connection refused" for Services that never accepted a connection.
 
-    Each sample uses a new Service, because the first connection is the slowest.
+    This simulates connecting over IPv6 to pods that only listen on IPv4. Each sample uses a new
+    Service, because the first connection to a Service is the slowest.
     """
     endpoints = cluster.endpoints(3, V6)
     for endpoint in endpoints:

@@ -1,11 +1,11 @@
 """Measure the cost of checking for dead endpoints while healthy pods are continuously replaced.
 
 The agent probes removed endpoints that still have connections, and resets the connections if the
-endpoint is dead. Here, each node has a large conntrack table, and every removed pod stays alive
+endpoint is dead. Here, the node has a large conntrack table, and every removed pod stays alive
 with its connections open, as a draining pod does.
 
-The baseline is an older agent that runs at the same time. It comes from the last commit that didn't
-reset connections by default.
+The baseline is the agent from the last commit that didn't reset connections by default. It runs at
+the same time, on a second node with the same load.
 """
 
 from __future__ import annotations

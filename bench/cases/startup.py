@@ -78,7 +78,7 @@ class FirstRestoreError(Exception):
 
 
 class _StopAtFirstRestore(NoKernel):
-    """A kernel stub that stops the startup at the first restore."""
+    """A stub for the agent's iptables interface that aborts startup at the first rule write."""
 
     def restore(self, text: str) -> None:
         """Raise ``FirstRestoreError`` instead of writing rules."""

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _CONNECTIONS_PER_SECOND = 3000
 #: Number of Services that the new and established connections are spread over.
 BUSY_SERVICES = 100
-#: Warm-up time, so that the agent's checks after its first sync aren't measured.
+#: Warm-up time, to exclude one-time work that the agent does right after its first sync.
 _WARMUP_SECONDS = 3
 _PORTS_PER_CLIENT = 50_000
 

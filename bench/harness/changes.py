@@ -43,8 +43,8 @@ class Change(abc.ABC):
 
     def __init__(self, scale: Scale) -> None:
         self.scale = scale
-        #: The numbers to give a new Service and the first new pod, so that they don't collide with
-        #: those in the generated cluster.
+        #: ``number`` identifies a Service that this change may add, and ``pod`` the first pod that
+        #: it may add. Both are above the numbers that the generated cluster uses.
         self.number = scale.services + ALL.index(type(self))
         self.pod = 2 * scale.services * scale.endpoints
 
@@ -173,7 +173,10 @@ class RemovedService(Change):
     name = "removed Service"
 
     def line(self, turn: int) -> Line:
-        """Return a DELETED event for the next Service in the first half of the cluster."""
+        """Return a DELETED event for the next Service in the first half of the cluster.
+
+        The Services in the second half must remain, because ``written`` uses them as baselines.
+        """
         number = turn % (self.scale.services // 2)
         return Kind.SERVICE, watch_line(objects.service(number), "DELETED")
 

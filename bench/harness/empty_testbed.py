@@ -1,8 +1,8 @@
 """An empty network namespace in which to benchmark parts of the agent, or iptables-restore alone.
 
-This module also builds those parts: the *store*, which holds the cluster's Services and endpoints,
-and the *syncers*, which write a store's rules to the kernel. A ``kernel`` here is the object
-through which a syncer runs iptables or nft.
+This module also builds the agent components to benchmark: the *store*, which holds the cluster's
+Services and endpoints, and the *syncers*, which write the rules for those Services. A parameter or
+attribute named ``kernel`` is the object through which a syncer runs iptables or nft.
 """
 
 from __future__ import annotations

@@ -43,7 +43,8 @@ class Scale:
             algorithm and failover benchmarks take half as many samples.
         samples: How many times to measure an endpoint change and its baseline on nft.
         other_samples: Like ``samples``, for each other kind of change.
-        legacy_samples: Like ``samples``, on legacy and in nftables mode.
+        legacy_samples: How many times to measure an endpoint change on legacy. Despite its name,
+            this count is also used for nftables mode.
         singles: The number of isolated changes that ``bench.cases.storm`` makes before its burst of
             changes. The cheapest is the baseline.
         storm: The number of endpoint changes in the burst.

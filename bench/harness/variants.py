@@ -34,8 +34,8 @@ _MAX_TARGET_SERVICES = 100
 #: Rounds per set of nodes. The results for new connections are close to their pass/fail limits, so
 #: it takes many rounds to keep noise from deciding the outcome.
 _CONNECTION_ROUNDS = 200
-#: How many times to repeat all rounds on a fresh set of nodes. Each set starts with all TCP ports
-#: free, and its memory is laid out differently.
+#: How many times to repeat all rounds on a fresh set of nodes. New nodes have all their TCP ports
+#: free again. Repeating also averages out the effect of where the rules happen to be in memory.
 _CONNECTION_RUNS = 5
 #: Number of warm-up rounds, whose results are discarded.
 _WARMUP = 2

@@ -29,11 +29,12 @@ SLOW_SECONDS = 0.25
 #: A client has recovered only if the measurement ends with this many seconds free of errors.
 _STABLE_SECONDS = 10
 
-#: One scenario's results. The keys are ``title`` and ``requests``, which maps each proxy to the
-#: result of ``count``. The power failure scenario also has ``seconds``, which records how long it
-#: took until Kubernetes marked the dead node's endpoints unready (``endpoint removal``), onenth
-#: stopped using them (``ejection``), and HTTP/2 requests through each proxy stopped failing
-#: (``http2 recovery``).
+#: One scenario's results: its ``title``, and a ``requests`` dict that maps each proxy to the result
+#: of ``count``. The power failure scenario adds a ``seconds`` dict with the time until each event:
+#:
+#: - ``endpoint removal``: Kubernetes marked the dead node's endpoints unready.
+#: - ``ejection``: onenth detected the dead node on its own and stopped using its endpoints.
+#: - ``http2 recovery``: HTTP/2 requests stopped failing (one value per proxy).
 Scenario = dict[str, Any]
 
 
@@ -143,7 +144,8 @@ def _requests_table(scenarios: Iterable[Scenario]) -> str:
         title = scenario["title"]
         for client, heading in CLIENTS.items():
             counts = [scenario["requests"][proxy][client] for proxy in PROXIES]
-            # The totals can differ by a few requests at either end of the measurement.
+            # The proxies share one "Requests" column. Their totals can differ by a few requests at
+            # the start or end of the measurement, so show the smallest.
             total = min(tally["total"] for tally in counts)
             cells = [f"{tally['failed']:,} ({tally['slow']:,})" for tally in counts]
             rows.append([title, heading, f"{total:,}", *cells])

@@ -121,7 +121,7 @@ def power_failure(run: Run) -> Scenario:
 
     start = time.time()
     cluster.power_off(victim)
-    # Kubernetes marks all of a node's endpoints unready in one pass, so watching one is enough.
+    # Kubernetes marks all of a node's endpoints unready in one pass, so watch a single endpoint.
     ready = f'{{.endpoints[?(@.targetRef.name=="{min(doomed)}")].conditions.ready}}'
     condition = f"--for=jsonpath={ready}=false"
     cluster.kubectl("-n", NAMESPACE, "wait", "endpointslices", "--all", condition, "--timeout=90s")

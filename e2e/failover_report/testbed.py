@@ -47,7 +47,7 @@ class Testbed:
     """A running kind cluster and the roles of its nodes.
 
     Attributes:
-        client_nodes: The node that runs each of ``PROXIES``.
+        client_nodes: Maps each proxy's name to the node that runs that proxy and its clients.
         victim: The worker that loses power. It runs half of the servers.
         survivor: The control plane node, which runs the other half.
     """

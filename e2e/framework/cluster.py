@@ -124,7 +124,8 @@ class Cluster:
         backup = "/root/kube-apiserver.yaml"
         run(*prefix, "mv", _API_SERVER_MANIFEST, backup)
         try:
-            # Poll /version: during shutdown, /readyz fails while requests are still being served.
+            # Poll /version, because /readyz starts failing early in the shutdown, while the API
+            # server is still serving requests.
             wait_for("the API server has stopped", lambda: not self._api_responds("/version"))
             yield
         finally:

@@ -37,8 +37,9 @@ class ConnectionAttempt(NamedTuple):
         start: The Unix timestamp of the first SYN or of the query.
         outcome: ``answered`` if a response arrived, ``failed`` if the handshake failed or the query
             timed out, or ``lost`` if the handshake completed but the request got no response.
-        needed: The shortest of ``CONNECT_TIMEOUTS`` within which the handshake finished
-            (successfully or not) or the DNS response arrived. Infinity if all of them expired.
+        needed: How long the client waited for the handshake to succeed or fail, or for the DNS
+            response, rounded up to one of ``CONNECT_TIMEOUTS``. For example, 0.4 s becomes 1 s.
+            Infinity if even the longest timeout expired.
     """
 
     start: float

@@ -253,7 +253,8 @@ def _copy_settings(tree: Path) -> None:
     """Copy the host's apt settings, pip settings and CA certificates into the base image."""
     with contextlib.suppress(CommandError):
         dump = run("apt-config", "dump", "Acquire").stdout.splitlines()
-        # Copy only scalar settings. Sections and lists are specific to the host's sources.
+        # Skip entries without a value, such as 'Acquire::http "";'. Of the rest, copy only general
+        # download settings, which don't depend on the host's package sources.
         kept = [line for line in dump if "::" in line and not line.endswith(' "";')]
         wanted = ("Proxy", "Check-", "Retries", "Timeout", "ForceIPv")
         lines = [line for line in kept if any(word in line for word in wanted)]

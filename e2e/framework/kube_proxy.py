@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 NAME = "onenth-e2e-kube-proxy"
 _CONFIG_DIR = "/var/lib/kube-proxy"
 _SERVICE_ACCOUNT_DIR = "/var/run/secrets/kubernetes.io/serviceaccount"
-#: The nodes share the host's conntrack limits, so kube-proxy must not change them.
+#: Zero tells kube-proxy to leave a setting alone. The nodes are containers that share the test
+#: machine's conntrack limits, so kube-proxy must not change those limits.
 _CONNTRACK = {"maxPerCore": 0, "min": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"}
 
 

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from e2e.framework.kubectl import Object
 
-#: Kinds that can't be applied without the Prometheus Operator's CRDs.
+#: Resource kinds that can't be applied without the Prometheus Operator's CRDs.
 _PROMETHEUS_OPERATOR_KINDS = {"PodMonitor", "PrometheusRule"}
 #: The agent's sync period in seconds. It is shorter than the default of 30 so that tests spend less
 #: time waiting for the agent to repair damaged rules.

@@ -54,7 +54,7 @@ class Prometheus:
         return series
 
     def wait_scraped(self, targets: int) -> None:
-        """Wait for fresh, successful scrapes. ``targets`` is the exact number to expect."""
+        """Wait until exactly this many targets have been scraped successfully since this call."""
         fresh = f"timestamp(up == 1) > {time.time()}"
         wait_for(f"{targets} targets are scraped", lambda: len(self.query(fresh)) == targets)
 

@@ -21,7 +21,9 @@ if TYPE_CHECKING:
 
 
 class Terminal:
-    """A shell that uses a random kind cluster name, its own kubeconfig and the tests' node image.
+    """A shell in which ``make kind`` uses a random cluster name and a separate kubeconfig.
+
+    The cluster gets the same kind node image as in the other end-to-end tests.
 
     Args:
         docker: The daemon that builds the images and runs the cluster.

@@ -73,8 +73,8 @@ def deployment_object(name: str, replicas: int, *, nodes: Sequence[str], image: 
     """Return a Deployment of echo servers labeled ``app=<name>``, spread over ``nodes``."""
     labels = {"app": name}
     pod = {
-        # Keep the server from being PID 1, where it would ignore SIGTERM. It should exit
-        # immediately, like most servers.
+        # Make the pause container PID 1. As PID 1, the echo server would ignore SIGTERM instead of
+        # exiting immediately, as most servers do.
         "shareProcessNamespace": True,
         "enableServiceLinks": False,
         "tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}],

@@ -8,8 +8,8 @@ Its only argument is a JSON object with these keys:
     rate: New connections per second to each address.
     dns_servers: Cluster IPs to send UDP DNS queries to at the same rate, each from a new socket.
     idle: The number of connections to each address that send one request and then stay idle.
-    connect_timeouts: Ascending timeouts in seconds. Each handshake or query is reported with the
-        shortest one that was long enough for it. It is abandoned if the longest one expires.
+    connect_timeouts: Ascending timeouts in seconds, such as [0.25, 1, 5]. The duration of each
+        handshake or query is rounded up to one of these. The client gives up after the longest.
     timeout: How long to wait for a response on a TCP connection, in seconds.
 
 On exit, it prints a JSON report. Each key below maps cluster IPs to lists of records, in which

@@ -18,8 +18,8 @@ import sys
 import time
 
 OPTIONS = json.loads(sys.argv[1])
-#: How many times to send a query before giving up. The attempts must outlast the several seconds
-#: that the kubelet takes to report a pod's exit, because queries go to that pod until then.
+#: How many times to send a query before giving up. When a DNS pod exits, queries keep going to it
+#: for several seconds, until the kubelet reports the exit. The attempts must outlast that delay.
 ATTEMPTS = 20
 ATTEMPT_SECONDS = 1.0
 

@@ -28,9 +28,9 @@ PUBLISHED_IMAGE = (
     "kindest/node:v1.34.3@sha256:08497ee19eace7b4b5348db5c6a1591d7752b164530a36f855cb0f2bdcbadd48"
 )
 _CONFIG_DIRECTORY = "/etc/onenth"
-#: Lets the control plane survive the API server outage test. With leader election, the controller
-#: manager and scheduler would lose their leases and exit. With the default grace period, heartbeats
-#: missed during the outage could be mistaken for node failures.
+#: Keeps the control plane stable when a test stops the API server. Leader election is off, or the
+#: controller manager and scheduler would lose their leases and exit. The node monitor grace period
+#: is long, so that heartbeats missed during the outage aren't mistaken for node failures.
 _KUBEADM_PATCH = """
 kind: ClusterConfiguration
 controllerManager:
@@ -135,8 +135,8 @@ class KindCluster(Cluster):
         config = directory / "config.yaml"
         failover = f"failover: {setup.failover}\n" if setup.failover else ""
         config.write_text(f"mode: {setup.mode}\n{failover}", "utf-8")
-        # This wrapper shadows the image's iptables in the kubelet's PATH. The agent then detects
-        # which backend the kubelet uses, and picks the same one.
+        # Make the kubelet use ``setup.backend`` by shadowing the node's iptables with a wrapper
+        # script. The agent needs no setting, because it detects the kubelet's backend.
         script = directory / "iptables"
         command = f'exec xtables-{setup.backend}-multi "$(basename "$0")" "$@"'
         script.write_text(f"#!/bin/sh\n{command}\n", "utf-8")

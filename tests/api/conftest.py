@@ -57,8 +57,9 @@ def _source(
     It returns the source and a sink that collects the source's events. Unless ``listed`` is False,
     it first waits for the initial lists of Services, EndpointSlices and the Node.
 
-    ``service_cidrs`` enables the ServiceCIDR watch. Other keyword arguments override the timeouts
-    and delays in ``FAST``. Random delays always take their maximum value.
+    ``service_cidrs`` enables the ServiceCIDR watch. Other keyword arguments override fields of
+    ``FAST``, the shortened timeouts and delays used in tests. Wherever the source would pick a
+    random delay from a range, it gets the maximum, so that timing is predictable.
     """
     sources = []
 

@@ -266,7 +266,10 @@ def test_idle_cluster_is_listed_only_once(start: Start, observer: RecordingObser
 def test_expired_version_causes_a_relist(
     server: Server, relay: Relay, start: Start, observer: RecordingObserver
 ) -> None:
-    """The server restarts while the client is disconnected, so resuming fails with 410 Gone."""
+    """While the client is disconnected, a Service is deleted and the server restarts.
+
+    The restarted server can't replay the missed event, so resuming the watch fails with 410 Gone.
+    """
     name = add_service(server)
     sink = start()
     with relay.interrupted():
@@ -297,10 +300,10 @@ def test_restored_server_with_a_lower_version_causes_a_relist(
 def test_restored_server_with_a_higher_version_causes_a_relist(
     server: Server, relay: Relay, start: Start, observer: RecordingObserver
 ) -> None:
-    """During a long outage, the server is restored and its version overtakes the client's.
+    """The source relists after any long outage, because the version may not reveal a restore.
 
-    A watch would resume normally, but never report that the Service created after the backup is
-    gone. The source must relist because of the length of the outage.
+    Here, restoring a backup removes a Service, and new writes then push the server's version past
+    the client's. A resumed watch would work, but would never report that the Service is gone.
     """
     server.back_up()
     advance_version(server, 50)
@@ -375,7 +378,8 @@ def test_node_directory_has_one_ip_per_worker_and_all_control_plane_ips(
 
     It asks for the Nodes as a Table (kubectl's columns). The fake server returns full Nodes anyway,
     but the real Table has only each Node's first InternalIP. The directory must then fetch the
-    control plane Nodes in full, because an API server's endpoint may use any of its Node's IPs.
+    control plane Nodes in full. The agent needs all their IPs to find the Node behind each endpoint
+    of the ``kubernetes`` Service, since those endpoints have no ``nodeName``.
     """
     role = {"node-role.kubernetes.io/control-plane": ""}
     server.api.put(node("198.51.100.200", "2001:db8::c", name="control", labels=role))

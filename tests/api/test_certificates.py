@@ -79,7 +79,7 @@ def _chains(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def _handshake_errors(python: str, directory: Path) -> dict[str, str]:
     """Use the interpreter ``python`` to attempt a TLS handshake with each chain in ``directory``.
 
-    Returns the error message for each chain, keyed by name. It is empty if the handshake succeeded.
+    Returns a dict from each chain's name to its error message, or to "" if the handshake succeeded.
     """
     command = [python, str(ROOT / "tests/support/handshakes.py"), str(directory)]
     environment = {"PYTHONPATH": str(ROOT)}

@@ -113,7 +113,7 @@ def test_the_last_token_is_used_while_the_token_file_is_missing(
 def test_api_server_option_still_applies_after_a_token_refresh(
     server: FakeAPIServer, pod: Path
 ) -> None:
-    """Reloading the pod's token must not reset the URL from --api-server to the cluster IP."""
+    """After reloading its token, the client must not revert to the default in-cluster URL."""
     client = make_client(api_server=server.url + "/", service_account=pod)
     _list_services(client)
     (pod / "token").write_text("second\n")
@@ -420,7 +420,8 @@ def test_redirect_is_not_followed(server: FakeAPIServer, pod: Path) -> None:
 def test_large_error_response_is_truncated(server: FakeAPIServer, pod: Path) -> None:
     """The client reads only the first 64 KiB of a 1 MB error response.
 
-    The truncated body isn't valid JSON, so the error quotes its first bytes instead.
+    The truncated body isn't valid JSON, so the client can't extract the ``message`` field. The
+    error quotes the start of the raw body instead.
     """
     body = b'{"message":"' + b"x" * 1_000_000 + b'"}'
     server.fail(Fault(status=500, body=body))
@@ -431,9 +432,9 @@ def test_large_error_response_is_truncated(server: FakeAPIServer, pod: Path) -> 
 
 
 def test_event_arrives_unchanged(server: FakeAPIServer, pod: Path) -> None:
-    """``eventTime`` must keep its six decimal places, because the API server requires them.
+    """A posted Event's ``eventTime`` keeps the six decimal places that the API server requires.
 
-    The official Kubernetes client's model classes would drop them.
+    The official Kubernetes client's model classes would drop the ``.000000`` used here.
     """
     now = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.UTC)
     event = make_event(NodeEvent("Reason", "Action", "A problem."), "here", now)

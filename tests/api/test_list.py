@@ -52,7 +52,7 @@ def test_list_is_consistent_and_comes_from_the_watch_cache(
 
 
 def test_only_lists_ask_for_compression(server: FakeAPIServer, source: Start) -> None:
-    """Watch events are small, and must not be delayed in a compression buffer."""
+    """Watches don't ask for gzip, because a compression buffer could delay their small events."""
     _, sink = source()
     sink.wait(lambda: server.seen("watch", "services"))
 
@@ -63,7 +63,8 @@ def test_only_lists_ask_for_compression(server: FakeAPIServer, source: Start) ->
 def test_selectors_filter_out_irrelevant_objects(server: FakeAPIServer, source: Start) -> None:
     """Another proxy's Services, headless EndpointSlices and other Nodes never reach the agent.
 
-    The headless label only excludes EndpointSlices, so a Service that has it is still listed.
+    Only EndpointSlices are filtered by the ``service.kubernetes.io/headless`` label. A Service with
+    that label is still listed.
     """
     server.put(
         service("mine", "10.96.0.1"),

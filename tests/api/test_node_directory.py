@@ -78,7 +78,8 @@ def test_repeated_lookups_cause_few_requests(
 ) -> None:
     """Backoff limits the request rate even if lookups are queued nonstop.
 
-    The delay between rounds starts at 0.05 s and doubles, so ten requests would take 25 s.
+    The delay between rounds starts at 0.05 s and doubles each time, so the test's one second
+    leaves room for only about five rounds.
     """
 
     def has_few_requests() -> bool:

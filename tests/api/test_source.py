@@ -64,7 +64,7 @@ def test_stop_returns_immediately_and_no_events_follow(
 
 
 def test_an_exception_in_a_watch_thread_is_reported(server: FakeAPIServer, tmp_path: Path) -> None:
-    """A crash produces a SourceFailed event, and isn't mistaken for denied access (``refused``)."""
+    """A crash produces a SourceFailed event whose ``refused`` (access denied) flag is False."""
     client = make_client(str(write_kubeconfig(tmp_path / "kubeconfig", server)))
     source = ApiSource(client, node_name="here", settings=FAST)
     failures: list[SourceFailed] = []

@@ -2,8 +2,11 @@
 
 The ``source`` fixture starts one against a fake API server, and returns it with a sink that
 collects its events. ``sink.lists()`` counts the Service lists delivered, so 1 means that there was
-no relist. Random delays always take their maximum value: the first backoff is twice
-``backoff_first``, and each later one is 1.5 times the last, up to ``backoff_cap``.
+no relist.
+
+Keyword arguments to ``source`` override timing settings such as ``backoff_first``. The fixture pins
+random jitter to its maximum, so the first retry delay is twice ``backoff_first``. Each later delay
+is 1.5 times the previous one, up to ``backoff_cap``.
 
 The ``observer`` fixture records the requests made, and the reason that each watch ended.
 """
@@ -239,7 +242,10 @@ def test_backoff_grows_up_to_the_cap_while_the_server_is_down(
 def test_backoff_is_reset_by_a_410_after_an_outage(
     server: FakeAPIServer, source: Start, logs: list[Any]
 ) -> None:
-    """The 410 shows that the server is back, so the relist waits only the initial 0.16 s."""
+    """A 410 shows that the server is back, so the delay before the relist is the initial backoff.
+
+    The initial backoff is twice ``backoff_first``, or 0.16 s here.
+    """
     _, sink = source(backoff_first=0.08, backoff_cap=3.0, healthy_after=DEADLINE)
     _wait_for_watch(server, sink)
     server.stop()
@@ -394,7 +400,7 @@ def test_a_watch_that_times_out_is_resumed_on_the_same_connection(
 def test_rejected_watch_causes_a_relist_unless_it_was_throttled(
     server: FakeAPIServer, source: Start, status: int, lists: int
 ) -> None:
-    """The agent relists after an HTTP error, since the next server may have different data.
+    """The agent relists after an HTTP error, since resuming could hit the same error forever.
 
     429 is the exception, because a relist would add load to a server that is already overloaded.
     """
@@ -444,7 +450,8 @@ def test_connection_reset_causes_one_delayed_relist(
 ) -> None:
     """A reset may be the only sign that the server was down and has been restored from a backup.
 
-    The agent therefore relists once, after a delay as long as a watch timeout (1 s here).
+    The agent therefore relists once. It first waits a random time between ``watch_min`` and
+    ``watch_max`` (always 1 s here), so that the nodes don't all relist together.
     """
     _, sink = source(watch_min=0.5, watch_max=1.0)
     sink.wait(lambda: Kind.SERVICE in observer.started)

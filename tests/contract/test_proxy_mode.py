@@ -129,7 +129,10 @@ def test_the_plan_for_an_empty_node_creates_every_service(empty: Node) -> None:
 
 
 def test_plan_is_empty_after_loading_the_rendered_rules(empty: Node) -> None:
-    """The rendered rules start with a comment that gives the command for loading them."""
+    """Loading the output of ``render`` by hand leaves nothing for a sync to change.
+
+    The test takes the load command from the comment on the output's first line.
+    """
     text = empty.reader.render(empty.desired())
     program = text.splitlines()[0].removeprefix("# IPv4: for ").split()
     empty.namespace.run([*program, "/dev/stdin"], stdin=text)

@@ -71,9 +71,10 @@ def test_rendering_is_deterministic_and_needs_no_subprocess(name: str) -> None:
 
 @pytest.mark.parametrize("name", MODES)
 def test_only_the_first_mode_reports_an_error_for_an_unknown_format(name: str) -> None:
-    """The first mode, iptables, tries to parse any file as a rule dump, and so raises an error.
+    """A mode returns nothing for a rule dump in an unknown format, so that the next mode can try.
 
-    Other modes return nothing for a format that they don't recognize.
+    The exception is iptables, which is first in ``MODES`` but is tried last. It treats any text as
+    its own format, and raises an error if parsing fails.
     """
     dump = Dump("hello\n", "notes.txt")
 

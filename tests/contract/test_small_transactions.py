@@ -1,4 +1,7 @@
-"""Tests of each proxy mode when the kernel rejects large transactions, as in a user namespace.
+"""Tests of each proxy mode when the kernel rejects large transactions.
+
+This happens in a user namespace, where a process can't enlarge its netlink socket buffer beyond
+``net.core.wmem_max``.
 
 Only the rejection is simulated, using the real binaries' error message and a lower size limit.
 Everything else goes to the real kernel.
@@ -167,10 +170,10 @@ def test_a_restart_interrupts_no_service(
 ) -> None:
     """Half of the Services change while the agent is down, and the agent then catches up.
 
-    That takes several transactions. After each one, a Service must have either all its old
-    endpoints or all its new ones. The test samples two changed Services and an unchanged one,
-    number 33. Even that one is at risk: with round robin in nftables mode, the restarted agent
-    moves it to a different nftables map.
+    Catching up takes several transactions. After each, a Service must have either all its old
+    endpoints or all its new ones. The test checks two changed Services, and also ``s33``. Although
+    ``s33`` doesn't change, the restarted agent moves it to a different map when using round robin
+    in nftables mode.
     """
     for number in range(1, SERVICES + 1):
         node.put(number, range(3), algorithm=algorithm)

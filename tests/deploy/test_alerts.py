@@ -53,8 +53,9 @@ CASES = (
         {f"process_start_time_seconds{{{NODE}}}": "1x4 2x4 3x4 4x4 5x4 6x4"},
         ("1x10 2x40",), 15, 25, f"{NODE}, {WARNING}",
     ),
-    # A sync is queued at timestamp 500, but the last one finished at 301, so the lag exceeds the
-    # 60 s threshold for the required two minutes. Quiet: the queued sync finishes at 501.
+    # The sample values are timestamps. A sync is queued at 500, but the last completed sync stays
+    # at 301. The alert fires once that gap has been over 60 s for two minutes. Quiet: the queued
+    # sync finishes at 501.
     Case(
         "OnenthSyncStale",
         {
@@ -108,7 +109,7 @@ CASES = (
         {f"onenth_blocking_firewall_rules{{{V4}}}": "1x30"},
         ("1x5 0x25",), 14, 16, f"{V4}, {WARNING}",
     ),
-    # One connection per second only succeeds after a retry. Quiet: that rate lasts for a ten-minute
+    # Every second, one connection needs a retry to succeed. Quiet: that rate lasts for a ten-minute
     # rollout, and then drops to one connection every two minutes.
     Case(
         "OnenthConnectionsRetried",
@@ -231,7 +232,7 @@ def run(promtool: str, directory: Path, *argv: str) -> None:
 
 
 def test_promtool_accepts_the_rules(promtool: str, directory: Path) -> None:
-    """With ``--lint-fatal``, duplicate rules are errors too."""
+    """The rules are valid and have no duplicates, which ``--lint-fatal`` treats as errors."""
     run(promtool, directory, "check", "rules", "--lint-fatal", "rules.yaml")
 
 

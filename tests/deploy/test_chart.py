@@ -127,8 +127,8 @@ def test_the_chart_renders_the_same_objects_as_kustomize(
 ) -> None:
     expected = sort_objects(render(directory, *components))
     for obj in expected:
-        # This annotation only tells another kustomize component that there is no init container to
-        # patch, so the chart has no equivalent.
+        # Ignore an annotation that only kustomize needs. The no-sysctls component sets it to tell
+        # the kube-proxy-config component that there is no init container to patch.
         if obj["metadata"].get("annotations") == {"onenth.dev/sysctls": "disabled"}:
             del obj["metadata"]["annotations"]
 
@@ -150,7 +150,10 @@ def test_the_rollback_uses_the_agents_image_and_kube_proxys_metrics_port() -> No
 
 
 def test_the_rollback_does_not_inherit_the_agents_resources() -> None:
-    """A memory limit that is too low may be the very reason for the rollback."""
+    """The DaemonSet that rolls a node back to kube-proxy must not get the agent's memory limit.
+
+    The user may be rolling back precisely because that limit is too low.
+    """
     objects = template("migration.enabled=true", "resources.limits.memory=16Mi")
     rollback = [obj for obj in objects if obj["metadata"]["name"] == "onenth-rollback"]
     (cleanup,) = pod_template(rollback)["spec"]["initContainers"]

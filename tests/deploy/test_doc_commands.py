@@ -24,7 +24,10 @@ from tests.support.paths import ROOT
 
 
 def test_each_documented_command_is_run_by_a_test() -> None:
-    """A new command needs a step in e2e/test_documented.py, or an entry in HOST_COMMANDS."""
+    """If this fails for a newly documented command, add the command to e2e/framework/scenarios.py.
+
+    Make it a step in a scenario if it needs a cluster, or an entry in ``HOST_COMMANDS`` otherwise.
+    """
     on_cluster = {
         command
         for script in (*KIND_SCENARIOS.values(), *MINIKUBE_SCENARIOS.values())

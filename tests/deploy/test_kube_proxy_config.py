@@ -15,7 +15,7 @@ from tests.support.kubeadm import KIND, MINIKUBE, kube_proxy_files
 from tests.support.objects import NODE
 
 REUSE = "kubeProxyConfig: {configMap: onenth-kube-proxy}\n"
-#: The non-default settings that are expected whichever tool created the cluster.
+#: The non-default settings that kubeadm, kind and minikube clusters have in common.
 COMMON = {
     "clientConnection.kubeconfig": "/var/lib/kube-proxy/kubeconfig.conf",
     "clusterCIDR": "10.244.0.0/16",
@@ -76,8 +76,8 @@ def load_in(container: str, files: dict[str, str], values: str = "") -> LoadedCo
             id="minikube",
         ),
         pytest.param("logging: {format: text}", {"logging.format": "text"}, id="log-format"),
-        # kubeadm's DaemonSet overrides this field, so a working file may hold any value in it. The
-        # chart has to override it too.
+        # kubeadm passes kube-proxy the node name as a flag, so a bogus hostnameOverride in the file
+        # goes unnoticed. The chart must also use the real node name instead of the file's value.
         pytest.param("hostnameOverride: $(NODE_NAME)", {}, id="placeholder-node-name"),
     ],
 )

@@ -86,7 +86,10 @@ def test_the_agent_accepts_the_environment_from_the_manifests(directory: str) ->
     ],
 )
 def test_cluster_overlays_set_the_api_server_address(directory: str, address: str) -> None:
-    """The API server's cluster IP doesn't work until the agent has written the rules for it."""
+    """The agent needs a direct address for the API server.
+
+    The ``kubernetes`` Service's cluster IP doesn't work until the agent has written its rules.
+    """
     assert load_config(environment(directory)).api_server == address
 
 
@@ -174,10 +177,10 @@ def test_probes_use_loopback_and_the_configured_port(directory: str) -> None:
 
 @pytest.mark.parametrize("kind", ["startupProbe", "livenessProbe"])
 def test_probes_wait_as_long_as_the_watchdog(kind: str) -> None:
-    """An agent that is merely starved of CPU for ten minutes must not be restarted.
+    """The kubelet's probes must have the same time limit as the agent's own watchdog.
 
-    This applies to both the kubelet's probes and the agent's own watchdog, which exits the process
-    when the main loop hangs.
+    The watchdog exits the process when the main loop hangs. The limit must be generous (over ten
+    minutes), so that an agent that is merely starved of CPU isn't restarted.
     """
     probe = agent_container("base")[kind]
 
@@ -211,7 +214,7 @@ def test_side_by_side_is_read_only() -> None:
 
 
 def test_cleanup_runs_with_the_agents_privileges_on_the_same_nodes() -> None:
-    """The cleanup happens in an init container, so the main container needs no capabilities."""
+    """Only the init container, which runs ``onenth cleanup``, gets the agent's capabilities."""
     daemonset = yaml.safe_load((DEPLOY / "cleanup.yaml").read_text("utf-8"))
     kubernetes_validate.validate(daemonset, "1.36", strict=True)
     spec, agents = daemonset["spec"]["template"]["spec"], pod_spec("base")

@@ -125,7 +125,7 @@ def test_the_role_grants_exactly_the_permissions_that_the_agent_uses(
     until(lambda: all(server.watching(plural) for plural in plurals), what=log.read_text)
     assert agent.poll() is None
     assert {required_permission(request) for request in server.seen()} == granted_permissions()
-    # The agent watches only its own Node, so a stricter authorizer could allow just that.
+    # RBAC lets the agent watch all Nodes, but it must watch only its own.
     selectors = {request.query["fieldSelector"] for request in server.seen("watch", "nodes")}
     assert selectors == {f"metadata.name={NODE_NAME}"}
 

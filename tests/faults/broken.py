@@ -58,7 +58,7 @@ def _forgets_to_repair_nftables() -> None:
 
 
 def _loses_failed_changes_nftables() -> None:
-    """Report a failed sync in nftables mode, but record its changes as applied."""
+    """Record a failed nftables sync's changes as applied, while still raising the error."""
     sync = NftablesSyncer.sync
 
     def forgetful(self: NftablesSyncer, *args: Any, **kwargs: Any) -> family_syncer.SyncResult:

@@ -28,8 +28,8 @@ _SEEN_REPLY_ASSURED_CONFIRMED = 0b1110
 _ENTRY_TIMEOUT_SECONDS = 600
 _BATCH_SIZE = 400
 _UDP = 17
-#: A placeholder that ``_entries`` replaces with each entry's source port. It uses search and
-#: replace, so these two bytes must occur nowhere else in the netlink message.
+#: The placeholder for the source port in the netlink message template. ``_entries`` fills it in
+#: with ``bytes.replace``, so these two bytes must not occur in any other field.
 _PORT = 0xABCD
 
 

@@ -1,8 +1,9 @@
 """Faults that damage the ``onenth-failover`` table or make a ready endpoint fail.
 
-The rules in this nftables table redirect a client's retransmitted SYN to another endpoint, which is
-called a *retry*. With ``--failover eject`` or ``full``, the agent also *probes* other nodes (by
-ping or TCP) and *ejects* any that become unreachable: it treats their endpoints as not ready.
+The rules in this nftables table *retry* a failed connection attempt by redirecting the client's
+retransmitted SYN to another endpoint. With ``--failover eject`` or ``full``, the agent also
+*probes* other nodes (by ping or TCP) and *ejects* any that become unreachable: it treats their
+endpoints as not ready.
 
 The endpoint faults act on the *failing pod*, one of three endpoints of the Service ``failing``.
 That pod has the same IPs as its Node object, so cutting it off looks like a node failure.
@@ -95,7 +96,7 @@ def _table_rejected(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _node_unresponsive(run: Run, rng: random.Random) -> Iterator[None]:
-    """Simulate a dead node by dropping TCP and ICMP (but not ICMPv6) in the failing pod.
+    """Simulate a dead node by making the failing pod drop incoming TCP and ICMPv4 packets.
 
     The fault lasts until a connection is retried and, if ejection is enabled, the node is ejected.
     """

@@ -26,8 +26,8 @@ _PLACEHOLDERS = {
     Family.V6: {"table": "ip6 onenth", "web": "fd00:96::1", "unused": "fd00:96:9::9"},
 }
 #: For each load-balancing algorithm, a command that removes endpoints from the Service ``web``.
-#: With round robin, the agent spreads Services over several numbered maps. These tests have so few
-#: Services that all of them are in map 0.
+#: The agent spreads round-robin Services over maps named ``round-robin-<N>-tcp-endpoints``. These
+#: tests have so few Services that N is always 0.
 _ENDPOINT_DELETIONS = {
     Algorithm.RANDOM: "delete element {table} tcp-endpoints {{ {web} . 80 . 0 }}",
     Algorithm.ROUND_ROBIN: "flush map {table} round-robin-0-tcp-endpoints",

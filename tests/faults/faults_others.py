@@ -55,7 +55,7 @@ def _second_agent(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _kube_proxy(run: Run, rng: random.Random) -> Iterator[None]:
-    """Run kube-proxy in the same proxy mode as the agent, but with a different masquerade bit.
+    """Run kube-proxy in the agent's proxy mode, with another masquerade bit so the rules differ.
 
     Services keep changing until the conflict is reported, so that kube-proxy keeps writing rules.
     """

@@ -117,8 +117,8 @@ def _rename_chains(run: Run, rng: random.Random) -> Iterator[None]:
             name = f"{FOREIGN}-{rng.randrange(1 << 30)}"
             run.iptables("-t", "nat", "-E", chain, name, family=family)
     yield
-    # A renamed chain still jumps to the agent's other chains, which keeps the agent from deleting
-    # them once they are stale. Remove the renamed chains after the agent has repaired its rules.
+    # Remove the renamed chains once the agent has repaired its rules. They still jump to some of
+    # the agent's chains, and the agent can't delete a stale chain while anything jumps to it.
     for family in run.families:
         run.afterwards.append(functools.partial(_remove_renamed, run, family))
 
@@ -126,8 +126,8 @@ def _rename_chains(run: Run, rng: random.Random) -> Iterator[None]:
 def _remove_renamed(run: Run, family: Family) -> None:
     """Delete the renamed chains and the jumps to them.
 
-    After the agent's repair, such jumps remain in built-in chains and in stale chains that the
-    agent has yet to delete.
+    The agent's repair only rewrites its own active chains, so jumps to a renamed chain can remain
+    in built-in chains and in stale chains.
     """
     while renamed := [
         chain for chain in run.actual_tables(family)["nat"] if chain.startswith(f"{FOREIGN}-")

@@ -67,7 +67,7 @@ def _fails_always(run: Run, rng: random.Random) -> Iterator[None]:
 def _listing_fails(run: Run, rng: random.Random) -> Iterator[None]:
     """Make all commands that read rules, such as iptables-save, fail.
 
-    With iptables-nft, the agent rarely runs such a command, so it may not notice this fault.
+    With iptables-nft, the agent mostly reads rules over netlink, so it may not notice this fault.
     """
     message, status = rng.choice(_errors(run))
     with run.stage.tools.doing(_READ + f"echo {message!r} >&2; exit {status}\n"):
@@ -102,9 +102,10 @@ def _errors(run: Run) -> tuple[tuple[str, int], ...]:
 
 
 def _fails_on_a_line(run: Run, rng: random.Random) -> Iterator[None]:
-    """Reject a rule of one Service, which must not affect the others.
+    """Fail any restore that contains a certain Service's rules. Other Services must keep working.
 
-    That Service, named ``always``, gets no test traffic but changes during every fault.
+    The rejected Service is ``default/always``, which gets no test traffic. The test changes it
+    during every fault, which forces the agent to write its rules.
     """
     pattern = rng.choice(["10.96.2.1", "fd00:96:2::1", "default/always"])
     with run.stage.tools.doing(rejecting(pattern)):
@@ -227,8 +228,8 @@ def _restart(run: Run, *, counters: bool, without: str = "") -> None:
 def _locked(seconds: float) -> ChangeType:
     """Return a fault action that holds the xtables lock, which only iptables-legacy uses.
 
-    If ``seconds`` is below the agent's lock timeout, the lock is held for that long, up to three
-    times in a row. Otherwise, it is held until the fault ends.
+    If ``seconds`` is below the agent's lock timeout, the action takes the lock one to three times,
+    for ``seconds`` each time. Otherwise, the action holds the lock until the fault ends.
     """
 
     def act(run: Run, rng: random.Random) -> Iterator[None]:

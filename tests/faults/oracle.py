@@ -141,8 +141,8 @@ class Oracle:
         """Return each IP family's expected ``onenth-failover`` table when all nodes are healthy.
 
         For each Service, the table lists a few endpoints to which failed connection attempts can be
-        redirected. The agent is free to choose which ones, so the expected table adopts its choices
-        as long as they are valid.
+        redirected. More than one selection of endpoints is correct, so the oracle reads the agent's
+        selection from the node and reuses it where it is valid.
         """
         if settings.failover is FailoverLevel.NONE:
             return {family: {} for family in settings.families}

@@ -62,8 +62,8 @@ _BOOKMARK_SECONDS = 0.5
 _FAMILIES = (Family.V4, Family.V6)
 
 
-#: The name that ``_event_name`` gives to the log entry of a full sync, so that a fault can wait for
-#: one. It isn't used if the agent synced because it noticed that its rules had been modified.
+#: A synthetic log event that faults can wait for. It matches the log entry of any full sync, except
+#: a sync triggered by outside changes to the rules, which the agent logs as a separate event.
 FULL_SYNC = "synced in full"
 #: The ``/statusz`` fields that must be empty once failover has recovered.
 _FAILOVER_PROBLEMS = ("failoverError", "ejected")
@@ -297,9 +297,9 @@ class Run:
         rng = random.Random(step.seed)
         if faults[0].domain == FAILOVER:
             self.settle_failover()  # an earlier step may have deleted the failover table
-        # A fault can require the agent to log a certain event, but a simultaneous fault could
-        # prevent that event. So only check the log if the step has a single fault. An additional
-        # failover fault doesn't count, because it can't interfere.
+        # Only check for a fault's expected log events if it is the step's sole fault, because a
+        # second fault could prevent them. Faults that target failover don't prevent other faults'
+        # events, so they don't count as a second fault.
         main = [fault for fault in faults if fault.domain != FAILOVER] or faults
         lines = len(self.agent.logs())
         with contextlib.ExitStack() as stack:
@@ -404,8 +404,8 @@ class Run:
         """Check the traffic since the previous call, and check that the agent is running.
 
         Args:
-            breaks: The connections that were allowed to fail. New connections that start during
-                this call must always succeed.
+            breaks: Which kinds of connections were allowed to fail. The agent should have recovered
+                by now, so connections opened during this call must succeed regardless.
             touched: If not empty, new connections were allowed to fail only for this Service.
 
         Raises:
@@ -462,7 +462,7 @@ class Run:
 
 
 def _node_settings(backend: str) -> NodeSettings:
-    """Return the node settings. The node port defaults differ between the proxy modes."""
+    """Return the agent's node name, cluster CIDRs and the node port defaults of its proxy mode."""
     nftables = backend == NFTABLES
     return NodeSettings(
         name=objects.NODE,

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     ChangeType = Callable[[Run, random.Random], Iterator[None]]
 
-#: The two backends of iptables mode, and nftables mode.
+#: ``legacy`` and ``nft`` (the iptables backends), plus ``nftables``, which selects nftables mode.
 ALL_BACKENDS = (*BACKENDS, NFTABLES)
 #: The IP families to choose from (0 is IPv4, 1 is IPv6). Dual-stack is repeated to favor it.
 FAMILIES = ((0, 1), (0, 1), (0, 1), (0,), (1,))
@@ -70,7 +70,7 @@ class Fault:
         seconds: The minimum duration.
         alone: Whether the fault needs a step to itself.
         weight: The relative probability of being selected.
-        touches: The only Service whose new connections may fail, or empty if any Service's may.
+        touches: If not empty, new connections may fail only for the Service with this name.
     """
 
     name: str

@@ -54,8 +54,8 @@ def untouched(pods: Sequence[Pod], algorithm: Algorithm) -> list[Object]:
     sticky = {"clientIP": {"timeoutSeconds": 600}}
     failing = service("failing", *FAILING_IPS)
     if algorithm is Algorithm.SOURCE_HASH:
-        # Some connections must reach the failing pod. They all come from one client, so source
-        # hashing could send every one of them to a healthy pod.
+        # Use random balancing so that some connections reach the failing pod. All connections come
+        # from one client, so source hashing could send them all to the same healthy pod.
         failing["metadata"]["annotations"] = {ANNOTATION_ALGORITHM: Algorithm.RANDOM.value}
     services = [
         service("web", *_cluster_ips(1), ports=[port(node_port=NODE_PORT)], type="NodePort"),
@@ -116,7 +116,9 @@ def targets(pods: Sequence[Pod], families: Sequence[int]) -> Iterator[Target]:
         yield to("local node port", "client", NODE_IPS[n], LOCAL_NODE_PORT, *local[:2])
         yield to("dns", "client", _cluster_ips(4)[n], 53, *local, protocol="udp")
         yield to("dns", "pod", _cluster_ips(4)[n], 53, *local, protocol="udp")
-        if n == 0:  # with IPv6, the kernel takes a second to report a refused SYN
+        # Test the Service that has no endpoints over IPv4 only. With IPv6, the kernel takes a
+        # second to report that a connection was refused.
+        if n == 0:
             yield to("empty", "client", _cluster_ips(5)[n], 80, "refused")
         yield to("remote", "pod", _cluster_ips(6)[n], 80, remote, held=1)
 

@@ -32,7 +32,8 @@ from tests.support.paths import ROOT
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-#: Seconds allowed to connect and get a response. A lost SYN is retransmitted after one second.
+#: Seconds allowed to connect and get a response. This leaves time for TCP to retransmit a lost SYN,
+#: which happens after one second.
 TIMEOUT_SECONDS = 3.0
 #: Response timeout on a long-lived connection in seconds, to allow for TCP retransmissions.
 HELD_TIMEOUT_SECONDS = 8.0

@@ -85,8 +85,8 @@ def one_input(data: bytes) -> None:
 def _pipeline(number: int, layout: Layout) -> Pipeline:
     """Return a cached in-process agent, configured with ``SETTINGS[number]``.
 
-    Reuse is about 20 times faster than creating one. It is safe because ``Pipeline.reset`` checks
-    that an input leaves no rules behind.
+    Reusing an agent is about 20 times faster than creating one per input. To keep the inputs
+    independent, ``one_input`` resets the agent to its initial objects and rules after each one.
     """
     return Pipeline(number, layout)
 

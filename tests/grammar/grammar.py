@@ -250,7 +250,10 @@ _PRINTABLE = re.compile(r"[\x20-\x7e\n]*")
 
 
 class GrammarError(AssertionError):
-    """The input has a line that the grammar doesn't allow. Line 0 means the input as a whole."""
+    """The iptables-restore input doesn't conform to the grammar.
+
+    ``number`` is the offending line's number, or 0 if the error concerns the input as a whole.
+    """
 
     def __init__(self, number: int, line: str, reason: str) -> None:
         super().__init__(f"line {number}, {line[:300]!r}: {reason}")

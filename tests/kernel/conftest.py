@@ -143,7 +143,10 @@ def iptables_cluster(
 def onenth_cluster(
     request: pytest.FixtureRequest, clusters: Callable[[str, str], SmallCluster]
 ) -> SmallCluster:
-    """Like ``cluster``, but only runs onenth, for features that nftables kube-proxy lacks."""
+    """Like ``cluster``, but without the kube-proxy case.
+
+    Use this fixture to test features that kube-proxy's nftables mode doesn't have.
+    """
     return clusters(request.param, "flat")
 
 

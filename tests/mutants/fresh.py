@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 _called_at_import: set[str] = set()
 isolation.register_timeout = lambda **_: None
-trampoline.get_mutant_under_test = lambda: trampoline._mutant_under_test or ""  # ignore os.environ
+# Make mutmut read the active mutant's name only from its own variable, never from os.environ.
+trampoline.get_mutant_under_test = lambda: trampoline._mutant_under_test or ""
 _run_tests = PytestRunner.run_tests
 _collected: list[pytest.Session] = []
 
@@ -81,8 +82,8 @@ PytestRunner.run_tests = _run_collected
 def _is_called_at_import(mutant_name: str) -> bool:
     """Return whether the mutated function is assumed to run at import time.
 
-    ``pytest_runtest_setup`` tells mutmut that every test calls the import-time functions. So any
-    function that mutmut has recorded for every test is taken to be one of them.
+    The heuristic is that mutmut lists every test as a caller of the function, because that is how
+    ``pytest_runtest_setup`` below records import-time functions.
     """
     function = mutant_name.partition("__mutmut_")[0]
     tests = state().tests_by_mangled_function_name.get(function, ())

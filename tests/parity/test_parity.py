@@ -118,7 +118,10 @@ def test_comparison_shows_each_kind_of_difference(corrupt: Any, shown: str) -> N
 
 
 def test_comparison_ignores_rule_order_in_shared_chains() -> None:
-    """kube-proxy fills KUBE-SERVICES in random map order; only the last rule's position matters."""
+    """Swapping two Services' rules in KUBE-SERVICES doesn't count as a difference.
+
+    kube-proxy writes these rules in random order, because it iterates over a Go map.
+    """
     case = copy.deepcopy(WRITTEN["node: two Services in one namespace and one name in two"])
     rules = case["expected"]["nat"]["KUBE-SERVICES"]
     rules[0], rules[1] = rules[1], rules[0]

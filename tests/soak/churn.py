@@ -1,8 +1,8 @@
 """Simulate a busy cluster with random changes that are reproducible from a seed.
 
-The number of Services of each kind is constant, so any sustained growth in the agent's resource
-usage is a leak. Service names are never reused, which exposes leaks in state keyed by name. Pod IPs
-are reused from a pool, as in a real cluster.
+The number of Services of each kind (such as dual-stack or UDP) is constant, so any
+sustained growth in the agent's resource usage is a leak. Service names are never reused, which
+exposes leaks in state keyed by name. Pod IPs are reused from a pool, as in a real cluster.
 """
 
 from __future__ import annotations
@@ -21,9 +21,8 @@ if TYPE_CHECKING:
     from tests.support.fakes.apiserver import FakeAPIServer
 
 ENDPOINTS = 10
-#: Agent flags that serve node ports on all IPs, which is the default only in iptables mode. In
-#: nftables mode, health check node ports would otherwise listen only on the Node's IP, which isn't
-#: assigned in the test's network namespace.
+#: Agent flags that serve node ports on all IPs. By default, nftables mode serves health check node
+#: ports only on the Node's IP, which isn't assigned in the test's network namespace.
 ALL_ADDRESSES = ("--nodeport-addresses", "0.0.0.0/0,::/0")
 #: The size of each IP family's pod IP pool, as a multiple of the number of Services. The pool is
 #: small so that caches keyed by IP fill up early, and their growth isn't mistaken for a leak.

@@ -1,8 +1,9 @@
 """Detect a resource leak in a series of readings, using linear regression.
 
-Consecutive memory readings are correlated, so a fit through all of them would underestimate the
-error. Instead, the readings are split into twenty consecutive blocks, and the line is fitted to
-each block's minimum. A leak raises the minimum, but temporary buffers and pipes do not.
+The readings are split into twenty consecutive blocks, and a line is fitted to the blocks' minimums.
+A leak raises the minimum, but temporary buffers and pipes do not. Fitting every reading would give
+too narrow a confidence interval: regression assumes independent samples, and consecutive memory
+readings are correlated.
 """
 
 from __future__ import annotations

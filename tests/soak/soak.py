@@ -31,10 +31,12 @@ if TYPE_CHECKING:
 
 _PLURALS = ("services", "endpointslices", "nodes")
 _MB = 1024 * 1024
-#: Initial fraction of the measurement to discard, as caches and the heap are still growing.
+#: Initial fraction of the measurement to discard, because caches and the heap may keep growing for
+#: a while even after ``Soak._warm_up``.
 _WARM_UP_FRACTION = 0.2
 _READINGS = 400
-#: Number of relists that ``Soak._warm_up`` forces, and of cluster changes before each one.
+#: ``Soak._warm_up`` runs ``_RELISTS`` rounds. Each round makes ``_CHANGES`` cluster changes, and
+#: then forces the agent to relist all objects.
 _RELISTS, _CHANGES = 20, 300
 #: Cluster changes per second in ``Soak._warm_up``.
 _WARM_UP_RATE = 60.0

@@ -8,10 +8,12 @@ engine, so scenarios simulate enforcement with nftables rules.
 
 With ``--connect``, ``explain`` also makes test connections from the nodes.
 
-The ``BLIND`` cases were written without looking at the implementation, from public bug reports and
-the kubernetes.io pages "Debug Services", "Debugging DNS Resolution" and "Network Policies". Don't
-adapt them to what ``explain`` can do. The ``FURTHER`` cases were written with knowledge of the
-implementation. tests/kernel/commands/test_common_faults.py runs both lists.
+The scenarios are collected in two lists, which tests/kernel/commands/test_common_faults.py runs:
+
+- ``BLIND``: written without looking at how ``explain`` works, from public bug reports and the
+  kubernetes.io pages "Debug Services", "Debugging DNS Resolution" and "Network Policies". Don't
+  adapt these scenarios to what ``explain`` can do.
+- ``FURTHER``: written with knowledge of the implementation.
 """
 
 from __future__ import annotations
@@ -121,7 +123,11 @@ def node_port(scene: Scene, **fields: Any) -> None:
 
 
 def load_balancer(scene: Scene, ingress: Object, **fields: Any) -> None:
-    """Make web a LoadBalancer Service, and route 192.0.2.80 from the external host to n2."""
+    """Make web a LoadBalancer Service. ``ingress`` goes in ``status.loadBalancer.ingress``.
+
+    The external host gets a route to 192.0.2.80 via n2, for scenarios that use that address as the
+    load balancer IP.
+    """
     node_port(scene, type="LoadBalancer", **fields)
     scene.service["status"] = {"loadBalancer": {"ingress": [ingress]}}
     route = f"192.0.2.80 via {node_ip(2)}"
@@ -166,7 +172,7 @@ def firewall(scene: Scene, node: int, hook: str, rule: str, kind: str = "filter"
 
 
 def dns_cache(scene: Scene, server: str) -> None:
-    """Simulate NodeLocal DNSCache on n1, and make ``server`` the DNS server of n1's pods.
+    """Simulate NodeLocal DNSCache on n1. ``server`` is the IP that n1's pods send DNS queries to.
 
     The cache listens on both 169.254.20.10 and the cluster IP of kube-dns.
     """
@@ -392,7 +398,7 @@ def kubelet_cluster_dns_wrong(scene: Scene) -> None:
     shows="-n kube-system logs coredns-a",
 )
 def coredns_down_forward_loop(scene: Scene) -> None:
-    """CoreDNS crashes on a forwarding loop. Only its log shows why, so ``explain`` points there."""
+    """CoreDNS crashes on a forwarding loop. ``explain`` must suggest reading CoreDNS's log."""
     scene.change_pods("coredns", is_ready=False, listens=[], status=CRASHING)
 
 
@@ -483,7 +489,7 @@ def netpol_namespace_label_missing(scene: Scene) -> None:
     remedy="With externalTrafficPolicy Local",
 )
 def netpol_ipblock_source_masqueraded(scene: Scene) -> None:
-    """A policy allows the external client's IP, but n1 masquerades its node port connection."""
+    """A policy allows the external client's IP, but masquerading at n1's node port hides it."""
     node_port(scene)
     del scene.pods["web-b"]
     ingress_policy(scene, {"ipBlock": {"cidr": f"{EXTERNAL}/32"}})
@@ -606,7 +612,7 @@ FROM_CONNECT = f"{FROM} --connect"
 
 @healthy(BLIND, "allows only pods with app=client in shop; otherwise the rules let connections")
 def ok_netpol_admits_pods_not_nodes(scene: Scene) -> None:
-    """The policy allows only the client pod, so it rightly blocks ``explain``'s own connections."""
+    """The policy allows only the client pod, so test connections from other nodes should fail."""
     ingress_policy(scene, APP_CLIENT)
     enforce_ingress(scene, CLIENT_IP)
 
@@ -694,9 +700,10 @@ def ok_dual_stack_single_socket(scene: Scene) -> None:
 
 @healthy(BLIND, ALL_WORK, client=f"ext {node_ip(2)}:30080")
 def ok_external_local_behind_balancer(scene: Scene) -> None:
-    """Node n1 has no endpoint, but its health check would keep the load balancer away from it.
+    """With ``externalTrafficPolicy: Local``, a load balancer avoids nodes that have no endpoint.
 
-    The external client plays the load balancer, and connects to n2.
+    It is therefore harmless that n1 has none. The external client plays the load balancer, and
+    connects to n2.
     """
     status = {"ip": "192.168.50.200", "ipMode": "Proxy"}
     load_balancer(scene, status, externalTrafficPolicy="Local", healthCheckNodePort=32000)
@@ -853,7 +860,7 @@ def external_name_of_broken_service(scene: Scene) -> None:
 
 @healthy(FURTHER, ALL_WORK, client="ext 192.0.2.80:80", shows="[intended: loadBalancerSourceRanges")
 def ok_source_ranges(scene: Scene) -> None:
-    """The source ranges and ``externalTrafficPolicy: Local`` both drop some traffic by design.
+    """Drops due to loadBalancerSourceRanges or ``externalTrafficPolicy: Local`` aren't faults here.
 
     The client is in the allowed range, and is routed to a node that has an endpoint.
     """
@@ -898,7 +905,10 @@ def ok_nfqueue_bypass(scene: Scene) -> None:
 
 @healthy(FURTHER, "Cilium load-balances connections from pods", shows="get no failover")
 def ok_cilium(scene: Scene) -> None:
-    """Node n1 appears to run Cilium: it has the cilium_host interface, though no eBPF programs."""
+    """Cilium bypasses onenth's rules, which ``explain`` must mention without reporting a fault.
+
+    A cilium_host interface on n1 is enough to make ``explain`` assume that Cilium is running.
+    """
     add = "ip link add cilium_host type veth peer name cilium_net"
     scene.commands.append((1, add, "ip link delete cilium_host"))
 
@@ -907,8 +917,8 @@ def ok_cilium(scene: Scene) -> None:
 def ok_policy_allows_pod_cidr(scene: Scene) -> None:
     """The policy allows the pod CIDR, and the client is a pod that uses the cluster IP.
 
-    The Service also has a node port, where masquerading hides the client's IP from the policy. That
-    isn't a fault, because the policy isn't meant to admit external clients.
+    The Service also has a node port. External connections to it are masqueraded to a node's IP, so
+    the policy may block them. That isn't a fault, because the policy is only meant to admit pods.
     """
     node_port(scene)
     ingress_policy(scene, {"ipBlock": {"cidr": "10.244.0.0/16"}})
@@ -949,8 +959,8 @@ def deny_dns_cache(scene: Scene, server: str) -> None:
 def netpol_blocks_dns_cache(scene: Scene) -> None:
     """An egress policy blocks the client's queries to the node's DNS cache.
 
-    Only some CNI plugins enforce policies on such traffic. The node's rules don't reveal whether
-    this one does, so ``explain`` can only warn.
+    Only some CNI plugins enforce policies on traffic from a pod to its own node. The node's rules
+    don't reveal whether this cluster's plugin does, so ``explain`` can only warn.
     """
     deny_dns_cache(scene, DNS_IP)
     scene.change_pods("client", filters={"output": "udp dport 53 drop"})
@@ -1000,9 +1010,9 @@ def netpol_pod_masqueraded_to_node_port(scene: Scene) -> None:
     status=0,
 )
 def netpol_pod_calls_itself(scene: Scene) -> None:
-    """The ingress policy blocks a pod's masqueraded (hairpin) connection to itself.
+    """Pod web-a connects to itself through the Service, but a policy allows only the client pod.
 
-    Whether that happens depends on the CNI plugin, so ``explain`` can only warn.
+    Only some CNI plugins block such a hairpin connection, so ``explain`` can only warn.
     """
     del scene.pods["web-b"]
     ingress_policy(scene, APP_CLIENT)
@@ -1019,8 +1029,8 @@ def ok_pod_masqueraded_twice(scene: Scene) -> None:
     """Both the client's node and the endpoint's node masquerade a node port connection.
 
     The ingress policy allows only the client pod. The connection still works, because it appears to
-    come from the endpoint's own node, which is always allowed. This depends on the CNI plugin: with
-    kindnet, the policy would see the client's node as the source.
+    come from the endpoint's own node, which is always allowed. ``explain`` must still warn, because
+    with some CNI plugins, such as kindnet, the policy sees the client's node as the source.
     """
     node_port(scene)
     del scene.pods["web-b"]

@@ -112,8 +112,8 @@ def _negated(words: Sequence[str], at: int) -> list[str]:
 def _other_chain(chain: str, chains: Sequence[str]) -> str:
     """Return a wrong jump target to use instead of ``chain``.
 
-    A KUBE-S* chain is replaced by another with the same prefix, such as ``KUBE-SEP-``, if there is
-    one. Anything else becomes ACCEPT.
+    For a KUBE-S* chain, this looks in ``chains`` for another of the same type: ``KUBE-SEP-AAA``
+    might become ``KUBE-SEP-BBB``. The fallback is ACCEPT.
     """
     prefix = chain[:9]
     same_kind = [name for name in chains if name != chain and name.startswith(prefix)]

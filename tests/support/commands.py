@@ -67,7 +67,7 @@ def manifests(directory: Path, *, ready: Sequence[bool] = (True, True, True), **
 def agent_flags(directory: str) -> tuple[str, ...]:
     """Return CLI flags that make a command read the manifests in ``directory``.
 
-    The node name, node IP and cluster CIDR are the ones that ``VALID_DUMP`` was generated with.
+    The node name, node IP and cluster CIDR match the sample cluster's rules in ``VALID_DUMP``.
     """
     cidr = ("--cluster-cidr", "10.64.0.0/16")
     return ("--manifests", directory, "--node-name", "node-a", *cidr, "--node-ip", "192.0.2.10")

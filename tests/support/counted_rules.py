@@ -10,7 +10,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-#: The chains of the sample Services shop/web, shop/sticky and shop/api.
+#: The KUBE-SVC-* chains of shop/web, shop/sticky and shop/api, three Services in the sample cluster
+#: that ``tests.support.fakes.dumps`` defines.
 WEB, STICKY, API = (
     f"KUBE-SVC-{digest}" for digest in ("67NZLRHBNDSAWJRO", "25FJTMN2OLOPNGWS", "RUKNB3TURLFC6SGL")
 )

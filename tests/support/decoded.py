@@ -39,7 +39,7 @@ def service(
     ``ip`` is the cluster IP, ``created`` is the creation timestamp, and ``spec`` holds additional
     spec fields. Each item of ``ingress`` is an IP or a full ``status.loadBalancer.ingress`` entry.
     """
-    # Leave the dual-stack fields empty, so that a test can set clusterIP without updating them.
+    # Leave clusterIPs and ipFamilies empty, so that they can't contradict a test's clusterIP.
     spec = {"clusterIP": ip, "clusterIPs": [], "ipFamilies": [], **spec}
     obj = objects.service(name, ip or "", namespace=namespace, ports=ports, ingress=ingress, **spec)
     obj["metadata"]["creationTimestamp"] = created

@@ -1,7 +1,8 @@
-"""A Service store paired with a ``Destinations`` index, for failover tests.
+"""Set up Services and their endpoints for failover tests.
 
-The index maps the destination that a client connects to (before DNAT) to its Service port and
-endpoints.
+The agent keeps Services and EndpointSlices in a ``Store``. Its ``Destinations`` index maps each
+destination that clients connect to, such as a cluster IP and port, to the Service port and
+endpoints behind it.
 """
 
 from __future__ import annotations

@@ -103,8 +103,8 @@ def extremes(server: RealApiServer, kind: str) -> list[Extreme]:
 
 def _can_be_sent(extreme: Extreme) -> bool:
     if extreme.path in {("metadata", "name"), ("metadata", "generateName")}:
-        # Send only plain names. Some invalid ones make the API server try to allocate every IP in
-        # the Service CIDR.
+        # Skip very long and non-alphanumeric names. Some invalid Service names make the API server
+        # try every IP in the Service CIDR when it allocates the cluster IP.
         return bool(extreme.value.isalnum() and len(extreme.value) < 300)
     return extreme.path not in {("kind",), ("apiVersion",), ("metadata", "namespace")}
 
@@ -213,9 +213,9 @@ def nested_fields(levels: int, key: bytes = b"a") -> bytes:
 def protobuf_service(name: str, fields: bytes, annotation: bytes = b"") -> bytes:
     """Encode a Service as Protobuf, with the given raw ``fieldsV1`` and annotation values.
 
-    Unlike JSON, this encoding doesn't limit the nesting depth of the object as a whole, and it
-    preserves invalid UTF-8. The field numbers come from generated.proto in k8s.io/api and
-    k8s.io/apimachinery.
+    Protobuf lets a test store values that it can't submit as JSON: invalid UTF-8, or a ``fieldsV1``
+    so deep that the Service would exceed the API server's JSON nesting limit. The field numbers
+    come from generated.proto in k8s.io/api and k8s.io/apimachinery.
     """
     entry = _message({1: b"a", 2: b"Update", 3: b"v1", 6: b"FieldsV1", 7: _message({1: fields})})
     metadata = _message({1: name.encode(), 12: _message({1: b"a", 2: annotation}), 17: entry})

@@ -1,4 +1,4 @@
-"""Paths to rule dumps recorded from several kube-proxy versions, and to the input manifests."""
+"""Paths to rule dumps from several kube-proxy versions, and to the manifests that produced them."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from tests.support.paths import DEPLOY
 
 
 def render(directory: str, *components: str) -> list[dict[str, Any]]:
-    """Return the objects of a kustomization, with components added as docs/install.md shows.
+    """Return the objects of a kustomization, with components added as the install guide shows.
 
     Args:
         directory: A path relative to deploy/, such as ``overlays/kind``.

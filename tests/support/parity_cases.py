@@ -92,7 +92,7 @@ def case_node(config: dict[str, Any]) -> NodeConfig:
 
 
 def build(case: Case) -> tuple[Store, RuleSet]:
-    """Return a store with a case's objects, and the rules that a full sync generates from it."""
+    """Load a case into the agent's object cache, and return the cache and the resulting rules."""
     node = case_node(case["config"])
     store = Store(_tracker_name(case))
     services = [convert(Kind.SERVICE, obj) for obj in case["services"]]
@@ -109,6 +109,7 @@ def _resolve_duplicates(endpoint_slice: dict[str, Any]) -> dict[str, Any]:
 
     kube-proxy uses the last entry that isn't terminating, or else the first entry. onenth
     deliberately differs: it prefers a ready entry, so that the order of entries doesn't matter.
+    Removing the other entries keeps this known difference from failing the comparison.
     """
     entries: dict[str, list[dict[str, Any]]] = {}
     for entry in endpoint_slice.get("endpoints") or ():
@@ -129,9 +130,9 @@ def _resolve_duplicates(endpoint_slice: dict[str, Any]) -> dict[str, Any]:
 def _tracker_name(case: Case) -> str:
     """Return the node name by which the recorded kube-proxy identified local endpoints.
 
-    This is normally the configured node name. However, kube-proxy's endpoint tracker has its own
-    copy of the name. In some recordings that copy was different, so no endpoint counted as local.
-    To reproduce this, return "" if the recording shows no sign of local endpoints.
+    This is normally the configured node name. In some recordings, however, kube-proxy's
+    ``EndpointsChangeTracker`` was given a different name, so it treated every endpoint as remote.
+    To make onenth do the same, return "" if the recording shows no sign of local endpoints.
     """
     name: str = case["config"]["nodeName"]
     if case.get("written"):  # handwritten cases always assume the correct node name

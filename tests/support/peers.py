@@ -19,7 +19,7 @@ CONTROL_PLANE = "<control plane>"
 class FakeDirectory:
     """Stands in for the agent's cache of node IPs, and records lookups without performing them.
 
-    To simulate a Node change, assign a new mapping of node names to IPs to ``addresses``.
+    ``addresses`` maps node names to IPs. To simulate a Node change, replace it with a new dict.
     """
 
     def __init__(self, addresses: dict[str, tuple[str, ...]]) -> None:

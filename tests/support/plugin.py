@@ -127,7 +127,7 @@ def printing(result: object) -> RunCommand:
 
 
 def agent_status(*families: FamilyStatus, mode: str = "iptables", **pending: int) -> Status:
-    """Build an agent's status as of 12:05:00. By default, IPv4 was last synced at 12:04:48."""
+    """Build an agent's status report, timestamped 12:05:00. By default, IPv4 synced 12 s before."""
     families = families or (synced_family(),)
     summary = summarize(families)
     return Status(

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace
     from tests.support.objects import Object
 
-#: ``proxy`` has kube-proxy's ClusterRole. ``tenant`` has no role until a test grants one.
+#: The users that tests can authenticate as. ``proxy`` has kube-proxy's ClusterRole. ``tenant`` has
+#: no role until a test grants one.
 User = Literal["admin", "proxy", "tenant"]
 
 PORT = 6443

@@ -198,10 +198,11 @@ class Shop:
         return before + table + rest
 
     def _agent(self, node: str) -> RunCommand:
-        """Return a function that handles the plugin's ``onenth explain`` calls on ``node``.
+        """Return a handler for the ``onenth explain`` calls that ``kubectl onenth`` makes.
 
-        It runs the real command on the generated iptables dump. It then edits the JSON output to
-        include what the test simulates, such as missing routes and failed connections.
+        The handler stands in for ``node``. It runs the real command on the generated iptables dump,
+        then edits the JSON output to include what the test simulates, such as missing routes and
+        failed connections.
         """
 
         def run(arguments: Sequence[str]) -> CommandOutput:

@@ -21,7 +21,7 @@ NODE = NodeConfig(
 
 
 class TableUpdates:
-    """An object store and the nftables table generated from it, with no kernel involved.
+    """Tracks Services and EndpointSlices, and generates their nftables table without a kernel.
 
     Every update is treated as successfully applied, so the next one contains only what changed.
     """

@@ -48,9 +48,10 @@ def test_a_figure_is_judged_against_its_target(
     ("unit", "verdict"), [("s", ""), ("ms", ""), ("%", ""), ("x", "MISSED"), ("MB", "MISSED")]
 )
 def test_quick_run_does_not_enforce_time_targets(unit: str, verdict: str) -> None:
-    """Durations and percentages depend on the machine's speed, so ``--quick`` drops their targets.
+    """``--quick`` drops the targets that depend on the machine's speed.
 
-    Targets for ratios and memory still apply.
+    These are durations, and percentages such as CPU usage. Targets for memory and for ratios
+    between two measurements (unit "x") still apply.
     """
     assert Figure("a", 2.0, unit, 1.0).without_time_limit().verdict == verdict
 
@@ -103,9 +104,9 @@ def test_every_other_round_runs_in_reverse_order() -> None:
 def test_a_ratio_compares_the_samples_of_the_same_round() -> None:
     """Each round measures a value and its baseline, so that changes in machine speed cancel out.
 
-    Here the true ratio is 2, but the machine becomes three times slower halfway through round 2.
-    The per-round ratios are 2, 6 and 2, so their median is still right. Dividing the median value
-    by the median baseline would give 6.
+    Here the true ratio is 2, but the machine becomes three times slower between the two
+    measurements of round 2. The per-round ratios are 2/1, 6/1 and 6/3, so their median is still 2.
+    Dividing the median value by the median baseline would give 6/1.
     """
     assert median_ratio([2.0, 6.0, 6.0], [1.0, 1.0, 3.0]) == 2.0
 

@@ -21,11 +21,11 @@ def test_settings_and_image_reach_the_manifests() -> None:
 
 
 def test_the_limit_for_random_failures_is_a_binomial_quantile() -> None:
-    """An e2e test tolerates just enough random failures to flake at most once in 1e7 runs.
+    """The limit is the smallest failure count that is exceeded by chance in under 1 in 1e7 runs.
 
-    Suppose that each trial fails half the time. The chance that 23 of 23 fail is 1.2e-7, so 23
-    failures must be tolerated. The chance that 24 of 24 fail is only 6e-8, so the limit for 24
-    trials is also 23.
+    Suppose that each trial fails half the time. All of 23 trials fail with probability 1.2e-7,
+    which is above 1e-7, so the limit must allow 23 failures. All of 24 trials fail with probability
+    6e-8, which is rare enough to ignore, so the limit stays at 23.
     """
     assert [max_expected_failures(trials, 0.5) for trials in (0, 23, 24)] == [0, 23, 23]
     assert 0.06 < max_expected_failures(2500, 0.04) / 2500 < 0.065

@@ -33,7 +33,10 @@ def test_http2_recovers_when_its_last_failed_request_ends() -> None:
 
 
 def test_a_response_on_a_healthy_connection_is_not_a_recovery() -> None:
-    """A request times out just a second before the log ends, so errors may not have stopped."""
+    """Recovery requires a sustained period without errors, not just one successful request.
+
+    Here, the last timeout occurs only a second before the log ends.
+    """
     assert http2_recovery([timed_out(147), succeeded(150)], outage=100) is None
 
 
@@ -45,8 +48,9 @@ def test_recovery_is_timed_from_endpoint_removal_or_ejection_depending_on_level(
 ) -> None:
     """The deadline for HTTP/2 clients to recover depends on the failover level.
 
-    With ``eject``, it is 15 s after Kubernetes removes the endpoint (here 50 + 15 s). With
-    ``full``, it is 10 s after onenth ejects it (2 + 10 s). None means that they never recovered.
+    At level ``eject``, they have 15 s from when Kubernetes removes the endpoint (50 s into the
+    outage). At level ``full``, they have 10 s from the ejection (2 s into the outage). The
+    parameters give each level's recovery time, or None if the clients never recovered.
     """
     recovery = {"eject": eject, "full": full}
     seconds = {"endpoint removal": 50, "ejection": 2, "http2 recovery": recovery}

@@ -58,7 +58,7 @@ def test_a_schedule_meets_the_requirements_of_its_faults() -> None:
 
 
 def test_a_filter_selects_the_matching_faults() -> None:
-    """A filter that matches no fault name is an error."""
+    """Only faults whose names match are scheduled. A filter that matches nothing is an error."""
     schedule = draw(3, FAULTS, "tables:")
 
     assert all(name.startswith("tables:") for step in schedule.steps for name in step.faults)
@@ -74,7 +74,7 @@ def test_backend_is_chosen_explicitly_or_implied_by_the_faults() -> None:
 
 
 def test_every_fault_is_documented() -> None:
-    """The reliability page must state what onenth guarantees during each fault."""
+    """reliability.md, which states what onenth guarantees during faults, must name each fault."""
     text = (ROOT / "docs/contributing/reliability.md").read_text("utf-8")
 
     assert [name for name in FAULTS if f"`{name}`" not in text] == []

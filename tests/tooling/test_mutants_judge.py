@@ -36,7 +36,7 @@ def mutants(noticed: int, *left: Mutant) -> list[Mutant]:
 
 
 def left(change: str = CHANGE, status: str = "survived") -> Mutant:
-    """Return a mutant of ``Store.forget``. By default, it survived and ``KNOWN`` explains it."""
+    """Return a mutant of ``Store.forget``: by default, a survivor with an entry in ``KNOWN``."""
     return Mutant("agent.state.store.forget__1", "agent.state.store.Store.forget", status, change)
 
 

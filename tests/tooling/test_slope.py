@@ -16,10 +16,10 @@ POSITIONS = [float(position) for position in range(100)]
 
 
 def test_a_straight_line_is_fitted_exactly() -> None:
-    """Growing by 3 per reading over 99 steps gives a total of 297.
+    """The readings at positions 0 to 99 rise by 3 each, so ``growth`` is 3 * 99 = 297.
 
-    Each block's minimum is its first reading, two steps before its center. The level is therefore
-    the value at position 47.5, rather than at the run's midpoint of 49.5.
+    The block minimums are at positions 0, 5, ..., 95. Those positions average 47.5, so ``level`` is
+    the line's value at 47.5.
     """
     slope = measure(POSITIONS, [1000 + 3 * position for position in POSITIONS])
     assert slope.growth == pytest.approx(297)

@@ -176,7 +176,10 @@ def test_logging_to_a_closed_stream_does_not_raise() -> None:
 
 
 def test_commands_log_to_standard_error() -> None:
-    """Without ``logs.setup``, debug and info are dropped, and stdout is left for command output."""
+    """A process that doesn't call ``logs.setup`` logs only warnings and above, to stderr.
+
+    This keeps stdout free for a CLI command's output.
+    """
     code = (
         "from agent import logs; log = logs.get();"
         "log.debug('a detail'); log.info('an event'); log.warning('beware', of='this')"

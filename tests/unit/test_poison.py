@@ -162,9 +162,9 @@ def test_an_invalid_field_affects_no_other_service(
 
 
 def delete_renamed(evil: FiftyServices, kind: Kind, bad: dict[str, Any]) -> None:
-    """Delete ``bad``, which the agent sees as a new object because its name or namespace changed.
+    """Delete the extra object that a test created by corrupting a name or namespace.
 
-    An object that still has this node's name is kept, since it is the agent's own Node.
+    If ``bad`` still has this node's name, it is the agent's own Node and is not deleted.
     """
     if bad["metadata"]["name"] != NODE:
         evil.line(kind, event("DELETED", bad))

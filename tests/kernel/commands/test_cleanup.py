@@ -70,7 +70,8 @@ def copy_rules(namespace: Namespace, source: str, target: str) -> None:
 def populated_host(host: Host) -> tuple[Host, AllTables]:
     """Load rules from onenth, the kubelet and other programs into both backends and IP families.
 
-    Returns the host, and its tables from before the agent ran, which cleanup should restore.
+    Returns the host and a snapshot of its tables without onenth's rules. After cleanup, the tables
+    should match that snapshot.
     """
     restore(host.namespace, "nft", "filter", *KUBELET_FILTER)
     for family in ("iptables", "ip6tables"):
@@ -183,7 +184,10 @@ def test_cleanup_without_net_admin_exits_with_3(host: Host) -> None:
 
 
 def test_cleanup_requires_force_while_an_agent_is_running(host: Host) -> None:
-    """Cleanup would break Services until the agent rewrote its rules. ``--dry-run`` only warns."""
+    """Removing a running agent's rules breaks Services until the agent rewrites the rules.
+
+    ``cleanup`` therefore refuses without ``--force``. With ``--dry-run``, it warns but succeeds.
+    """
     agent = host.agent("--iptables-sync-period", "1h", backend="nft").start()
     planned = run_onenth(host.namespace, "cleanup", "--dry-run")
     refused = run_onenth(host.namespace, "cleanup")

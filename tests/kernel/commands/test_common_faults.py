@@ -1,8 +1,8 @@
-"""Test that ``kubectl onenth explain`` correctly diagnoses common Service problems.
+"""Test that the ``kubectl onenth explain`` plugin command diagnoses common Service problems.
 
-The scenarios are defined in tests/support/cases.py, and ``make test`` runs every eighth one. Each
-modifies a ``Scene``, the description of a healthy cluster. Real connections then confirm what a
-client experiences before the plugin is asked to explain it.
+Each scenario in tests/support/cases.py starts from the description of a healthy cluster (a
+``Scene``) and modifies it. The test sets up that cluster, confirms the symptom with real
+connections, and then checks the plugin's diagnosis. ``make test`` runs only every eighth scenario.
 """
 
 from __future__ import annotations
@@ -107,11 +107,13 @@ def test_explain_names_the_cause_first_and_suggests_only_the_right_fix(
 def test_policy_rules_are_a_problem_only_for_a_client_that_they_deny(
     cluster: OverlayCluster, client: str, gets: str, status: int, verdict: str
 ) -> None:
-    """No NetworkPolicy object exists, so the plugin has only the iptables rules to go on.
+    """The plugin must work out from the iptables rules alone which clients a policy denies.
 
-    The rules allow the pod ``client`` and deny the pod ``batch``. The last case uses ``--connect``,
-    which opens test connections from the nodes themselves. The rules reject those that come from
-    another node, but the plugin must not conclude that the Service is broken.
+    No NetworkPolicy object exists. The rules allow the pod ``client`` and deny the pod ``batch``.
+
+    The last case uses ``--connect``, which connects to the endpoints from the nodes themselves. An
+    endpoint's policy rules reject connections from other nodes, but allowed pods still get through,
+    so the plugin must not report the Service as broken.
     """
     scene = Scene()
     scene.pods["batch"] = ScenePod(1, 12, {"app": "batch"})

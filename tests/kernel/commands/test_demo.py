@@ -46,9 +46,9 @@ def namespaces_of(process: subprocess.Popen[str]) -> list[Path]:
 
 @pytest.mark.parametrize("backend", first_and_repetitions(BACKENDS))
 def test_demo_passes_all_checks(backend: str) -> None:
-    """The demo shows that load is balanced evenly, and that Services work without the agent.
+    """The demo shows that load is balanced evenly, and that Services work after the agent stops.
 
-    It also shows that connection attempts stop failing once failover retries them.
+    It also demonstrates failover: some connections fail with retries off, and none with retries on.
     """
     process = start_demo("--backend", backend, "--connections", "600")
     output, _ = process.communicate(timeout=DEADLINE)
@@ -97,12 +97,12 @@ def test_demo_reports_why_the_agent_cannot_start(tmp_path: Path) -> None:
 
 @pytest.mark.repetition
 def test_an_uneven_distribution_fails_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All three of the demo's statistical checks for even load balancing are forced to fail.
+    """The demo reports a failure for each of its three statistical checks of load balancing.
 
-    To do so, the test raises the minimum p-value to an impossible 1.1.
+    The test makes any distribution count as uneven by requiring an impossible p-value of 1.1.
 
-    The test also simulates a machine without failover support, where the demo must report that it
-    skipped the failover step.
+    It also simulates a machine that doesn't support failover (retrying failed connection attempts).
+    The demo must report that it skipped that step.
     """
     monkeypatch.setattr("agent.cli.demo._Demo._has_failover", lambda _: False)
     monkeypatch.setattr("agent.cli.demo.P_MIN", 1.1)

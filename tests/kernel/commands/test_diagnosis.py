@@ -187,10 +187,10 @@ def test_explain_ignores_a_missing_route_if_the_next_sync_replaces_the_endpoint(
     options: list[str],
     result: str,
 ) -> None:
-    """A deleted pod can lose its route before the proxy removes it from the rules.
+    """A deleted pod's route can disappear while the proxy's rules still point to the pod.
 
-    ``explain`` therefore waits for a sync and checks again, unless ``--no-wait`` is given. The
-    result ``kernel`` means that it blames the missing route.
+    When a route is missing, ``explain`` therefore waits for a sync and checks again, unless
+    ``--no-wait`` is given. If it ends up blaming the missing route, its result is ``kernel``.
     """
 
     def sync(_period: float | None) -> None:

@@ -38,8 +38,8 @@ PLACEHOLDERS = {
     "$(kubectl get service web -o jsonpath='{.spec.clusterIP}')": "10.96.0.2",
     "kubectl get svc,endpointslices -Ao json": "cat manifests/all.json",
 }
-#: Routes (CIDR to gateway) to the fake endpoints that ``SmallCluster`` uses to detect syncs.
-#: Without them, ``verify`` would report missing routes.
+#: ``SmallCluster`` waits for a sync by updating a dummy Service and watching for its rules. These
+#: routes (CIDR to gateway) keep ``verify`` from reporting that Service's endpoints as unroutable.
 OTHER_NODE_ROUTES = {"10.64.255.0/24": "192.168.0.3", "fd00:10:64:255::/64": "2001:db8::3"}
 COMMAND_LINES = sorted({in_pod(command) for command in COMMANDS if is_run(command)})
 
@@ -102,8 +102,8 @@ class Node:
         }
         shell = ["bash", "-o", "pipefail", "-c", command if "|" in command else f"exec {command}"]
         if command.startswith("onenth run") and "--kubeconfig" not in command:
-            # Isolate this agent: its settings differ, so it would change the rules that the other
-            # commands read.
+            # This command starts a second agent with different settings. Give it its own network
+            # namespace, so that it doesn't overwrite the rules that later commands inspect.
             shell = ["unshare", "--net", *shell]
             variables |= {"ONENTH_KUBECONFIG": "", "ONENTH_MANIFESTS": "manifests"}
         with (self.directory / "output").open("w") as output:
@@ -135,6 +135,7 @@ def test_documented_command_succeeds(node: Node, command: str) -> None:
 
     assert process.wait(60) in ({0, 130} if expected else {0}), node.output()
     if command.startswith("onenth run"):
-        # A second agent deletes the retry targets that the cluster's agent put in the failover
-        # table. Wait until they are restored, so that later commands see the correct rules.
+        # The command started a second agent, which may have deleted entries from the first agent's
+        # onenth-failover nftables table. Later commands need correct rules, so wait until the first
+        # agent has repaired the table and ``plan`` finds nothing to change.
         until(lambda: node.start("onenth plan").wait(60) == 0, what=node.output)

@@ -209,7 +209,7 @@ def test_invalid_nft_ruleset_is_rejected_with_a_hint_to_dump_json(text: str, rea
 
     assert result.exit_code == 2
     assert reason in result.output
-    # A Python subprocess loads the dump. The error must not quote that program's source code.
+    # onenth loads the dump by running a Python script, whose source must not leak into the error.
     assert "import" not in result.output
     assert "'nft -j list ruleset > rules.txt'" in result.output
 
@@ -247,9 +247,9 @@ def test_a_redacted_address_in_json_is_an_error(namespace: Namespace) -> None:
 def test_explain_recognizes_health_check_node_ports_that_have_no_rule(
     policy: str, objects: tuple[str, ...], result: str, hint: str
 ) -> None:
-    """nftables mode has no rule for a health check node port (here, 32000).
+    """In nftables mode, no rule reveals that port 32000 is a health check node port.
 
-    Without the Service objects, ``explain`` can therefore only guess what the port is for.
+    ``explain`` identifies the port if it is given the Service objects, and otherwise only guesses.
     """
     chain = f"chain input {{\ntype filter hook input priority 0; policy {policy};\n\t}}"
     rules = (KUBE_PROXY_DUMPS / "nftables-1.34.txt").read_text() + f"table ip wall {{\n{chain}\n}}"

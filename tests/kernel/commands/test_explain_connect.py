@@ -41,7 +41,10 @@ def test_connect_reports_a_result_for_each_endpoint(node: Node) -> None:
 
 
 def test_refusal_from_a_reject_rule_is_not_blamed_on_the_server(node: Node) -> None:
-    """A REJECT rule and a closed port both give the client "connection refused"."""
+    """A REJECT rule causes "connection refused", just as a closed port does.
+
+    ``explain`` must point to the rule instead of claiming that nothing is listening.
+    """
     node.testbed.serve()
     node.namespace.run(["iptables-nft", "-I", "OUTPUT", "-d", "10.64.0.12", "-j", "REJECT"])
 
@@ -53,7 +56,10 @@ def test_refusal_from_a_reject_rule_is_not_blamed_on_the_server(node: Node) -> N
 
 @pytest.mark.repetition
 def test_successful_result_says_what_was_not_checked(node: Node) -> None:
-    """The three dual-stack pods count as six endpoints, all of which accept connections."""
+    """With or without ``--connect``, the last line of output states the limits of the check.
+
+    The Service has six endpoints because each of its three pods has an IPv4 and an IPv6 address.
+    """
     node.testbed.serve()
 
     rules_only = node.onenth("explain", "web").stdout.splitlines()

@@ -21,7 +21,7 @@ CLIENT = ("10.64.0.12", "fd00:10:64::12")
 
 @pytest.fixture(name="node", scope="module")
 def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """A node whose Service has the endpoint 10.64.0.11:8080. The second pod is the client."""
+    """A node with two pods: a Service's endpoint (10.64.0.11:8080) and a client."""
     with Testbed(pods=2) as testbed:
         testbed.serve(testbed.pods[:1])
         node = Node(testbed, "nft", tmp_path_factory.mktemp("node"))
@@ -117,7 +117,8 @@ def test_source_set_match_is_inconclusive_if_no_client_is_given(node: Node) -> N
 def test_calico_reverse_path_filter_allows_a_pod_on_its_own_interface(node: Node) -> None:
     """A packet with a pod's source IP passes the filter if it arrives on the pod's interface.
 
-    If it arrives on eth0 instead, it could be spoofed, so the verdict is "depends".
+    On eth0, the same packet would pass only if some route back to the pod used eth0. ``explain``
+    knows only the best route and can't rule that out, so its verdict is "depends".
     """
     reject_by_ip_set(node, "hash:ip", "10.64.0.77", "--match-set {} src")
     rule = "-t raw -A PREROUTING -m rpfilter --validmark --invert -j DROP"

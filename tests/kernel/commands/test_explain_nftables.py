@@ -174,7 +174,10 @@ def test_explain_lists_all_endpoints_even_for_a_client_in_an_affinity_set(
 def test_firewall_ban_list_is_not_mistaken_for_session_affinity(
     namespace: Namespace, client: str, end: str, unknowns: list[str]
 ) -> None:
-    """Ban lists and affinity sets are both dynamic sets of source IPs with a timeout."""
+    """A ban list looks like a session affinity set: a dynamic set of source IPs with a timeout.
+
+    The packet simulation must still report that a banned client's packets are dropped.
+    """
     commands = """table ip t {
         set banned { type ipv4_addr; flags dynamic; timeout 1h; elements = { 192.0.2.8 }; }
         chain c {

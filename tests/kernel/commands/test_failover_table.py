@@ -69,7 +69,8 @@ def failover_findings(node: Namespace, *flags: str) -> list[str]:
 def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_path: Path) -> None:
     """An ejected endpoint is left out of the rules on purpose, so its absence isn't a problem.
 
-    The test disconnects the other node, and sends traffic until that node's endpoint is ejected.
+    To trigger an ejection, the test disconnects a remote node that hosts one of the Service's
+    endpoints, and then sends traffic to the Service.
     """
     mode = NFTABLES if backend == NFTABLES else "iptables"
     with SmallCluster(backend, "--failover", "eject") as cluster:
@@ -95,7 +96,8 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
         saved += [saved[0].expandtabs(), saved[0].replace("\t", "  ")]  # copied from a terminal
         in_kernel = node.call(lambda: read_failover_table(Family.V4))
 
-    # SmallCluster adds a dummy Service to detect syncs, and that Service's endpoint has no route.
+    # The only finding is unrelated to the ejection: ``SmallCluster`` creates a dummy Service for
+    # its own use, and that Service's endpoint has no route.
     assert [finding["kind"] for finding in report["findings"]] == ["route-missing"]
     assert report["families"][0]["failover"] == "eject"
     assert report["families"][0]["ejected"] == {WEB: [dead.ips[0]]}
@@ -226,7 +228,8 @@ def test_top_and_explain_report_a_destination_whose_only_endpoint_refuses() -> N
                 client.namespace.call(socket.create_connection, (WEB, 80))
             return text in output(node, *command)
 
-        until(lambda: is_reported("top", "--once", "--interval", "0.1"))  # top covers the last 10 s
+        # ``top`` only reports refusals from the last 10 s, so each poll triggers a new one.
+        until(lambda: is_reported("top", "--once", "--interval", "0.1"))
         assert is_reported("explain", f"{WEB}:80")
         assert "refuses all" not in output(node, "explain", f"{NODE_IPS[0]}:30080")
 

@@ -98,8 +98,10 @@ def test_verify_reports_a_strict_reverse_path_filter_with_an_asymmetric_route(no
     assert is_reachable(node)
     assert findings(node, status=0) == []
 
-    # Route the pods' replies to eth0 only if they carry a mark, as the AWS VPC CNI does. rp_filter
-    # looks up the return route without the mark, gets cbr0, and drops requests arriving on eth0.
+    # Route by packet mark, as the AWS VPC CNI does. The pods' replies are marked and leave through
+    # eth0, while unmarked packets from pod IPs are routed to the pod bridge, cbr0. When a request
+    # arrives on eth0, rp_filter looks up the reply's route without the mark. That route uses cbr0
+    # instead of eth0, so the request is dropped.
     mark = ["PREROUTING", "-i", "cbr0", "-j", "MARK", "--set-xmark", "0x80/0x80"]
     node.namespace.run(["iptables-nft", "-t", "mangle", "-A", *mark])
     node.namespace.run(["ip", "route", "add", "default", "dev", "cbr0", "table", "77"])
@@ -247,7 +249,8 @@ def test_explain_reports_hairpin_mode_if_a_pod_cannot_reach_itself(
 def test_verify_reports_a_direct_route_between_pods_that_bypasses_netfilter(node: Node) -> None:
     """An on-link route lets the pods reach each other directly over the bridge.
 
-    Their /32 addresses share no subnet, so ``verify`` can only tell this from the route.
+    The pods have /32 addresses, which suggest that all their traffic is routed through the node.
+    ``verify`` has to read the pods' routes to see that traffic between them is bridged.
     """
     for pod in node.testbed.pods:
         pod.namespace.run(["ip", "route", "add", "10.64.0.0/24", "dev", "eth0", "scope", "link"])

@@ -44,8 +44,8 @@ if TYPE_CHECKING:
 
 PREFIXES = {Family.V4: "10.64.1.", Family.V6: "fd00:64::"}
 CLUSTER_IPS = {Family.V4: "10.96.0.1", Family.V6: "fd00:96::1"}
-#: Runs a test with both rule layouts. With session affinity, each endpoint has its own chain, and
-#: round robin uses rules instead of map elements.
+#: Runs a test with and without session affinity, because the rules differ. With affinity, each
+#: endpoint has its own chain, and round robin uses rules instead of the endpoint map.
 LAYOUTS = pytest.mark.parametrize("affinity", ["None", "ClientIP"])
 
 
@@ -257,10 +257,11 @@ def test_verify_allows_the_algorithms_of_the_detected_proxy_mode(
 def test_explain_does_not_mistake_source_hash_for_a_single_endpoint_service(
     namespace: Namespace, tmp_path: Path
 ) -> None:
-    """Source-hash sends a given client to just one of the Service's three endpoints.
+    """``explain`` must give the real reason why failover is off: the Service's annotation.
 
-    This Service also turns failover off with an annotation. ``explain`` must give that as the
-    reason, instead of claiming that there is no other endpoint to fail over to.
+    Failover (retrying a failed connection attempt on another endpoint) is also off for Services
+    with a single endpoint. This Service has three, but could appear to have only one, because
+    source-hash always sends a given client to the same endpoint.
     """
     web, endpoints = web_objects(Algorithm.SOURCE_HASH)
     web["metadata"]["annotations"]["onenth.dev/failover"] = "none"

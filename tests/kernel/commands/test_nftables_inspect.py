@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from agent.modes.nftables.rules.table_content import DesiredTable
     from agent.testbed.namespaces import Namespace
 
-#: Check only every Nth of the cluster states that were recorded to compare onenth with kube-proxy.
+#: The kube-proxy parity tests have many recorded cluster states. Use only every Nth one here.
 CASE_STRIDE = 20
 
 
@@ -89,10 +89,12 @@ def test_connections_are_counted_by_endpoint(
 ) -> None:
     """The per-endpoint counters add up to the 30 connections that the test makes.
 
-    ``tested`` is how many of these ``onenth top`` may use to check for an even distribution, which
-    requires counters that started at the same time. That holds for a Service with many IPs, whose
-    counters are all in one chain. Other Services have counters on map elements, which may have been
-    added at different times, so ``top`` can only use connections made after its first reading.
+    ``tested`` is how many connections ``onenth top`` includes in its check for an even distribution
+    when it first reads the counters. It can only compare counters that started at the same time.
+
+    A Service with many IPs has all its counters in one chain, so they started together and
+    ``tested`` is 30. Other Services have counters on map elements, which may have been added at
+    different times, so ``tested`` is 0.
     """
     updates, obj = TableUpdates(), service("a", "10.96.0.1")
     obj["spec"]["externalIPs"] = [f"198.51.100.{number}" for number in range(external_ips)]
@@ -121,7 +123,10 @@ def test_connections_are_counted_by_endpoint(
 
 
 def test_diff_reports_an_endpoint_with_an_unreachable_index(namespace: Namespace) -> None:
-    """With two endpoints, the rules only ever pick index 0 or 1, so index 7 gets no traffic."""
+    """The rules select one of two endpoints by looking up a random index, 0 or 1, in a map.
+
+    The test changes one endpoint's index from 1 to 7, so that the endpoint is never selected.
+    """
     updates = TableUpdates()
     updates.put(service("a", "10.96.0.1"), endpoint_slice("a", "10.64.1.1", "10.64.1.2", name="a"))
     namespace.run(
@@ -145,7 +150,11 @@ def test_diff_reports_an_endpoint_with_an_unreachable_index(namespace: Namespace
 def test_rules_that_nft_rewrites_as_ranges_or_prefixes_compare_equal(
     namespace: Namespace, rule: str
 ) -> None:
-    """nft prints adjacent networks as one range, and a mask of the highest bit as a prefix."""
+    """A rule must compare equal to nft's listing of it, even if nft changes the notation.
+
+    For example, nft prints ``10.0.0.9/32, 10.0.0.10/32`` as ``10.0.0.9-10.0.0.10``, and the mask
+    ``& 0x80000000`` as the prefix length ``/1``.
+    """
     namespace.run(["nft", f"add table inet t; add chain inet t c; add rule inet t c {rule}"])
 
     (listed,) = Listing(namespace.run(["nft", "list", "ruleset"]).stdout).chains["c"]

@@ -124,13 +124,13 @@ def test_top_flags_an_endpoint_only_if_it_ignores_syns_from_allowed_clients(
 ) -> None:
     """``top`` flags an endpoint as ``NO ANSWER`` if conntrack shows an unanswered SYN to it.
 
-    The exception is an endpoint whose recent replies all went to other clients, which suggests that
-    a NetworkPolicy denies this client. An ESTABLISHED entry without a reply isn't flagged either,
-    as it is a connection that conntrack picked up midstream.
+    The endpoint isn't flagged if it has replied in the last 10 s, but only to other clients: a
+    NetworkPolicy probably denies the client that sent the SYN. ``top`` also ignores ESTABLISHED
+    entries without a reply, which are connections that conntrack picked up midstream.
 
     Each conntrack entry is ``(TCP state, last octet of the client IP, seconds until expiry)``.
     TIME_WAIT entries represent connections that got a reply. SYN_SENT and TIME_WAIT both time out
-    after 120 s, so 119 means one second old, and 100 is outside the 10 s that count as recent.
+    after 120 s, so an entry with 119 s left is 1 s old, and one with 100 s left is 20 s old.
     """
     node.namespace.run(["conntrack", "-F"])
     try:
@@ -149,12 +149,13 @@ def test_top_flags_an_endpoint_only_if_it_ignores_syns_from_allowed_clients(
 def test_top_ignores_old_unanswered_entries(node: Node) -> None:
     """``top`` flags an endpoint as ``NO ANSWER`` only if the unanswered SYN is recent.
 
-    It infers a conntrack entry's age from the time left until it expires. However, onenth shortens
-    the timeout of connection attempts that it may retry, so these look old even though they are
-    recent. ``top`` recognizes them because they are listed in the nftables set ``connecting``.
+    ``top`` infers a conntrack entry's age from the time left until it expires. However, onenth
+    shortens the timeout of connection attempts that it may retry, which makes them look old. Such
+    attempts are listed in the nftables set ``connecting``, so ``top`` treats that set's members as
+    recent.
 
-    Here, each endpoint has one entry. The first is a minute old, and the other two are about to
-    expire. Only the third is in the set, so only its endpoint is flagged.
+    Here, each of the three endpoints has one entry. The first entry is a minute old, and the other
+    two are about to expire. Only the third is in ``connecting``, so only its endpoint is flagged.
     """
     first, second, third = (pod.ips[0] for pod in node.testbed.pods)
     entry = f"-I -p tcp --state SYN_SENT -s 192.0.2.9 -d {VIPS[0]} --sport {{0}} --dport 80"

@@ -58,7 +58,10 @@ def test_verify_and_plan_report_a_deleted_rule(node: Node) -> None:
 
 @pytest.mark.repetition
 def test_verify_reports_the_ctstate_invalid_rule_if_tcp_be_liberal_is_set(node: Node) -> None:
-    """The rule that drops INVALID packets should only exist while the sysctl is 0."""
+    """The proxy drops INVALID packets only if ``nf_conntrack_tcp_be_liberal`` is 0.
+
+    Once the sysctl is set to 1, ``verify`` must report the existing DROP rule as unexpected.
+    """
     sysctl = "net/netfilter/nf_conntrack_tcp_be_liberal"
     node.namespace.write_sysctl(sysctl, 1)
     try:

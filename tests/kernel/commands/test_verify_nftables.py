@@ -142,7 +142,10 @@ def test_a_modified_kube_proxy_rule_is_reported(
 
 
 def test_the_table_of_a_stopped_kube_proxy_is_a_leftover(namespace: Namespace) -> None:
-    """Nothing listens on the health port in this namespace, so kube-proxy appears to be stopped."""
+    """``verify`` reports kube-proxy's table as left behind by a proxy that is no longer running.
+
+    kube-proxy appears to be stopped because nothing listens on its health port in this namespace.
+    """
     assert "leftover" in [finding["kind"] for finding in verify(namespace, KUBE_PROXY)["findings"]]
 
 
@@ -157,7 +160,10 @@ def test_a_missing_route_to_an_endpoint_is_reported(node: Namespace, proxy: str)
 
 @pytest.mark.parametrize("mode", ["iptables", "nftables"])
 def test_a_firewall_that_blocks_pods_is_reported(node: Namespace, mode: str) -> None:
-    """Debian's firewall table, ``inet filter``, must not be mistaken for an iptables table."""
+    """``verify`` finds the rejecting rule in ``inet filter``, Debian's nftables firewall table.
+
+    Despite its name, that table must not be mistaken for iptables' ``filter`` table.
+    """
     if mode == "iptables":
         node.run(
             ["iptables-nft-restore"], stdin=(KUBE_PROXY_DUMPS / "iptables-1.29.txt").read_text()
@@ -225,10 +231,13 @@ def test_a_native_nft_base_chain_in_an_iptables_table_is_checked(node: Namespace
 def test_a_firewall_that_accepts_a_pod_interface_is_not_reported_as_blocking_pods(
     node: Namespace, interface: str, findings: int
 ) -> None:
-    """A firewall that allows cali1 (Calico) may let pods through, unlike one for docker0.
+    """``verify`` guesses from an interface's name whether pod traffic arrives on it.
 
-    ``verify`` has to judge by the interface's name. It can't learn the pods' interface from the
-    routes to the endpoints, because all endpoints are on other nodes.
+    cali1 looks like a Calico pod interface, so a firewall that accepts only cali1 just causes a
+    warning. A firewall that accepts only docker0 is reported as blocking pods.
+
+    ``verify`` has to guess because this node has no local endpoints, whose routes would reveal the
+    pods' interface.
     """
     node.run(["ip", "link", "add", interface, "type", "bridge"])
 

@@ -114,9 +114,11 @@ def add_flow(host: Host, pod: str, client_port: int) -> None:
 
 @pytest.mark.repetition
 def test_audits_find_no_drift(host: Host, backend: str) -> None:
-    """The agent's periodic drift checks (audits) neither warn about nor recreate IPv6 tables.
+    """The agent's periodic drift checks (audits) must accept the unusual IPv6 addresses.
 
-    To be sure that audits have run, the test flushes an IPv4 set and waits for it to be repaired.
+    A false positive would show up as a warning or a recreated IPv6 table. To be sure that audits
+    have run, the test flushes an nftables set in an IPv4 table and waits for the agent to refill
+    it.
     """
     put_objects(host)
     agent = host.agent("--iptables-sync-period", "200ms", *TREE_DISPATCH, backend=backend).start()
@@ -127,7 +129,8 @@ def test_audits_find_no_drift(host: Host, backend: str) -> None:
 
     until(lambda: "192.0.2.10" in failover_table(host, "ip") and failover_table(host, "ip6"))
     before = handles()
-    for _ in range(2):  # both IP families are audited between the two repairs
+    # The first IPv4 repair may come before IPv6 has been audited, so wait for a second repair.
+    for _ in range(2):
         host.namespace.run(["nft", "flush set ip onenth-failover node-ips"])
         until(lambda: "192.0.2.10" in failover_table(host, "ip"))
 

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 def test_the_agent_exports_connection_metrics_when_enabled(host: Host, backend: str) -> None:
     host.api.put(objects.service("web", "10.96.0.10"))
     host.api.put(objects.endpoint_slice("web", objects.endpoint("10.64.0.11")))
-    # The worker reads the rule counters at startup and then only every 30 s, so have an earlier
-    # agent create the rules.
+    # Run an agent once just to create the rules. The worker reads the rule counters at startup and
+    # then every 30 s, so if the rules didn't exist yet, the test would have to wait 30 s.
     host.agent(backend=backend).start().stop()
 
     agent = host.agent("--metrics-connections=endpoint", backend=backend).start()

@@ -88,7 +88,7 @@ class Node:
         self._flags = ("-4", f"--manifests={manifests}", "--node-ip=192.168.0.2", *SETTINGS)
 
     def serve(self, *items: objects.Object) -> None:
-        """Load the objects' Service rules, and assert that they aren't mistaken for a firewall."""
+        """Load the Service rules for ``items``, and assert that onenth detects no firewall yet."""
         self._manifests.write_text(json.dumps({"kind": "List", "items": items}), "utf-8")
         rules = invoke("render", f"--proxy-mode={self._mode}", *self._flags).stdout
         self._namespace.run(LOAD_COMMANDS[self._mode], stdin=rules)
@@ -129,7 +129,7 @@ def with_ingress(ip_mode: str) -> tuple[objects.Object, ...]:
 
 @pytest.mark.repetition
 def test_verify_reports_only_rules_that_block_a_whole_class_of_clients(node: Node) -> None:
-    """A rule in any hook is reported if it blocks all pods, all external clients or the node.
+    """The three classes are pods, external clients and the node itself. Every hook is checked.
 
     Source restrictions, rate limits and NetworkPolicy chains are not reported.
     """

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from tests.support.netns.running import Host
 
 CLUSTER_IP = "10.96.0.10"
-#: ``iptables-restore-translate`` writes this for ``-o eth9 -j MASQUERADE``. If a table has such a
-#: rule, iptables-nft-save refuses to print the whole table.
+#: The native nft form of ``-o eth9 -j MASQUERADE``, as written by ``iptables-restore-translate``.
+#: If a table has such a rule, iptables-nft-save prints none of that table's rules.
 MASQUERADE = """
 add table ip nat
 add chain ip nat POSTROUTING { type nat hook postrouting priority 100; policy accept; }
@@ -70,7 +70,10 @@ def test_services_work_alongside_a_native_nft_rule(tmp_path: Path) -> None:
 def test_syncs_and_repairs_work_alongside_a_foreign_base_chain(
     host: Host, table: str, name: str, rule: str
 ) -> None:
-    """iptables-nft can't list a base chain that has a nonstandard name or priority."""
+    """Add a base chain with a nonstandard name or priority, which iptables-nft can't list.
+
+    The agent must still write its rules, and restore its jump after OUTPUT is flushed.
+    """
     chains = f"chain {name} {{ type {table} hook input priority 5; }}; chain other {{ {rule}; }}"
     host.namespace.run(["nft", f"table ip {table} {{ {chains}; }}"])
     host.api.put(*WEB)
@@ -130,7 +133,8 @@ def test_commands_see_all_chains(host: Host) -> None:
 
     verify names the chains that contain those rules, and cleanup leaves the rules in place.
     """
-    host.namespace.run(["ip", "route", "add", "default", "dev", "lo"])  # for the endpoint IPs
+    # verify reports a problem if the node has no route to an endpoint.
+    host.namespace.run(["ip", "route", "add", "default", "dev", "lo"])
     host.api.put(*WEB)
     host.agent().start().stop()
     add_foreign_rules(host.namespace)

@@ -51,9 +51,9 @@ def test_health_check_port_reports_local_endpoints_and_agent_health(
 ) -> None:
     """As in kube-proxy, the status is 200 only with a ready local endpoint and a healthy agent.
 
-    Otherwise it is 503; remote and terminating endpoints don't count. The port's ACCEPT rule
-    remains even without local endpoints. The listener moves when ``healthCheckNodePort`` changes,
-    and closes when the Service is deleted.
+    Otherwise it is 503; remote and terminating endpoints don't count. The filter rule that accepts
+    traffic to the port remains even without local endpoints. The agent listens on the new port when
+    ``healthCheckNodePort`` changes, and stops listening when the Service is deleted.
     """
     shim = Shim(tmp_path)
     elsewhere = endpoint(REMOTE, OTHER_NODE)
@@ -151,7 +151,7 @@ def test_load_balancer_without_a_valid_source_range_is_open_and_reported(host: H
 
 
 def test_address_conflict_between_services_is_reported(host: Host) -> None:
-    """Service "a" claims the cluster IP of Service "dns" as an external IP, and loses.
+    """Service "a" claims the cluster IP of Service "dns" as an external IP, but "dns" keeps it.
 
     The log, an Event and a metric report the conflict. Once "dns" is deleted, "a" gets the IP.
     """

@@ -255,7 +255,7 @@ def test_deeply_nested_objects_are_served(cluster: Cluster) -> None:
 def test_objects_created_with_protobuf_affect_no_other_service(
     cluster: Cluster, fields: bytes
 ) -> None:
-    """A Protobuf request can store values that a JSON request can't, and the agent must cope."""
+    """The tenant uses Protobuf to store values that it can't send as JSON, like invalid UTF-8."""
     cluster.start_agent(NFTABLES)
     body = extreme_objects.protobuf_service("binary", fields, annotation=b"\xff")
     path = collection_of(ordinary("Service", "binary"))

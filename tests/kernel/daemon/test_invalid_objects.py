@@ -27,12 +27,14 @@ FAMILIES = ("IPv4", "IPv6")
 def invalid_values() -> Iterator[tuple[Kind, str, Any, str | None]]:
     """Yield ``(kind, field path, value, reason)`` test cases for all fields except the metadata.
 
-    ``reason`` is the message that the agent should log when it ignores part of the object. There
-    are three special values: ``REJECTED`` if it should ignore the whole object, ``QUIET`` if it
-    should log nothing, and None if logging is optional.
+    ``reason`` says how the agent should react to the value:
 
-    If several values of a field have the same reason, only the first is yielded. ``QUIET`` values
-    are all yielded.
+    - A message: ignore part of the object, and log that message.
+    - ``REJECTED``: ignore the whole object.
+    - ``QUIET``: log nothing.
+    - None: logging is optional.
+
+    Each field gets a case for every ``QUIET`` value, and one case for each of its other reasons.
     """
     for kind in API_VERSIONS:
         for path, cls in fields(kind).items():
@@ -69,7 +71,10 @@ def put(host: Host, number: int, kind: Kind, path: str, value: Any) -> str:
 def without_invalid_services(
     actual: dict[str, Tables], baseline: dict[str, Tables]
 ) -> dict[str, Tables]:
-    """Drop the invalid Services' rules from ``actual``, and keep only chains in ``baseline``."""
+    """Return ``actual`` without the rules and chains that the invalid Services added.
+
+    ``baseline`` is a snapshot of the tables from before those Services were created.
+    """
     return {
         family: {
             table: {
@@ -133,7 +138,7 @@ def test_invalid_objects_affect_no_other_service(host: Host, backend: str) -> No
     quarantined = [agent.metric("onenth_quarantined_services", ip_family=f) for f in FAMILIES]
     assert quarantined == [0, 0]
     oversized = [agent.metric("onenth_oversized_services", ip_family=f) for f in FAMILIES]
-    assert oversized == [1, 0]  # evil-large
+    assert oversized == [1, 0]  # the Service with too many ports is IPv4-only
     counted = sum(
         agent.metric("onenth_invalid_objects", kind=kind.value) or 0 for kind in API_VERSIONS
     )

@@ -112,7 +112,7 @@ def test_a_flush_is_repaired_without_an_audit(host: Host, backend: str) -> None:
 def test_repeated_changes_by_another_program_are_reported_as_a_conflict(host: Host) -> None:
     """Every change is repaired, but the conflict is logged only once.
 
-    It also produces an Event and sets a metric, which clears when the changes stop.
+    The agent also emits an Event and sets a metric, which clears when the changes stop.
     """
     put_service_a(host)
     agent = host.agent("--iptables-sync-period", "300ms").start()
@@ -146,7 +146,8 @@ def test_partial_sync_falls_back_to_a_full_sync_if_a_chain_is_missing(
     host.api.put(service("b", CLUSTER_IP_B), endpoint_slice("b", endpoint("10.0.0.2")))
     shim = Shim(tmp_path)
     agent = host.agent("--iptables-sync-period", "1h", backend=backend, prefix=shim.prefix).start()
-    # Stall the partial sync before wiping the table, so that the agent can't repair it first.
+    # Wipe the table while the partial sync is stalled. If it were wiped earlier, the agent might
+    # repair the table before the partial sync starts.
     shim.hold("10.0.0.9")
     host.api.put(endpoint_slice("web", endpoint("10.0.0.9")))
     until(lambda: "10.0.0.9" in "".join(shim.inputs()), what=agent.recent_log)
@@ -362,9 +363,10 @@ def test_idle_agent_stays_healthy(host: Host) -> None:
 def test_rules_omit_the_counter_if_the_kernel_rejects_the_nfacct_match(
     host: Host, tmp_path: Path, *, both: bool
 ) -> None:
-    """If a counter can be created but not used in a rule, the agent logs this and syncs without it.
+    """Creating an nfacct counter succeeds, but rules that refer to the counter are rejected.
 
-    The two counters, for INVALID packets and for localhost node ports, are checked independently.
+    The agent must log the problem and sync anyway. It has one counter for INVALID packets and one
+    for localhost node ports. If only the localhost counter is rejected, the other stays in use.
     """
     host.api.put(
         service("a", CLUSTER_IP_A, type="NodePort", ports=[port(node_port=30001)]),
@@ -397,9 +399,9 @@ def has_ctstate_invalid_rule(agent: RunningAgent) -> list[bool]:
 
 @pytest.mark.parametrize("value", ["0", "1"])
 def test_ctstate_invalid_rule_tracks_tcp_be_liberal(host: Host, value: str) -> None:
-    """INVALID packets are dropped only while the sysctl is 0, even if it changes at runtime.
+    """The rule that drops INVALID packets exists only while nf_conntrack_tcp_be_liberal is 0.
 
-    When the agent omits the rule, it logs that once per IP family.
+    The agent follows runtime changes to the sysctl, and logs the rule's absence once per IP family.
     """
     host.namespace.write_sysctl(BE_LIBERAL_SYSCTL, value)
     agent = host.agent(*FAST_AUDITS).start()

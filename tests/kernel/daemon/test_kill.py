@@ -51,9 +51,10 @@ class Version:
     """The expected behavior and rules for one version of the cluster.
 
     Attributes:
-        outcomes: The allowed results of connecting to each IP and port, such as a pod's name.
+        outcomes: The allowed results of connecting to each IP and port. For a successful
+            connection, the result is the name of the pod that replied.
         tables: The rules that an agent writes into an empty namespace, by IP family.
-        seconds: How long that agent's syncs took in total.
+        seconds: The total sync time needed to write ``tables``.
     """
 
     name: str
@@ -171,7 +172,7 @@ class KillHarness:
         None, it comes as soon as the first IP family is synced.
 
         If the victim is ``restore``, the kill is further delayed until a restore is running.
-        Nothing is killed if both IP families finish syncing before one is seen.
+        Nothing is killed if both IP families finish syncing before a restore is seen.
         """
         self.agent.launch()
         until(lambda: self.agent.logged("initial list complete", kind="EndpointSlice"))

@@ -61,7 +61,7 @@ def test_large_cluster_is_programmed_without_comments_and_synced_partially(
     assert "--comment" not in str(
         [*service_chains(first).values(), *service_chains(first, "SEP").values()]
     )
-    # By default, the agent moves this many rules into subchains, to which KUBE-SERVICES jumps.
+    # KUBE-SERVICES stays short because the agent splits it into subchains in a large cluster.
     assert len(first["nat"]["KUBE-SERVICES"]) < 30
     # iptables-nft-restore scales poorly, so the agent limits its transactions to 1,000 chains.
     assert (lines[0]["transactions"] > 2) is (backend == "nft")

@@ -210,7 +210,10 @@ def test_forbidden_first_list_exits_with_4(host: Host) -> None:
 
 @EVERY_BACKEND
 def test_service_rules_in_the_other_backend_prevent_startup(host: Host, backend: str) -> None:
-    """The agent exits with status 1, and suggests cleaning up that backend or switching to it."""
+    """The agent is configured for nft but finds KUBE-SERVICES in legacy, or vice versa.
+
+    It exits with status 1, and suggests cleaning up the other backend or switching to it.
+    """
     other = {"nft": "legacy", "legacy": "nft"}[backend]
     iptables(host.namespace, other, "-t", "nat", "-N", "KUBE-SERVICES")
     agent = host.agent(backend=backend)
@@ -291,7 +294,10 @@ def test_restart_changes_no_rule_and_breaks_no_connection(tmp_path: Path, backen
 def test_quotation_mark_in_foreign_rules_does_not_block_the_sync(
     host: Host, rule: tuple[str, ...]
 ) -> None:
-    """iptables-save escapes quotation marks in comments, but not in chain or interface names."""
+    """The agent must parse iptables-save output in which another program's rule has a lone ``"``.
+
+    iptables-save escapes quotation marks in comments, but not in chain or interface names.
+    """
     host.namespace.run(["xtables-nft-multi", "iptables", *rule])
 
     assert host.agent().start().get("/readyz").status == 200

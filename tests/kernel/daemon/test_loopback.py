@@ -45,8 +45,8 @@ def test_loopback_firewall_rule_exists_before_the_first_sync(
 
     Waiting for the first sync would leave loopback exposed for as long as the API server stalls.
 
-    If the kubelet has already created KUBE-FIREWALL, its rule is kept and its jump isn't
-    duplicated.
+    If the kubelet has already created KUBE-FIREWALL, the agent keeps the kubelet's rule in that
+    chain and doesn't add a second jump from INPUT.
     """
     if kubelet:
         iptables(host.namespace, backend, "-t", "filter", "-N", "KUBE-FIREWALL")

@@ -181,7 +181,7 @@ def test_cleanup_removes_only_onenth_tables(host: Host) -> None:
 
 @pytest.mark.repetition
 def test_affinity_sets_remember_10000_clients_and_have_a_size_limit(host: Host) -> None:
-    """Each client sends one packet before an agent restart, and another one after it.
+    """Each client must reach the same endpoint before and after an agent restart.
 
     Each endpoint has a set of the client IPs that stick to it. A client that changed endpoints
     would be in two sets, raising the total above 10,000.
@@ -260,7 +260,7 @@ def test_verify_reports_a_family_that_lost_all_rules(
 
 
 def test_explain_says_why_a_node_port_is_closed(host: Host) -> None:
-    """The Node object has no IP on which to serve node ports.
+    """The port is closed because the Node object lists no IP on which to serve node ports.
 
     The Service is IPv4-only, so ``onenth explain`` must not add a second explanation for IPv6.
     """

@@ -181,7 +181,8 @@ def test_route_localnet_is_set_only_for_localhost_node_ports(
 def test_loopback_firewall_rule_stays_while_route_localnet_is_set(host: Host) -> None:
     """Turning off localhost node ports reverts neither the sysctl nor the firewall rule.
 
-    Other programs may have come to rely on the sysctl, and it is unsafe without the rule.
+    Other programs may have come to rely on the sysctl, so the agent leaves it on. The rule must
+    then stay as well, to keep neighbors from reaching loopback services.
     """
     put_node_port_service(host)
     agent = host.agent().start()
@@ -237,8 +238,8 @@ def test_loopback_is_protected_if_another_program_turned_route_localnet_on(
 ) -> None:
     """Another program sets route_localnet and adds its own rule that DNATs to 127.0.0.1.
 
-    A neighbor must get through by way of that rule, but not by sending to 127.0.0.1 directly. Both
-    must still hold after ``onenth cleanup``.
+    A neighbor's packets must be accepted if that rule DNATs them, but dropped if they are sent to
+    127.0.0.1 directly. ``onenth cleanup`` must not change either result.
     """
     attack = {
         "direct": DialTarget("127.0.0.1", 9999, source=CLIENT_IPS[0], may_be_dropped=True),

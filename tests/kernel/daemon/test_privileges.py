@@ -55,7 +55,10 @@ def create_ip_set() -> None:
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_container_capabilities_are_sufficient(host: Host, backend: str) -> None:
-    """The agent can sync even if another program has added a rule that matches an IP set."""
+    """The agent can sync with only CAP_NET_ADMIN and CAP_NET_RAW.
+
+    The test adds a rule that matches an IP set, because reading such a rule requires CAP_NET_RAW.
+    """
     host.namespace.call(create_ip_set)
     iptables(
         host.namespace,

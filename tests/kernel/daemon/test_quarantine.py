@@ -39,7 +39,7 @@ def test_two_rejected_services_are_quarantined_and_all_others_work(
             service(f"s{n}", f"10.96.1.{n}"), endpoint_slice(f"s{n}", endpoint(f"10.0.1.{n}"))
         )
     agent = host.agent("--iptables-sync-period", "1h", backend=backend).start()
-    # The agent's periodic check of its rules would recreate the counter, but not for an hour.
+    # The one-hour sync period keeps the agent from recreating the counter during the test.
     host.namespace.run(["nfacct", "delete", COUNTER])
     for n in (1, 2):
         ports = [port(node_port=30000 + n)]

@@ -160,9 +160,8 @@ def test_objects_with_an_exclusion_label_get_no_rules(host: Host, label: str) ->
     wait_nat_rules(agent, f"{POD_A}:8080", CLUSTER_IP_A)
     host.api.put(endpoint_slice("a", endpoint(POD_A), labels=labels))
     wait_nat_rules(agent, without=(f"{POD_A}:8080",))
-    agent.wait_rules(
-        f"-d {CLUSTER_IP_A}/32", table="filter", chain="KUBE-SERVICES"
-    )  # the REJECT rule
+    # With its only EndpointSlice ignored, the Service has no endpoints and gets a REJECT rule.
+    agent.wait_rules(f"-d {CLUSTER_IP_A}/32", table="filter", chain="KUBE-SERVICES")
     host.api.put(endpoint_slice("a", endpoint(POD_A)))
     wait_nat_rules(agent, f"{POD_A}:8080")
     agent.wait_rules(f"-d {CLUSTER_IP_A}/32", gone=True, table="filter", chain="KUBE-SERVICES")

@@ -72,7 +72,8 @@ def test_services_work(node: Node) -> None:
 
 
 def test_only_warning_explains_why_failover_is_unavailable(node: Node) -> None:
-    """Wait for the agent's first periodic rule check (audit), to catch any warnings from it too."""
+    """Apart from any warnings about nfacct, "failover unavailable" is the only one logged."""
+    # Wait for the agent's first audit (periodic rule check), which could log warnings too.
     until(lambda: '"lastAudit":""' not in node.agent.get("/statusz", 10249).body.replace(" ", ""))
     warnings = [line for line in node.agent.logs() if line["level"] in {"warning", "error"}]
     (warning,) = (line for line in warnings if "nfacct" not in line["event"])

@@ -139,7 +139,11 @@ def retries_after_refusals_reach_every_alternate(cluster: FailoverCluster, kind:
 def retries_after_unanswered_syns_reach_every_alternate(
     cluster: FailoverCluster, kind: str
 ) -> None:
-    """Use round robin, as retries after a timeout aren't steered with the ``random`` algorithm."""
+    """Each client's first SYN times out, and the retries must spread over all five alternates.
+
+    The Service uses round-robin load balancing. With ``random``, a retry after a timeout would
+    simply be load balanced again instead of being steered.
+    """
     destination = Destination(cluster, kind, "round-robin")
     destination.first.die()
     assert destination.outcomes(new_clients(MANY_CLIENTS)).keys() == {
@@ -194,7 +198,11 @@ def only_alternate_that_has_not_refused_this_client_is_chosen(
 def refusal_keeps_its_source_for_routing_and_firewalls(
     cluster: FailoverCluster, *, has_good_alternate: bool
 ) -> None:
-    """The rules overwrite the RST's source IP while choosing an alternate, and must restore it."""
+    """The refusal must still have the endpoint's source IP when it reaches the forward hook.
+
+    nftables has no variables, so the rules use the RST's source IP field as scratch space while
+    they search for an alternate.
+    """
     destination = Destination(cluster, KINDS[0])
     if not has_good_alternate:
         destination.mark("refusing", destination.alternates)

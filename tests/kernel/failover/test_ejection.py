@@ -2,9 +2,11 @@
 
 When an endpoint doesn't reply to a client, the agent *probes* its node with pings and TCP
 connections to the kubelet's port. If the probe fails, the agent *ejects* the node, treating its
-endpoints as not ready until it is *restored*. The *failover level* is a setting that decides which
-traffic leaves an ejected node. With ``eject``, only new connections and DNS flows do. With
-``full``, so do established flows and clients with session affinity.
+endpoints as not ready until the node is *restored*.
+
+The *failover level* setting decides which traffic is moved off an ejected node. Level ``eject``
+moves only new connections and DNS flows. Level ``full`` also moves established flows and clients
+with session affinity.
 
 Each function registered with a ``Scenarios`` object is a test case, and those that share a cluster
 run concurrently. Timing is covered by tests/unit/failover/test_node_detector.py.
@@ -88,7 +90,10 @@ def assert_not_ejected(
 
 
 def wait_for_the_detector(cluster: FailoverCluster) -> None:
-    """Kill an unrelated node and wait for its ejection, to prove the agent has had time to act."""
+    """Wait as long as the agent takes to detect a dead node.
+
+    Instead of sleeping for a fixed time, this kills an unrelated node and waits for its ejection.
+    """
     node, _, service = two_node_service(cluster)
     node.die()
     cluster.wait_ejected(service)
@@ -241,7 +246,10 @@ def established_flows_stay_with_an_ejected_node(
 
 @scenarios.add()
 def unanswered_udp_flow_stays_with_an_ejected_node(cluster: FailoverCluster) -> None:
-    """The conntrack entry is kept, as the request may only be delayed (by a paused VM, say)."""
+    """Ejection keeps the conntrack entry of a UDP request that is still waiting for a reply.
+
+    The node might only be paused, and a late reply needs that entry to reach the client.
+    """
     node, _, service = two_node_service(cluster)
     node.die()
     cluster.wait_ejected(service, udp=True)
@@ -296,10 +304,11 @@ def annotation_or_affinity_keeps_the_endpoints_of_an_ejected_node(
 def clients_wait_for_the_last_ready_endpoint_instead_of_a_terminating_one(
     cluster: FailoverCluster, family: int, **spec: Any
 ) -> None:
-    """Ejecting the only ready endpoint would send clients to a pod that has closed its port.
+    """A Service's only ready endpoint stays in use even though its node is ejected.
 
-    The terminating pod is on the agent's node and in its zone, to check that neither zone hints nor
-    a ``Local`` traffic policy cause it to be chosen.
+    Otherwise, the Service would fall back to its terminating pod, which has closed its port. That
+    pod is on the agent's node and in the agent's zone, to check that neither zone hints nor a
+    ``Local`` traffic policy cause it to be chosen.
     """
     node, _, other_service = two_node_service(cluster, family)
     (ready,), (terminating,) = node.pods, cluster.endpoints(1, family, place="local")
@@ -319,9 +328,10 @@ def clients_wait_for_the_last_ready_endpoint_instead_of_a_terminating_one(
 
 @scenarios.add()
 def reply_briefly_exempts_an_endpoint_from_tracking(cluster: FailoverCluster) -> None:
-    """The rules track whether endpoints reply, but doing so for every packet would be expensive.
+    """An endpoint that replies is briefly added to the nftables set ``just-replied``.
 
-    After a reply, they put the endpoint in the nftables set ``just-replied`` and skip it briefly.
+    The failover rules don't record replies from endpoints in that set, which saves a set update on
+    every packet.
     """
     endpoints = cluster.endpoints(2)
     service = cluster.service(endpoints)
@@ -369,7 +379,8 @@ def hijack_node_ip(
 ) -> None:
     """Create a hostile Service that claims ``node``'s IP and kubelet port through externalIPs.
 
-    ``others`` become its endpoints. ``service`` only supplies the IP family and a unique number.
+    ``others`` are the hostile Service's endpoints. Its name, cluster IP and IP family are derived
+    from ``service``.
     """
     name = f"claim-{service.number}"
     ip = f"fd00:96:9::{service.number}" if service.family == V6 else f"10.96.9.{service.number}"

@@ -102,8 +102,8 @@ scenarios = Scenarios(
 def working_service(cluster: RoutedCluster, family: int) -> tuple[Service, list[Endpoint]]:
     """Create a round-robin Service with two endpoints, and connect to it once.
 
-    The connection is needed because the failover rules only hide ICMP errors for a Service address
-    that has recently accepted one.
+    The failover rules only hide ICMP errors for a Service address that has recently accepted a
+    connection.
     """
     endpoints = cluster.endpoints(2, family)
     service = cluster.service(endpoints, algorithm="round-robin")

@@ -117,8 +117,8 @@ ENDPOINTS = (
     (*[ACCEPTS] * 6, REFUSES, REFUSES),
     (ACCEPTS, *KINDS),
 )
-#: Each mix of endpoints is tested with and without ``has_worked``. The cases alternate between IPv4
-#: and IPv6, which is enough for both families to cover every kind of endpoint.
+#: Each mix of endpoints is tested twice: with ``has_worked`` in one IP family, and without it in
+#: the other. The families swap roles from one mix to the next.
 CASES = [
     Case(kinds, (V4, V6)[(number + has_worked) % 2], has_worked)
     for number, kinds in enumerate(ENDPOINTS)
@@ -295,8 +295,8 @@ def count_syns(sock: socket.socket) -> tuple[int, int]:
     """Return the number of SYNs that a socket sent, and how many of them followed a timeout.
 
     Not every retransmission follows a timeout: once per handshake, an unexpected ACK makes Linux
-    retransmit its SYN early. Assume that this happened if the socket received more than one
-    segment.
+    retransmit its SYN early. A connecting socket normally receives at most one segment (the SYN-ACK
+    or RST), so an extra segment is assumed to be such an ACK.
     """
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
     repeated, received = TCP_INFO.unpack(info)
@@ -322,10 +322,11 @@ def with_kinds(connections: list[Connection], *kinds: str) -> list[Connection]:
 
 
 def is_known_limitation(conn: Connection) -> bool:
-    """Return whether this is one of the two cases in which failover may do worse than kube-proxy.
+    """Return whether failover is allowed to do worse than kube-proxy for this connection.
 
-    In the first, failover gives up on a slow endpoint after one second and retries on a broken one.
-    In the second, a retry goes to an unresponsive endpoint, so the connection times out.
+    There are two such cases. Failover may give up on a slow endpoint after one second and retry on
+    a broken endpoint. It may also retry a failed handshake on a SILENT endpoint, so that the client
+    times out instead of getting a prompt error.
     """
     kinds = set(conn.case.kinds)
     if conn.first == SLOW:  # a slow endpoint looks dead until its first reply
@@ -400,9 +401,10 @@ def test_denied_client_sends_no_more_syns_than_with_kube_proxy(
 ) -> None:
     """The limit is the most SYNs that any denied client sent with kube-proxy, in either IP family.
 
-    That can be two, because an ICMP error that arrives during the connect(2) call doesn't abort the
-    handshake. An IPv4 client normally learns of the error from poll(2) before its second SYN, but
-    not if this process stalls for a second. A separate limit for IPv4 would therefore be flaky.
+    Even with kube-proxy, a denied client may send two SYNs, because an ICMP error that arrives
+    during the connect(2) call doesn't abort the handshake. IPv4 clients usually see the error in
+    poll(2) and stop at one SYN. A stricter limit for IPv4 would be flaky, though: if the test
+    process stalls for a second before polling, the kernel sends the second SYN.
     """
     denied = with_kinds(connections, DENIED)
     most = max(conn.syns for conn in denied if conn.proxy == KUBE_PROXY)

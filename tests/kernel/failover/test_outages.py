@@ -79,10 +79,10 @@ def test_nothing_is_ejected_if_none_of_many_nodes_replies(
 
 @pytest.mark.repetition
 def test_full_unresponsive_set_does_not_prevent_ejection(cluster: FailoverCluster) -> None:
-    """The agent decides which nodes to probe from an nftables set of unresponsive endpoints.
+    """A dead node must be ejected even if its pods don't fit in the ``unresponsive`` nftables set.
 
-    A tenant with enough unresponsive pods can fill that set, leaving no room for a dead node's
-    pods.
+    The agent normally decides which nodes to probe from that set, which lists the endpoints that
+    haven't replied to clients. A tenant with enough broken pods can fill it.
     """
     node = cluster.other_node()
     service = cluster.service([*node.pods, *cluster.endpoints(1)])

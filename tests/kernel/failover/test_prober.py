@@ -76,7 +76,7 @@ def test_unrelated_icmp_messages_are_not_replies(namespace: Namespace) -> None:
 
 
 def test_probes_are_rate_limited(namespace: Namespace) -> None:
-    """A rate of 5 per second allows an initial burst of 10 probes."""
+    """The prober allows bursts of twice its rate, so at 5 per second, 10 probes start at once."""
     counted: list[str] = []
     started = time.monotonic()
     with contextlib.closing(Prober(5, counted.append)) as prober:

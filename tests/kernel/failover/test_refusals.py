@@ -141,8 +141,9 @@ def sticky_client_always_gets_the_same_alternate(cluster: FailoverCluster, **opt
 def third_syn_follows_a_second_refusal_if_the_address_has_worked(cluster: FailoverCluster) -> None:
     """A Service accepts a connection, and then all five of its endpoints start refusing.
 
-    The next connection gets to send three SYNs, because the untried endpoints might still work.
-    After one more connection, the rules know that all five refuse, and stop dropping refusals.
+    The next connection tries three endpoints: its first refusal becomes a nudge, its second is
+    dropped, and its third reaches the client. Another connection tries the remaining two endpoints.
+    The rules then know that all five refuse, and stop dropping refusals.
     """
     endpoints = cluster.endpoints(5)
     service = cluster.service(endpoints)
@@ -157,7 +158,7 @@ def third_syn_follows_a_second_refusal_if_the_address_has_worked(cluster: Failov
 def first_refusal_reaches_the_client_once_all_endpoints_have_refused(
     cluster: FailoverCluster,
 ) -> None:
-    """A client with its own fallback server can then switch to it as quickly as with kube-proxy."""
+    """An immediate refusal lets a client try its fallback server as quickly as with kube-proxy."""
     endpoints = cluster.endpoints(3)
     service = cluster.service(endpoints)
     connect_once(cluster, service)
@@ -200,7 +201,8 @@ def new_client_gets_no_nudge_if_all_alternates_refuse_others(cluster: FailoverCl
     """Once every alternate has refused some client, even a new client is refused immediately.
 
     This matters behind a load balancer, which can send each SYN of a handshake to a different node.
-    If every node nudged the client, each nudge after the first would cost a retransmission timeout.
+    Each node would see a new client and nudge it. Only the first nudge triggers an early
+    retransmission, so every further nudge would delay the client by a retransmission timeout.
     """
     endpoints = cluster.endpoints(3)
     refuse(endpoints)
@@ -273,9 +275,10 @@ def unresponsive_alternate_is_tried_only_once(cluster: FailoverCluster) -> None:
 def rejected_client_does_not_break_steering_for_other_clients(cluster: FailoverCluster) -> None:
     """One endpoint refuses everyone, and the healthy one's firewall refuses the external client.
 
-    The rules therefore record both as refusing, but must still steer the pod client to the healthy
-    one. They only do so if the Service address has just accepted a connection, which the test fakes
-    by adding the address to the nftables set ``accepting``.
+    The rules record both endpoints as refusing, which normally stops retries. Retries continue,
+    however, if the Service address has just accepted a connection, so the pod client must still
+    reach the healthy endpoint. The test fakes a recent connection by adding the address to the
+    nftables set ``accepting``.
     """
     refusing, healthy = endpoints = cluster.endpoints(2, place="local")
     refusing.refuse()
@@ -332,11 +335,11 @@ def steered_retry_has_the_same_source_ip_as_a_first_attempt(cluster: FailoverClu
 def retry_stays_masqueraded_when_a_handshake_with_the_same_key_ends(
     cluster: FailoverCluster,
 ) -> None:
-    """Two handshakes have sequence numbers with the same upper 16 bits.
+    """Completing one handshake must not stop another handshake's retry from being masqueraded.
 
-    Some of failover's nftables sets are keyed by those bits, so the handshakes share an element.
-    When one completes, the other's retry must still be masqueraded, or an endpoint on another node
-    couldn't reply. The endpoints simulate that by dropping packets from the client's real IP.
+    Some of failover's nftables sets are keyed by the upper 16 bits of the sequence number, which
+    the two handshakes here have in common. The endpoints drop packets from the client's real IP, so
+    only a masqueraded retry can succeed.
     """
     endpoints = cluster.endpoints(5)
     service = cluster.service(endpoints, algorithm="round-robin")
@@ -399,7 +402,8 @@ def retry_after_a_dropped_hairpin_keeps_the_source_ip(cluster: FailoverCluster) 
     cluster.add_element("clients", itself.ip, itself.ip)
     masqueraded = count_packets(cluster.node, "forward", f"{match} {other.ip} meta mark != 0")
     with cluster.connect(service, 48):
-        until(lambda: other.accepted >= 36)  # only about 24 would get there without a retry
+        # Without retries, only about half of the 48 connections would reach ``other``.
+        until(lambda: other.accepted >= 36)
     assert masqueraded() == 0
 
 

@@ -196,9 +196,11 @@ def reused_address_or_annotation_prevents_a_reset(
 def masqueraded_entry_survives_a_check_through_another_interface(
     cluster: FailoverCluster, family: int
 ) -> None:
-    """The kernel deletes a masqueraded conntrack entry if a packet leaves by a new interface.
+    """Masqueraded connections are reset even if the dead endpoint's route has changed.
 
-    If the SYNs that the agent injects had that effect, it would find no connection left to reset.
+    The kernel deletes a masqueraded conntrack entry when one of its packets leaves by a different
+    interface than before. The injected SYNs must not trigger that deletion, or the agent would find
+    no connection left to reset.
     """
     dead, successor = cluster.endpoints(2, family)
     service = cluster.service([dead])
@@ -247,7 +249,10 @@ def firewall_that_refuses_probes_does_not_prevent_a_reset(cluster: FailoverClust
 
 @scenarios.add()
 def connection_in_another_conntrack_zone_is_left_alone(cluster: FailoverCluster) -> None:
-    """Injected SYNs can't match a connection in another zone, so a live pod would look dead."""
+    """The agent must skip connections outside the default conntrack zone.
+
+    Its injected SYNs wouldn't match their conntrack entries, so a live pod could look dead.
+    """
     live, successor = cluster.endpoints(2)
     live.filter("ct state new accept")  # enables conntrack in the endpoint's namespace
     service = cluster.service([live])
@@ -308,7 +313,7 @@ def test_nothing_is_reset_while_no_other_node_replies() -> None:
             cluster.set_nodes_reachable(reachable=False)
             removed.die()
             cluster.set_endpoints(service, [successor])
-            # A check sends four pings, so a fifth means that the first check is over.
+            # A check sends four pings, so a fifth means that the agent has begun a second check.
             until(lambda: removed.pings > 4, min_pause=0.3)
             removed.filter()
             assert clients.peers() == [removed.ip] * 2
@@ -331,7 +336,7 @@ def test_nothing_is_reset_while_replies_cannot_be_recorded() -> None:
             clients.wait()
             live.filter(*OBSTACLES["stateful-firewall"])
             cluster.set_endpoints(service, [successor])
-            # A check sends four pings, so a fifth means that the first check is over.
+            # A check sends four pings, so a fifth means that the agent has begun a second check.
             until(lambda: live.pings > 4 or cluster.logged(RESET_EVENT, service), min_pause=0.3)
             assert cluster.logged(RESET_EVENT, service) == []
 

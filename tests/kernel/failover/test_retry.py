@@ -57,8 +57,8 @@ scenarios = Scenarios(
 )
 
 #: Tests open COUNT connections to a Service with one broken and one healthy endpoint, and allow
-#: MAX_UNANSWERED of them to fail. The chance of exceeding that is below 1e-9 if retries work, and
-#: 99.7% if they don't.
+#: MAX_UNANSWERED of them to fail. Endpoint selection is random: the chance of more failures is
+#: below 1e-9 if retries work, and 99.7% if they don't.
 COUNT = 48
 MAX_UNANSWERED = 14
 PATHS = ("pod cluster-ip", "host cluster-ip", "external node-port")
@@ -122,7 +122,8 @@ def retry_selects_another_endpoint(
 ) -> None:
     endpoints = cluster.endpoints(2, family, place=place)
     service = cluster.service(endpoints)
-    for path in PATHS:  # ICMP errors are only retried if the destination has worked recently
+    # Connect first: the rules only retry after an ICMP error if the destination worked recently.
+    for path in PATHS:
         cluster.outcomes(service, 1, path)
     break_endpoint(cluster, endpoints[0], fault)
     assert_retried(cluster, service, PATHS)
@@ -145,8 +146,8 @@ def icmp_errors_are_dropped_twice_once_the_address_has_worked(
     assert failures(cluster.outcomes(worked, 1).elements()) == 0
     for endpoint in endpoints:
         break_endpoint(cluster, endpoint, "unreachable")
-    # The rules normally hide two ICMP errors per handshake, but they hide more for 1.5 s after a
-    # successful connection. Wait for that period to end.
+    # The rules drop up to two ICMP errors per handshake, so that the client retries. That limit is
+    # lifted for 1.5 s after a successful connection, so wait until it applies again.
     time.sleep(1.5)
     assert cluster.passes_first_icmp_error(never_worked, endpoints)
     with cluster.connect(worked, 2) as clients:
@@ -159,9 +160,10 @@ def icmp_errors_are_dropped_twice_once_the_address_has_worked(
 def retries_try_every_endpoint_with_non_random_algorithms(
     cluster: FailoverCluster, algorithm: str
 ) -> None:
-    """Two of three endpoints are dead, yet every connection must reach the third.
+    """Two of three endpoints are dead, yet every connection must reach the healthy one.
 
-    Retrying at random wouldn't pass: five random picks all miss it 13% of the time.
+    Random retries would fail this test: a connection gets five retries, and five random picks all
+    miss the healthy endpoint 13% of the time.
     """
     *silent, healthy = endpoints = cluster.endpoints(3)
     for endpoint in silent:
@@ -214,10 +216,13 @@ def slow_endpoints_stay_reachable(cluster: FailoverCluster, count: int) -> None:
 def one_late_reply_marks_the_whole_destination_as_slow(
     cluster: FailoverCluster, *, has_worked: bool
 ) -> None:
-    """All endpoints take 1.3 s to reply, but only the first connection is retried because of it.
+    """All endpoints take 1.3 s to reply, but only the first connection switches endpoints.
 
-    That connection abandons up to one attempt, or up to two if the destination used to reply
-    quickly. Later connections stay with their first endpoint, and retransmit once while they wait.
+    That connection's first attempt expires after a second. With ``has_worked``, its second attempt
+    can expire too. Otherwise, the second attempt succeeds, because the rules give a retry two
+    seconds at a destination with no recent success.
+
+    Later connections stay with their first endpoint, and retransmit once while they wait.
     """
     endpoints = cluster.endpoints(20)
     service = cluster.service(endpoints)
@@ -240,7 +245,7 @@ def one_late_reply_marks_the_whole_destination_as_slow(
 
 @scenarios.add()
 def late_reply_is_dropped_once_the_client_has_retransmitted(cluster: FailoverCluster) -> None:
-    """The client would reply to the late SYN-ACK with an RST, which can abort its next attempt."""
+    """If a late SYN-ACK got through, the client's RST in response could abort its next attempt."""
     endpoints = cluster.endpoints(2)
     for endpoint in endpoints:
         endpoint.slow_down(1.5)
@@ -315,9 +320,10 @@ def syn_with_data_stays_with_its_endpoint(cluster: FailoverCluster, family: int)
 
 @scenarios.add({"family": V4}, {"family": V6})
 def syn_with_data_stays_with_a_removed_endpoint(cluster: FailoverCluster, family: int) -> None:
-    """The agent deletes a removed endpoint's unanswered conntrack entries, except for Fast Open.
+    """A TCP Fast Open SYN keeps its conntrack entry, so that its data isn't delivered twice.
 
-    Ordinary connections serve as a control: once they reach the new endpoint, the cleanup has run.
+    When an endpoint is removed, the agent deletes the entries of all other unanswered SYNs to it.
+    The test also opens ordinary connections: once they reach the new endpoint, the cleanup has run.
     """
     cluster.clients["pod"].write_sysctl("net/ipv4/tcp_fastopen", 5)
     *mute, successor = cluster.endpoints(3, family)
@@ -363,7 +369,7 @@ def source_ranges_apply_to_every_attempt(cluster: FailoverCluster) -> None:
 def client_with_exponential_backoff_is_retried(cluster: FailoverCluster) -> None:
     """Before Linux 6.5, clients retransmit a SYN after 1, 3 and 7 s instead of every second.
 
-    The sysctl restores that behavior on newer kernels, and doesn't exist on older ones.
+    On newer kernels, the test restores that backoff by setting ``tcp_syn_linear_timeouts`` to 0.
     """
     client = cluster.testbed.pods[0].namespace
     with contextlib.suppress(FileNotFoundError):

@@ -140,10 +140,11 @@ def test_stop_and_restart_leave_nothing_ejected_and_keep_connections() -> None:
 
 
 def test_refusal_by_a_host_port_does_not_bypass_source_ranges() -> None:
-    """The load balancer IP is also a node IP, and the client is outside the allowed source ranges.
+    """A client outside ``loadBalancerSourceRanges`` must not be steered to an endpoint.
 
-    In iptables mode, its SYN falls through to later nat rules, here those of a hostPort whose pod
-    refuses it. Steering a retry to the Service's endpoints would let the denied client in.
+    In iptables mode, such a client's SYN falls through to later nat rules. Here the load balancer
+    IP is also a node IP, so a hostPort rule sends the SYN to an unrelated pod, which refuses it.
+    Treating that refusal as a failure of one of the Service's endpoints would let the client in.
     """
     with FailoverCluster("nft", "retry", "--iptables-sync-period", "1s") as cluster:
         host_port, *endpoints = cluster.endpoints(3)
@@ -351,7 +352,11 @@ def test_services_work_without_a_working_nft(
 
 @pytest.mark.repetition
 def test_transient_error_does_not_disable_short_timeouts(host: Host, tmp_path: Path) -> None:
-    """One failed write must not be mistaken for a kernel without conntrack timeout policies."""
+    """The first write of the table fails, and the next must still shorten the SYN timeout.
+
+    Shortening requires conntrack timeout policies. The agent must not conclude from a single error
+    that the kernel doesn't support them.
+    """
     real = shutil.copy(programs.require("nft"), tmp_path / "real-nft")
     error = "/dev/stdin:1:1-9: Error: Could not process rule: No such file or directory"
     is_first_write = f'[ "$1" = --file ] && mkdir {tmp_path}/failed 2>/dev/null'
@@ -379,7 +384,7 @@ def test_warning_names_a_user_namespace_as_the_reason(host: Host, tmp_path: Path
 
 
 def test_warning_names_the_owner_of_the_table_as_the_reason(host: Host) -> None:
-    """A table owned by another process causes the same errno as running in a user namespace."""
+    """The warning must not blame a user namespace, where writes fail with the same errno."""
     with host.namespace.popen(["nft", "--interactive"], stdin=subprocess.PIPE) as owner:
         assert owner.stdin
         owner.stdin.write(f"add table {TABLE} {{ flags owner; }}\n")
@@ -446,10 +451,10 @@ def test_retry_after_an_unanswered_syn_counts_as_recovered() -> None:
 
 @pytest.mark.parametrize("level", ["retry", "eject"])
 def test_requests_on_established_connections_stop_at_the_first_rule(level: str) -> None:
-    """Established connections carry most of a node's packets, so they need a fast path.
+    """The table's first rule is a fast path for requests on established connections.
 
-    Packets that miss the fast path go on to the table's ``translated`` chain. The test drops
-    established connections' requests there, so a request only succeeds if it takes the fast path.
+    Packets that miss the fast path go on to the ``translated`` chain. The test adds a drop rule to
+    that chain, so a request only succeeds if it takes the fast path.
     """
     with FailoverCluster(NFTABLES, level) as cluster:
         service = cluster.service(cluster.endpoints(2))

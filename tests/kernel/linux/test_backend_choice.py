@@ -81,7 +81,11 @@ def test_nft_hint_wins_over_a_legacy_hint(namespace: Namespace) -> None:
 
 
 def test_a_legacy_hint_counts_in_any_table(namespace: Namespace) -> None:
-    """Detection dumps all existing legacy tables, as asking for mangle by name would create it."""
+    """The kubelet puts its hint in the mangle table, but on legacy a hint in nat counts too.
+
+    Reading the legacy mangle table by name would create it, so onenth searches a dump of all
+    existing tables instead.
+    """
     new_chain(namespace, Backend.LEGACY, "iptables", "nat", "KUBE-KUBELET-CANARY")
 
     assert chosen_backend(namespace) is Backend.LEGACY

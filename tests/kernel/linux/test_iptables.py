@@ -125,7 +125,7 @@ def test_restore_keeps_chains_that_it_does_not_declare(iptables: Iptables) -> No
 
 
 def test_saving_all_tables_does_not_create_any(iptables: Iptables) -> None:
-    """Legacy creates tables on first use, so only the filter table should exist afterward."""
+    """Legacy creates any table that is read by name, so ``save`` must only read existing tables."""
     before = iptables.save()
     iptables.restore("*filter\n:ONE - [0:0]\nCOMMIT\n")
     after = iptables.save()
@@ -184,9 +184,10 @@ def test_rule_that_the_kernel_rejects_is_an_input_error(
 
 
 def test_first_table_is_written_once_if_the_second_is_rejected(iptables: Iptables) -> None:
-    """Tables commit separately, so rerunning the input would insert the nat rule twice.
+    """The nat table is committed before the filter table fails, so ``restore`` must not retry.
 
-    The error's line number counts from the start of the input, not of the rejected table.
+    A retry would insert the nat rule twice. The error's line number counts from the start of the
+    whole input.
     """
     bad = "-A TWO -m nfacct --nfacct-name none"
     rejection = restore_error(

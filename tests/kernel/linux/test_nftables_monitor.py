@@ -38,10 +38,10 @@ def test_only_changes_to_the_onenth_table_are_drift(
 ) -> None:
     """Another program runs nft during a sync. Only a change to onenth's own table is *drift*.
 
-    The monitor normally learns which table changed from nftables notifications. It stops listening
-    during a very large write, such as one with 500 Services. It can then tell that someone else
-    committed a transaction, but not to which table. In that case, onenth must schedule a full sync
-    without reporting drift.
+    ``TableMonitor`` normally learns from nftables notifications which table changed, but it stops
+    listening during a very large write, such as one with 500 Services. The ruleset's generation ID
+    still reveals that another program changed something, but not in which table. In that case,
+    onenth must schedule a full sync without reporting drift.
     """
 
     class InterferingRunner(SubprocessRunner):

@@ -31,7 +31,7 @@ def test_sysctl_is_written_only_in_the_current_namespace(namespace: Namespace) -
 def test_conntrack_table_size_cannot_be_set_outside_the_initial_namespace(
     namespace: Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The global size settings fail with a reason, but per-namespace timeouts are still applied."""
+    """Host-wide size settings are reported as refused, but per-namespace timeouts still work."""
     # Root could change the host's real hash size even from this namespace, so use a bogus path.
     monkeypatch.setattr(sysctl, "HASH_SIZE", "/nonexistent/hashsize")
     size = Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text(encoding="ascii")

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 def test_large_set_in_another_table_is_ignored(namespace: Namespace, tmp_path: Path) -> None:
     """The monitor filters out notifications about tables that it doesn't watch.
 
-    Otherwise, those for a set with 150,000 elements would overflow its socket buffer.
+    Without the filter, adding 150,000 set elements would overflow the monitor's socket buffer.
     """
     addresses = ", ".join(f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}" for n in range(150_000))
     file = tmp_path / "set.nft"

@@ -221,7 +221,8 @@ def test_sweep_removes_only_namespaces_of_dead_owners(testbed: Testbed) -> None:
     orphan = Namespace(names[0]).popen(["sleep", "60"])
     holder.kill()
     holder.communicate(timeout=DEADLINE)
-    namespaces.sweep()  # a parallel test may already have removed the abandoned namespaces
+    # Ignore the return value, because a parallel test's sweep may remove the namespaces first.
+    namespaces.sweep()
 
     assert existing_namespaces(names) == []
     assert orphan.wait(DEADLINE) == -signal.SIGTERM

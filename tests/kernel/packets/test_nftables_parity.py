@@ -47,9 +47,10 @@ EXTERNAL_CLIENT = {Family.V4: "198.51.100.7", Family.V6: "2001:db8:ffff::7"}
 def outcomes(ruleset: NftablesRules, packet: Packet, host: Host) -> tuple[object, object]:
     """Simulate a packet's path through ``ruleset``, and summarize where it can end up.
 
-    Returns a dict and a set. The dict maps each ``(verdict, endpoint, masqueraded)`` to its
-    probability for a new client. The set holds an ``(affinity timeout, endpoint)`` for each
-    endpoint that session affinity can send a returning client to.
+    Returns a pair:
+
+    - For a new client, a dict that maps ``(verdict, endpoint, masqueraded)`` to its probability.
+    - For a client with session affinity, the set of possible ``(affinity timeout, endpoint)``.
     """
     result = trace(ruleset.base_chains(), packet, host)
     probabilities = {

@@ -117,7 +117,7 @@ def test_a_pod_reaches_itself_through_its_own_service(cluster: SmallCluster, fam
 
 
 def add_sources(testbed: Testbed, family: int) -> list[str]:
-    """Add 20 IPs to the external client and return them. Its default source IP is unchanged."""
+    """Give the external client 20 extra IPs to connect from, and return those IPs."""
     prefix = ("192.168.0.", "2001:db8::a")[family]
     sources = [f"{prefix}{number}" for number in range(100, 120)]
     version, bits = ("-4", "-6")[family], (24, 64)[family]
@@ -159,8 +159,8 @@ def dial_sticky(testbed: Testbed, family: int, sources: list[str]) -> dict[str, 
 def test_a_client_stays_with_its_endpoint(cluster: SmallCluster, family: int) -> None:
     """Session affinity keeps each source IP on one endpoint for as long as the endpoint is ready.
 
-    The cluster IP and the load balancer IP use the same endpoint, even with
-    ``externalTrafficPolicy: Local``.
+    A client must reach the same endpoint through the cluster IP and the load balancer IP, even
+    though ``externalTrafficPolicy: Local`` gives the load balancer IP separate balancing rules.
     """
     testbed = cluster.testbed
     sources = add_sources(testbed, family)
@@ -291,7 +291,7 @@ def test_source_ranges_filter_only_the_load_balancer_address(
 
 @pytest.mark.usefixtures("counters")
 def test_node_port_is_served_on_ipv4_but_not_ipv6_loopback(iptables_cluster: SmallCluster) -> None:
-    """The connection to 127.0.0.1 also increments the localhost node port metric."""
+    """A connection to 127.0.0.1 succeeds and is counted in a metric; one to ::1 is refused."""
     cluster = iptables_cluster
     pods = cluster.testbed.pods
     ips = [cluster_ip(7, family) for family in (0, 1)]

@@ -3,8 +3,8 @@
 NAT rules only apply to a flow's first packet. A UDP client that keeps sending from one socket
 therefore stays on its old endpoint until the agent deletes the flow's conntrack entry.
 
-``family`` is 0 for IPv4 and 1 for IPv6. The tests share a cluster, so each Service has a number
-from which its IPs and node port are derived.
+``family`` is 0 for IPv4 and 1 for IPv6. The helpers derive a Service's IPs and node port from a
+``number`` argument, which lets tests that share a cluster use different addresses.
 """
 
 from __future__ import annotations
@@ -118,10 +118,10 @@ def replies_match(clients: dict[str, LoadClient], wanted: dict[str, str]) -> boo
 def test_flows_follow_the_endpoints_on_every_service_address(
     cluster: SmallCluster, family: int
 ) -> None:
-    """The only endpoint is replaced, then removed, and then a new one is added.
+    """UDP clients keep sending while the endpoint changes from pod-1 to pod-2, none, and pod-3.
 
-    Packets sent while there is no endpoint get no reply and aren't DNATed. They must not prevent
-    the client from reaching the new endpoint.
+    Packets sent while there is no endpoint get no reply. Those packets must not leave behind a
+    conntrack entry without DNAT, which would keep the client from reaching pod-3.
     """
     name = f"moving-{family}"
     everywhere = dict.fromkeys(destinations(1, family))
@@ -231,7 +231,7 @@ def test_a_node_port_is_not_confused_with_a_service_port(
 ) -> None:
     """Changing one Service must not delete the flows of another that uses the same port number.
 
-    The number is the node port of Service ``a``, and the cluster IP port of Service ``b``.
+    Service ``a`` uses 31103 as its node port, and Service ``b`` uses 31103 on its cluster IP.
     """
     a, b = f"a-{family}", f"b-{family}"
     number = 31103

@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from tests.support.objects import Object
 
 PODS = 3
-#: How many times each packet is sent. A single attempt could hit a predicted endpoint by chance.
+#: How many times each packet is sent. Endpoint selection is random, so repeating a packet improves
+#: the odds of hitting an outcome that the tracer failed to predict.
 ATTEMPTS = 6
 _UNLIMITED_ICMP_SYSCTLS = {
     "ipv4/icmp_ratelimit": 0,
@@ -122,8 +123,8 @@ def _services(rng: random.Random, testbed: Testbed) -> list[Object]:
 def _targets(rng: random.Random, family: Family) -> list[tuple[str, int, str]]:
     """Return a random 40% of the candidate ``(IP, port, protocol)`` destinations.
 
-    The candidates are the Service IPs and node ports, whether or not they are in use, a closed port
-    on the node, and a pod.
+    The candidates are a pod, a closed port on the node, and the IPs and node ports that the random
+    Services might use.
     """
     index = list(Family).index(family)
     targets: list[tuple[str, int, str]] = []
@@ -222,7 +223,8 @@ def _compare_with_kernel(kernel: Kernel, rng: random.Random) -> int:
 
 def _matches_any_outcome(expected: Expected, observed: str, names: dict[str, str]) -> bool:
     """Return whether any traced outcome matches the observed one."""
-    # If the packet was sent to a pod IP and that pod replied, don't consult the trace.
+    # Always accept a reply from a pod that was addressed by its own IP. Such a packet isn't DNATed,
+    # so the trace has no endpoint to compare the pod with.
     if observed.partition(" ")[0] == names.get(expected.packet.destination):
         return True
     return any(

@@ -221,8 +221,8 @@ def rejecting_upstream(testbed: Testbed) -> Iterator[None]:
     """Make the upstream network reply with ICMP unreachable for external and load balancer IPs.
 
     This distinguishes a packet that leaves the node from one that is dropped. The client's
-    namespace acts as the upstream router. The rules are in FORWARD, so its own connections are
-    unaffected.
+    namespace acts as the upstream router. The rules are in FORWARD, so they don't affect
+    connections that the client itself opens.
     """
     rules = [
         (family, ["FORWARD", "-d", network, "-j", "REJECT", "--reject-with", answer])
@@ -273,7 +273,8 @@ def test_each_endpoint_state_policy_address_and_origin_has_the_documented_outcom
         measured = measure(cluster)
 
     assert has_tree is (layout == "tree")
-    # In nftables mode, both onenth and kube-proxy reject the node's own packets too.
+    # In nftables mode (onenth's or kube-proxy's), "leaves" becomes "refused", because the reject
+    # rules for Services without endpoints also apply to the node's own packets.
     expected = EXPECTED if backend in BACKENDS else EXPECTED.replace("leaves ", "refused")
     wrong = {
         " ".join(key): "\n".join(

@@ -48,8 +48,9 @@ def test_service_dnat_and_steering_take_precedence_over_foreign_dnat(
     The AWS VPC CNI relies on this: it appends a nat rule that marks connections, and that rule must
     not see Service addresses.
 
-    The same goes for steering, where onenth DNATs a retried SYN to another endpoint. To trigger it,
-    one endpoint refuses connections.
+    One endpoint refuses connections in order to trigger *steering*, in which onenth DNATs the
+    client's retransmitted SYN to another endpoint. The other program's rule must not match that
+    SYN either.
     """
     cluster, backend = node
     host_port, refusing, accepting = cluster.endpoints(3)

@@ -29,7 +29,8 @@ METRICS = 10249
 LOCAL = 31500
 REMOTE = 31501
 METHODS = ("GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE", "TRACE", "PROPFIND")
-#: Headers that depend on the time of the request or on keep-alive.
+#: Headers that depend on the time of the request or on keep-alive. Content-Length is among them
+#: because the timestamps in a body vary in length.
 UNCOMPARED_HEADERS = {"Date", "Content-Length", "Connection"}
 TIMESTAMP = re.compile(rb"\d{4}-\d\d-\d\dT[\d:.]+(Z|[-+]\d\d:\d\d)")
 

@@ -112,7 +112,7 @@ def test_interface_stays_until_the_node_has_another_route(
 def test_interface_stays_while_it_answers_arp(network: Testbed, tmp_path: Path) -> None:
     """A client on the node's subnet can only reach the external IP if the node replies to ARP.
 
-    The agent logs why it keeps kube-ipvs0, and also how its own behavior differs from ipvs mode.
+    The agent logs why it keeps kube-ipvs0, and warns about onenth's differences from ipvs mode.
     """
     add_interface(network.node, EXTERNAL_IPS[0])
     with agent_on(network, tmp_path, NFTABLES) as agent:
@@ -136,7 +136,10 @@ def test_interface_stays_while_it_answers_arp(network: Testbed, tmp_path: Path) 
 def test_on_link_ip_keeps_the_interface_only_if_neighbors_can_resolve_it(
     network: Testbed, address: str, arp_ignore: int, *, is_answered: bool
 ) -> None:
-    """With strictARP or IPv6, the node ignores ARP or neighbor requests for IPs on kube-ipvs0.
+    """A Service IP in the node's subnet only needs kube-ipvs0 if the node answers ARP for that IP.
+
+    The node doesn't answer with strictARP (``arp_ignore=1``). Nor does it answer IPv6 neighbor
+    solicitations for IPs on kube-ipvs0.
 
     Nothing listens on the port, so a refused connection proves that the client resolved the IP.
     """
@@ -163,10 +166,10 @@ def test_ip_shared_with_another_interface_is_not_a_dependency(network: Testbed) 
 def test_server_bound_only_to_a_service_ip_keeps_the_interface(
     network: Testbed, family: int, protocol: str
 ) -> None:
-    """The agent stops keeping kube-ipvs0 for a server that also binds the port on a node IP.
+    """A server bound to a Service IP needs kube-ipvs0, unless it also binds that port on a node IP.
 
-    Such a server is probably a daemon like ntpd, which binds to every local IP without needing any
-    particular one.
+    A server that binds both is probably a daemon like ntpd, which binds to every local IP without
+    needing any particular one.
     """
     add_interface(network.node, *CLUSTER_IPS)
     kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
@@ -186,10 +189,10 @@ def test_server_bound_only_to_a_service_ip_keeps_the_interface(
 
 
 def test_preferring_the_node_ip_is_idempotent_and_leaves_no_routes(network: Testbed) -> None:
-    """``prefer_node_address`` runs a second time if the agent restarts while kube-ipvs0 exists.
+    """``prefer_node_address`` sets the node IP as the ``src`` of each Service IP's local route.
 
-    It makes the node IP the source of the routes to the Service IPs. These routes must disappear
-    along with the interface.
+    Calling the function twice must be safe, because the agent may restart while kube-ipvs0 exists.
+    Deleting kube-ipvs0 must also delete the routes.
     """
     node = network.node
     add_interface(node, *CLUSTER_IPS)

@@ -237,7 +237,7 @@ def test_commands_show_and_remove_leftovers(namespace: Namespace) -> None:
         if finding["kind"] == "leftover"
     ]
     assert verified.returncode == 1
-    assert len(findings) == 6  # two tables, two sets, and the interface for each family
+    assert len(findings) == 6  # 2 tables + 2 IP sets + kube-ipvs0 twice (once per IP family)
     assert all("'onenth cleanup --leftovers'" in finding["expected"] for finding in findings)
     assert planned.stdout.count("nftables table") == 2
     assert before == ["table ip kube-proxy", "table ip6 kube-proxy"]

@@ -34,8 +34,7 @@ if TYPE_CHECKING:
 
 State = list[objects.Object]
 
-#: Each value is an iptables backend and the config file settings to apply on top of the defaults of
-#: the ``KubeProxy`` helper.
+#: Each value is ``(iptables backend, overrides for the KubeProxyConfiguration file)``.
 CONFIGURATIONS: dict[str, tuple[str, dict[str, Any]]] = {
     "defaults": ("nft", {}),
     "no cluster CIDR": ("legacy", {"clusterCIDR": "", "iptables": {"masqueradeBit": 7}}),
@@ -66,11 +65,11 @@ NODE = objects.node(
     podCIDR="10.64.0.0/24",
     podCIDRs=["10.64.0.0/24", "fd00:10:64::/64"],
 )
-#: States with more endpoints are skipped, because in large clusters kube-proxy defers the deletion
-#: of unused chains.
+#: States with more endpoints than this are skipped. In large clusters, kube-proxy delays deleting
+#: unused chains, which would show up as differences.
 MAX_ENDPOINTS = 300
 #: With a Local traffic policy, traffic jumps to a KUBE-SVL-* chain, which picks a local endpoint.
-#: This maps each policy field to the name prefix of the chains that contain that jump.
+#: For each policy, this gives the chain (or chain name prefix) that the traffic jumps from.
 LOCAL_POLICIES = {"internalTrafficPolicy": "KUBE-SERVICES", "externalTrafficPolicy": "KUBE-EXT-"}
 
 

@@ -49,9 +49,10 @@ def nft(namespace: Namespace, commands: str) -> str:
 
 
 def test_calico_marker_exists_after_a_takeover_and_after_a_flush(host: Host) -> None:
-    """The agent replaces kube-proxy's chains with the marker, and restores it after a flush.
+    """The marker replaces kube-proxy's chains, and is restored after ``nft flush ruleset``.
 
-    It also logs which settings to use for Calico and for asymmetric routing.
+    The agent also logs advice on two settings: Calico's ``nftablesMode``, and ``tcpBeLiberal`` for
+    nodes with asymmetric routing.
     """
     nft(host.namespace, KUBE_PROXY + CALICO)
 

@@ -141,7 +141,10 @@ def test_reruns_keep_the_chains_that_kube_proxy_adopted(host: Host) -> None:
 
 
 def test_iptables_rules_are_removed_if_kube_proxy_uses_nftables(host: Host) -> None:
-    """kube-proxy cleans up only one iptables backend, and onenth's rules may be in the other."""
+    """The cleanup command can't rely on kube-proxy to delete onenth's iptables rules.
+
+    Here, kube-proxy only cleans up iptables-nft, while onenth's rules are in iptables-legacy.
+    """
     host.agent(backend="legacy").start().stop()
     with kube_proxy(host, mode="nftables", backend="nft") as proxy:
         proxy.launch()
@@ -166,7 +169,8 @@ def test_only_udp_flows_to_former_endpoints_are_deleted(host: Host, mode: str) -
         proxy.start()
         add_flows(host.namespace, (DNS, 53), (FORMER_POD, 53), 1)
         add_flows(host.namespace, (HOST_IPS[0], NODE_PORT), (POD, 53), 1)
-        add_flows(host.namespace, (HOST_IPS[0], 5353), (FORMER_POD, 5353), 1)  # a hostPort
+        # This flow goes to a hostPort rather than a Service, so it must be kept.
+        add_flows(host.namespace, (HOST_IPS[0], 5353), (FORMER_POD, 5353), 1)
         roll_back(host)
     remaining = [
         number

@@ -202,7 +202,8 @@ def test_rollback_through_nftables_mode_breaks_no_connection(
         remaining = testbed.node.run(["nft", "list", "tables"]).stdout
         proxy.stop()
 
-    # Match the exact name, because the onenth-loopback table stays while route_localnet is on.
+    # Look for a table named exactly "onenth". A substring search would also find "onenth-loopback",
+    # a table that cleanup keeps while route_localnet is on.
     assert "onenth" not in remaining.split()
     assert ("table ip kube-proxy" in remaining) is (mode == "nftables")
 
@@ -211,10 +212,10 @@ def test_rollback_through_nftables_mode_breaks_no_connection(
 def test_kube_proxy_removes_the_dispatch_tree_after_a_rollback(
     tmp_path: Path, backend: str
 ) -> None:
-    """kube-proxy must delete the tree's chains, because they jump to the per-Service chains.
+    """Leftover KUBE-SVC-TREE-* chains would make kube-proxy's sync fail once a Service is deleted.
 
-    A chain can't be deleted while a rule jumps to it, so kube-proxy's whole sync would otherwise
-    fail as soon as a Service is deleted.
+    A tree chain would still jump to that Service's chain, and the kernel refuses to delete a chain
+    that is the target of a jump.
     """
     with Testbed(pods=1) as testbed, serve_api(testbed.node) as api:
         api.put(objects.node(*NODE_IPS), *generated_cluster(60, 2))

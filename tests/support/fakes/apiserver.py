@@ -121,7 +121,10 @@ class FakeAPIServer(State):
         self._tls.load_cert_chain(chain, key)
 
     def stop_listening(self) -> None:
-        """Close the port of a server that was never started, so that connections are refused."""
+        """Close the listening socket that the constructor opened, so that connections are refused.
+
+        Use this instead of ``stop`` if the server was never started with a ``with`` block.
+        """
         self._http.server_close()
 
     def put(self, *objects: dict[str, Any]) -> None:

@@ -103,8 +103,8 @@ def make_ca(name: str = "authority", issuer: Certificate | None = None) -> Certi
 def make_server(issuer: Certificate | None, *extensions: Any, **options: Any) -> Certificate:
     """Return a serving certificate for 127.0.0.1.
 
-    By default, its extended key usage is ``serverAuth``. If ``extensions`` are given, they are
-    added instead of that extension. ``options`` are passed to ``Certificate``.
+    ``extensions`` are additional X.509 extensions, and default to just the extended key usage
+    ``serverAuth``. ``options`` are passed to ``Certificate``.
     """
     basic = x509.BasicConstraints(ca=False, path_length=None)
     usage = _key_usage("digital_signature", "key_encipherment")
@@ -159,7 +159,7 @@ def write_accepted(directory: Path) -> None:
 
 
 def write_unusual(directory: Path) -> None:
-    """Write chains that Go's verifier accepts but OpenSSL rejects, one per subdirectory."""
+    """Write chains that Go accepts but onenth (using OpenSSL) rejects, one per subdirectory."""
     root = make_ca()
     write(directory / "netscape type client", root, make_server(root, _SERVER, _NETSCAPE_CLIENT))
     write(directory / "netscape type alone", root, make_server(root, _NETSCAPE_CLIENT))

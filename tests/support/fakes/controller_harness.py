@@ -55,7 +55,8 @@ class RecordedEvents:
     def of(self, kind: type) -> list[tuple[Any, ...]]:
         """Return a tuple of field values for each recorded event of type ``kind``.
 
-        An ``ObjectRejected`` event is not unpacked, and is returned as ``(event,)``.
+        An ``ObjectRejected`` event is returned whole, as ``(event,)``, so that a test can compare
+        it with the ``ObjectRejected`` that it delivered to the controller.
         """
         return [_fields(event) for event in self.events if isinstance(event, kind)]
 

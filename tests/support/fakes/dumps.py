@@ -29,7 +29,7 @@ IPS = ("10.64.0.1", "10.64.0.2", "10.64.1.3")
 def sample_store(
     *left_out: str, endpoints: Sequence[str] = IPS, algorithm: Algorithm = Algorithm.RANDOM
 ) -> Store:
-    """Build a store with five sample Services in the namespace ``shop``.
+    """Build the agent's view of a cluster with five sample Services in the namespace ``shop``.
 
     They are ``web`` (NodePort), ``api`` (LoadBalancer with ``externalTrafficPolicy: Local``),
     ``sticky`` (session affinity), ``empty`` (no endpoints) and ``dns`` (UDP).
@@ -97,7 +97,7 @@ def saved(rules: RuleSet) -> str:
 def as_dump(expected: Mapping[str, Mapping[str, Iterable[str]]]) -> str:
     """Format ``{table: {chain: rules}}`` as a dump, keeping the text of each rule verbatim.
 
-    The dump also includes what every node has: the built-in chains, their jumps to the proxy's
+    To make the dump look like a real node's, this adds the built-in chains, their jumps to KUBE-*
     chains, and the empty KUBE-PROXY-CANARY chains.
     """
     lines: list[str] = []
@@ -152,9 +152,9 @@ class DumpEditor:
         self.lines = [line for line in self.lines if not re.search(pattern, line)]
 
     def replace(self, pattern: str, new: str, after: str = "", within: str = "") -> None:
-        """Replace ``pattern`` once, in the first line that matches ``within``.
+        """Replace the first match of ``pattern`` with ``new``.
 
-        ``within`` defaults to ``pattern``.
+        If the pattern ``within`` is given, it selects the line to edit.
         """
         number = self.find(within or pattern, after)
         changed = re.sub(pattern, new, self.lines[number], count=1)

@@ -51,7 +51,8 @@ class FakeNode:
     """A simulated node and the onenth agent pod on it.
 
     Attributes:
-        run: Handles every ``onenth`` command except ``--version``. None if there is no agent pod.
+        run: Returns the output for an ``onenth`` command's arguments. The server answers
+            ``--version`` itself. Set ``run`` to None for a node without an agent pod.
         image: The agent's container image. Defaults to ``onenth:<version>``.
         state: ``running``, or the container's waiting reason, such as ``CrashLoopBackOff``.
         delay: How long each command takes, in seconds. Capped at one second for ``--version``.
@@ -192,7 +193,7 @@ class ExecCluster:
         self.kubeconfig.write_text(yaml.safe_dump(config), "utf-8")
 
     async def _stop(self) -> None:
-        """Shut down the sockets first, because a graceful TLS shutdown waits for idle clients."""
+        # Drop the connections before cleanup(), whose graceful TLS shutdown waits for idle clients.
         for connection in self._sockets:
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)

@@ -145,8 +145,9 @@ class FakeKernel:
     def hashes(self, table: str, chains: Collection[str]) -> dict[str, bytes] | None:
         """Map each of ``chains`` that exists to a hash of its rules.
 
-        Rewriting a chain changes its hash, even if the rules are identical. With the legacy
-        backend, returns None for every table except nat.
+        Rewriting a chain changes its hash, even if the rules are identical, because the real nft
+        hashes include rule handles. With the legacy backend, the agent hashes only the nat table,
+        so this returns None for other tables.
         """
         if self.legacy and table != "nat":
             return None
@@ -166,7 +167,10 @@ class FakeKernel:
         raise AssertionError(f"table {table} is not dormant")
 
     def foreign_changes(self) -> int | None:
-        """Count the simulated changes by other programs. Return None with the legacy backend."""
+        """Count the simulated changes by other programs.
+
+        Returns None with the legacy backend, which has no change notifications.
+        """
         return None if self.legacy else self._foreign
 
     # Inspection and tampering ------------------------------------------------------------

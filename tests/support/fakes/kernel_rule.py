@@ -34,7 +34,8 @@ _FIELDS = {"-i": re.compile(r"[^\s/!]{1,15}"), "-p": re.compile("|".join(PROTOCO
 
 
 #: A validator for an option. It takes the option's value and the IP version (4 or 6), and returns
-#: the value as ``iptables-save`` would print it. None marks an option that takes no value.
+#: the value as ``iptables-save`` would print it. An option that takes no value has None in place of
+#: a validator.
 Check: TypeAlias = "Callable[[str, int], str] | None"
 
 
@@ -78,7 +79,11 @@ class Match:
 
 @dataclasses.dataclass(frozen=True)
 class KernelRule:
-    """A parsed rule. Each of the first four fields is ``(value, is negated)``, or None if unset."""
+    """A parsed rule.
+
+    ``source``, ``destination``, ``interface`` and ``protocol`` are each ``(value, is negated)``, or
+    None if unset. For example, ``! -p tcp`` becomes ``("tcp", True)``.
+    """
 
     source: tuple[Network, bool] | None = None
     destination: tuple[Network, bool] | None = None

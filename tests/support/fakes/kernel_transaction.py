@@ -62,8 +62,7 @@ class TableTransaction:
 
     Attributes:
         chains: The modified copy of the table.
-        written: The chains that the input added a rule to, or created or flushed with a ``:CHAIN``
-            line.
+        written: The chains that got a new rule, plus those created or flushed by a ``:CHAIN`` line.
     """
 
     def __init__(

@@ -5,10 +5,11 @@ means that it rejects the whole object, and ``QUIET`` that it reports nothing. A
 appear in its message about the invalid field.
 
 Fields are identified by paths such as ``spec.ports[].port`` or ``metadata.labels{}``, where ``[]``
-is a list item and ``{}`` is a map value. The paths are derived from the agent's msgspec structs, so
-a unit test fails if a new field has no entry here. Values of the wrong JSON type are generated
-automatically, so ``FIELD_CASES`` only lists values of the right type, such as a port number that is
-out of range.
+is a list item and ``{}`` is a map value. A unit test compares ``FIELD_CASES`` with the fields of
+the agent's msgspec structs, and fails if an entry is missing.
+
+``FIELD_CASES`` only lists values of the right JSON type, such as a port number that is out of
+range. Values of the wrong type are generated automatically.
 """
 
 from __future__ import annotations
@@ -208,8 +209,8 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
         ),
     },
 }  # fmt: skip
-#: Port 0, null and empty values can be reported differently from a field's other values. This maps
-#: (kind, path, value) to the expected report in those cases.
+#: Overrides the expected report for individual values, keyed by (kind, path, value). For example,
+#: the agent reports port 0 as a missing port number rather than an invalid one.
 #: An empty list or map isn't hashable, so it is written as "[]" or "{}".
 SPECIAL = {
     (Kind.SERVICE, "metadata.name", ""): REJECTED,

@@ -24,8 +24,8 @@ _FIRST_PORT = 11_000 + _WORKER * _PORTS_PER_WORKER
 def free_ports(count: int) -> list[int]:
     """Return ``count`` unbound TCP ports from this pytest-xdist worker's block.
 
-    Neither another worker nor the kernel's ephemeral port allocation will take them. They aren't
-    reserved, so the next call returns the same ports unless they have been bound.
+    The ports can't collide with other workers' ports or with ephemeral ports. Bind them before
+    calling this again, or it will return the same ones.
     """
     candidates = range(_FIRST_PORT, _FIRST_PORT + _PORTS_PER_WORKER)
     ports = list(itertools.islice(filter(_can_bind, candidates), count))

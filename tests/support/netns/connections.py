@@ -23,8 +23,8 @@ Target = tuple[str, int]
 _HELD_CONNECTIONS = 60
 #: Minimum number of new connections to each target, both before and after the change.
 _MIN_NEW_CONNECTIONS = 20
-#: TCP handshake timeout. It must be under one second, when the kernel would retransmit a lost SYN
-#: and hide the loss. A timeout this short is safe even on a busy machine, because the kernel
+#: TCP handshake timeout. The kernel retransmits a lost SYN after one second, so a longer timeout
+#: would hide the loss. A timeout this short is safe even on a busy machine, because the kernel
 #: completes handshakes without waiting for a process.
 _HANDSHAKE_TIMEOUT_SECONDS = 0.9
 
@@ -67,10 +67,10 @@ def no_connection_fails(testbed: Testbed, *targets: Target) -> Iterator[None]:
     """
     stop = threading.Event()
     streams = [_Stream(target) for target in targets]
-    # Bind the long-lived connections to reserve their source ports. With connect() alone, the
-    # kernel can reuse a port for a connection to another target. That is a problem with IPVS, which
-    # identifies a reply only by the IPs and ports of the client and the pod. If the new connection
-    # reached the same pod, it would break the long-lived one, even without onenth.
+    # Bind the long-lived connections to reserve their source ports. Otherwise, a new connection to
+    # another target could get the same source port and reach the same pod. Replies on the two
+    # connections would then have identical IPs and ports. IPVS can't tell such replies apart, so
+    # the long-lived connection would break through no fault of onenth's.
     any_address = "::" if ":" in targets[0][0] else "0.0.0.0"
     with (
         testbed.start_client(

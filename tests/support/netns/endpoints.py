@@ -307,8 +307,7 @@ class Clients(contextlib.AbstractContextManager["Clients"]):
     ) -> collections.Counter[str]:
         """Wait up to ``seconds`` for the pending sockets, and count the sockets by outcome.
 
-        If ``max_unanswered`` is set, stop waiting as soon as at most that many sockets are left
-        without a response from an endpoint.
+        Return early once all but ``max_unanswered`` sockets have a response from an endpoint.
         """
         end = time.monotonic() + seconds
         while self._selector.get_map() and (left := end - time.monotonic()) > 0:
@@ -388,9 +387,9 @@ def set_sequence(sock: socket.socket, sequence: int = 0) -> None:
     """Set a socket's initial TCP sequence number.
 
     By default, each socket gets a number whose upper 16 bits differ from those of other sockets.
-    The agent's failover rules use those bits to recognize a retransmitted SYN and send it to
-    another endpoint. If the kernel chose the numbers, two handshakes would share those bits one
-    time in 65,536. One of them might then need an extra retransmission, making tests flaky.
+    The agent's failover rules, which retry a failed handshake on another endpoint, tell a client's
+    handshakes apart by those bits. With numbers chosen by the kernel, the rules would occasionally
+    confuse two handshakes and delay a retry, making tests flaky.
     """
     sequence = sequence or next(_SEQUENCES) % (1 << 32)
     sock.setsockopt(socket.IPPROTO_TCP, _REPAIR, 1)

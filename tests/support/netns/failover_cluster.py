@@ -62,8 +62,8 @@ _PREFIXES = {
     "external-ip": ("198.51.100.", "2001:db8:e::"),
     "load-balancer": ("203.0.113.", "2001:db8:ba::"),
 }
-#: The number of other Nodes per IP family. They are created before the agent starts, because a
-#: running agent would be slower to discover this many new Nodes.
+#: The number of other Nodes per IP family. They are created before the agent starts, so that its
+#: initial list of Nodes includes them. Nodes added later would need rate-limited lookups.
 _NODES_PER_FAMILY = 50
 _PROTOCOLS = ("TCP", "UDP")
 _COUNTER_NUMBERS = itertools.count()
@@ -105,7 +105,7 @@ class OtherNode:
     pods: list[Endpoint] = dataclasses.field(default_factory=list)
 
     def wait_probed(self) -> None:
-        """Wait until the agent probes this node, which it does once a Service uses a pod on it."""
+        """Wait until the agent probes this node. A Service must have an endpoint on the node."""
         until(lambda: self.host.pings or self.host.syns)
 
     def die(self) -> None:
@@ -147,7 +147,7 @@ class FailoverCluster(contextlib.ExitStack):
         self._node_numbers = [itertools.count(1) for _ in (V4, V6)]
         self._objects: dict[Service, dict[str, Any]] = {}
         self._changes = itertools.count()
-        self._settled = -1  # changes up to this number have reached the kernel
+        self._settled = -1  # ``settle`` calls are numbered, and those up to this one needn't wait
         self._settling = threading.Lock()
 
     def __enter__(self) -> Self:
@@ -353,8 +353,8 @@ class FailoverCluster(contextlib.ExitStack):
     def passes_first_icmp_error(self, service: Service, endpoints: Sequence[Endpoint]) -> bool:
         """Connect, and return whether the client pod receives an ICMP error for its first SYN.
 
-        The errors are counted with nftables, because the socket ignores one that arrives before
-        connect() returns.
+        An nftables counter detects the error, because the socket itself ignores ICMP errors that
+        arrive before connect() returns.
         """
         ip, icmp = ("ip6", "icmpv6") if service.family == V6 else ("ip", "icmp")
         rule = f"{ip} saddr {service.address()[0]} {icmp} type destination-unreachable"
@@ -417,7 +417,7 @@ class FailoverCluster(contextlib.ExitStack):
         """Override an IPv4 Service's TCP load balancing with round-robin over ``endpoints``.
 
         The added DNAT rules run before the Service's rules but after the failover table's, so
-        failover can still steer a retransmitted SYN to an endpoint of its own choice.
+        failover can still redirect a retransmitted SYN, bypassing the round-robin.
         """
         turns = ", ".join(f"{turn} : {endpoint.ip}" for turn, endpoint in enumerate(endpoints))
         selection = f"numgen inc mod {len(endpoints)} map {{ {turns} }}"

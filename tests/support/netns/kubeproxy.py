@@ -30,7 +30,7 @@ _BASE_CONFIG: dict[str, Any] = {
     # Sync as soon as possible. kube-proxy would treat 0s as unset and default to one second.
     "iptables": {"minSyncPeriod": "1ms"},
     "nftables": {"minSyncPeriod": "1ms"},
-    # Don't resize the conntrack table: it is the only setting that would affect the whole machine.
+    # Don't resize the conntrack table, which all network namespaces on the machine share.
     "conntrack": {"maxPerCore": 0, "min": 0},
     "oomScoreAdj": 0,
 }
@@ -104,7 +104,7 @@ class KubeProxy(RunningAgent):
     def _has_synced(self) -> bool:
         assert self.running, self.recent_log()
         lines = self.get("/metrics", 10249).body.splitlines()
-        # The ipvs mode has no partial syncs, and no metric for full ones.
+        # Count full syncs. In ipvs mode, every sync is full and only the general metric counts it.
         prefix = "kubeproxy_sync" if self._mode == "ipvs" else "kubeproxy_sync_full"
         counts = [
             float(line.rpartition(" ")[2])

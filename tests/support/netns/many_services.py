@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from agent.testbed.testbed import Testbed
 
 VERSIONS = ("small", "large")
-#: ``COMMON`` Services exist in both versions, and ``ADDED`` more exist only in ``large``. With that
-#: many, the agent splits the iptables chains that match Service addresses into a tree of smaller
-#: chains. It also needs several transactions to update rules that are carrying traffic.
+#: ``COMMON`` Services exist in both versions, and ``ADDED`` more exist only in ``large``. That is
+#: enough to make the agent split long iptables chains such as KUBE-SERVICES into a tree of
+#: smaller chains, and spread an update of the live rules over several transactions.
 COMMON, ADDED = 72, 180
 #: The name of the catch-all server that responds if no rule matches a cluster IP.
 NOWHERE = "nowhere"
@@ -57,8 +57,8 @@ Outcomes = dict[Target, frozenset[str]]
 def _cluster_ips(number: int) -> list[str]:
     """Return the cluster IPs of Service ``number``: IPv4 and, for a few Services, also IPv6.
 
-    Over IPv6, a TCP client takes a second to give up on a rejected connection. To keep the tests
-    fast, only a few of the Services that can reject connections are dual-stack.
+    A Service without endpoints rejects connections, and over IPv6 a rejected TCP client takes a
+    second to give up. To keep the tests fast, only a few such Services are dual-stack.
     """
     ips = [f"10.97.{number // 200}.{number % 200 + 1}"]
     both = number % 16 in {0, 4} or number in {8, 12} if number < COMMON else number % 60 == 0
@@ -238,7 +238,7 @@ class BackgroundClients:
         self._thread.start()
 
     def broken(self) -> Mapping[Target, str]:
-        """Return the long-lived connections that get no response, or one from another pod."""
+        """Return the outcomes of long-lived connections that no longer reach their original pod."""
         failures = {}
         for target, (connection, name) in self._held.items():
             try:

@@ -29,7 +29,8 @@ def without(directory: Path, *features: str) -> list[str]:
     library = build_library(Path(__file__).with_suffix(".c"), directory)
     preload = ["env", f"LD_PRELOAD={library}", f"MISSING_FEATURES= {' '.join(hidden)} "]
     mounts = []
-    # The agent doesn't pass LD_PRELOAD on to these binaries, so mount wrappers that set it again.
+    # The agent doesn't pass LD_PRELOAD on when it runs these binaries. Over each binary, bind-mount
+    # a wrapper script that sets the variable again.
     for name in ("nft", "xtables-nft-multi"):
         program = programs.require(name)
         copy = shutil.copy(program, directory / name)

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from tests.support.objects import Object
     from tests.support.scene import Scene, ScenePod
 
-#: Pod numbers, or *slots*: the pod in slot 11 of node 2 has the IP 10.244.2.11. Each node has one
-#: network namespace per slot, which the tests reuse.
+#: A *slot* is the last octet of a pod's IP: the pod in slot 11 of node 2 is 10.244.2.11. Each node
+#: has one network namespace per slot, which the tests reuse.
 _SLOTS = (11, 12, 13, 53)
 #: How many TCP connections a client opens at once, so that it reaches every endpoint. With two
 #: endpoints, the chance that all go to the same one is 1 in 2**29.
@@ -112,7 +112,7 @@ class OverlayCluster(contextlib.ExitStack):
             scene: The scene that is currently running.
             client: A pod name, or ``ext`` for the host outside the cluster.
             address: ``host:port`` for TCP, or ``host:port/udp``. Pods can use DNS names.
-            is_patient: False shortens the timeout, for tests that expect to hit it.
+            is_patient: Whether to use a long timeout. Pass False if ``timeout`` is expected.
 
         Returns:
             Any of ``works``, ``refused``, ``unreachable`` and ``timeout``. If the DNS lookup fails,

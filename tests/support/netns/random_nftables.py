@@ -21,8 +21,8 @@ _PRIORITIES = {
     "output": (-310, -110, -90, 10),
     "postrouting": (-10, 110),
 }
-#: Always accept replies and ICMP (for neighbor discovery), because the tracer only predicts what
-#: happens to the first packet of a connection.
+#: Always accept ICMP (for neighbor discovery) and established connections. The tracer only
+#: simulates a connection's first packet, so it can't predict failures from dropping other packets.
 _EXCEPTIONS = "meta l4proto { icmp, ipv6-icmp } accept\nct state established,related accept"
 #: The equivalent for chains that run before conntrack and so can't match on ``ct state``. Only a
 #: TCP SYN is recognizable as a first packet there, so accept everything else.

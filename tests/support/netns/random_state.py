@@ -145,8 +145,8 @@ def _decode(kind: Kind, raw: dict[str, Any]) -> Any:
 def foreign(rng: random.Random, family: Family, addresses: Sequence[str]) -> str:
     """Return ``iptables-restore`` input with random rules like those of other programs.
 
-    Load it on top of onenth's rules. Established connections are accepted first in the filter
-    table, because the tracer only predicts what happens to the first packet of a connection.
+    Load it on top of onenth's rules. Established connections are always accepted: the tracer only
+    simulates a connection's first packet, so it can't predict failures from dropping later packets.
     """
     known = [address for address in addresses if (":" in address) == (family is Family.V6)]
     lines = ["*filter", ":OTHER-A - [0:0]", ":OTHER-B - [0:0]"]

@@ -33,7 +33,7 @@ class Marker:
 
     ``settle`` makes one more change: it gives new IPs to a dummy Service named ``marker`` and to
     its EndpointSlices. The agent receives the changes to each kind of object in order. So once the
-    new IPs appear in the rules, all earlier changes to both kinds must have been applied too.
+    new IPs appear in the rules, all earlier Service and EndpointSlice changes have been applied.
     """
 
     #: The ``nodeName`` of the marker's endpoints, or None to omit it.
@@ -42,7 +42,8 @@ class Marker:
     def __init__(self, api: FakeAPIServer, agent: RunningAgent) -> None:
         self._api = api
         self._agent = agent
-        # IPs are found by substring search. With three digits each, none is a prefix of another.
+        # The last part of the marker's IPs. It always has three digits, because ``settle`` searches
+        # the rules by substring, and 10.64.255.1 would also match 10.64.255.10.
         self._numbers = itertools.cycle(range(100, 255))
 
     def settle(self) -> None:
@@ -70,7 +71,7 @@ class Marker:
             until(seen, what=self._agent.recent_log)
 
     def rules(self, family: str) -> str:
-        """Return the dump of the rules that ``settle`` searches for the marker's IPs."""
+        """Return the kernel's rules as a string, in which ``settle`` looks for the marker's IPs."""
         return str(self._agent.tables(family))
 
 

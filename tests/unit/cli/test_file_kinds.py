@@ -39,7 +39,10 @@ MANIFESTS = {
 @pytest.mark.parametrize("kind", RULES)
 @pytest.mark.parametrize("command", [*INSPECTING, "render"])
 def test_a_dump_passed_as_manifests_is_rejected(tmp_path: Path, command: str, kind: str) -> None:
-    """Commands that would otherwise read the kernel's rules are given a valid dump on stdin."""
+    """The error for ``-f DUMP`` suggests ``--from-file``.
+
+    Commands that inspect rules also get a valid dump on stdin, so that they don't read the kernel.
+    """
     (tmp_path / "saved.txt").write_text(RULES[kind], "utf-8")
     rules = ("--from-file", "-") if command in INSPECTING else ()
 

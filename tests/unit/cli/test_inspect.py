@@ -54,7 +54,7 @@ def test_verify_exits_with_status_0_without_findings(dump: str) -> None:
 
 
 def test_a_table_omitted_from_the_dump_is_not_a_finding() -> None:
-    """``iptables-save -t nat`` omits the filter table, even though the node may well have one."""
+    """``iptables-save -t nat`` omits the filter table, so its rules can't be checked."""
     nat = VALID_DUMP[VALID_DUMP.index("*nat") :].partition("COMMIT\n")
     result = onenth("verify", "--from-file", "-", stdin="".join(nat[:2]))
 
@@ -216,7 +216,7 @@ def test_explain_shows_the_rule_that_drops(dump: str) -> None:
 
 
 def test_explain_treats_a_number_as_a_node_port(dump: str) -> None:
-    """The client defaults to one outside the cluster, and the rules determine the protocol."""
+    """By default, the client is outside the cluster and the protocol is taken from the rules."""
     result = onenth("explain", "30080", "--from-file", dump)
 
     assert "shop/web:http = node port 30080/tcp, from outside" in result.output

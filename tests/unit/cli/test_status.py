@@ -174,9 +174,9 @@ def test_long_list_of_problems_is_truncated(harness: ReportingHarness) -> None:
 
 
 def test_status_reports_a_conflict_with_another_proxy(harness: ReportingHarness) -> None:
-    """The agent warns after three periodic checks in a row find that its rules were changed.
+    """The agent suspects another proxy if three periodic checks in a row find its rules changed.
 
-    The warning is per IP family. Only IPv4 rules are flushed here, so it appears once.
+    Each IP family gets its own warning. The test flushes only IPv4 rules, so it expects just one.
     """
     for _ in range(3):
         harness.kernels[V4].flush("nat")

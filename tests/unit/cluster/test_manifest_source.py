@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 def _write_atomically(path: Path, text: str) -> Path:
     """Write a file atomically and return its path.
 
-    ``ManifestSource`` reads a file once it is unchanged between two polls. On a busy machine, a
-    plain write could leave the file empty for that long.
+    A plain write truncates the file first. On a busy machine, the file could stay empty for two
+    polls in a row, and ``ManifestSource`` would then read it as if the write had finished.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     hidden = path.with_name(".partial")
@@ -234,8 +234,8 @@ def test_an_invalid_file_keeps_its_objects(
 ) -> None:
     """An unparsable or empty file is reported, but the objects last read from it stay in use.
 
-    Such a file may be half written. A file that contains only a comment was clearly emptied on
-    purpose, so its objects are removed.
+    Such a file may be half written. In contrast, replacing a file's contents with a comment is
+    clearly deliberate, and does remove its objects.
     """
     path = _write(tmp_path / "a.yaml", service("a", "10.96.0.1"))
     source = feed(tmp_path)

@@ -249,7 +249,7 @@ def test_arbitrary_json_decodes_or_raises_invalid_object_error(value: object, ki
 
 
 def test_irrelevant_labels_and_annotations_are_discarded() -> None:
-    """Discarding them saves memory, because the agent holds all objects of a list at once."""
+    """Discarding them saves memory when the agent lists all objects of a kind from the API."""
     labels = {"app": "web", "kubernetes.io/service-name": "web"}
     annotations = {"note": "x", "onenth.dev/typo": "x"}
     metadata = {"name": "s", "labels": labels, "annotations": annotations}

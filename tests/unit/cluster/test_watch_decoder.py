@@ -206,8 +206,8 @@ def test_a_watch_event_is_decoded_at_any_nesting_depth() -> None:
     """Deeply nested JSON must not make the decoder fail on Python's recursion limit.
 
     An event and its object are decoded in separate passes, and at some depths only the second pass
-    hits the limit. The test therefore tries every depth just below it, as well as one near the API
-    server's maximum of 10,000.
+    hits the limit. The test therefore tries the 100 depths just below the recursion limit, as well
+    as a depth near the API server's maximum of 10,000.
     """
     limit = sys.getrecursionlimit()
     for levels in (*range(limit - 100, limit), 9_993):

@@ -105,9 +105,10 @@ def test_overriding_the_mode_of_an_ipvs_file_keeps_the_ipvs_defaults(
 
 
 def test_an_explicit_algorithm_overrides_the_scheduler(tmp_path: Path) -> None:
-    """``algorithm`` in the file wins over ``--ipvs-scheduler``, although flags normally win.
+    """``--ipvs-scheduler`` selects the load-balancing algorithm only if ``algorithm`` isn't set.
 
-    This holds even if the file specifies ``random``, the default algorithm.
+    Here, the file explicitly sets ``algorithm`` to its default, ``random``. That is enough to
+    override the flag, although flags normally take precedence over the file.
     """
     loaded = load(ipvs_file(tmp_path, "algorithm: random"), "--ipvs-scheduler=sh")
     assert loaded.config.algorithm == "random"

@@ -88,8 +88,8 @@ def test_flag_syntax_is_interpreted_as_in_kube_proxy(line: str, key: str, value:
 def test_flags_without_effect_are_reported_once() -> None:
     """kube-proxy flags that onenth doesn't use are accepted, and listed as ignored.
 
-    That includes flags with no value or a negative one. ``--log_file`` and ``--log-file`` are two
-    spellings of one flag, so they produce a single entry.
+    That includes a flag without a value, and a flag whose value starts with a dash (-998).
+    ``--log_file`` and ``--log-file`` are two spellings of one flag, so they produce a single entry.
     """
     line = "--ipvs-scheduler=rr --logtostderr --oom-score-adj -998 --log_file=a --log-file=b"
     assert load(*line.split()).ignored == [

@@ -280,7 +280,8 @@ def test_the_node_name_never_defaults_to_the_hostname(
 def test_manifests_override_a_kubeconfig_of_lower_precedence(write: Callable[[str], str]) -> None:
     """The agent reads Services from either manifests or an API server, never both.
 
-    If both are given as flags, neither takes precedence, so loading fails.
+    The ``--manifests`` flag overrides a kubeconfig set in the configuration file. Passing both
+    ``--manifests`` and ``--kubeconfig`` is an error, because flags have equal precedence.
     """
     loaded = load("--manifests=a", write("clientConnection: {kubeconfig: k}\n"))
     assert loaded.config.manifests == ("a",)

@@ -70,7 +70,7 @@ def fill_and_drain(*items: object) -> list[object]:
 
 
 def test_only_the_latest_event_for_an_object_is_kept() -> None:
-    """An EndpointSlice with the same name as the Service is a separate object, so it is kept."""
+    """A Service's event replaces its previous event, but not that of a same-named EndpointSlice."""
     rejected = ObjectRejected(Kind.SERVICE, DELETED.key, "invalid")
     slice_deleted = Deleted(Kind.SLICE, DELETED.key)
 
@@ -85,7 +85,11 @@ def test_namespaces_take_turns() -> None:
 
 
 def test_a_list_replaces_the_earlier_changes_of_its_kind() -> None:
-    """Lists skip ahead of queued changes. If kept, an older change would overwrite newer state."""
+    """Queuing a list of Services discards the Service changes that are already queued.
+
+    Lists are delivered before changes, so those stale changes would otherwise be applied on top of
+    the newer list.
+    """
     slice_deleted = Deleted(Kind.SLICE, DELETED.key)
     later = Deleted(Kind.SERVICE, Key("default", "later"))
 

@@ -43,7 +43,7 @@ def test_a_signal_wakes_the_main_loop(name: str, state: str) -> None:
     """SIGTERM and SIGINT request shutdown, while SIGUSR1 asks the agent to log its status.
 
     The ``WAITER`` script sends itself SIGHUP first. That must have no effect, because the script
-    sets ``ignore_hangup``, as the agent does when it has a configuration file.
+    sets ``ignore_hangup``.
     """
     done = subprocess.run(
         [sys.executable, "-c", WAITER, name],

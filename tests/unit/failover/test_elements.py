@@ -112,10 +112,11 @@ def test_cluster_ip_keeps_its_alternates_if_it_is_also_an_external_address(field
 
 
 def test_node_port_has_no_elements_while_another_service_uses_that_port_on_a_node_ip() -> None:
-    """A node port gets no failover if an older Service uses the same port on the node's IP.
+    """A node port gets no failover while another Service owns that port on the node's IP.
 
-    Here, the older Service has the node's IP as its load balancer IP. If the node port kept its
-    elements, connections refused by that Service would be retried on the wrong Service's endpoints.
+    Here, the Service "old" has the node's IP as its load balancer IP, and wins the conflict over
+    port 30080. If the node port kept its elements, connections refused by "old" would be retried on
+    the NodePort Service's endpoints.
     """
     indexed = IndexedStore()
     indexed.store.set_node_ips(Family.V4, ["192.0.2.10"])

@@ -2,8 +2,9 @@
 
 When an endpoint doesn't reply to a client, its node becomes a *suspect*. The detector then *probes*
 the node: it sends packets to see whether the node is alive. If the probe fails, the node is
-*ejected*: its endpoints get no new traffic. With more than ten other nodes (*peers*), a failed
-probe counts only if one of them (a *witness*) replied, proving that our own link is up.
+*ejected*: its endpoints get no new traffic. Probes also fail if the local node's link is down. So
+if there are more than ten other nodes (*peers*), a failed probe counts only if some other peer (a
+*witness*) replied at about the same time.
 
 A node is UNANSWERED, and can't be ejected, until it first replies to a probe and becomes ANSWERING.
 An ejected node that comes back is on PROBATION for up to a minute, during which it is briefly
@@ -29,8 +30,9 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
 RED, BLUE, NEW = "192.0.2.2", "192.0.2.3", "192.0.2.4"
-#: Seconds between detector steps, and until a probe times out. Both are exact in floating point.
+#: Seconds between detector steps. A power of two avoids rounding errors in the clock.
 STEP = 0.125
+#: Seconds until a probe times out.
 PROBE = 1.0
 #: Seconds from the start of a probe until it sends its last packet.
 LAST_PACKET = 0.5
@@ -239,10 +241,11 @@ def test_ten_dead_nodes_trigger_a_probe_of_every_node_even_if_probes_must_wait(
 
 
 def test_sweep_costs_a_healthy_node_one_probe(network: Network) -> None:
-    """When ten nodes die, the detector runs a *sweep*: one extra probe of every healthy node.
+    """Ten dead nodes suggest a zone outage, so every healthy node is probed once (a *sweep*).
 
-    The test counts the probes of node red, so red must not also be probed as a witness. To prevent
-    that, another healthy node is made a suspect, and its replies prove that our link is up.
+    Node red should get two probes: one at startup and one from the sweep. To keep red from also
+    being probed as a witness, the test makes another healthy node a suspect. That node replies to
+    its probes, so the detector needs no other witness.
     """
     nodes, pods = add_zone(network)
     network.unreachable = set(nodes[:10])
@@ -457,7 +460,7 @@ def test_node_that_died_after_a_change_of_address_stays_ejected(ejected: Network
 
 
 def test_ejected_node_is_looked_up_four_times(ejected: Network) -> None:
-    """The detector asks the API server whether the node's IP has changed, but not indefinitely."""
+    """A node may be unreachable because its IP changed, so the detector asks the API server."""
     ejected.run(900)
     assert ejected.directory.lookups == ["red"] * 4
 

@@ -4,8 +4,9 @@ An endpoint *departs* in one of two ways: Kubernetes removes it, or the agent *e
 using it) because its node is unreachable. It then becomes a *candidate*: the agent checks whether
 it is still alive before resetting its connections.
 
-The ``failover`` setting (the *level*) determines which departures can lead to a reset. At the
-default level, which is named ``eject``, only removal by Kubernetes can. At ``full``, both can.
+The ``failover`` setting (the *level*) determines which departures can lead to a reset. At ``full``,
+both kinds can. At the default level, ``eject``, the agent ejects endpoints but resets connections
+only to endpoints that Kubernetes removed.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ def test_live_endpoint_is_checked_again_after_five_seconds(now: float, count: in
 
 
 def test_tenant_with_many_candidates_does_not_starve_another() -> None:
-    """At most 50 checks start at a time, and namespaces take turns."""
+    """The agent starts checking at most 50 candidates at once, from each namespace in turn."""
     noisy = [ResetCandidate(Key("noisy", f"web-{number}"), B) for number in range(1000)]
     victim = ResetCandidate(WEB, A)
     assert due_candidates([*noisy, victim], 0.0) == [noisy[0], victim, *noisy[1:49]]

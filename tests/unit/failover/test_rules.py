@@ -24,8 +24,8 @@ def test_all_sets_are_bounded_used_and_readable_by_an_old_nft(
 
     First, every set is used by a rule, except for two that exist only for the CLI to read.
 
-    Second, nft 1.0.6 must be able to list every set. That requires a ``typeof`` declaration without
-    ``ct`` or ``th`` expressions.
+    Second, nft 1.0.6, the oldest supported version, must be able to list every set. That requires a
+    ``typeof`` declaration without ``ct`` or ``th`` expressions.
 
     Third, a set has a size limit if packets can add elements to it. The ``STATIC_SETS`` have none,
     because only the agent writes to them.

@@ -292,7 +292,10 @@ def test_deleted_service_has_no_alternates_during_its_sync(harness: Harness) -> 
 
 
 def test_repair_after_a_failed_sync_does_not_restore_alternates(harness: Harness) -> None:
-    """The failed sync may have removed some endpoints, so none is safe to use as an alternate."""
+    """After a failed sync, it is unknown which endpoints the Service's rules still select.
+
+    A recreated table must therefore list no alternates for the Service until a sync succeeds.
+    """
     harness.sync_fails = True
     harness.put(B, C)
     harness.table.delete()

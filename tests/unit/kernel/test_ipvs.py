@@ -93,8 +93,8 @@ def test_only_kube_proxy_virtual_servers_in_the_given_family_are_deleted(
 ) -> None:
     """A virtual server belongs to kube-proxy if it uses a Service IP or a node port.
 
-    ``delete_virtual_servers`` returns how many of kube-proxy's virtual servers remain in the other
-    IP family. Here, only fd00:96::1 does.
+    The test deletes the IPv4 servers. The return value counts kube-proxy's remaining IPv6 servers,
+    of which there is one: fd00:96::1.
     """
     monkeypatch.setattr("agent.kernel.ipvs.IPVS", FakeIPVS)
     remaining = delete_virtual_servers(socket.AF_INET, SERVICE_IPS)

@@ -104,7 +104,8 @@ def test_conntrack_table_size_scales_with_cores(
 ) -> None:
     """The size is ``per_core * cores``, but never less than ``floor``.
 
-    The product is capped at 1,048,576 only if ``per_core`` has its default value of 32,768.
+    With the default ``per_core`` of 32,768, the product is capped at 1,048,576 to save memory on
+    machines with many cores. The cap doesn't apply if the user chose another value.
     """
     settings = dataclasses.replace(NO_CONNTRACK_SETTINGS, max_per_core=per_core, min=floor)
     table, buckets = apply_conntrack(settings, cores)

@@ -427,7 +427,10 @@ def test_matching_pods_in_another_namespace_are_pointed_out(cluster: ExecCluster
 
 
 def test_no_fix_is_suggested_for_a_refusal_if_port_forwarding_fails(cluster: ExecCluster) -> None:
-    """The plugin needs a port-forward to tell a localhost-only server from one that is down."""
+    """A refused connection can mean that the server is down or listens only on localhost.
+
+    The plugin needs a port-forward to tell which, so without one it can't choose a fix.
+    """
     pods = (web_pod(number, {"containerPort": 8080}) for number in (1, 2, 3))
     runs = connecting("refused"), connecting("refused")
     cluster.reset(nodes(*runs), *web_objects(selector=SELECTOR), *pods)

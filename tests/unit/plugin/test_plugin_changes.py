@@ -170,8 +170,8 @@ def test_refusal_from_a_pod_that_just_started_is_not_reported(shop: Shop) -> Non
 def test_refusal_from_a_restarting_container_is_not_reported(shop: Shop) -> None:
     """A restart explains a refused connection even if the pod's status is slow to show it.
 
-    After port 8080 refuses the connection, the plugin checks whether the pod listens on port 80
-    instead. The status only changes during that second check.
+    After the targetPort, 8080, refuses the connection, the plugin tries the Service's port, 80, on
+    the same pod. Only at that point does the test add the restart to the pod's status.
     """
     restarted = server(2)
     restarted["status"]["containerStatuses"] = [{"ready": True, "restartCount": 1}]

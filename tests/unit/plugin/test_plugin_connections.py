@@ -75,9 +75,9 @@ def login_kubeconfig(
 ) -> str:
     """Write a kubeconfig that gets credentials from the ``LOGIN`` script, and return its path.
 
-    The kubeconfig and the script go in ``directory/kube``, so ``./login`` is only found if it is
-    resolved relative to the kubeconfig. The script returns ``token`` if it gets no input.
-    ``fields`` override the kubeconfig's ``exec`` settings.
+    The kubeconfig and the script go in ``directory/kube``, so the exec command ``./login`` is only
+    found if it is resolved relative to the kubeconfig. Given no input, the script returns
+    ``token``. ``fields`` override the kubeconfig's ``exec`` settings.
     """
     (directory / "token").write_text(token, "utf-8")
     (directory / "kube").mkdir()

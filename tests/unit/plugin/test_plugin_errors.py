@@ -70,7 +70,7 @@ def test_missing_permission_error_names_the_resource_and_the_rbac_manifest(
 
 
 def test_invalid_object_is_skipped_with_a_warning(cluster: ExecCluster) -> None:
-    """Real clusters can have invalid objects: kube-apiserver accepts any EndpointSlice port."""
+    """The slice has port -1, which can really occur: kube-apiserver accepts any number there."""
     invalid = endpoint_slice("web", namespace="shop", suffix="bad", ports=[{"port": -1}])
     cluster.reset([FakeNode("node-1", with_rules())], *web_objects(), invalid)
 
@@ -143,7 +143,7 @@ def test_version_is_queried_once_per_image(cluster: ExecCluster) -> None:
 def test_one_node_reporting_a_wrong_version_does_not_exclude_the_others(
     cluster: ExecCluster, liar: int
 ) -> None:
-    """The plugin normally asks one node for the version, and assumes it for all with that image.
+    """The plugin normally asks only one node per container image for the agent's version.
 
     If that version differs from the plugin's, a second node must confirm it. Otherwise, one lying
     node would get the other nodes' output discarded.
@@ -186,9 +186,10 @@ def test_dead_node_is_abandoned_before_the_request_timeout(cluster: ExecCluster)
 
 @pytest.mark.slow
 def test_dead_node_is_tried_only_once_per_report(cluster: ExecCluster) -> None:
-    """A report can take several commands per node, but should wait for a dead node only once.
+    """After one command to a dead node times out, the plugin skips that node's other commands.
 
-    Each loop iteration simulates one refresh of ``top``, which gives dead nodes another chance.
+    Each loop iteration simulates one report (a refresh of ``top``), which gives dead nodes another
+    chance.
     """
     cluster.reset([FakeNode("off", with_rules(), fault="handshake", is_node_ready=False)])
     context = load_context(str(cluster.kubeconfig), "")

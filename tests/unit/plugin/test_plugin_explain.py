@@ -70,7 +70,11 @@ def api_objects() -> list[Object]:
 
 
 def groups(cluster: ExecCluster, *argv: str) -> list[tuple[list[str], dict[str, Any]]]:
-    """Run ``explain``, and return each group's nodes and diagnosis for the first destination."""
+    """Run ``explain``, and return each group's ``(node names, diagnosis)``.
+
+    The diagnosis says what those nodes do with a connection. Only the first address and port in the
+    output is considered.
+    """
     report = json.loads(kubectl_onenth(cluster, "explain", *argv, "-o", "json").stdout)
     return [(group["nodes"], group["diagnosis"]) for group in report["destinations"][0]["groups"]]
 
@@ -212,7 +216,10 @@ def test_deliberately_omitted_endpoints_do_not_make_the_rules_outdated(
 
 
 def test_source_hash_without_a_client_ip_must_reach_all_endpoints(cluster: ExecCluster) -> None:
-    """The trace represents all client pods, so an endpoint that it omits is really missing."""
+    """Source hashing pins each client IP to one endpoint, but no client IP is given here.
+
+    The trace then covers all client pods, so reaching only one endpoint means outdated rules.
+    """
     run = with_fields(with_endpoints(IPS[0]), algorithm="source-hash")
     cluster.reset([FakeNode("a", run)], *web_objects())
 
@@ -253,7 +260,7 @@ def test_nodes_that_reject_a_service_without_endpoints_form_one_group(
 
 
 def test_a_stale_cluster_ip_is_blamed_only_on_the_node_that_has_it(cluster: ExecCluster) -> None:
-    """One node has the old cluster IP 10.96.0.99. The other is right to have no rule for it."""
+    """Node "old" still has the former cluster IP 10.96.0.99, which node-1 correctly lacks."""
     old = with_rules(saved(rules_for(sample_store())).replace("10.96.0.1/", "10.96.0.99/"))
     cluster.reset([*healthy_nodes(1), FakeNode("old", old)], *web_objects())
 
@@ -303,7 +310,10 @@ def test_a_local_traffic_policy_does_not_excuse_a_firewall_or_a_remote_endpoint(
 def test_external_traffic_policy_applies_only_to_external_clients(
     cluster: ExecCluster, sender: str, *, intent: bool
 ) -> None:
-    """On shop/api's node port, external clients reach two local endpoints, and pods all three."""
+    """On shop/api's node port, external clients reach only the two local endpoints.
+
+    Pods are exempt from ``externalTrafficPolicy: Local``, and reach all three endpoints.
+    """
     cluster.reset(healthy_nodes(1), *api_objects())
 
     ((_, diagnosis),) = groups(cluster, "30081", "--from", sender)

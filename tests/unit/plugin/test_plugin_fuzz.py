@@ -70,8 +70,8 @@ def walk_json(value: Any) -> Iterator[tuple[Any, Any]]:
 def replacements(old: Any, others: Sequence[Any]) -> st.SearchStrategy[Any]:
     """Return a strategy for values to replace ``old``: edge cases, or values from ``others``.
 
-    Apart from null, they mostly keep the JSON type of ``old``, since the plugin's decoder would
-    simply reject a different type.
+    Most replacements are null or have the same JSON type as ``old``, since the plugin's decoder
+    would simply reject a different type.
     """
     if isinstance(old, bool):
         return st.just(not old)

@@ -58,10 +58,10 @@ def policy(namespace: str = "shop", **spec: Any) -> Object:
 
 
 def allowed_peers(direction: Direction, *policies: Object) -> str:
-    """Return the names in ``OTHERS`` that the policies allow as peers of the pod "cart".
+    """Return the space-separated names in ``OTHERS`` that are allowed peers of the pod "cart".
 
-    The connection is to TCP port 8443: on cart for ingress, and on the peer for egress. The names
-    are separated by spaces.
+    For ingress, each peer connects to TCP port 8443 on cart. For egress, cart connects to that port
+    on each peer.
     """
     labeled = [{"metadata": {"name": name, "labels": labels}} for name, labels in TEAMS.items()]
     known = Policies(
@@ -223,7 +223,8 @@ def test_a_denied_port_alongside_an_allowed_one_fails_only_if_targeted(
 ) -> None:
     """The policy allows the http port but not the metrics port, which may well be deliberate.
 
-    The Service is headless so that the fake nodes need no rules for the added port.
+    The fake nodes have no rules for the metrics port. To keep that from causing a failure, the test
+    makes the Service headless.
     """
     rule = {"ports": [{"port": 80}]}
     items = web_with(policy("shop", ingress=[rule]), clusterIP="None", clusterIPs=["None"])

@@ -125,10 +125,11 @@ def test_ip_block_that_covers_the_pods_can_also_allow_external_clients(shop: Sho
 
 
 def test_ip_block_of_the_other_ip_family_does_not_imply_external_clients(shop: Shop) -> None:
-    """The policy allows just the IPv4 and IPv6 pod CIDRs, so it isn't meant for external clients.
+    """A policy that allows only the pod CIDRs blocks external clients, which isn't a failure.
 
-    An ipBlock that doesn't contain the endpoint's IP normally suggests external clients. The IPv6
-    block can't contain an IPv4 endpoint, so it must not count as such evidence.
+    The plugin guesses that a policy is meant to admit external clients if one of its ipBlocks
+    doesn't contain the endpoint's IP. That guess must ignore the IPv6 pod CIDR, which could never
+    contain this IPv4 endpoint.
     """
     pod_ranges = allowing("10.64.0.0/16", "fd00:64::/56")
     assert shop.explain("svc/web", *service(**NODE_PORT), pod_ranges)[1] == 0
@@ -143,7 +144,8 @@ def test_masquerading_that_hides_allowed_source_ranges_from_a_policy_fails(shop:
 def test_egress_rule_for_all_ips_may_match_a_service_port_by_coincidence(shop: Shop) -> None:
     """A policy that allows a Service's port (443) but not its targetPort (8443) is often a mistake.
 
-    However, allowing egress to port 443 on any IP is common, so that isn't reported as a failure.
+    Here, however, the rule allows egress to port 443 on any IP. That is a common way to allow HTTPS
+    in general, so it isn't reported as a failure.
     """
     ports = [objects.port(name="http"), objects.port(443, name="admin", target=8443)]
     allowed = [{"port": 53, "protocol": "UDP"}, {"port": 8080}, {"port": 443}]
@@ -285,9 +287,10 @@ def test_policy_sees_a_node_ip_when_a_pod_uses_a_node_port(shop: Shop) -> None:
 
 
 def test_ip_block_that_covers_the_endpoint_gets_no_cluster_ip_hint(shop: Shop) -> None:
-    """If a policy allows only the cluster IP, the plugin hints that policies see the endpoint's IP.
+    """The ipBlock covers both the cluster IP and the endpoint's IP. Only the port is denied.
 
-    That hint would mislead here: the ipBlock covers both IPs, and it is the port that is denied.
+    If the ipBlock covered just the cluster IP, the plugin would add a hint that NetworkPolicies
+    apply after DNAT. Here, that hint would be misleading.
     """
     rule = {"to": [{"ipBlock": {"cidr": "10.0.0.0/8"}}], "ports": [{"port": 22}]}
     _, status = shop.explain(f"svc/web {FROM_CLIENT}", *service(), policy({}, egress=[rule]))

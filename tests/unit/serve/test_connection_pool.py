@@ -53,7 +53,7 @@ class Server:
         self._clients.append(self._stack.enter_context(client))
 
     def finish(self, number: int) -> None:
-        """Cancel the task at index ``number``, as if its request had been served."""
+        """Cancel the connection handler ``self.tasks[number]``, as if it had served its request."""
         self.tasks[number].cancel()
         self._runner.run(asyncio.wait([self.tasks[number]]))
 
@@ -92,7 +92,8 @@ def test_one_round_drains_a_long_queue_alongside_short_ones(
     """A port with a long queue can use the part of a round's budget that other ports don't need.
 
     A round accepts up to 120 connections here, and the probe (client 115) waits behind 110 others
-    on its port. With a fixed 20 for each of the six ports, reaching it would take six rounds.
+    on its port. If the budget were split evenly (20 per port), reaching the probe would take six
+    rounds.
     """
     monkeypatch.setattr("agent.serve.connection_pool._MAX_PER_ROUND", 120)
     for port in [1, 2, 3, 4, 5] + [0] * 110:

@@ -55,8 +55,9 @@ class Harness:
 def test_dead_node_causes_one_log_line_and_one_event() -> None:
     """A node that stays dead is reported only the first time that it is ejected.
 
-    The agent later sends it traffic in case the ejection was wrong (ON_TRIAL), and then ejects it
-    again. Finally, Kubernetes removes the node's endpoints, and the agent stops tracking it.
+    The node goes through these steps: it is ejected, gets traffic again in case the ejection was
+    wrong (ON_TRIAL), and is ejected a second time. Finally, Kubernetes removes its endpoints, so
+    the agent stops tracking the node.
     """
     harness = Harness()
     for state in (NodeState.ANSWERING, NodeState.EJECTED, NodeState.ON_TRIAL, NodeState.EJECTED):

@@ -46,5 +46,5 @@ def test_a_socket_moves_above_the_reserved_fds_if_the_limit_allows() -> None:
 
 @pytest.mark.parametrize(("open_files", "listeners"), [(1024, 64), (4096, 3072)])
 def test_listeners_may_use_the_unreserved_fds(open_files: int, listeners: int) -> None:
-    """Listeners get all but 1,024 of the descriptors, or 1/16 of them if that is more."""
+    """Listening sockets may use ``max(open_files - 1024, open_files // 16)`` descriptors."""
     assert max_listeners(open_files) == listeners

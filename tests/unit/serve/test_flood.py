@@ -157,7 +157,7 @@ def test_scrapers_take_turns() -> None:
             stack.enter_context(send(port, "/metrics", "127.0.0.2"))
         assert collector.started.acquire(timeout=10)
         scrape = stack.enter_context(send(port, "/metrics", "127.0.0.1"))
-        # Once this later request completes, the scrape's handler must have started.
+        # Wait for the scrape's handler to start, by completing a request that was sent after it.
         ask(port, "/healthz")
         collector.may_end.release(2)
 

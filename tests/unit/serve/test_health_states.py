@@ -134,7 +134,7 @@ def first_ipv6_sync_overdue(agent: Agent) -> None:
 
 
 def hung(agent: Agent) -> None:
-    """Hang the main loop. It can't notice changes in that state, so none becomes overdue."""
+    """Start up, then hang the main loop. No change is overdue, as a hung loop receives none."""
     agent.run()
     agent.is_hung = True
 
@@ -196,8 +196,9 @@ TABLE = [
     Row("overdue for hours, then synced", recovered, 200, 200, 200, 200),
     Row("the clock jumps forward", lambda a: wall_clock_jump(a, 86_400), 200, 200, 200, 200),
     Row("the clock jumps back", lambda a: wall_clock_jump(a, -86_400), 200, 200, 200, 200),
-    # Removing the Node fails only /healthz, so that load balancers drain it. The agent needs no
-    # restart, and local endpoints can keep serving until they terminate.
+    # Removing the Node fails only /healthz, so that load balancers drain the node. /livez passes
+    # because the agent needs no restart, and health check node ports are unaffected because local
+    # endpoints can keep serving until they terminate.
     Row("Node present", lambda a: with_node(a, PRESENT, Agent.run), 200, 200, 200, 200),
     Row("Node cordoned", lambda a: with_node(a, CORDONED, Agent.run), 200, 200, 200, 200),
     Row("Node missing", lambda a: with_node(a, GONE, Agent.run), 503, 200, 200, 200),

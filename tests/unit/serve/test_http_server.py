@@ -195,7 +195,10 @@ def test_oversized_headers_close_the_connection() -> None:
 
 
 def test_a_client_that_half_closes_without_a_request_is_disconnected() -> None:
-    """A TCP-only health check must not count toward the connection limit until it times out."""
+    """TCP-only health checks connect and then close without sending a request.
+
+    The server must free such a connection at once, rather than hold it until the 60 s deadline.
+    """
     with (
         serving(HttpServer("test", ANY_PORT, {"/hello": hello}, limits=Limits(seconds=60))) as port,
         socket.create_connection(("127.0.0.1", port), timeout=5) as client,

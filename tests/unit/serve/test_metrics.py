@@ -17,7 +17,7 @@ from agent.state.model import Family
 
 V4, V6 = Family.V4, Family.V6
 
-#: Each inherited metric's type and labels, from kube-proxy 1.36 (pkg/proxy/metrics/metrics.go).
+#: Type and labels of each metric shared with kube-proxy 1.36 (pkg/proxy/metrics/metrics.go).
 KUBE_PROXY_METRICS = {
     "kubeproxy_sync_proxy_rules_duration_seconds": ("histogram", {"ip_family"}),
     "kubeproxy_sync_full_proxy_rules_duration_seconds": ("histogram", {"ip_family"}),
@@ -173,10 +173,11 @@ def test_rejected_credentials_metric_counts_seconds_since_the_first_denial(
 
 
 def test_failure_metric_grows_until_a_watch_stays_open(metrics: Metrics) -> None:
-    """The metric says how long API requests have been failing, and is 0 once a watch lasts 1 s.
+    """The metric is the number of seconds for which API requests have been failing.
 
-    A successful list isn't enough to clear it. Failures less than a minute apart count as one
-    outage, so after a brief recovery the metric resumes counting from the first failure.
+    It drops to 0 once a watch has stayed open for 1 s; a successful list isn't enough. Failures
+    less than a minute apart count as one outage, so after a brief recovery the metric resumes
+    counting from the first failure.
     """
     now = [50.0]
     source = WatchMetrics(metrics, lambda: now[0])

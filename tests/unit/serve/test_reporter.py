@@ -233,9 +233,9 @@ def test_the_size_of_the_status_is_bounded(harness: ReportingHarness) -> None:
 
 
 def test_another_program_that_keeps_changing_rules_is_reported(harness: ReportingHarness) -> None:
-    """The rules are reported as contested once three audits in a row find the nat table flushed.
+    """The ``contested`` flag is set once three audits in a row find the nat table flushed.
 
-    The report is cleared after ten audits that find the rules intact.
+    The flag is cleared after ten audits that find the rules intact.
     """
     for _ in range(3):
         harness.kernels[V4].flush("nat")
@@ -325,7 +325,7 @@ def test_a_deleted_invalid_object_is_not_logged_as_valid(harness: ReportingHarne
 
 
 def test_a_bind_failure_is_recorded_under_the_lock(harness: ReportingHarness) -> None:
-    """The HTTP server's thread reports the failure while another may be reading the status."""
+    """The HTTP server's thread reports bind failures while other threads may read the status."""
     reporter = harness.reporter
     was_locked: list[bool] = []
     reporter.create_event = lambda _: was_locked.append(reporter._lock.locked())

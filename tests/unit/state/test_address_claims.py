@@ -140,8 +140,8 @@ def test_a_node_port_wins_over_an_external_ip_that_is_a_node_ip(created: tuple[s
 def test_a_node_port_loses_only_the_conflicting_node_ip() -> None:
     """A node port conflicts with a load balancer that uses one of the node's two IPs.
 
-    The load balancer's Service is older and wins that IP, but the node port stays in place for the
-    other one. The conflict is reported until the older Service is deleted.
+    The LoadBalancer Service is older and wins that IP, but the node port is still served on the
+    node's second IP. The conflict is reported until the older Service is deleted.
     """
     store = Store(NODE)
     store.set_node_ips(V4, [NODE_IP, "192.0.2.11"])
@@ -169,10 +169,10 @@ def test_the_older_service_wins_a_duplicate_node_port() -> None:
 
 
 def test_a_change_among_many_claims_updates_few_services() -> None:
-    """If 100 Services claim an IP and the winner changes, only two of them need new rules.
+    """If 100 Services claim an IP, a change of winner affects only the old and new winner's rules.
 
-    To bound the work, the store rechecks only the ten Services with the highest precedence. One is
-    the winner, so it reports a conflict for nine.
+    To bound the work, only the ten Services with the highest precedence are rechecked: the new
+    winner, and nine losers whose conflicts are reported.
     """
     store = Store(NODE)
     for number in range(100):
@@ -221,7 +221,8 @@ def test_an_assigned_address_wins_over_an_older_external_ip(
 def test_a_service_that_intercepts_a_host_daemon_port_is_reported(field: str) -> None:
     """A Service that uses this node's IP and TCP port 22 would intercept traffic meant for sshd.
 
-    Its other ports aren't reported, and the report is cleared once the node no longer has that IP.
+    The Service's other ports (22/UDP and 80/TCP) aren't reported. The report is cleared once the
+    node no longer has that IP.
     """
     store = Store(NODE, AddressPolicy(host_ports=frozenset({22})))
     ports = [{"name": "a", "port": 22}, {"name": "b", "port": 22, "protocol": "UDP"}, {"port": 80}]

@@ -1,6 +1,6 @@
 """Tests for ejection, which treats the endpoints on an unreachable node as not ready.
 
-A Service port keeps those endpoints if it would otherwise have none, or would have to fall back to
+Ejection is skipped for a Service port if it would leave the port with no endpoints, or with only
 terminating ones. ``A`` to ``D`` are endpoint IPs.
 """
 

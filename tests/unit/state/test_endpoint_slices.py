@@ -251,7 +251,7 @@ def test_a_slice_without_a_service_name_is_skipped_and_reported(
 
 
 def test_a_slice_with_an_invalid_service_name_is_skipped() -> None:
-    """Service names end up in rules, so only DNS labels are accepted."""
+    """Only DNS labels are accepted, because Service names are written into netfilter rules."""
     state, problems = normalize_slice(endpoint_slice("10.0.0.1", service="A" * 100, name="s"), NODE)
 
     assert state is None

@@ -22,7 +22,7 @@ LOCAL: dict[str, Any] = {
 
 
 class StoreWithHealthChecks:
-    """A Service store paired with the IPv4 health check state that is derived from it."""
+    """The agent's cache of Services and slices, and the IPv4 health check state built from it."""
 
     def __init__(self) -> None:
         self.store = Store(NODE)
@@ -30,7 +30,7 @@ class StoreWithHealthChecks:
         self.seen = 0
 
     def update(self) -> StoreWithHealthChecks:
-        """Pass the Services that changed since the last call to ``ports``, and return self."""
+        """Update ``self.ports`` with the Services changed since the last update. Returns self."""
         snapshot = self.store.snapshot(self.seen)
         self.seen = snapshot.generation
         self.ports.update(snapshot.records)

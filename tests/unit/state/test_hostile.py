@@ -79,10 +79,10 @@ def test_a_hostile_object_affects_no_other_service(
 
 
 def evil_service_claims_good_address(store: Store) -> bool:
-    """Return whether the hostile Service has the good Service's cluster IP or endpoint IP.
+    """Return whether the hostile Service claims the good Service's cluster IP or endpoint IP.
 
-    The good Service may then be unreachable. For example, a Service without endpoints gets REJECT
-    rules for its addresses, as it does in kube-proxy.
+    If so, the test can't expect the good Service to be reachable. For example, if the hostile
+    Service has no endpoints, it gets REJECT rules for the IPs that it claims, as in kube-proxy.
     """
     record = store.get(key("evil"))
     ports = record.service_ports(Family.V4) if record else ()

@@ -51,10 +51,10 @@ def endpoints(first: int, count: int, **fields: Any) -> list[dict[str, Any]]:
 def store_with_big_service(
     port_count: int = 1, count: int = 0, node: str = NODE, **fields: Any
 ) -> Store:
-    """Build a store with the Service ``big`` and an ordinary Service, ``web``.
+    """Build a ``Store`` (the agent's Service cache) with ``big`` and an ordinary Service, ``web``.
 
-    ``big`` has ``port_count`` ports and ``count`` endpoints, split into slices of up to 1,000 named
-    ``big-0``, ``big-1000`` and so on. ``fields`` are set on each of its endpoints.
+    The Service ``big`` has ``port_count`` ports and ``count`` endpoints, each with ``fields`` set.
+    Its slices hold up to 1,000 endpoints each, and are named ``big-0``, ``big-1000`` and so on.
     """
     state = Store(node)
     state.put_service(service("big", "10.96.0.2", ports=ports(port_count)))
@@ -91,7 +91,7 @@ def test_all_endpoints_up_to_the_limit_are_used() -> None:
 
 
 def test_endpoints_beyond_the_limit_are_reported_and_unused() -> None:
-    """Updates to the Service or a slice report the excess until the total is within the limit."""
+    """While there are too many endpoints, updating the Service or a slice reports the problem."""
     state = store_with_big_service(1, MAX_SERVICE_ENDPOINTS)
     extra = endpoint_slice(*endpoints(20_000, 1), service="big", name="more", ports=ports(1))
     change = state.put_slice(extra)
@@ -149,8 +149,8 @@ def test_a_slice_reports_both_its_own_problems_and_the_limit() -> None:
 def test_the_endpoint_limit_is_split_between_ip_families() -> None:
     """With a limit of two, a dual-stack Service may have one endpoint per IP family.
 
-    Only IPv6 has more than that, so the excess is reported for the Service but not for its IPv4
-    slice.
+    This Service has two IPv6 endpoints and one IPv4 endpoint. Updating the Service reports the IPv6
+    excess, but adding the IPv4 slice reports nothing.
     """
     dual = service("big", ports=ports(1), ipFamilies=["IPv4", "IPv6"],
                    clusterIPs=["10.96.0.2", "fd00::a"])  # fmt: skip
@@ -218,10 +218,10 @@ def test_ports_beyond_the_limit_are_reported_and_unused() -> None:
 
 
 def test_address_and_source_range_limits_are_divided_among_ports() -> None:
-    """A Service with 1,000 ports gets a thousandth of each limit per port.
+    """A Service with 1,000 ports keeps 2 external IPs, 2 load balancer IPs and 5 source ranges.
 
-    The limits are 2,000 external IPs, 2,000 load balancer IPs and 5,000 source ranges. Dropping the
-    excess source ranges is safe, because it can only block more clients.
+    These are the limits (2,000, 2,000 and 5,000) divided by the number of ports. Dropping the
+    excess source ranges is safe, because doing so can only block more clients.
     """
     many = [f"198.51.{n // 250}.{n % 250}" for n in range(1000)]
     balanced = [f"203.0.{n // 250}.{n % 250}" for n in range(1000)]
@@ -253,7 +253,7 @@ def test_a_huge_service_has_a_bounded_number_of_rules(port_count: int, count: in
     tables = []
     for state in (small, large):
         rules = RuleSet(NodeConfig(Family.V4, NODE))
-        rules.comments = False  # as in a large cluster
+        rules.comments = False  # shorten the rules, as the agent does in large clusters
         rules.update(state.snapshot(0).records, state)
         tables.append(rules.tables()["nat"])
     alone, with_big = tables
@@ -288,7 +288,10 @@ def test_ports_of_unequal_size_keep_all_endpoints_within_the_limit() -> None:
     "spec", [{"sessionAffinity": "ClientIP"}, {"externalIPs": [f"192.0.2.{n}" for n in range(4)]}]
 )
 def test_affinity_and_many_addresses_lower_the_endpoint_limit(spec: dict[str, Any]) -> None:
-    """Such Services need more and longer rules per endpoint, so their limit is 2,500."""
+    """With session affinity or more than four IPs, a Service is limited to 2,500 endpoints.
+
+    The limit is lower because each endpoint then needs more and longer rules.
+    """
     state = store_with_big_service(1, 3000)
     state.put_service(service("big", "10.96.0.2", ports=ports(1), **spec))
 

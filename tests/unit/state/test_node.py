@@ -127,9 +127,9 @@ def test_the_node_ip_is_the_first_address_of_the_family() -> None:
             (None, ""),
             (DetectLocal.CIDR, "fd00:10::/48"),
         ),
-        # Without a valid CIDR, detection must be off, or rules would get an empty -s argument.
+        # With no valid CIDR for the rules' -s argument, local traffic detection is turned off.
         ({"detect_mode": "ClusterCIDR", "cluster_cidrs": ("", "x")}, (None, ""), (None, "")),
-        # A /0 range cannot distinguish local traffic, and nft rejects its negation.
+        # A /0 CIDR is skipped: all traffic would count as local, and nft rejects a negated /0.
         (
             {"detect_mode": "ClusterCIDR", "cluster_cidrs": ("0.0.0.0/0", "::/0", "10.0.0.0/8")},
             (DetectLocal.CIDR, "10.0.0.0/8"),
@@ -241,7 +241,7 @@ def test_node_ports_on_localhost_need_the_sysctl() -> None:
 def test_kernel_facts_reach_the_node_config() -> None:
     """INVALID packets are dropped only if the ``nf_conntrack_tcp_be_liberal`` sysctl is off.
 
-    ``random_fully``, ``count_invalid`` and ``count_localhost`` are copied unchanged.
+    The flags for ``--random-fully`` support and for the two nfacct counters are copied unchanged.
     """
     strict = KernelFacts(tcp_liberal=False, random_fully=False, count_invalid=True)
     liberal = KernelFacts(tcp_liberal=True, random_fully=True, count_localhost=True)

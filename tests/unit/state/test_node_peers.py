@@ -1,7 +1,7 @@
 """Tests for tracking *peers*: the other nodes that have endpoints.
 
-The agent contacts a peer to check whether it is alive. A reply only proves that if the IP
-*identifies* the peer, meaning that no other Node or local interface has the same IP.
+The agent probes a peer's IP to check whether the peer is alive. A reply is only conclusive if the
+IP *identifies* the peer, meaning that no other Node or local interface has the same IP.
 
 The *directory* is the agent's cache of Node addresses, faked here. ``A`` and ``B`` are pod IPs.
 """
@@ -22,9 +22,9 @@ VIP = "192.0.2.100"
 
 
 def harness_with(*endpoints: str | dict[str, Any]) -> PeersHarness:
-    """Return an up-to-date harness with one Service that has the given endpoints.
+    """Return a harness with one Service that has these endpoints, and with its peers refreshed.
 
-    The cluster consists of this node, ``red``, ``blue`` and ``odd``, which has only a loopback IP.
+    The other nodes are named ``red``, ``blue`` and ``odd``. Node ``odd`` has only a loopback IP.
     """
     harness = PeersHarness(red=RED, blue=BLUE, odd="127.0.0.1", **{decoded.NODE: OWN})
     harness.put(*endpoints)

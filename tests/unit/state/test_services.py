@@ -227,7 +227,10 @@ def test_source_ranges_are_normalized(
 def test_a_load_balancer_without_a_usable_source_range_is_reported(
     ranges: Any, ips: Any, exposed: list[str]
 ) -> None:
-    """As in kube-proxy, such a load balancer accepts all clients."""
+    """As in kube-proxy, an IP family without a valid source range is open to all clients.
+
+    ``exposed`` lists the IP families for which this must be reported.
+    """
     obj = service(
         type="LoadBalancer",
         clusterIPs=["10.96.0.1", "fd00::a"],
@@ -498,8 +501,9 @@ def test_traffic_policies_decide_between_cluster_and_local_endpoints(
 ) -> None:
     """The cluster IP needs either local or cluster-wide endpoints, as the internal policy says.
 
-    A node port always needs the cluster-wide endpoints. If the external policy is Local, it needs
-    the local ones too. The ``internal`` and ``external`` parameters are True for a Local policy.
+    A node port needs the local endpoints if the external policy is Local. It always needs the
+    cluster-wide endpoints, because traffic from this node is exempt from that policy. The
+    ``internal`` and ``external`` parameters are True for a Local policy.
     """
     port = ServicePort(
         service=key(),
@@ -588,7 +592,10 @@ def test_addresses_are_normalized_before_the_policy_is_applied() -> None:
 def test_a_tenant_cannot_claim_the_api_server(
     namespace: str, port: dict[str, Any], served: tuple[str, ...]
 ) -> None:
-    """Only the API server's own TCP port is protected, and Services in kube-system are exempt."""
+    """An external IP is dropped if the Service would intercept the API server's IP and TCP port.
+
+    Services in kube-system are exempt, because some clusters expose the API server through one.
+    """
     claims = service(namespace=namespace, ports=[port], externalIPs=["192.0.2.1", "192.0.2.2"])
     policy = AddressPolicy(api_server=frozenset({("192.0.2.1", 6443)}))
 

@@ -298,8 +298,8 @@ def test_objects_missing_from_a_relist_are_deleted(store: Store) -> None:
 def test_an_unchanged_list_keeps_the_stored_objects(store: Store) -> None:
     """A relist must not replace the stored objects with equal copies.
 
-    Python frees memory in large blocks, so keeping even a few objects from each relist could
-    prevent that relist's memory from being released.
+    Python returns memory to the OS only in large blocks that are completely unused. Keeping even a
+    few objects from a relist could therefore pin much of the memory allocated during that relist.
     """
 
     def stored_objects() -> list[object]:

@@ -2,8 +2,8 @@
 
 ``select`` returns the endpoints for traffic under the Cluster policy (``cluster``), those for the
 Local policy (``local``), and their union (``reachable``). A *draining* endpoint is terminating but
-still serving. An endpoint is *usable* if it is ready or draining, and ``Selection.usable`` says
-whether any node has one.
+still serving. An endpoint is *usable* if it is ready or draining. ``Selection.usable`` says whether
+the Service port has a usable endpoint anywhere in the cluster.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def hinted(ip: int, zones: str = "", nodes: str = "", *, ready: bool = True) -> 
 @pytest.mark.parametrize(
     ("endpoints", "expected", "ips"),
     [
-        # Zone hints apply if every ready endpoint has one, and one names this node's zone.
+        # Zone hints apply if every ready endpoint has one, and some hint names this node's zone.
         ([hinted(1, "zone-1"), hinted(2, "zone-2")], Topology.SAME_ZONE, "1"),
         ([hinted(1, "zone-2 zone-1"), hinted(2, "zone-1")], Topology.SAME_ZONE, "1 2"),
         ([hinted(1, "zone-1"), hinted(2)], Topology.ANY, "1 2"),
@@ -138,7 +138,7 @@ def hinted(ip: int, zones: str = "", nodes: str = "", *, ready: bool = True) -> 
         # Endpoints that aren't ready are not selected, and don't affect whether hints apply.
         ([hinted(1, "zone-1"), hinted(2, ready=False)], Topology.SAME_ZONE, "1"),
         ([hinted(1, "zone-2"), hinted(2, "zone-1", ready=False)], Topology.ANY, "1"),
-        # Node hints take precedence if every ready endpoint has one, and one names this node.
+        # Node hints take precedence if every ready endpoint has one, and some hint names this node.
         (
             [hinted(1, "zone-1", NODE), hinted(2, "zone-1", "node-b")],
             Topology.SAME_NODE,
@@ -153,7 +153,7 @@ def hinted(ip: int, zones: str = "", nodes: str = "", *, ready: bool = True) -> 
 def test_hints_apply_only_if_all_ready_endpoints_have_them(
     endpoints: list[Endpoint], expected: Topology, ips: str
 ) -> None:
-    """In addition, at least one of the hints must name this node or its zone."""
+    """Hints are also ignored if none of them names this node or its zone."""
     assert topology(endpoints, NODE, ZONE) is expected
     assert [e.ip for e in select(port(), endpoints, NODE, ZONE).cluster] == [
         f"10.0.0.{ip}" for ip in ips.split()

@@ -137,7 +137,10 @@ def test_an_external_ip_without_endpoints_leaves_node_ports_alone() -> None:
 
 
 def test_flows_to_non_service_addresses_are_kept() -> None:
-    """Even flows to a deleted Service are kept: ``FormerEndpoints`` checks those separately."""
+    """The table knows only current Services, so it even keeps flows to a deleted Service.
+
+    A separate class, ``FormerEndpoints``, detects that those flows are stale.
+    """
     cluster = StoreWithUdpFlows().put("10.0.0.1")
 
     assert not cluster.stale("10.96.0.9", 53, "10.0.0.9")
@@ -151,7 +154,8 @@ def test_flows_to_non_service_addresses_are_kept() -> None:
 def test_a_flow_to_a_removed_port_is_stale_only_at_the_cluster_ip(now: dict[str, Any]) -> None:
     """Flows to an external IP or node IP are kept, as another program may have DNATed them.
 
-    A flow without DNAT is kept even on the cluster IP, because it doesn't block any traffic.
+    A flow without DNAT is kept even at the cluster IP: the removed port has no DNAT rule, so a new
+    conntrack entry would be no different.
     """
     spec: dict[str, Any] = {"type": "NodePort", "externalIPs": ["198.51.100.1"]}
     cluster = StoreWithUdpFlows().put("10.0.0.1", ports=[DNS | {"nodePort": 30123}], **spec)
@@ -170,7 +174,7 @@ def test_tcp_ports_are_not_in_the_udp_table() -> None:
     table = cluster.flows.table([NODE_IP])
 
     assert (table.addresses, table.node_ports) == ({}, {})
-    assert table  # it still lists the cluster IP, to catch flows to a former UDP port
+    assert table  # not empty: it lists the cluster IP, to catch flows to a former UDP port
     assert not StoreWithUdpFlows().flows.table([NODE_IP])
     assert not cluster.stale("10.96.0.1", 53, "10.96.0.1", 53)
 

@@ -79,7 +79,7 @@ def test_changes_before_the_lists_are_complete_are_not_lost() -> None:
 
 
 def test_slices_that_are_listed_before_their_services_are_counted() -> None:
-    """The endpoint changes metric must not depend on the order of the initial lists."""
+    """``ObjectsChanged``, which feeds the change metrics, must not depend on the list order."""
     harness = ControllerHarness()
     services, slices, _ = lists(cluster.service(), cluster.endpoint_slice("10.0.0.1"))
     harness.handle(slices, services)

@@ -209,7 +209,10 @@ def with_trigger_time(obj: EndpointSlice, seconds: float) -> EndpointSlice:
 
 
 def test_latency_is_measured_until_a_sync_succeeds() -> None:
-    """If a sync fails, the slices' last-change trigger times are kept until the retry."""
+    """Network programming latency runs from a slice's trigger time to the next successful sync.
+
+    If a sync fails, the trigger times must therefore be kept for the retry to report.
+    """
     harness = ControllerHarness()
     harness.list_all(cluster.service())
     harness.kernels[V4].fail_next(1)
@@ -268,9 +271,10 @@ def test_conntrack_cleanup_runs_at_startup_but_not_for_tcp_endpoint_changes() ->
 
 
 def test_new_node_address_causes_a_conntrack_cleanup() -> None:
-    """Node ports are served on a new node IP too, so existing flows to it without DNAT are stale.
+    """A new node IP starts serving node ports, so earlier UDP flows to those ports are stale.
 
-    The rules stay the same. The cleanup is requested only once, and only for the new IP's family.
+    Their conntrack entries have no DNAT. The rules stay the same, and the cleanup is requested only
+    once, for the new IP's family alone.
     """
     harness = ControllerHarness()
     harness.list_all(udp_service(nodePort=30053), udp_slice("10.0.0.1"))

@@ -36,7 +36,7 @@ def seconds_until_repair(harness: ControllerHarness) -> float:
 
 
 def test_the_repair_backoff_doubles_up_to_the_audit_period() -> None:
-    """The first three repairs are immediate, because a firewall reload can take several steps."""
+    """The backoff starts after three repairs, as one firewall reload may flush rules repeatedly."""
     harness = synced_harness()
 
     delays = [seconds_until_repair(harness) for _ in range(10)]

@@ -120,8 +120,8 @@ def test_expensive_sync_lengthens_only_one_interval() -> None:
 def test_an_idle_node_has_one_second_of_burst_credit() -> None:
     """Syncs that cost 0.05 s normally run 12 * 0.05 = 0.6 s apart.
 
-    The one second of credit shortens the first interval by 0.55 s, and the second by the remaining
-    0.45 s.
+    The first interval shrinks to the sync's own duration of 0.05 s, which uses 0.55 s of credit.
+    The remaining 0.45 s of credit shortens the second interval to 0.15 s.
     """
     manual = ManualScheduler(min_period=None)
 
@@ -162,7 +162,7 @@ def test_configured_minimum_period_ignores_the_cost(period: float, cost: float) 
 
 
 def test_failed_sync_is_followed_by_the_maximum_interval() -> None:
-    """Jitter cuts the retry backoff to 0.5 s, but the one-second interval still applies."""
+    """The retry waits for the maximum interval of 1 s, though jitter cuts its backoff to 0.5 s."""
     manual = ManualScheduler(min_period=None, jitter=1.0)
     manual.fail()
 

@@ -90,7 +90,7 @@ def test_totals_can_exclude_connections_before_the_first_reading() -> None:
 
 
 def test_rewritten_chain_keeps_its_totals() -> None:
-    """A drop in the counters means that they were reset, so their values are added in full."""
+    """Rewriting a chain resets its counters, so a drop from 100 to 2 means two new connections."""
     row = web_row(dump_with_counters(WEB, [100, 100, 100]), dump_with_counters(WEB, [2, 1, 0]))
 
     assert row.per_second == 1.5
@@ -235,7 +235,10 @@ def test_uneven_distribution_is_detected_across_nftables_readings() -> None:
 
 
 def test_adding_an_nftables_endpoint_does_not_recount_earlier_connections() -> None:
-    """Adding endpoint "b" doesn't reset the counter of "a", so only 5 + 4 connections are new."""
+    """Adding endpoint "b" doesn't reset the counter of endpoint "a".
+
+    Only nine connections are new: 305 - 300 to "a", and 4 to "b".
+    """
     row = nftables_row({"a": 300}, {"a": 305, "b": 4})
 
     assert (row.per_second, row.total) == (9, 309)

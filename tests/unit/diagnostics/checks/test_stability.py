@@ -38,7 +38,10 @@ def reported_findings(first: Observation, *later: Observation) -> list[Finding]:
 
 
 def test_only_persistent_findings_are_reported() -> None:
-    """A finding is reported only if a recheck finds it too, even if the rule has moved."""
+    """A finding is reported only if a recheck finds it too.
+
+    It counts as the same finding even if the affected rule's position in its chain has changed.
+    """
     stays, moved = (finding("endpoint-missing", "a", number=number) for number in (3, 4))
     gone, new = finding("endpoint-missing", "a", "shop/api"), finding("endpoint-missing", "b")
 

@@ -91,7 +91,7 @@ def test_a_check_without_a_report_is_an_error(argv: list[str], reason: str) -> N
 
 
 def test_metrics_show_the_findings_of_the_last_check() -> None:
-    """There is one series per IP family and kind of finding, until a check finds no problems."""
+    """Findings are counted by IP family and kind. A check without findings removes those series."""
     periodic = verifier(fake_verify_command(FINDING, FINDING, FINDING.replace("IPv4", "IPv6")))
     with capture_logs() as logged:
         periodic.check()

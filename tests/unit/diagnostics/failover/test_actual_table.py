@@ -39,7 +39,7 @@ PODS = ("10.64.0.1", "10.64.0.2", "10.64.0.3")
 
 
 def web_store() -> Store:
-    """Return a store with one Service, which has node port 30080 and the endpoints ``PODS``."""
+    """Return a cluster state with one Service, which has node port 30080 and endpoints ``PODS``."""
     store = Store(NODE)
     web: Any = convert(
         Kind.SERVICE, service("web", WEB, type="NodePort", ports=[port(node_port=30080)])
@@ -128,10 +128,10 @@ def test_wrong_elements_are_findings_except_unknown_and_loopback_node_addresses(
 
 
 def test_ejections_in_the_table_are_applied_to_the_desired_state() -> None:
-    """If the table says that an endpoint is ejected, the comparison accepts that as correct.
+    """The comparison trusts the table's record of which endpoints are ejected.
 
-    An ejected endpoint must not receive retries, so it is a finding if the table still lists it as
-    an alternate.
+    Ejected endpoints must not receive retries, so any that are still listed as alternates are
+    reported.
     """
     table = correct_table(FailoverLevel.EJECT)
     table = replace(table, elements=table.elements | {("ejected", (WEB, ip)) for ip in PODS[1:]})

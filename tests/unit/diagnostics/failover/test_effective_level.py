@@ -90,12 +90,16 @@ def test_level_below_the_node_level_comes_with_a_reason(
     allowed: FailoverLevel | None,
     expected: str,
 ) -> None:
-    """Check the level and reason shown for a node port, which ``expected`` joins with a space.
+    """Check the failover level that is shown for a node port, and the reason given for it.
 
-    ``node`` is the node's level. The ``retry`` and ``eject`` levels each have an nftables set of
-    the ports that they apply to, and ``sets`` says which of those contain this port. ``allowed`` is
-    the highest level that the Service's annotation permits, or None if the Service object isn't
-    available.
+    Args:
+        node: The level that the node is configured with.
+        protocol: The node port's protocol.
+        sets: The nftables sets that list the port. For TCP, "retry" means ``retry-tcp-node-ports``.
+        endpoints: The number of usable endpoints.
+        allowed: The highest level that the Service's annotation permits, or None if the Service
+            object isn't available.
+        expected: The level and the reason, separated by a space.
     """
     table = ActualTable(
         family=Family.V4,

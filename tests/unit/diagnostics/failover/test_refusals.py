@@ -27,8 +27,8 @@ def test_address_is_refusing_unless_it_accepted_recently_or_after_the_refusal(
     ``refused`` is the age of the recorded refusal in seconds. ``worked`` is the age of the recorded
     success, or None if there is none.
 
-    The rules record at most one success every 1.5 s. If the record is 10 s old, the last success
-    may thus have been only 8.5 s ago, which is more recent than a refusal 9 s ago.
+    The rules record at most one success every 1.5 s. In the last test case, the success recorded
+    10 s ago may have been followed by an unrecorded one 8.5 s ago, after the refusal 9 s ago.
     """
     refusals = find_refusals({ENDPOINT: 60 - refused}, {WEB: 600 - worked} if worked else {}, 10)
     assert refusals == Refusals(frozenset({ENDPOINT}), frozenset(destinations))

@@ -179,10 +179,10 @@ def dump_with_foreign_rules(*programs: str) -> str:
 
 @pytest.mark.parametrize("program", [*FOREIGN_RULES, ALL])
 def test_foreign_rules_cause_no_findings_or_changes(program: str) -> None:
-    """Other programs' rules are neither problems for ``verify`` nor differences for ``diff``.
+    """Other programs' rules cause no problems in ``verify`` and no planned changes in ``diff``.
 
-    The exception is a rule that kubelets before 1.28 add to KUBE-FIREWALL. The proxy also writes
-    that chain, so ``diff`` lists the extra rule. ``verify`` still tolerates it.
+    The exception is a rule that kubelets before 1.28 add to KUBE-FIREWALL. onenth also writes that
+    chain, so ``diff`` lists a change to it. ``verify`` still tolerates the rule.
     """
     index = index_of(dump_with_foreign_rules(*(FOREIGN_RULES if program == ALL else [program])))
     rules = rules_for(sample_store())

@@ -673,7 +673,7 @@ def test_documented_kube_proxy_rules_have_an_empty_diff(name: str) -> None:
 
 
 def test_stale_endpoint_is_one_finding() -> None:
-    """The extra endpoint also alters the others' probabilities, which isn't reported separately."""
+    """A stale endpoint also skews the other endpoints' probabilities, but that isn't reported."""
     (findings,) = _verify_against(CORRECT_DUMP, rules_for(sample_store(endpoints=IPS[:2])))
 
     assert findings.kind is FindingKind.ENDPOINT_STALE

@@ -153,9 +153,10 @@ def with_counters(text: str, *, selections: int, translations: int) -> str:
 def test_top_uses_dnat_counters_on_legacy_unless_they_include_other_connections() -> None:
     """With iptables-legacy, updating one Service can reset another's round-robin counters.
 
-    ``onenth top`` therefore reads the counters of the endpoints' DNAT rules instead. That only
-    works if those rules see no other traffic. For shop/api, they also count connections under the
-    Local traffic policy. For shop/sticky, they also count those routed by session affinity.
+    ``onenth top`` therefore reads the counters of the endpoints' DNAT rules instead, as it does
+    here for shop/web. It keeps using the round-robin counters if connections can also reach the
+    DNAT rules another way: through a Local traffic policy (shop/api) or session affinity
+    (shop/sticky).
     """
     text = with_counters(ROUND_ROBIN_DUMP, selections=1, translations=7)
 
@@ -167,10 +168,10 @@ def test_top_uses_dnat_counters_on_legacy_unless_they_include_other_connections(
 
 
 def test_switching_to_round_robin_does_not_count_old_connections_as_new() -> None:
-    """With iptables-legacy, a switch to round robin makes ``onenth top`` read different counters.
+    """With iptables-legacy, ``onenth top`` switches to the DNAT rules' counters for round robin.
 
-    It now uses those of the DNAT rules, which already include 500 old connections each. Only the
-    two later connections to each of the three endpoints are new.
+    Each of the three endpoints' DNAT rules has already counted 500 connections by then. Only the
+    increase from 500 to 502 is new, for a total of six.
     """
     stats = ConnectionStats("IPv4", since_written=False)
     for text, translations in (

@@ -1,8 +1,8 @@
 """Tests for the tracer, which simulates a packet's path through an ``iptables-save`` dump.
 
 A path forks at each random match, and at each *condition*: a match that the tracer can't evaluate,
-such as an IP set lookup. Probabilities are computed as if no condition matched, so a path that
-needs one is listed with probability 0. ``default_outcomes`` leaves such paths out.
+such as an IP set lookup. Probabilities assume that no condition matches. A path on which a
+condition does match is listed with probability 0, and is left out of ``default_outcomes``.
 
 ``tests/kernel/packets`` checks the tracer against the real kernel.
 """
@@ -300,7 +300,10 @@ def test_foreign_matches_and_targets_are_evaluated(
     ],
 )
 def test_marks_are_set_as_the_kernel_does(target: str, mark: int) -> None:
-    """``target`` must turn the packet's mark from 0x10 into ``mark``, or a later rule drops it."""
+    """``target`` must change the packet's mark from 0x10 to ``mark``.
+
+    A second rule checks the result by dropping packets with any other mark.
+    """
     rules = tables(
         f"-A PREROUTING -j {target}",
         f"-A PREROUTING -m mark ! --mark {mark:#x} -j DROP",

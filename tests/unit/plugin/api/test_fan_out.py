@@ -49,7 +49,7 @@ def test_hung_call_times_out_and_frees_its_slot() -> None:
 
 
 def test_an_exception_reaches_the_caller() -> None:
-    """If the exception were lost in its thread, a bug would look like a node that timed out."""
+    """If the exception were lost in its thread, the call would seem to have timed out."""
     ((_, result),) = fan_out([lambda: 1 // 0], bound=1, timeout=DEADLINE)
 
     with pytest.raises(ZeroDivisionError):

@@ -308,7 +308,8 @@ def test_commands_use_the_program_of_the_backend_and_family() -> None:
 def test_listing_without_the_chain_header_is_an_error(output: str) -> None:
     """``iptables -S ONE`` output must start with ``-N ONE`` or ``-P ONE``.
 
-    If other output were taken for an empty chain, the agent would insert its jump rules again.
+    If the agent mistook unexpected output for an empty chain, it would conclude that its jump rules
+    were missing from that chain, and insert duplicates.
     """
     with pytest.raises(ReadError, match="unexpected output when listing chain"):
         Iptables(NFT, Family.V4, runner=FakeRunner(ToolResult(0, output, ""))).chain("nat", "ONE")
@@ -337,7 +338,7 @@ def test_counter_is_not_used_if_its_probe_fails() -> None:
 
 
 def test_missing_backend_is_an_error_with_advice() -> None:
-    """If auto-detection picks nft but only legacy is installed, the agent must not fall back."""
+    """If nft is chosen but only legacy is installed, the error says how to select legacy."""
     choice = BackendChoice(Backend.NFT, "no hint", {Backend.NFT: None, Backend.LEGACY: LEGACY})
 
     with pytest.raises(ToolMissingError, match=r"set iptables\.backend to legacy"):

@@ -81,8 +81,9 @@ def test_shared_and_foreign_chains_are_not_service_chains(chain: str) -> None:
 def test_branch_names_have_a_prefix_that_kube_proxy_deletes() -> None:
     """If kube-proxy replaces onenth, it must clean up onenth's branch chains.
 
-    Branch chains split a long chain such as KUBE-SERVICES into a search tree. Their names must also
-    fit the 28-character iptables limit, and onenth must be able to tell them from Service chains.
+    Branch chains split a long chain such as KUBE-SERVICES into a search tree. Their names need a
+    prefix that kube-proxy treats as its own, such as KUBE-SVC-. The names must also fit the
+    28-character iptables limit, and be distinguishable from those of Service chains.
     """
     branch = chain_names.tree_chain("nat KUBE-SERVICES", "10.96.0.0/16")
 

@@ -2,7 +2,8 @@
 
 In the *flat* layout, each dispatch chain is a single list. In the *tree* layout, a chain with more
 than 32 rules is split. Its rules are grouped by the first hex digit in which their destinations
-(IP, protocol and port) differ. Each group moves to a *branch* chain that the parent jumps to,
+(IP, protocol and port) differ. For example, the rules for 10.96.7.0-31 form two groups:
+10.96.7.0/28 and 10.96.7.16/28. Each group moves to a *branch* chain that the parent jumps to,
 unless the group has only one or two rules.
 
 A rule's *owner* is the Service port that it belongs to, or None for a jump to a branch.
@@ -28,8 +29,9 @@ if TYPE_CHECKING:
 ROOT_CHAINS = {place.value for place in DispatchChain}
 NAT, FIREWALL = ("nat", "KUBE-SERVICES"), ("filter", "KUBE-PROXY-FIREWALL")
 NODE_PORTS = ("filter", "KUBE-NODEPORTS")
-#: The branches for 10.96.7.0/28 and 10.96.7.16/28. The hashes were computed independently, as in
-#: base32(sha256("nat/KUBE-SERVICESaddress a60070/28")), where a60070 is the IP prefix in hex.
+#: The branches for 10.96.7.0/28 and 10.96.7.16/28. The hashes in the names were computed
+#: independently. LOW uses base32(sha256("nat/KUBE-SERVICES" + "address a60070/28")), where 0xa60070
+#: is the first 28 bits of 10.96.7.0.
 LOW, HIGH = ("nat", "KUBE-SVC-TREE-D6XBBQ5DZIVXEP"), ("nat", "KUBE-SVC-TREE-LYOLBBIUQPXH6T")
 #: The branches for the node ports 30000-30015 and 30016-30031.
 PORTS_LOW, PORTS_HIGH = (
@@ -295,8 +297,9 @@ def test_the_tree_depends_only_on_the_rules(
 ) -> None:
     """After any sequence of additions and removals, the tree equals one built from scratch.
 
-    The test keeps a copy of the chains and updates only those reported as changed, so an unreported
-    change fails too. Each rule must appear once, and exactly one rule must jump to each branch.
+    The test also verifies that every change is reported: it compares its own copy of the tree, in
+    which it refreshes only the chains that ``take_changed`` returns. Each rule must appear once,
+    and exactly one rule must jump to each branch.
     """
     with mock.patch.multiple(dispatching, MAX_CHAIN_RULES=limit, MAX_INLINE_RULES=inline):
         grown, known = Dispatch(32, tree=True), set[tuple[str, int, str]]()

@@ -379,8 +379,8 @@ def test_source_ranges_drop_other_clients() -> None:
 def test_node_in_a_source_range_may_use_the_load_balancer_ip(ip: str, *, inside: bool) -> None:
     """If the node's IP is an allowed source, the load balancer IP is allowed as a source too.
 
-    When the load balancer IP is assigned to the node, the node's own connections to that IP also
-    use it as their source.
+    The load balancer IP may be assigned to one of the node's interfaces. Connections from the node
+    to the load balancer then have the load balancer IP as both source and destination.
     """
     compiled = build(LOCAL_EP, node=NodeConfig(Family.V4, NODE, ip=ip), **RANGES)
 
@@ -429,7 +429,7 @@ def test_health_check_port_is_open_with_or_without_endpoints(
 
 @pytest.mark.parametrize("local", [True, False])
 def test_dispatch_rules_have_their_chain_address_protocol_and_port(*, local: bool) -> None:
-    """The agent sorts rules by destination when it splits a long shared chain into subchains."""
+    """The agent needs these fields to split a long shared chain into subchains by destination."""
     compiled = build(
         LOCAL_EP if local else REMOTE_EP,
         protocol="udp",

@@ -87,8 +87,9 @@ class AuditedNode:
         self.syncer = IptablesSyncer(rules, self.kernel, lambda: self.now)
         self.syncer.sync(self.store)
         if backend == "legacy" and services > 1:
-            # The first audit would normally check the whole table, to record a hash of each chain.
-            # Make it take a sample by disabling hashes, as on a node without python-iptables.
+            # These tests need every audit to take a sample. With the legacy backend, the first
+            # audit would instead check all chains, to cache their hashes for later audits. Prevent
+            # that by making hashes unavailable.
             self.kernel.hashes = lambda *_: None  # type: ignore[method-assign]
 
     def drift_after_full_sync(self) -> list[Drift]:

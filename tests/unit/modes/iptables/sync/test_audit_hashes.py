@@ -5,8 +5,8 @@ series of audits that covers every chain. The syncer stores the hash of each cha
 be correct, and reads a chain's rules only if the hash is different or unknown.
 
 With the nft backend, hashes are stored right after a sync, unless there was a *foreign change* (a
-write by another program) in the meantime. With the legacy backend, the syncer can't tell whether
-there was one, so it stores a hash only once an audit has compared the rules.
+write by another program) in the meantime. With the legacy backend, the syncer can't rule out a
+foreign change, so it stores a chain's hash only after an audit has verified the chain's rules.
 """
 
 from __future__ import annotations
@@ -114,7 +114,8 @@ def test_audit_reads_nothing_while_no_other_program_writes() -> None:
 def test_only_hashes_are_read_after_a_sync() -> None:
     """Both the initial sync and later ones store the hashes of the chains that they write.
 
-    Built-in chains are the exception, so the first audit has to read their rules.
+    Syncs store no hashes for built-in chains such as OUTPUT, so the first audit has to read their
+    rules.
     """
     node = HashedNode()
     node.make_foreign_change()
@@ -154,10 +155,12 @@ def test_drift_is_detected_with_or_without_a_stored_hash() -> None:
 
 
 def test_change_right_after_a_chain_is_read_is_found_by_the_next_audit() -> None:
-    """The stored hash must be taken before the rules are read, or it would hide the change.
+    """The audit must hash a chain before reading its rules, not after.
 
-    To make the audit read the chain, the test first rewrites it with the same rule, which changes
-    its hash.
+    Otherwise, a change between the two steps would end up in the hash that is stored as correct.
+
+    To make the audit read KUBE-MARK-MASQ, the test first deletes and re-adds the chain's rule. With
+    nft, that changes the hash without causing drift.
     """
     node = HashedNode()
     (mark,) = node.kernel.texts("nat")["KUBE-MARK-MASQ"]
@@ -192,8 +195,8 @@ def test_hashes_of_deleted_chains_are_discarded() -> None:
 def test_legacy_audits_read_the_nat_table_at_most_once_per_round() -> None:
     """The first audit reads the nat table to verify the chains and store their hashes.
 
-    After a later sync, nat is read once more, by the last audit of the round. The legacy backend
-    has no hashes for filter and mangle, so every audit reads those two tables.
+    The chains that a later sync writes need verifying too, so the round's last audit reads nat once
+    more. The filter and mangle tables are small, so every audit reads them instead of using hashes.
     """
     node = HashedNode("legacy")
     filter_and_mangle = 1 + 1

@@ -68,7 +68,10 @@ def test_bisection_finds_one_of_five_thousand_in_few_tries(rejected: int) -> Non
     lambda n: st.tuples(st.just(n), st.sets(st.integers(0, n - 1), min_size=1))
 ))  # fmt: skip
 def test_bisection_finds_exactly_the_rejected_items(case: tuple[int, set[int]]) -> None:
-    """For n items, bisection takes about 2 * log2(n) tries per rejected item, up to 2 * n."""
+    """Bisecting n items takes about 2 * log2(n) tries per rejected item.
+
+    However many items are rejected, the total must not exceed 2 * n + 1.
+    """
     number, rejected = case
     predicate = CountingPredicate(lambda items: bool(items & rejected))
 

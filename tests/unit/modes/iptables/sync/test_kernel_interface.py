@@ -7,7 +7,10 @@ from tests.support.fakes.kernel import FakeKernel
 
 
 def test_chains_are_declared_in_descending_order_and_filled_in_ascending_order() -> None:
-    """Chains are ordered by name to speed up iptables-restore, which keeps them in a sorted list.
+    """Chains are ordered by name to speed up iptables-restore.
+
+    iptables-restore keeps chains in a sorted list that it searches from the head, so declaring them
+    in descending order makes each insertion cheap.
 
     Tables stay in the given order. Raw commands in ``TableUpdate.lines`` follow the table's rules.
     """

@@ -184,7 +184,7 @@ def test_reading_a_table_does_not_copy_the_desired_rules() -> None:
 
 
 def test_rules_of_a_chain_are_collected_from_the_whole_table() -> None:
-    """A chain's rules needn't be adjacent in the dump, even if its first ones look complete."""
+    """Chain A has its one desired rule, but also an extra rule that is listed after chain B's."""
     kernel = FixedDumpKernel(":A - [0:0]", ":B - [0:0]", "-A A -j X", "-A B -j Y", "-A A -j Z")
 
     assert read_table(kernel, "nat", {"A": ("-j X",)}) == {"A": ("-j X", "-j Z"), "B": ("-j Y",)}
@@ -196,8 +196,8 @@ def test_rules_of_a_chain_are_collected_from_the_whole_table() -> None:
 def test_a_full_sync_repairs_the_probe_chain_and_the_canary(table: str, chain: str) -> None:
     """A leftover KUBE-PROXY-PROBE chain is deleted, and a canary that contains rules is flushed.
 
-    The syncer tries out rules in KUBE-PROXY-PROBE to find the one that the kernel rejects. A failed
-    search can leave those rules behind, which would prevent deleting the chains that they jump to.
+    KUBE-PROXY-PROBE is a scratch chain in which the syncer tests rules to find out which one the
+    kernel rejects. Test rules that are left there would block the deletion of their jump targets.
     """
     kernel = FakeKernel()
     syncer, store = syncer_and_store(kernel)

@@ -288,15 +288,16 @@ class CheckedNode:
         ):
             if outcome in (old, new):
                 continue
-            # If the previous sync failed, this one may add a REJECT or DROP rule early, or remove
-            # it late. That must not affect a packet that is DNATed both before and after the sync.
+            # Exception 1: after a failed sync, the next sync may add a REJECT or DROP rule early,
+            # or remove it late, and so briefly block a packet. This is still an error if the packet
+            # is DNATed both before and after the sync.
             refused = set(outcome) <= {REFUSED, DROPPED}
             if self.failed and refused and not (is_dnated(old) and is_dnated(new)):
                 continue
-            # A batched sync rewrites a Service's chains before the rules that jump to them, so an
-            # old address may briefly reach the new endpoints. It must never reach a half-written
-            # set of endpoints, though. Check that the outcome is one that this Service also
-            # produces, for some packet, before or after the sync.
+            # Exception 2: a batched sync rewrites a Service's chains before the rules that jump to
+            # them, so the Service's old address may briefly reach its new endpoints. Accept any
+            # outcome that one of this Service's packets has before or after the sync. That still
+            # catches a half-written set of endpoints.
             service_outcomes = [
                 candidate
                 for outcomes in (self.before, self.after)

@@ -204,8 +204,9 @@ def test_kube_forward_is_kept_if_the_firewall_drops_by_default(
 ) -> None:
     """If FORWARD ends in an unconditional DROP or REJECT, Service traffic needs KUBE-FORWARD.
 
-    ``exclude_forward_chain`` then hides that chain and the jump to it from the cleanup, by removing
-    both from ``chains``.
+    This holds even after a switch to nftables mode, whose rules can't override a drop in iptables.
+    ``chains`` is the input to the cleanup, so ``exclude_forward_chain`` preserves KUBE-FORWARD and
+    the jump to it by removing both from that dict.
     """
     chains = {
         "FORWARD": ["-j KUBE-FORWARD", last],

@@ -1,8 +1,9 @@
 """Tests for the iptables round-robin rules and their starting points.
 
 A chain's *starting point* is the endpoint that gets the first connection. Writing a round-robin
-rule (``-m statistic --mode nth``) resets its counter, so onenth varies the starting point to avoid
-favoring one endpoint.
+rule (``-m statistic --mode nth``) resets its counter, which sends the next connection to the
+starting point again. onenth varies the starting point so that frequent writes don't favor one
+endpoint.
 
 With iptables-legacy (``restarts_all=True``), any write resets every counter in the table. onenth
 therefore gives new starting points even to chains that haven't changed.

@@ -278,9 +278,10 @@ def test_localnet_guard_is_written_only_with_localhost_node_ports() -> None:
 
 
 def test_localnet_guard_stays_when_localhost_node_ports_are_disabled() -> None:
-    """``route_localnet`` stays enabled, so KUBE-FIREWALL must keep protecting 127.0.0.0/8.
+    """Disabling localhost node ports doesn't turn the ``route_localnet`` sysctl back off.
 
-    Once localhost node ports are disabled, however, the audit no longer checks that chain.
+    The KUBE-FIREWALL rule that keeps other hosts from reaching 127.0.0.0/8 must therefore stay. The
+    syncer no longer manages that chain, though, so the audit ignores it.
     """
     node = IptablesNode(node=NodeConfig(Family.V4, NODE, localhost_node_ports=True))
     node.sync()
@@ -606,7 +607,8 @@ def test_chains_of_a_previous_proxy_are_taken_over() -> None:
 def test_a_chain_that_another_program_jumps_to_stays(node: IptablesNode) -> None:
     """The kernel can't delete a removed endpoint's chain while another program jumps to it.
 
-    Only the first sync fails because of this. Once the jump is gone, a full sync deletes the chain.
+    The first sync that tries to delete the chain fails. Later syncs succeed and leave it in place.
+    Once the jump is gone, a full sync deletes the chain.
     """
     endpoint_rules = node.kernel.texts("nat")[SEP]
     node.kernel.tamper("nat", f"-A OUTPUT -j {SEP}")
@@ -684,10 +686,11 @@ def test_unparsable_rule_does_not_stop_syncs_or_audits(text: str, chain: str) ->
 
 
 def test_foreign_comment_with_a_newline_is_not_written_back() -> None:
-    """A stale REJECT rule has to stay in place until its Service's DNAT rules exist.
+    """Writing back a rule with a newline in its comment would make iptables-restore fail.
 
-    When a sync rewrites the chain, it therefore copies that rule from the iptables-save output. It
-    must not copy a rule with a newline in its comment, which would make iptables-restore fail.
+    A sync normally copies a stale REJECT rule from the iptables-save output into the rewritten
+    chain, so that packets are rejected until the Service's DNAT rules exist. If the rule contains a
+    newline, the sync must leave it out.
     """
     refusal = '-d 10.96.0.1/32 -p tcp -m comment --comment "{}" -m tcp --dport 80 -j REJECT'
 

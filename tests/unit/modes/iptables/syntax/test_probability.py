@@ -14,7 +14,7 @@ from agent.modes.iptables.syntax.probability import denominator_from_steps, prob
 
 @pytest.mark.parametrize("count", [1, 2, 3, 10, 1000, 40_000, 46_340])
 def test_endpoint_count_is_recovered_from_a_probability(count: int) -> None:
-    """46,340 is the largest n for which 1/n and 1/(n + 1) are at least one step apart."""
+    """The counts stop at 46,340. Above that, 1/n and 1/(n + 1) are less than one step apart."""
     assert denominator_from_steps(probability_steps(f"{1 / count:.10f}")) == count
 
 

@@ -527,7 +527,7 @@ def test_invalid_rule_is_an_error_that_shows_the_text(text: str) -> None:
 
 @given(st.text(max_size=80))
 def test_arbitrary_text_parses_or_raises_parse_error(text: str) -> None:
-    """Other programs can put any rule in the kernel, so no input may cause another exception."""
+    """The parser must cope with any input, because it also reads the rules of other programs."""
     try:
         parsed = parse_rule(text)
     except ParseError:

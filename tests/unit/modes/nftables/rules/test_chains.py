@@ -139,8 +139,9 @@ def test_an_entry_chain_selects_endpoints_according_to_the_traffic_policy(
     ``local`` chain is for ``externalTrafficPolicy: Local``, which doesn't restrict connections from
     pods or from the node itself.
 
-    A lookup can miss if it picks an endpoint that is just being removed. So if the policy allows
-    several endpoints, the chain ends with a rule that falls back to the first one.
+    The map lookup can fail if a concurrent update removes the chosen slot. If the traffic policy
+    allows several endpoints, the chain therefore ends with a rule that falls back to the first
+    endpoint.
     """
     chain = EntryChain(
         kind, "udp", node_port=False, endpoints=endpoints, local_endpoints=local_endpoints

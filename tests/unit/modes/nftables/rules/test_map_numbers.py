@@ -28,8 +28,8 @@ def test_a_map_gets_no_more_ports_when_it_is_full() -> None:
 def test_each_protocol_fills_its_own_maps() -> None:
     """A map holds only one protocol, so TCP, UDP and SCTP ports are counted separately.
 
-    If they were counted together, maps would be considered full while still partly empty, and a
-    Service could need three times as many maps.
+    Here, the TCP ports exactly fill TCP map 0 and the UDP ports fill UDP map 0, so no port needs a
+    map numbered 1.
     """
     both = [*port_ids("shop/a", PORTS_PER_MAP), *port_ids("shop/a", PORTS_PER_MAP, "udp")]
 

@@ -188,7 +188,7 @@ def test_session_affinity_has_no_jump_to_missing_local_endpoints() -> None:
 
 @pytest.mark.parametrize(("count", "has_chains"), [(2, False), (3, True)])
 def test_a_port_with_over_four_ips_gets_its_own_chains(count: int, *, has_chains: bool) -> None:
-    """With a cluster IP and a load balancer IP, the third external IP exceeds the limit of four."""
+    """The Service also has a cluster IP and a load balancer IP, so 3 external IPs make 5 IPs."""
     content = load_balancer(LOCAL, externalIPs=[f"198.51.100.{n + 1}" for n in range(count)])
 
     assert bool(content.chains) is has_chains

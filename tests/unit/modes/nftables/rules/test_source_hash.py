@@ -73,8 +73,9 @@ def test_removing_an_endpoint_moves_few_clients_of_other_endpoints() -> None:
     scales the hash instead of taking a remainder, so the rule goes from matching the lowest 1/3 of
     the hashes to the lowest 1/2.
 
-    The first endpoint thus keeps all its clients, and gains 1/4 of all the others. Of the two
-    remaining endpoints, one loses no clients and one loses 1/4, which averages to 1/8.
+    The first endpoint thus keeps all its clients. It also gains 1/6 of all hashes, which is 1/4 of
+    the 2/3 that used to reach later rules. The second endpoint therefore loses 1/4 of its clients.
+    Averaged over the two endpoints, 1/8 of the clients move.
     """
     *others, last = slots = endpoints(3)
 

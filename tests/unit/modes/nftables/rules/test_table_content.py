@@ -145,7 +145,7 @@ def test_partial_updates_give_the_same_table_as_a_full_update() -> None:
 
 
 def test_endpoints_keep_their_slots_where_possible() -> None:
-    """A new endpoint fills a removed one's slot. If none is new, the last endpoint moves there."""
+    """A vacated slot goes to a new endpoint if there is one, or else to the last endpoint."""
     a, b, c, d = (Endpoint(f"10.64.1.{number}", 80) for number in range(4))
     first = assign_slots((), [a, b, c])
 

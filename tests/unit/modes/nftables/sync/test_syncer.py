@@ -167,7 +167,7 @@ def test_a_rejected_service_is_quarantined_and_the_rest_is_programmed() -> None:
 
 
 def test_no_service_is_quarantined_if_the_kernel_rejects_the_empty_table() -> None:
-    """The kernel rejects a map that is declared even without Services, so none is to blame."""
+    """The kernel rejects the ``services`` map's declaration, which belongs to no Service."""
     node = NftablesNode()
     node.kernel.rejected = "add map ip onenth services"
     with pytest.raises(RestoreError):
