@@ -31,14 +31,9 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 #: These modules are slow or need internet access, so they only run if named on the command line.
-collect_ignore = [
-    "test_conformance.py",
-    "test_documented.py",
-    "test_documented_host.py",
-    "test_failover_chart.py",
-]
-#: This module creates its own cluster. It runs before the shared cluster exists, so that the two
-#: don't compete for CPU time.
+collect_ignore = ["test_conformance.py", "test_documented.py", "test_documented_host.py"]
+#: The test module to run first. It creates its own cluster, which would compete for CPU time with
+#: the shared cluster if that were already running.
 _FIRST_MODULE = "test_make_kind"
 #: These modules disrupt the cluster, so they run last, in this order.
 _LAST_MODULES = (

@@ -1,9 +1,9 @@
-"""Draws the pictures in docs/pictures: ``make pictures``, as root.
+"""Regenerate the pictures in docs/pictures. Run it as root, with ``make pictures``.
 
-Terminal output and the status page come from the commands themselves, in network namespaces. The
-chart shows the latest result of ``make bench`` in bench-results/. The chart of failover shows
-failover-results.json, which has counts of e2e/test_failover_chart.py. graphviz draws the
-diagrams.
+Terminal screenshots and the status page are captured from real commands in network namespaces. The
+performance chart shows the latest ``make bench`` result in bench-results/. The failover chart and
+the results table in docs/concepts/failover.md come from docs/pictures/failover-results.json, which
+is a copy of the file that ``make failover-report`` writes.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from rich.text import Text
 
 from agent.plugin.reports.responses import CommandOutput
 from agent.testbed.testbed import PORT, Testbed
+from e2e.failover_report.results import CLIENTS, markdown
 from tests.support import chromium, programs
 from tests.support.fakes.exec_cluster import ExecCluster, FakeNode
 from tests.support.plugin import kubectl_onenth, web_objects
@@ -36,18 +37,20 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parent.parent
 PICTURES = ROOT / "docs/pictures"
 MANIFESTS = "--manifests docs/try/cluster.yaml --node-name node-1 --cluster-cidr 10.64.0.0/16"
-#: A node forwards packets, and has an interface and a route to the pods.
+#: Shell commands that make an empty network namespace look like a node, by giving it an interface
+#: and a default route and enabling IP forwarding.
 ADD_ROUTE = (
     "ip link add eth0 type veth peer wire; ip link set wire up; ip link set eth0 up;"
     " ip address add 192.0.2.10/24 dev eth0; ip route add default dev eth0;"
     " sysctl --quiet --write net.ipv4.ip_forward=1"
 )
-#: Loads the rules of the Services and of failover, for the options in place of the braces.
+#: Shell commands that set up a node and load its Service and failover rules. Use ``format()`` to
+#: fill in the options for ``onenth render``.
 LOAD_RULES = (
     f"{ADD_ROUTE}; onenth render --family IPv4 {{0}} | iptables-nft-restore;"
     " onenth render --family IPv4 {0} --failover-table | nft --file -"
 )
-#: Commands by the name of their picture: as shown, and as they are run.
+#: Maps each terminal screenshot's name to (command shown at the prompt, command actually run).
 TERMINALS = {
     "demo": ("make demo", "onenth demo"),
     "explain": (
@@ -56,7 +59,7 @@ TERMINALS = {
     ),
 }
 PLUGIN_COMMAND = "kubectl onenth explain svc/web -n shop"
-#: Commands that break nodes on the picture of the plugin.
+#: Maps each broken node in the kubectl plugin's screenshot to the shell command that breaks it.
 NODE_FAULTS = {
     "worker-7": (
         "nft 'table inet firewalld { chain filter_FORWARD { type filter hook forward priority 10;"
@@ -65,7 +68,7 @@ NODE_FAULTS = {
     ),
     "worker-23": "ip route add unreachable 10.64.1.0/24",
 }
-#: Services on the picture of the status page: number of endpoints and of connections.
+#: Maps each Service port in the status page screenshot to (endpoint count, connections to open).
 SERVICES = {
     "shop/web:http": (3, 3000),
     "shop/cart:http": (5, 2000),
@@ -75,13 +78,19 @@ SERVICES = {
     "shop/orders:http": (4, 1200),
 }
 FONT = 'font-family="sans-serif" font-size="13"'
-#: Titles and subtitles by the name of a scenario in failover-results.json.
+#: The chart's row headings, keyed by scenario name in failover-results.json.
 FAILOVER_SCENARIOS = {
-    "rollout": ("A rollout", "without a preStop hook"),
-    "killed server": ("A killed server", "until it has restarted"),
-    "dead node": ("A dead node", "until Kubernetes notices"),
+    "rollout": ("Rollouts", "no preStop hook"),
+    "rollout-prestop": ("Rollouts", "with a preStop hook"),
+    "crash": ("Pod crashes", "SIGKILL"),
+    "reboot": ("Node reboot", "kubelet starts 15 s late"),
+    "power-failure": ("Power failure", "first two minutes"),
 }
-PROXY_COLORS = {"kube-proxy": "#9aa1ab", "onenth": "#2f6fb7"}
+#: Each bar's legend entry and color, keyed by proxy name in failover-results.json.
+FAILOVER_BARS = {
+    "kube-proxy": ("kube-proxy", "#9aa1ab"),
+    "eject": ("onenth, default settings", "#2f6fb7"),
+}
 
 
 def in_new_network(command: str, *, check: bool) -> subprocess.CompletedProcess[str]:
@@ -119,13 +128,13 @@ def plugin_output() -> str:
 
 
 def terminal(shown: str, output: str, prompt: str = "#") -> str:
-    """Return a command and its output as SVG."""
+    """Return an SVG of a terminal that displays the command ``shown``, followed by ``output``."""
     with Path(os.devnull).open("w", encoding="utf-8") as nowhere:
         console = Console(record=True, width=84, file=nowhere, force_terminal=True)
         console.print(Text(f"{prompt} {shown}", style="bold"))
         console.print(Text.from_ansi(output.rstrip()))
         svg = console.export_svg(title="", theme=MONOKAI, unique_id="terminal")
-    # Without the font that rich would load from another server.
+    # Strip rich's @font-face rules, so that the SVG doesn't load fonts from a third-party server.
     return re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL)
 
 
@@ -149,7 +158,8 @@ def status_page() -> bytes:
         Path(directory, "services.json").write_text(json.dumps({"kind": "List", "items": objects}))
         command = [sys.executable, "-m", "agent", "run", "--node-name", "node-1"]
         command += ["--manifests", directory, "--cluster-cidr", "10.64.0.0/16"]
-        command += ["--conntrack-max-per-core", "0"]  # the limit is shared by all namespaces
+        # Don't let the agent change the conntrack limit, which all namespaces share with the host.
+        command += ["--conntrack-max-per-core", "0"]
         testbed.start(testbed.node, command, stdout=subprocess.DEVNULL)
         testbed.serve()
         while testbed.node.run([*command[:3], "status", "--probe=readyz"], check=False).returncode:
@@ -169,7 +179,10 @@ def _screenshot() -> bytes:
 
 
 def chart(result: dict[str, Any]) -> str:
-    """Return the bars of three measurements as SVG."""
+    """Return an SVG bar chart of a ``make bench`` result.
+
+    The chart shows the CPU time of the first sync, an endpoint change and a new connection.
+    """
     figures = {figure["name"]: figure["details"] for figure in result["figures"]}
     first = figures["first sync, nft, 2000 x 10, speedup vs. a single restore"]
     flow = figures["flow to a non-Service IP, nft, 10000 vs. 10 Services, tree"]
@@ -211,33 +224,56 @@ def chart(result: dict[str, Any]) -> str:
 
 
 def failover_chart(results: dict[str, Any]) -> str:
-    """Return the shares of failed connections as SVG, with one scale for all scenarios."""
-    percent = {
-        (scenario, proxy): 100 * counts["failed"] / counts["total"]
-        for proxy, scenarios in results.items()
-        for scenario, counts in scenarios.items()
+    """Return an SVG chart of failed requests, with a row per scenario and a column per client.
+
+    All bars share one scale.
+    """
+    failed = {
+        (scenario, client, proxy): counts["failed"]
+        for scenario in FAILOVER_SCENARIOS
+        for proxy in FAILOVER_BARS
+        for client, counts in results["scenarios"][scenario]["requests"][proxy].items()
     }
-    font = 'font-family="sans-serif" font-size="16"'
-    heading = 'font-family="sans-serif" font-size="20" font-weight="bold"'
-    parts = [f'<text x="20" y="38" {heading}>New connections that fail</text>']
-    y = 82
+    columns = {client: 190 + 200 * index for index, client in enumerate(CLIENTS)}
+    bold = 'font-family="sans-serif" font-weight="bold"'
+
+    parts = [f'<text x="20" y="36" {bold} font-size="20">Failed requests (fewer is better)</text>']
+    for x, (label, color) in zip((470, 590), FAILOVER_BARS.values(), strict=True):
+        parts += [
+            f'<rect x="{x}" y="23" width="14" height="14" fill="{color}"/>',
+            f'<text x="{x + 20}" y="35" {FONT}>{label}</text>',
+        ]
+    for client, x in columns.items():
+        parts.append(f'<text x="{x}" y="76" {bold} font-size="15">{CLIENTS[client]}</text>')
+
+    y = 108
     for scenario, (title, subtitle) in FAILOVER_SCENARIOS.items():
         parts += [
-            f'<text x="20" y="{y + 3}" {font} font-weight="bold">{title}</text>',
-            f'<text x="20" y="{y + 23}" {FONT} fill="#555">{subtitle}</text>',
+            f'<text x="20" y="{y}" {bold} font-size="15">{title}</text>',
+            f'<text x="20" y="{y + 19}" {FONT} fill="#555">{subtitle}</text>',
         ]
-        for proxy, color in PROXY_COLORS.items():
-            share = percent[scenario, proxy]
-            width = 1 + 350 * share / max(percent.values())
-            label = f"{round(share, 1):.2g} %"
-            parts += [
-                f'<text x="295" y="{y}" {font} text-anchor="end">{proxy}</text>',
-                f'<rect x="305" y="{y - 16}" width="{width:.1f}" height="22" fill="{color}"/>',
-                f'<text x="{313 + width:.1f}" y="{y}" {font} font-weight="bold">{label}</text>',
-            ]
-            y += 26
-        y += 22
-    return _svg(parts, 730, y - 22)
+        for proxy, (_, color) in FAILOVER_BARS.items():
+            for client, x in columns.items():
+                count = failed[scenario, client, proxy]
+                width = round(1 + 150 * count / max(failed.values()), 1)
+                parts += [
+                    f'<rect x="{x}" y="{y - 13}" width="{width}" height="17" fill="{color}"/>',
+                    f'<text x="{x + width + 6:.1f}" y="{y}" {FONT}>{count:,}</text>',
+                ]
+            y += 20
+        y += 16
+    return _svg(parts, 800, y - 16)
+
+
+def publish_failover_results() -> None:
+    """Update the README's chart and the failover page's tables from failover-results.json."""
+    results = json.loads((PICTURES / "failover-results.json").read_text("utf-8"))
+    (PICTURES / "failover-results.svg").write_text(failover_chart(results), "utf-8")
+
+    page = ROOT / "docs/concepts/failover.md"
+    before, _, after = re.split("<!-- results:(?:start|end) -->", page.read_text("utf-8"))
+    tables = f"<!-- results:start -->\n\n{markdown(results)}\n<!-- results:end -->"
+    page.write_text(before + tables + after, "utf-8")
 
 
 def _svg(parts: list[str], width: int, height: int) -> str:
@@ -250,8 +286,7 @@ def _svg(parts: list[str], width: int, height: int) -> str:
 
 def main() -> int:
     """Draw all pictures."""
-    counts = json.loads((PICTURES / "failover-results.json").read_text("utf-8"))
-    (PICTURES / "failover-results.svg").write_text(failover_chart(counts), "utf-8")
+    publish_failover_results()
     if os.geteuid() != 0:
         sys.stderr.write("the pictures of commands need network namespaces: run this as root\n")
         return 3
