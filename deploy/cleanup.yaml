@@ -1,6 +1,6 @@
-# Removes onenth's rules from every node (see "Remove" in docs/install.md). Delete the onenth
-# DaemonSet first: on a node where the agent is still running, the cleanup is retried until the
-# agent is gone. Each pod becomes ready once its node is clean.
+# Removes onenth's rules from every node (see docs/install/upgrade-and-uninstall.md). Delete the
+# onenth DaemonSet first: on a node where the agent is still running, the cleanup is retried until
+# the agent is gone. Each pod becomes ready once its node is clean.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

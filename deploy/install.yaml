@@ -1,5 +1,5 @@
 # Rendered from deploy/base by make install-yaml: do not edit.
-# Before use, set ONENTH_API_SERVER in the ConfigMap and the image (docs/install.md).
+# Before use, set ONENTH_API_SERVER in the ConfigMap and the image (docs/install/new-cluster.md).
 apiVersion: v1
 kind: ServiceAccount
 metadata:

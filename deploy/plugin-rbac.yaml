@@ -1,6 +1,6 @@
 # Grants the onenth-debuggers group the permissions needed to use "kubectl onenth". The agents
 # themselves don't need this file. Anyone who can exec into an agent's pod controls that node's
-# network, so read docs/plugin.md first.
+# network, so read docs/operate/debug-a-service.md first.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -1,7 +1,7 @@
-"""Sphinx's configuration for the site: ``make docs``.
+"""Sphinx configuration for ``make docs``.
 
-The pages are plain Markdown, so that GitHub shows them, too. README.md is the front page, and the
-sections of docs/README.md are the navigation.
+The pages are plain Markdown so that they also render on GitHub. README.md is the home page, and
+the sections of docs/README.md become the navigation.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ html_static_path = html_css_files = ["site.css"]
 html_show_copyright = html_show_sourcelink = html_copy_source = html_use_index = False
 
 _INDEX = Path(__file__).with_name("README.md")
-#: The lexers of Pygments, by the suffix of a source file.
+#: Pygments lexer names, keyed by file extension.
 _LEXERS = {".py": "python", ".yaml": "yaml", ".service": "ini"}
-#: The source files that the pages link to, relative to the root of the repository.
+#: The source files that the pages link to, relative to the repository root.
 _linked_files: set[str] = set()
 
 
 def _navigation() -> str:
-    """Return a hidden table of contents for each section of the index, with its links as pages."""
+    """Return a hidden toctree per section of docs/README.md, listing the pages it links to."""
     text = "```{toctree}\n:hidden:\nAll pages </docs/README>\n```\n"
     for section in _INDEX.read_text("utf-8").split("\n## ")[1:]:
         links = re.findall(r"\[([^]]+)\]\(([^)]+)\.md\)", section)
@@ -52,7 +52,7 @@ def _add_navigation(_app: Sphinx, page: str, source: list[str]) -> None:
 
 
 def _link_to_source_pages(app: Sphinx, document: nodes.document) -> None:
-    """Let each link to a source file open a page, as on GitHub. Sphinx would offer a download."""
+    """Make links to source files open a page, as on GitHub, instead of starting a download."""
     page = app.env.docname
     for download in list(document.findall(download_reference)):
         path, _ = app.env.relfn2path(download["reftarget"], page)
@@ -64,7 +64,7 @@ def _link_to_source_pages(app: Sphinx, document: nodes.document) -> None:
 
 
 def _source_pages(app: Sphinx) -> Iterator[tuple[str, dict[str, str], str]]:
-    """Yield the name, the variables and the template of a page for each linked source file."""
+    """Yield ``(page name, context, template)`` for each linked source file."""
     for path in sorted(_linked_files):
         file = Path(app.srcdir, path)
         lexer = _LEXERS.get(file.suffix, "text")
@@ -73,8 +73,8 @@ def _source_pages(app: Sphinx) -> Iterator[tuple[str, dict[str, str], str]]:
 
 
 def setup(app: Sphinx) -> None:
-    """Register the hooks. A page that the index lacks is an error."""
+    """Register the hooks that add the navigation and the source pages."""
     app.connect("source-read", _add_navigation)
-    # Sphinx collects the downloads with the priority 500.
+    # Run before Sphinx's download collector, which has priority 500.
     app.connect("doctree-read", _link_to_source_pages, priority=400)
     app.connect("html-collect-pages", _source_pages)

@@ -11,7 +11,7 @@ from e2e.framework.shell import run
 from tests.support.doc_commands import find_command
 from tests.support.paths import ROOT
 
-_TIMEOUT_SECONDS = 1800
+_TIMEOUT_SECONDS = 2 * 60 * 60  # "make bench" takes about an hour
 
 
 @pytest.mark.timeout(_TIMEOUT_SECONDS)
@@ -30,7 +30,8 @@ def test_documented_host_command_succeeds(pattern: str) -> None:
         *find_command(pattern).split(),
     )
 
-    result = run(*argv, cwd=ROOT, timeout=_TIMEOUT_SECONDS, check="bench" not in pattern)
+    is_benchmark = pattern.startswith(("make bench", "make failover-report"))
+    result = run(*argv, cwd=ROOT, timeout=_TIMEOUT_SECONDS, check=not is_benchmark)
 
     print(result.stdout)  # noqa: T201  shown after a failure, and with -s
     assert re.search(HOST_COMMANDS[pattern], result.stdout + result.stderr), result.stderr

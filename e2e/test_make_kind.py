@@ -1,6 +1,7 @@
 """Run the README's "Try it on kind" walkthrough, from ``make kind`` to deleting the cluster.
 
-The tests use a dedicated cluster and run in order, each continuing where the previous one stopped.
+The "Kill a server" section of docs/get-started/kind.md runs along the way. The tests share a
+dedicated cluster and run in order, each continuing where the previous one left off.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from e2e.framework.terminal import Terminal, open_terminal
-from tests.support.doc_commands import TRIAL_STEPS
+from tests.support.doc_commands import KILL_SERVER_STEPS, TRIAL_STEPS
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-(CREATE, *START), KILL_SERVER, KILL_WORKER, START_WORKER, (*BREAK, EXPLAIN), (DELETE,) = TRIAL_STEPS
+(CREATE, *START), KILL_WORKER, START_WORKER, (*BREAK, EXPLAIN), (DELETE,) = TRIAL_STEPS
+START_CLIENT, KILL_SERVER = KILL_SERVER_STEPS
 
 
 @pytest.fixture(scope="module", name="terminal")
@@ -51,18 +53,20 @@ def test_make_kind_creates_a_cluster_without_kube_proxy(terminal: Terminal) -> N
 
 
 def test_a_killed_server_fails_connections_only_without_failover(terminal: Terminal) -> None:
-    """One failure is tolerated with failover.
+    """With failover, at most one connection may fail.
 
-    The server can die after completing a handshake, but before the client checks the result.
+    Failover can't help if the server dies just after completing a handshake, before the client has
+    checked whether the connection succeeded.
     """
-    log = terminal(*START, *KILL_SERVER)
+    log = terminal(*START, *START_CLIENT, *KILL_SERVER)
 
     assert sum(failures(log, "with failover")) <= 1, log
     assert sum(failures(log, "without")) > 5, log
 
 
 def test_a_dead_worker_causes_lasting_failures_only_without_failover(terminal: Terminal) -> None:
-    """The kill and restart steps share a shell, because a variable holds the worker's name."""
+    """The last three seconds of the client's log must show failures only without failover."""
+    # Run both steps in one shell, because they share a variable that holds the worker's name.
     log = terminal(*KILL_WORKER, *START_WORKER)
 
     assert failures(log, "with failover")[-3:] == [0, 0, 0], log

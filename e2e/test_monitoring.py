@@ -1,33 +1,49 @@
-"""Check the agents' metrics, the alerts and the Grafana dashboard against a real Prometheus."""
+"""Check the metrics, alerts, Grafana dashboard and documented queries against a real Prometheus."""
 
 from __future__ import annotations
 
 import json
+import re
 from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.framework.agents import probe
+from e2e.framework.agents import probe, samples
 from e2e.framework.prometheus import Prometheus, prometheus
 from e2e.framework.rules import wait_programmed
 from e2e.framework.services import expose
 from e2e.framework.shell import wait_equal, wait_for
 from e2e.framework.traffic import connect
 from hack.dashboard import TARGET
+from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from e2e.framework.cluster import Cluster
 
 PROBES = ("/healthz", "/livez", "/readyz")
-#: Panels whose series exist only after a matching event, or only if the kernel supports nfacct.
+#: Dashboard panels that may have no data, because their metric needs nfacct support in the kernel.
 MAY_BE_EMPTY = {"INVALID packets dropped"}
+INVALID_DROPS = "kubeproxy_iptables_ct_state_invalid_dropped_packets_total"
+#: Maps the heading of each query in docs/operate/prometheus.md to a check for its value on a
+#: healthy node. Every check rejects NaN, which is the quantile of a histogram with no observations.
+HEALTHY_VALUES: dict[str, Callable[[float], bool]] = {
+    "Check the scrape": lambda up: up == 1,
+    "Sync duration": lambda seconds: seconds > 0,
+    "INVALID packets dropped": lambda per_second: 0 <= per_second <= 10,
+    "Network programming latency": lambda seconds: seconds > 0,
+    "Connections saved by a retry": lambda connections: connections >= 0,
+    "Ejected nodes": lambda nodes: nodes == 0,
+}
 
 
 @pytest.fixture(scope="module", name="server")
 def _server(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
-    """A Prometheus that scraped all agents before and after traffic and endpoint changes."""
+    """A running Prometheus with some activity to query.
+
+    Between scrapes of all agents, the fixture creates a Service, connects to it and scales it down.
+    """
     with prometheus(cluster, tmp_path_factory.mktemp("prometheus")) as server:
         server.wait_scraped(len(cluster.nodes))
         web = cluster.workload("web", 2, cluster.nodes[:2])
@@ -36,7 +52,7 @@ def _server(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
         assert connect(web.pods()[0], service.ip, 80, 20).failures == {}
         web.scale(1)
         wait_programmed(cluster, service, 1)
-        # Probe the agents, as load balancers and kubelets do.
+        # Call the agents' health checks, so that the dashboard has health check requests to show.
         for node in cluster.nodes:
             assert {probe(node, path) for path in PROBES} == {200}
         server.wait_scraped(len(cluster.nodes))
@@ -74,8 +90,46 @@ def empty_queries(server: Prometheus) -> list[str]:
 
 
 def test_every_dashboard_query_returns_series(server: Prometheus) -> None:
-    """The test has to poll, because ``rate()`` returns nothing until a series has two samples."""
+    """Queries may be empty at first, because ``rate()`` needs two samples, so the test polls."""
     wait_equal("no query is empty", lambda: empty_queries(server), [])
+
+
+def documented_queries() -> list[tuple[str, str]]:
+    """Return each PromQL block in the Prometheus guide, as ``(heading, query)``."""
+    text = (ROOT / "docs/operate/prometheus.md").read_text("utf-8")
+    return [
+        (section.partition("\n")[0], query)
+        for section in re.split(r"\n##+ ", text)
+        for query in re.findall(r"```promql\n(.*?)```", section, re.DOTALL)
+    ]
+
+
+def wait_healthy_values(server: Prometheus, heading: str, query: str, nodes: set[str]) -> None:
+    """Wait until a documented query returns healthy values for exactly the given nodes."""
+    is_healthy = HEALTHY_VALUES[heading]
+    wait_for(
+        f"the query under {heading!r} has healthy values for {sorted(nodes)}",
+        lambda: {row["metric"]["node"]: float(row["value"][1]) for row in server.query(query)},
+        accept=lambda values: set(values) == nodes and all(map(is_healthy, values.values())),
+    )
+
+
+def test_documented_queries_return_a_healthy_value_for_each_node(
+    cluster: Cluster, server: Prometheus
+) -> None:
+    """Each query in the Prometheus guide passes its check in ``HEALTHY_VALUES``.
+
+    The latency queries have data because the ``server`` fixture recently changed some endpoints.
+    """
+    queries = documented_queries()
+    assert {heading for heading, _ in queries} == set(HEALTHY_VALUES)
+
+    all_nodes = {node.name for node in cluster.nodes}
+    # In iptables mode, an agent only exports this counter if its kernel supports nfacct.
+    counting_nodes = {node.name for node in cluster.nodes if samples(node, INVALID_DROPS)}
+    for heading, query in queries:
+        nodes = counting_nodes if INVALID_DROPS in query else all_nodes
+        wait_healthy_values(server, heading, query, nodes)
 
 
 def test_missing_agents_trigger_the_availability_alerts(

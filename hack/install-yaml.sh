@@ -15,7 +15,7 @@ cd deploy
 manifests="$(kubectl kustomize base)"
 cat >install.yaml <<END
 # Rendered from deploy/base by make install-yaml: do not edit.
-# Before use, set ONENTH_API_SERVER in the ConfigMap and the image (docs/install.md).
+# Before use, set ONENTH_API_SERVER in the ConfigMap and the image (docs/install/new-cluster.md).
 $manifests
 END
 # A Helm chart can only read files in its own directory, so it needs copies.

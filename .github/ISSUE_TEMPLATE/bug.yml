@@ -1,5 +1,5 @@
 name: Bug report
-description: Something does not work as documented.
+description: Report something that doesn't work as documented.
 labels: [bug]
 body:
   - type: markdown

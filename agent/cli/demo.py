@@ -51,8 +51,8 @@ _BAR_WIDTH = 30
 _FAILOVER_IPS = {"none": "10.96.0.11", "retry": "10.96.0.12"}
 #: Number of connections to open per failover level once the pod has been killed.
 _CONNS_PER_LEVEL = 300
-#: In seconds. Shorter than TCP's 1 s SYN retransmission timeout, to show that failover doesn't have
-#: to wait for that timer.
+#: Deliberately shorter than the 1 s that TCP normally waits before retransmitting a SYN. When a pod
+#: refuses a connection, the failover rules prompt the client to retransmit after about 10 ms.
 _CONNECT_TIMEOUT_SECONDS = 0.25
 
 
@@ -266,7 +266,9 @@ class _Demo:
         timeout = f"{1000 * _CONNECT_TIMEOUT_SECONDS:.0f} ms"
         self._heading(f"{killed.name} is killed but stays listed; the connect timeout is {timeout}")
         if not self._has_failover():
-            self._console.out("  skipped: this machine doesn't support failover (docs/failover.md)")
+            self._console.out(
+                "  skipped: this machine doesn't support failover (docs/concepts/failover.md)"
+            )
             return
 
         server.process.kill()
@@ -283,9 +285,9 @@ class _Demo:
         return b'onenth_failover_available{ip_family="IPv4"} 1' in metrics
 
     def _count_failures(self, level: str) -> Tally:
-        # Connect one at a time. The failover rules identify a TCP handshake by just 16 bits of its
-        # sequence number. If two concurrent handshakes share those bits, one is delayed by a second
-        # and times out. With 64 concurrent connections, about one demo in a hundred would fail.
+        # Connect one at a time, to keep the demo reliable. The failover rules tell a client's
+        # handshakes apart by only 16 bits of the sequence number, so they occasionally confuse two
+        # concurrent handshakes. That can delay a retry by a second, past the connect timeout.
         tally = self._bed.connect(
             self._bed.client,
             _FAILOVER_IPS[level],

@@ -1,5 +1,5 @@
-# Environment variables for the agent and its init container (see docs/configuration.md). Sysctls
-# need no entries here, because the init container applies kube-proxy's values by default.
+# Environment variables for the agent and its init container (see docs/reference/configuration.md).
+# Sysctls need no entries here, because the init container applies kube-proxy's values by default.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -116,7 +116,7 @@ spec:
             timeoutSeconds: 5
           resources:
             requests:
-              # Based on the measurements under "Resources" in docs/install.md.
+              # Based on the measurements under "Resources" in docs/reference/helm-values.md.
               cpu: 100m
               memory: 128Mi
           terminationMessagePolicy: FallbackToLogsOnError

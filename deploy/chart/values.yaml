@@ -6,7 +6,8 @@
 # kube-proxy's configuration. Values that you set below take precedence, as do the health and
 # metrics bind addresses that the chart sets for the probes and the PodMonitor.
 kubeProxyConfig:
-  # Name of a ConfigMap in kubeadm's format, in the same namespace as the agents (docs/install.md).
+  # Name of a ConfigMap in kubeadm's format, in the same namespace as the agents
+  # (docs/reference/configuration.md).
   configMap: ""
   # Key that holds the KubeProxyConfiguration.
   configKey: config.conf
@@ -29,15 +30,18 @@ apiServer: ""
 # Comma-separated pod CIDRs, at most one per IP family. If none is configured, all traffic is
 # treated as external.
 clusterCIDR: ""
-# Load-balancing algorithm: random (the default), round-robin or source-hash (docs/algorithms.md).
+# Load-balancing algorithm: random (the default), round-robin or source-hash
+# (docs/concepts/modes-and-algorithms.md).
 # source-hash requires nftables mode (settings.ONENTH_PROXY_MODE: nftables).
 algorithm: ""
 # Failover level, which controls how connections avoid dead pods and nodes before Kubernetes removes
-# their endpoints: none, retry, eject (the default) or full. See docs/failover.md.
+# their endpoints: none, retry, eject (the default) or full. See docs/concepts/failover.md.
 failover: ""
-# Run alongside kube-proxy and only verify its rules, without writing any (docs/install.md).
+# Run alongside kube-proxy and only verify its rules, without writing any
+# (docs/operate/debug-a-service.md).
 observe: false
-# Any other settings, as a map of the ONENTH_* environment variables in docs/configuration.md.
+# Any other settings, as a map of the ONENTH_* environment variables in
+# docs/reference/configuration.md.
 #
 # The probes and the PodMonitor pick up the ports in ONENTH_HEALTHZ_BIND_ADDRESS and
 # ONENTH_METRICS_BIND_ADDRESS, but not the IPs. If the health server doesn't listen on 127.0.0.1,
@@ -52,7 +56,7 @@ sysctls:
 
 monitoring:
   # Expose /metrics on the node's IPs, and create the PodMonitor, alerts and dashboard configured
-  # below (docs/monitoring.md).
+  # below (docs/operate/prometheus.md).
   enabled: false
   # Labels for the PodMonitor and the PrometheusRule. By default, kube-prometheus-stack only selects
   # objects whose "release" label matches the stack's own release name.
@@ -133,7 +137,7 @@ nodeSelector: {}
 tolerations:
   - operator: Exists
 # The chart extends the required node affinity to skip Fargate and other unsupported nodes
-# (docs/install.md).
+# (docs/reference/compatibility.md).
 affinity: {}
 priorityClassName: system-node-critical
 podSecurityContext:
@@ -141,7 +145,7 @@ podSecurityContext:
     type: RuntimeDefault
 
 # Resources for both the agent and the init container. The defaults are explained under "Resources"
-# in docs/install.md.
+# in docs/reference/helm-values.md.
 resources:
   requests:
     cpu: 100m

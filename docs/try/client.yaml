@@ -1,5 +1,5 @@
-# A client of web.yaml. It connects to each of the two Services 50 times per second, and logs for
-# each second how many connects have failed. A connect also fails if it takes longer than 250 ms.
+# A client that connects to both Services in web.yaml 50 times per second. Every second, it logs
+# how many connection attempts failed or took longer than 250 ms.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: client}
@@ -10,7 +10,7 @@ spec:
     metadata:
       labels: {app: client}
     spec:
-      terminationGracePeriodSeconds: 1 # As process 1, Python ignores SIGTERM.
+      terminationGracePeriodSeconds: 1 # Python ignores SIGTERM when it runs as PID 1.
       containers:
         - name: client
           image: onenth:0.1.0
@@ -28,7 +28,7 @@ spec:
                   return connection.getresponse().read()
 
               def wait_for(service):
-                  """Wait until all three servers answer, and return the Service's address."""
+                  """Wait until all three servers respond, then return the Service's cluster IP."""
                   while True:
                       try:
                           address = socket.gethostbyname(service)
@@ -45,8 +45,8 @@ spec:
                       return True
                   return False
 
-              def log(second, connects):
-                  protected, plain = (sum(c.result() for c in each) for each in connects.values())
+              def log(second, attempts):
+                  protected, plain = (sum(c.result() for c in each) for each in attempts.values())
                   print(
                       f"{second}  with failover: {protected:2} of {RATE} failed"
                       f"    without: {plain:2} of {RATE} failed"
@@ -54,16 +54,16 @@ spec:
 
               addresses = wait_for("web"), wait_for("web-without-failover")
               pathlib.Path("/tmp/ready").touch()
-              # Each connect runs in a thread, so one that waits does not delay the next.
+              # Use threads so that a slow attempt doesn't delay the next one.
               threads = ThreadPoolExecutor(2 * RATE)
               while True:
                   second = time.strftime("%H:%M:%S")
-                  connects = {address: [] for address in addresses}
+                  attempts = {address: [] for address in addresses}
                   for _ in range(RATE):
                       for address in addresses:
-                          connects[address].append(threads.submit(connect_fails, address))
+                          attempts[address].append(threads.submit(connect_fails, address))
                       time.sleep(1 / RATE - time.monotonic() % (1 / RATE))
-                  threads.submit(log, second, connects)
+                  threads.submit(log, second, attempts)
           readinessProbe:
             exec: {command: [test, -e, /tmp/ready]}
             periodSeconds: 1

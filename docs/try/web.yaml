@@ -1,4 +1,4 @@
-# Three web servers that return their name, and two Services for them: with failover, and without.
+# Three web servers that return their pod name, behind two Services: with and without failover.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web}
@@ -10,8 +10,8 @@ spec:
     metadata:
       labels: {app: web}
     spec:
-      terminationGracePeriodSeconds: 1 # As process 1, the shell ignores SIGTERM.
-      # Each worker gets a server, because no proxy can help if all servers die with one node.
+      terminationGracePeriodSeconds: 1 # The shell ignores SIGTERM when it runs as PID 1.
+      # Spread the servers across the workers, so that at least one survives a node failure.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -22,14 +22,14 @@ spec:
       containers:
         - name: web
           image: onenth:0.1.0
-          # The server is not process 1, so "kill -9 -1" in the pod kills it.
-          # The container exits 2 s later, so that "kubectl exec" can return first.
+          # Run the server under a shell, because "kill -9 -1" spares PID 1.
+          # The sleep gives "kubectl exec" time to return before the container exits.
           command: [sh, -c, 'hostname >/tmp/index.html; cd /tmp; python -c "$0"; sleep 2']
           args:
             - |
               from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
-              # With Python's backlog of 5, a busy server would drop connects.
+              # With Python's default listen backlog of 5, a busy server would drop SYNs.
               ThreadingHTTPServer.request_queue_size = 1024
               ThreadingHTTPServer(("", 8080), SimpleHTTPRequestHandler).serve_forever()
           ports:

@@ -5,7 +5,7 @@
     METHOD [ARGUMENT] [=> REGEX]
 
 A step calls the named ``DocsRunner`` method, and searches its output for the regular expression.
-The docs contain placeholders, such as ``POD``, which ``DocsRunner.replacements`` maps to values.
+The docs contain placeholders, such as ``NAME``, which ``DocsRunner.replacements`` maps to values.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ import re
 import shlex
 import shutil
 import subprocess
+from string import Template
 from typing import TYPE_CHECKING
 
 from e2e.framework.docker import IMAGE
 from e2e.framework.shell import run, wait_for
-from tests.support import programs
-from tests.support.doc_commands import SEE_IT_WORK, find_command
+from tests.support import helm, programs
+from tests.support.doc_commands import SEE_IT_WORK, find_command, yaml_example
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ CONTROL_PLANE = "kind-control-plane"
 NODES = (CONTROL_PLANE, "kind-worker", "kind-worker2")
 KUBECTL = "kubectl -n kube-system"
 #: Methods whose argument in a script is a glob pattern that matches one command in the docs.
-DOCUMENTED = ("host", "node", "create", "forward", "search")
+DOCUMENTED = ("host", "node", "assign", "create", "forward", "search")
 
 
 def steps(script: str) -> Iterator[tuple[str, str, str]]:
@@ -83,6 +84,7 @@ class DocsRunner:
         no_preflight = "--ignore-preflight-errors=all"  # kind nodes are only containers
         self.replacements = {
             "NAME": "kind",
+            "worker-1": "kind-worker",
             "KUBEADM-CONFIG": "/kind/kubeadm.conf",
             "192.0.2.10": CONTROL_PLANE,
             "apt install": "apt install --yes",
@@ -122,29 +124,36 @@ class DocsRunner:
         """Fill in a command's placeholders, and run it in /srv on the control plane node."""
         return self.host(f"docker exec -w /srv {CONTROL_PLANE} sh -c {shlex.quote(command)}")
 
+    def assign(self, command: str) -> str:
+        """Run a ``VARIABLE=...`` command, and return the value. Later steps can use it too."""
+        variable = command.partition("=")[0]
+        self.env[variable] = self.host(f'{command}; echo "${variable}"')
+        return self.env[variable]
+
     def search(self, command: str) -> str:
         """Run a ``COMMAND | grep ...`` pipeline, and succeed even if grep finds no match."""
         return self.host(f'{command} || [ "${{PIPESTATUS[*]}}" = "0 1" ]')
 
     def create(self, command: str) -> None:
-        """Run ``kind create cluster`` with the configuration from getting-started.md.
+        """Run ``kind create cluster`` with the configuration from get-started/kind.md.
 
-        The cluster is made IPv4-only, to match the examples in install.md.
+        The cluster is made IPv4-only, to match the examples in install/new-cluster.md.
         """
-        config = self._read_snippet("getting-started.md", r"<<EOF\n(.*?) *EOF")
+        config = self._read_snippet("get-started/kind.md", r"<<EOF\n(.*?) *EOF")
         self.shell(f"{command}\n{config.replace('dual', 'ipv4')}EOF")
 
     def forward(self, command: str) -> str:
         """Run a ``kubectl port-forward`` command, and fetch the agent's /statusz through it."""
         curl = "curl --fail -H 'Accept: text/html' --noproxy '*' http://127.0.0.1:10249/statusz"
-        with subprocess.Popen(shlex.split(command), env=self.env) as process:
+        argv = shlex.split(Template(command).substitute(self.env))
+        with subprocess.Popen(argv, env=self.env) as process:
             try:
                 return wait_for("the status page", lambda: self.shell(curl))
             finally:
                 process.terminate()
 
     def see_it_work(self) -> str:
-        """Run the commands under "See it work" in getting-started.md, in a single shell."""
+        """Run the commands under "See it work" in get-started/kind.md, in a single shell."""
         return self.shell("\n".join(SEE_IT_WORK))
 
     def _pod_fields(self, field: str) -> list[str]:
@@ -159,15 +168,11 @@ class DocsRunner:
         wait_for(f"{count} agents", lambda: self._pod_fields(ready) == ["true"] * int(count))
         return " ".join(self._pod_fields("spec.containers[0].image"))
 
-    def select_pod(self) -> None:
-        """Use the first agent pod for the ``POD`` placeholder in later commands."""
-        self.replacements["POD"] = self._pod_fields("metadata.name")[0]
-
     def restart_container(self) -> None:
-        """Terminate the agent chosen by ``select_pod``, and wait for the kubelet to restart it."""
-        self.host(f"{KUBECTL} exec POD -- sh -c 'kill 1'")
+        """Terminate the agent in ``$POD``, and wait for the kubelet to restart it."""
+        self.host(f"{KUBECTL} exec $POD -- sh -c 'kill 1'")
         restarts = "{.status.containerStatuses[0].restartCount}"
-        self.host(f"{KUBECTL} wait pod/POD --for=jsonpath='{restarts}'=1 --timeout=90s")
+        self.host(f"{KUBECTL} wait $POD --for=jsonpath='{restarts}'=1 --timeout=90s")
 
     def start_registry(self) -> None:
         """Start a local image registry, which replaces ``registry.example`` in later commands."""
@@ -177,20 +182,40 @@ class DocsRunner:
         wait_for("the registry", lambda: self.shell(f"curl --noproxy '*' http://{address}/v2/"))
 
     def prepare_installation(self) -> None:
-        """Create the kustomize overlays from install.md's example, and preload the agent's images.
+        """Create the kustomize overlays shown in the docs, and preload the agent's images.
 
         The images are loaded with kind because the nodes can't reach the local registry.
         """
-        overlay = self._read_snippet("install.md", r"```yaml\n(.*?)```")
-        overlay += '        ONENTH_CONNTRACK_MAX_PER_CORE: "0"\n'
-        for name, base in (("my-cluster", "base"), ("my-check", "overlays/side-by-side")):
-            text = overlay.replace("deploy/base", f"deploy/{base}")
+        yaml_block = r"```yaml\n(.*?)```"
+        overlays = {
+            "my-cluster": self._read_snippet("install/new-cluster.md", yaml_block),
+            "my-check": self._read_snippet("operate/debug-a-service.md", yaml_block),
+        }
+        for name, overlay in overlays.items():
+            text = overlay + '        ONENTH_CONNTRACK_MAX_PER_CORE: "0"\n'
             self.shell(f"mkdir {name}; cat > {name}/kustomization.yaml", text)
         images = f"registry.example/{IMAGE} registry.example/onenth:0.2.0"
         self.host(f"docker tag {images}; kind load docker-image {images}; docker rmi {images}")
 
+    def prepare_monitoring(self) -> None:
+        """Save the documented monitoring.yaml, and create stand-in Prometheus Operator CRDs."""
+        values = yaml_example("docs/operate/prometheus.md", "monitoring:")
+        (self.directory / "monitoring.yaml").write_text(values, "utf-8")
+        for kind in ("PodMonitor", "PrometheusRule"):
+            self.shell("kubectl create -f -", helm.monitoring_crd(kind))
+        self.shell("kubectl wait crd --all --for condition=Established")
+
+    def reset_tcp_be_liberal(self) -> None:
+        """Turn off the ``nf_conntrack_tcp_be_liberal`` sysctl on every node.
+
+        A command in the runbooks turns it on, and uninstalling onenth doesn't undo that.
+        """
+        sysctl = "/proc/sys/net/netfilter/nf_conntrack_tcp_be_liberal"
+        for node in self.nodes:
+            self.shell(f"docker exec {node} sh -c 'echo 0 > {sysctl}'")
+
     def configure_kube_proxy(self, mode: str) -> None:
-        """Set kube-proxy's mode, along with the conntrack settings for kind from roll-back.md."""
+        """Set kube-proxy's mode, and the conntrack options that roll-back.md gives for kind."""
         paragraph = self._read_snippet("install/roll-back.md", r"On kind, .*?\n\n")
         settings = re.findall(r"`(\w+): (\w+)`", paragraph)
         text = self.shell(f"{KUBECTL} get configmap kube-proxy -o yaml")
@@ -243,7 +268,7 @@ class MinikubeDocsRunner(DocsRunner):
         self.nodes = (profile, f"{profile}-m02")
         self.env |= {
             "MINIKUBE_PROFILE": profile,  # also the name of containers, volumes and the network
-            # "minikube delete" resets the active profile, so keep it out of the user's home.
+            # Use a separate home, or "minikube delete" would reset the user's active profile.
             "MINIKUBE_HOME": str(home),
             "MINIKUBE_DRIVER": "docker",  # "none" and "ssh" would use an existing machine
         }

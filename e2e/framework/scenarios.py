@@ -5,8 +5,8 @@ Each scenario continues where the previous one left off. Its script has one step
     METHOD [ARGUMENT] [=> REGEX]
 
 METHOD is a method of ``e2e.framework.docs_runner.DocsRunner``, and REGEX must be found in its
-output. For ``host``, ``node``, ``create``, ``forward`` and ``search``, ARGUMENT is a glob pattern
-that must match exactly one command in the docs. That command is what the step runs.
+output. For ``host``, ``node``, ``assign``, ``create``, ``forward`` and ``search``, ARGUMENT is a
+glob pattern that must match exactly one command in the docs. That command is what the step runs.
 """
 
 from __future__ import annotations
@@ -36,17 +36,26 @@ KIND_SCENARIOS = {
     "inspect": """
         host kubectl * get pods -l * => Running
         host * describe daemonset onenth
-        select_pod
-        host * exec POD -- onenth status
-        host * exec POD -- onenth verify
+        assign NODE=*
+        assign POD=* => ^pod/onenth-
+        host kubectl get node $NODE => Ready
+        host kubectl describe node $NODE => onenth-
+        host * get pods --field-selector * => onenth-
+        host * describe $POD => Running
+        host * get events * involvedObject.name=$NODE => node/kind-worker
+        host * get events * reason=NodeEjected
+        host * exec $POD -- onenth status
+        host * exec $POD -- onenth verify
         host uv tool install . => kubectl-onenth
         host * apply -f deploy/plugin-rbac.yaml
         shell kubectl onenth explain svc/web => pass on all 3 nodes
         host kubectl get svc,endpointslices * => default/web
         forward kubectl port-forward * => <html
         restart_container
-        host * logs POD --previous => synced
-        search * logs POD | grep *
+        host * logs $POD --previous => synced
+        host * logs $POD --tail=5
+        search * logs $POD | grep -v *
+        search * logs $POD | grep address
         shell kubectl delete -k deploy/overlays/kind
         agents 0
     """,
@@ -60,12 +69,38 @@ KIND_SCENARIOS = {
         host helm install */16
         host * status daemonset/onenth
         check_service
-        host helm upgrade * image.tag=*
+        host helm upgrade * image.tag=0.2.0
         agents 3 => :0.2.0
         check_service
+    """,
+    "Prometheus": """
+        prepare_monitoring
+        host helm upgrade * -f monitoring.yaml
+        agents 3
+        shell kubectl get podmonitors -A -l release=kube-prometheus-stack => onenth
+        host helm upgrade * monitoring.enabled=true,*
+        agents 3
+        shell kubectl get podmonitors,prometheusrules -A -o name => ^$
+        host sed * onenth-rules.yaml
+        shell cat onenth-rules.yaml => ^groups:
+    """,
+    "runbooks": """
+        assign POD=* => ^pod/onenth-
+        assign LIMIT=* => ^[1-9][0-9]*$
+        host helm upgrade * settings.ONENTH_CONNTRACK_MIN=*
+        agents 3
+        host helm upgrade * settings.ONENTH_CONNTRACK_TCP_BE_LIBERAL=true
+        agents 3
+        host helm upgrade * failover=retry
+        agents 3
+        host * exec * onenth config => failover +env +retry
+        check_service
+    """,
+    "uninstall with Helm": """
         host * delete daemonset onenth
         host helm uninstall *
         agents 0
+        reset_tcp_be_liberal
     """,
     "kustomize": """
         host * apply -k my-cluster
@@ -163,4 +198,5 @@ HOST_COMMANDS = {
     "make test": r"\d+ passed",
     "make bench-quick": r"\d+ missed, \d+ s; wrote",
     "make bench": r"\d+ missed, \d+ s; wrote",
+    "make failover-report": r"wrote \S*failover-results.json",
 }

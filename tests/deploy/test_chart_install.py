@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
 
+GITOPS_PAGE = "docs/install/gitops.md"
 #: Values that collide with keys the chart sets itself, to expose any duplicate YAML keys.
 VALUES = """
 monitoring: {enabled: true, labels: {app.kubernetes.io/instance: stack}}
@@ -54,25 +55,6 @@ def daemonset(api: RealApiServer) -> Any:
     return json.loads(run(api, "kubectl get daemonset onenth -n kube-system -o json"))
 
 
-def monitoring_crd(kind: str) -> str:
-    """Return the YAML of a stand-in CRD for a Prometheus Operator kind. It accepts any field."""
-    return f"""
-        apiVersion: apiextensions.k8s.io/v1
-        kind: CustomResourceDefinition
-        metadata: {{name: {kind.lower()}s.monitoring.coreos.com}}
-        spec:
-          group: monitoring.coreos.com
-          scope: Namespaced
-          names: {{kind: {kind}, plural: {kind.lower()}s}}
-          versions:
-            - name: v1
-              served: true
-              storage: true
-              schema:
-                openAPIV3Schema: {{type: object, x-kubernetes-preserve-unknown-fields: true}}
-    """
-
-
 @pytest.fixture(name="server", scope="module")
 def _server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealApiServer]:
     """Run a real API server in its own network namespace, with the monitoring CRDs installed."""
@@ -80,11 +62,11 @@ def _server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealApiServer]
         pytest.skip(reason)
     with contextlib.closing(Namespace.create(owned_name("chart"))) as namespace:
         namespace.run(["ip", "link", "set", "lo", "up"])
-        # "onenth verify" expects a default route.
+        # One test runs "onenth verify" in this namespace, and that command expects a default route.
         namespace.run(["ip", "route", "add", "default", "dev", "lo"])
         with RealApiServer(namespace, tmp_path_factory.mktemp("chart") / "api") as api:
             for kind in ("PodMonitor", "PrometheusRule"):
-                run(api, "kubectl create -f -", monitoring_crd(kind))
+                run(api, "kubectl create -f -", helm.monitoring_crd(kind))
             run(api, "kubectl wait crd --all --for condition=Established")
             yield api
 
@@ -101,7 +83,7 @@ def test_flux_adopts_a_helm_release_without_restarting_its_pods(
     api: RealApiServer, tmp_path: Path
 ) -> None:
     """Flux appends the OCI digest to the chart version, which must not alter the DaemonSet spec."""
-    _, release = yaml.safe_load_all(yaml_example("docs/gitops.md", "kind: HelmRelease"))
+    _, release = yaml.safe_load_all(yaml_example(GITOPS_PAGE, "kind: HelmRelease"))
     values = VALUES + yaml.safe_dump(release["spec"]["values"])
     name, namespace = release["metadata"]["name"], release["metadata"]["namespace"]
     chart = helm.package(tmp_path, f"{__version__}+0a1b2c3d4e5f")
@@ -132,7 +114,7 @@ def test_the_objects_pass_kustomize_and_strict_validation(
 @pytest.mark.parametrize("flag", ["--server-side=false", "--server-side"])
 def test_argo_cd_finds_no_difference_after_a_sync(api: RealApiServer, flag: str) -> None:
     """Argo CD renders the chart offline for each comparison, so the output must be stable."""
-    application = yaml.safe_load(yaml_example("docs/gitops.md", "kind: Application"))
+    application = yaml.safe_load(yaml_example(GITOPS_PAGE, "kind: Application"))
     values = VALUES + yaml.safe_dump(application["spec"]["source"]["helm"]["valuesObject"])
 
     run(api, f"kubectl apply {flag} -f -", helm.manifests(values))
@@ -149,10 +131,10 @@ def test_a_parent_chart_installs_the_agent_and_its_rbac_in_another_namespace(
     These are ``global``, and the ``enabled`` flag with which the parent turns the subchart on.
     """
     parent = "apiVersion: v2\nname: platform\nversion: 3.0.0\n"
-    parent += yaml_example("docs/gitops.md", "dependencies:")
+    parent += yaml_example(GITOPS_PAGE, "dependencies:")
     (tmp_path / "Chart.yaml").write_text(parent, "utf-8")
     helm.package(tmp_path / "charts", __version__)
-    values = "global: {region: north}\n" + yaml_example("docs/gitops.md", "namespaceOverride:")
+    values = "global: {region: north}\n" + yaml_example(GITOPS_PAGE, "namespaceOverride:")
 
     run(api, f"helm install platform {tmp_path} -n platform --create-namespace -f -", values)
 

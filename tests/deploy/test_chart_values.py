@@ -1,24 +1,39 @@
 """Tests of the values that adapt the Helm chart to a cluster.
 
-Values are passed as YAML rather than with ``--set``, as they are with Flux and Argo CD.
+Like Flux and Argo CD, the tests pass values as YAML rather than with ``--set``.
 """
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any
 
 import pytest
+import yaml
 
 from tests.support import helm
 from tests.support.doc_commands import yaml_example
+from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
 MONITORING = {
     "podMonitor": "PodMonitor/onenth",
     "prometheusRule": "PrometheusRule/onenth",
     "dashboard": "ConfigMap/onenth-dashboard",
+}
+#: Standard Kubernetes structures, which the docs list as one value rather than field by field.
+DOCUMENTED_AS_A_WHOLE = {
+    "livenessProbe",
+    "monitoring.dashboard.labels",
+    "podSecurityContext",
+    "readinessProbe",
+    "resources",
+    "securityContext",
+    "startupProbe",
+    "updateStrategy",
 }
 
 
@@ -33,12 +48,31 @@ def alerts(values: str) -> dict[str, Any]:
     return {rule["alert"]: rule for rule in group["rules"]}
 
 
+def value_paths(values: dict[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield the dotted path of each chart value, such as ``image.tag``."""
+    for key, value in values.items():
+        path = prefix + key
+        if value and isinstance(value, dict) and path not in DOCUMENTED_AS_A_WHOLE:
+            yield from value_paths(value, f"{path}.")
+        else:
+            yield path
+
+
+def test_the_reference_page_lists_exactly_the_charts_values() -> None:
+    values = yaml.safe_load((helm.CHART / "values.yaml").read_text("utf-8"))
+    page = (ROOT / "docs/reference/helm-values.md").read_text("utf-8")
+
+    first_column = "".join(re.findall(r"^\|([^|]+)", page, re.MULTILINE))
+
+    assert sorted(re.findall(r"`([^`]+)`", first_column)) == sorted(value_paths(values))
+
+
 @pytest.mark.parametrize(
     ("version", "label"),
     [
         ("2.5.0+0a1b2c", "onenth-2.5.0_0a1b2c"),
-        # The "+" becomes "_", and is the last character after truncation to 63. A label can't end
-        # in "_", so the chart must strip it.
+        # The chart replaces "+" with "_" and truncates the label value to 63 characters. Here that
+        # leaves a trailing "_", which is invalid, so the chart must strip it.
         (f"2.5.0-{'a' * 49}+0a1b2c", f"onenth-2.5.0-{'a' * 49}"),
     ],
 )
@@ -189,7 +223,7 @@ def test_roles_and_the_service_account_can_be_left_out() -> None:
 
 
 def test_the_documented_values_add_the_label_that_kube_prometheus_stack_selects() -> None:
-    objects = helm.objects(yaml_example("docs/monitoring.md", "monitoring:"))
+    objects = helm.objects(yaml_example("docs/operate/prometheus.md", "monitoring:"))
 
     for name in ("PodMonitor/onenth", "PrometheusRule/onenth"):
         assert objects[name]["metadata"]["labels"]["release"] == "kube-prometheus-stack"

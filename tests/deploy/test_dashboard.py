@@ -31,12 +31,13 @@ _ROW = re.compile(r"^\| `(?P<name>\w+)` \| (?P<type>\w+)<br>(?P<labels>[^|]*)\|"
 def known_series() -> dict[str, set[str]]:
     """Map each series that a query may use to its label names.
 
-    The agent's metrics are read from docs/metrics.md, which another test checks against the code.
+    The agent's metrics are read from docs/reference/metrics.md, which another test checks against
+    the code.
     """
     series: dict[str, set[str]] = {
         name: labels | TARGET_LABELS for name, labels in THIRD_PARTY_SERIES.items()
     }
-    for row in _ROW.finditer((ROOT / "docs/metrics.md").read_text("utf-8")):
+    for row in _ROW.finditer((ROOT / "docs/reference/metrics.md").read_text("utf-8")):
         labels = set(re.findall(r"`(\w+)`", row["labels"])) | TARGET_LABELS
         series[row["name"]] = labels
         if row["type"] == "histogram":
@@ -110,15 +111,15 @@ def test_selectors_are_found_in_nested_expressions() -> None:
 
 
 def test_each_alert_is_documented() -> None:
-    """Each alert's runbook URL points to its own heading in docs/monitoring.md."""
-    text = (ROOT / "docs/monitoring.md").read_text("utf-8")
+    """Each alert's runbook URL points to its own heading in docs/operate/runbooks.md."""
+    text = (ROOT / "docs/operate/runbooks.md").read_text("utf-8")
     headings = {line.lstrip("# ").lower() for line in text.split("\n") if line.startswith("#")}
     content = yaml.safe_load((MONITORING / "prometheusrule.yaml").read_text("utf-8"))
     for group in content["spec"]["groups"]:
         for rule in group["rules"]:
             page, _, anchor = rule["annotations"]["runbook_url"].partition("#")
             assert page.startswith("https://")
-            assert page.endswith("/docs/monitoring.md")
+            assert page.endswith("/docs/operate/runbooks.md")
             assert anchor == rule["alert"].lower()
             assert anchor in headings
 
@@ -138,7 +139,7 @@ MIXIN_SERIES = (
 
 def test_the_documented_pod_monitor_keeps_metrics_for_kube_proxy_dashboards() -> None:
     """kubernetes-mixin's dashboard needs kube-proxy's metrics, labeled ``job="kube-proxy"``."""
-    text = (ROOT / "docs/monitoring.md").read_text("utf-8")
+    text = (ROOT / "docs/operate/prometheus.md").read_text("utf-8")
     (block,) = [
         part for part in re.findall(r"```yaml\n(.*?)```", text, re.DOTALL) if "as-kube" in part
     ]

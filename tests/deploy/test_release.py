@@ -48,7 +48,9 @@ def test_release_images_and_urls_name_the_given_repository(out: Path) -> None:
     images = set(re.findall(r'image: "?([^\s"]+)', text))
     runbooks = set(re.findall(r"runbook_url: (\S+)#", text))
     assert images == {f"ghcr.io/acme/proxy:{__version__}"}
-    assert runbooks == {f"https://github.com/Acme/Proxy/blob/v{__version__}/docs/monitoring.md"}
+    assert runbooks == {
+        f"https://github.com/Acme/Proxy/blob/v{__version__}/docs/operate/runbooks.md"
+    }
 
 
 def test_the_changelog_chart_and_examples_match_the_package_version() -> None:

@@ -17,10 +17,15 @@ from typing import NamedTuple
 
 from tests.support.paths import ROOT
 
-PAGES = [ROOT / "README.md", *sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("docs/install/*.md")])]
-#: Programs whose documented commands tests/kernel/commands/test_doc_commands.py runs.
+#: The pages for operators. Commands in the contributor docs aren't extracted.
+PAGES = [
+    ROOT / "README.md",
+    ROOT / "SECURITY.md",
+    *sorted({*ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/contributing/**/*.md")}),
+]
+#: tests/kernel/commands/test_doc_commands.py runs the commands that start with these programs.
 RUN = ("onenth", "python", "iptables", "iptables-save", "nft", "ss")
-#: Inline code in prose is treated as a command if it starts with one of these or of ``RUN``.
+#: Inline code in prose counts as a command if it starts with a program listed here or in ``RUN``.
 _PROGRAMS = (
     "kubectl", "helm", "make", "docker", "kind", "minikube", "kubeadm", "apt", "python3", "ln",
     "cp", "systemctl", "modprobe",
@@ -114,8 +119,15 @@ def is_run(command: str) -> bool:
 
 #: The commands of the README's kind walkthrough, as one list per console block.
 TRIAL_STEPS = _read_blocks("README.md", "Try it on kind")
-TRY_ON_KIND = [_normalize(command.replace("\\\n", " ")) for step in TRIAL_STEPS for command in step]
-(SEE_IT_WORK,) = _read_blocks("docs/getting-started.md", "See it work")
+#: Follow-up commands that run on the kind cluster created by ``TRIAL_STEPS``.
+KILL_SERVER_STEPS = _read_blocks("docs/get-started/kind.md", "Kill a server")
+#: Every documented command that e2e/test_make_kind.py runs.
+TRY_ON_KIND = [
+    _normalize(command.replace("\\\n", " "))
+    for step in (*TRIAL_STEPS, *KILL_SERVER_STEPS)
+    for command in step
+]
+(SEE_IT_WORK,) = _read_blocks("docs/get-started/kind.md", "See it work")
 COMMANDS = [command for command in _read_all_commands() if not command.startswith(RUN_ELSEWHERE)]
 PLUGIN_COMMANDS = [command for command in COMMANDS if command.startswith("kubectl onenth ")]
 #: tests/deploy/test_release.py runs this command with a local chart archive instead of the OCI URL.

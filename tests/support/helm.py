@@ -61,5 +61,25 @@ def environment(rendered: dict[str, Any], container: str = "onenth") -> dict[str
     containers = {spec["name"]: spec for spec in pod.get("initContainers", []) + pod["containers"]}
     variables = dict(rendered["ConfigMap/onenth"]["data"])
     for variable in containers[container].get("env", ()):
-        variables[variable["name"]] = variable.get("value", NODE)  # the only fieldRef is nodeName
+        # A variable without a literal value gets the node's name from the downward API.
+        variables[variable["name"]] = variable.get("value", NODE)
     return variables
+
+
+def monitoring_crd(kind: str) -> str:
+    """Return the YAML of a stand-in CRD for a Prometheus Operator kind. It accepts any field."""
+    return f"""
+        apiVersion: apiextensions.k8s.io/v1
+        kind: CustomResourceDefinition
+        metadata: {{name: {kind.lower()}s.monitoring.coreos.com}}
+        spec:
+          group: monitoring.coreos.com
+          scope: Namespaced
+          names: {{kind: {kind}, plural: {kind.lower()}s}}
+          versions:
+            - name: v1
+              served: true
+              storage: true
+              schema:
+                openAPIV3Schema: {{type: object, x-kubernetes-preserve-unknown-fields: true}}
+    """

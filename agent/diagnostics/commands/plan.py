@@ -70,8 +70,9 @@ class FamilyPlan(msgspec.Struct, frozen=True):
         groups: The changes to the Service rules, grouped for display.
         new_layout: The new layout of the Service lookup rules: ``flat`` (one list) or ``tree``
             (nested chains). Empty if the layout stays the same.
-        new_failover: A description of the failover table, if it would be created. This isn't
-            treated as a change, so that a plan on a kube-proxy node can still report "no changes".
+        new_failover: A description of the failover table, if it would be created. Creating the
+            table doesn't count as a change. Otherwise, a plan could never report "no changes" on a
+            node that runs kube-proxy, which has no such table.
         failover: The changes to an existing failover table.
     """
 
@@ -161,7 +162,10 @@ def plan_changes(options: RuleSource, config: Config, notify: Notify) -> Plans:
     configured = config.ip_families or options.families
     warnings.append(warning)
     if obstacle:
-        warnings.append(f"failover would be unavailable, because {obstacle}; see docs/install.md")
+        warnings.append(
+            f"failover would be unavailable, because {obstacle};"
+            " see docs/reference/compatibility.md"
+        )
     return Plans(
         node=node_name(config),
         source=objects.source,
@@ -230,8 +234,9 @@ def _rules_to_change(
     if not actual:
         raise InspectionError(f"the binaries for {config.mode} mode are not installed")
 
-    # If no IP families are configured, plan for all of them. But if the agent would take over
-    # existing kube-proxy-compatible rules, plan only for the families that have or need rules.
+    # If no IP families are configured, plan for all of them. But when taking over existing
+    # iptables-mode rules (``Proxy.EITHER``), skip a family that has neither rules nor Services, so
+    # that an unused family doesn't show up as a change.
     families = set(config.ip_families)
     if not families and any(rules.services.proxy is Proxy.EITHER for rules in actual):
         families = families_in_use([rules.services for rules in actual], config, objects)

@@ -36,11 +36,11 @@ TIMEOUT = 20.0
 _SHUTDOWN_WAIT_SECONDS = 1.0
 _CHECK_REQUIREMENTS = (
     "failover requires at least nft 1.0.6 and Linux 5.13, with the kernel options listed in"
-    " docs/install.md: check these requirements, or set failover to none"
+    " docs/reference/compatibility.md: check these requirements, or set failover to none"
 )
-#: Matches nft's stderr if the first error is EPERM on a rule that rewrites packets (``... set
-#: ...``), which indicates a user namespace. A general lack of privileges would have failed earlier,
-#: at the script's opening ``add table``.
+#: Matches nft's stderr if the first error is EPERM on a rule that rewrites packets, such as ``tcp
+#: dport set 0``. Some kernels forbid such rules in a user namespace. If the agent simply lacked
+#: privileges, the first error would be on the script's opening ``add table`` instead.
 _REJECTED_REWRITE = re.compile(r".*Operation not permitted\n.* set ")
 _IN_USER_NAMESPACE = (
     "Linux does not allow rules that rewrite packets in a user namespace (such as rootless kind):"
@@ -82,7 +82,7 @@ class TableWriter(FailoverTable):
                 replaced.set_result(None)
             self._wake()
 
-        # Use a daemon thread: Python joins executor threads at exit, so a hung nft would block it.
+        # Use a daemon thread, not an executor, so that a hung nft can't keep Python from exiting.
         threading.Thread(target=run, name="failover-table", daemon=True).start()
 
     def is_replaced(self) -> bool:

@@ -14,7 +14,7 @@
   {{- $_ := set $group "rules" $rules }}
 {{- end }}
 {{- with $unknown }}
-{{- fail (printf "monitoring.prometheusRule.disabledAlerts has unknown alerts: %s. Use the names in docs/monitoring.md" (join ", " .)) }}
+{{- fail (printf "monitoring.prometheusRule.disabledAlerts has unknown alerts: %s. Use the names in docs/operate/runbooks.md" (join ", " .)) }}
 {{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

@@ -1,6 +1,6 @@
 # Reads the API server's address and all other settings from onenth-kube-proxy, a copy of the
-# ConfigMap that kubeadm creates for kube-proxy (docs/install.md). Variables in the onenth ConfigMap
-# override it.
+# ConfigMap that kubeadm creates for kube-proxy (docs/reference/configuration.md). Variables in the
+# onenth ConfigMap override it.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

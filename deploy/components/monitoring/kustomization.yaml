@@ -1,5 +1,5 @@
 # Adds a PodMonitor and alerts for the Prometheus Operator, and a dashboard ConfigMap for Grafana's
-# sidecar. docs/monitoring.md has a runbook for each alert.
+# sidecar. docs/operate/runbooks.md has a runbook for each alert.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -1,4 +1,4 @@
-# Overlay for kind (docs/getting-started.md), assuming the default cluster name and pod CIDRs. If
+# Overlay for kind (docs/get-started/kind.md), assuming the default cluster name and pod CIDRs. If
 # your cluster has another name, change the host in ONENTH_API_SERVER to <name>-control-plane.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
@@ -17,5 +17,5 @@ patches:
         # Leave nf_conntrack_max alone, because kind nodes share it with the host. The other sysctls
         # are per node.
         ONENTH_CONNTRACK_MAX_PER_CORE: "0"
-        # Uncomment to use nftables mode (docs/nftables.md):
+        # Uncomment to use nftables mode (docs/concepts/modes-and-algorithms.md):
         # ONENTH_PROXY_MODE: nftables

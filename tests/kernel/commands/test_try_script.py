@@ -1,4 +1,4 @@
-"""Tests ``hack/try.sh``, which lets readers of docs/getting-started.md do without a cluster.
+"""Tests ``hack/try.sh``, which lets readers of docs/get-started/kind.md do without a cluster.
 
 The script creates a network namespace with a fake API server and two web servers.
 """
@@ -40,7 +40,7 @@ class TryScript:
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start the script, and wait until its API server and second web server are up."""
+        """Start the script, and wait for its API server and the web server at 10.64.0.12."""
         with self._out.open("w") as out:
             self.process = subprocess.Popen(
                 [ROOT / "hack/try.sh"],
@@ -80,7 +80,7 @@ class TryScript:
         return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
 
     def page(self) -> str:
-        """Return the second web server's response body, or an empty string if it is down."""
+        """Return the page served at 10.64.0.12, or an empty string if that web server is down."""
         return self.run_in_namespace("curl", "-s", "--max-time", "3", "http://10.64.0.12:8080")
 
     def pids(self) -> list[str]:
@@ -128,11 +128,11 @@ def test_script_serves_and_cleans_up_after_sigint(script: TryScript) -> None:
 
 
 def test_getting_started_commands_work_without_a_cluster(script: TryScript) -> None:
-    """Run the commands from the "Without a cluster" section of docs/getting-started.md.
+    """Run the commands from the "Without a cluster" section of docs/get-started/kind.md.
 
     curl must reach the Service, and ``onenth explain`` must show both of its endpoints.
     """
-    page = (ROOT / "docs/getting-started.md").read_text("utf-8")
+    page = (ROOT / "docs/get-started/kind.md").read_text("utf-8")
     section = page.partition("\n## Without a cluster")[2].partition("\n## ")[0]
     start, run, *checks = [
         shlex.split(

@@ -137,10 +137,10 @@ def test_plan_omits_a_table_that_the_agent_cannot_write(host: Host, tmp_path: Pa
     assert "the kernel rejected 'numgen random mod 5'" in " ".join(plan.stderr.split())
 
 
-def test_install_guide_lists_the_kernel_option_for_each_expression(namespace: Namespace) -> None:
+def test_the_docs_list_the_kernel_option_for_each_expression(namespace: Namespace) -> None:
     table = rules.replace_table(Family.V4, FailoverLevel.FULL, {})
     code = namespace.run(["nft", "--debug", "netlink", "--file", "-"], stdin=table).stdout
     expressions = set(re.findall(r"\[ (\w+)", code)) - EXPRESSIONS_WITHOUT_OWN_OPTION
-    page = (ROOT / "docs/install.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/compatibility.md").read_text(encoding="utf-8")
     assert "numgen" in expressions
     assert {name for name in expressions if f"`NFT_{name.upper()}`" not in page} == set()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
+from collections import Counter
 
 import click
 import pytest
@@ -39,13 +40,27 @@ ONLY_ONENTH = {
     "ipFamilies",
     "metrics.connections",
 }
+#: Maps each section of metrics.md, in order, to a regex for metric names. The first match wins.
+METRIC_TOPICS = {
+    "Sync duration": r"(proxy_rules|programming|restore)_duration",
+    "INVALID drops and conntrack": r"ct_state_invalid|conntrack",
+    "Failover": r"_failover_",
+    "Traffic": r"_connections|_split_|_accepted_packets",
+    "Services and endpoints": r"_services$|_endpoints|_invalid_objects",
+    "Sync progress and failures": r"_sync_proxy_rules_|_restore_",
+    "Drift and node problems": r"_audit_|_contested|_firewall_|_kernel_",
+    "API server": r"_api_|_source_|^rest_client_",
+    "Agent health and version": r"health|livez|readyz|_bind_|_info$",
+}
+#: An option used by at least this many commands is described once, under "Shared options".
+MIN_COMMANDS_TO_SHARE = 3
 BEGIN, END = "<!-- generated: begin -->\n", "<!-- generated: end -->\n"
 
 
 def settings_table() -> str:
     """Return a Markdown table of all settings, with an asterisk on those specific to onenth."""
     rows = [
-        "| Key in the file, flag, variable | Value | Default | Meaning |",
+        "| Key, flag and variable | Type | Default | Description |",
         "| --- | --- | --- | --- |",
     ]
     for setting in SETTINGS.values():
@@ -60,13 +75,20 @@ def settings_table() -> str:
     return "\n".join(rows) + "\n"
 
 
-def metrics_table() -> str:
-    """Return a Markdown table of the agent's metrics, excluding the standard process metrics."""
-    rows = ["| Name | Type and labels | Meaning |", "| --- | --- | --- |"]
+def metric_tables() -> str:
+    """Return a Markdown section for each metric topic, excluding the standard process metrics.
+
+    tests/deploy/test_dashboard.py parses the rows, so it depends on their format.
+    """
+    rows = dict.fromkeys(METRIC_TOPICS, "")
     for metric in sorted(Metrics([]).declarations, key=lambda metric: metric.name):
+        topics = [name for name, regex in METRIC_TOPICS.items() if re.search(regex, metric.name)]
+        assert topics, f"add a pattern for {metric.name} to METRIC_TOPICS"
         labels = ", ".join(f"`{label}`" for label in metric.labels)
-        rows.append(f"| `{metric.name}` | {metric.type}<br>{labels} | {metric.help} |")
-    return "\n".join(rows) + "\n"
+        rows[topics[0]] += f"| `{metric.name}` | {metric.type}<br>{labels} | {metric.help} |\n"
+
+    header = "| Name | Type and labels | Description |\n| --- | --- | --- |\n"
+    return "".join(f"\n## {topic}\n\n{header}{body}" for topic, body in rows.items())
 
 
 def sets_table() -> str:
@@ -100,19 +122,34 @@ def sets_table() -> str:
 
 def command_reference() -> str:
     """Return every command's help as Markdown, without the flags that ``settings_table`` covers."""
+    commands = {name: load_command(name) for name in COMMANDS}
+    uses = Counter(option for command in commands.values() for option in _options(command))
+    shared = [option for option, count in uses.items() if count >= MIN_COMMANDS_TO_SHARE]
+
     text = ""
-    for name in COMMANDS:
-        command = load_command(name)
-        ctx = click.Context(command, info_name=f"onenth {name}")
-        arguments = " ".join(command.collect_usage_pieces(ctx))
+    for name, command in commands.items():
+        arguments = " ".join(command.collect_usage_pieces(click.Context(command)))
         text += f"\n## {name}\n\n`onenth {name} {arguments}`\n\n{_markdown(command.help or '')}\n"
-        own = [p for p in command.params if type(p) is click.Option]
-        records = [record for p in own if (record := p.get_help_record(ctx))]
-        if records:
-            text += "\n| Option | Meaning |\n| --- | --- |\n"
-        for record in records:
-            flags, meaning = (" ".join(part.split()).replace("|", r"\|") for part in record)
-            text += f"| `{flags}` | {meaning} |\n"
+        options = _options(command)
+        if own := [option for option in options if option not in shared]:
+            text += _options_table(own)
+        if flags := [re.split(r"[ ,]", option[0])[0] for option in options if option in shared]:
+            text += f"\n[Shared options](#shared-options): `{'`, `'.join(flags)}`.\n"
+    return f"{text}\n## Shared options\n{_options_table(shared)}"
+
+
+def _options(command: click.Command) -> list[tuple[str, str]]:
+    """Return the flags and help text of each visible option that isn't an agent setting."""
+    ctx = click.Context(command)
+    options = [param for param in command.params if type(param) is click.Option]
+    return [record for option in options if (record := option.get_help_record(ctx))]
+
+
+def _options_table(options: list[tuple[str, str]]) -> str:
+    text = "\n| Option | Description |\n| --- | --- |\n"
+    for option in options:
+        flags, description = (" ".join(part.split()).replace("|", r"\|") for part in option)
+        text += f"| `{flags}` | {description} |\n"
     return text
 
 
@@ -128,9 +165,9 @@ def _markdown(text: str) -> str:
 @pytest.mark.parametrize(
     ("name", "table"),
     [
-        ("commands.md", command_reference()),
-        ("configuration.md", settings_table()),
-        ("metrics.md", metrics_table()),
+        ("reference/commands.md", command_reference()),
+        ("reference/configuration.md", settings_table()),
+        ("reference/metrics.md", metric_tables()),
         ("contributing/failover-rules.md", sets_table()),
     ],
     ids=["commands", "configuration", "metrics", "failover sets"],
@@ -146,8 +183,8 @@ def test_generated_sections_are_up_to_date(name: str, table: str) -> None:
 
 
 def test_settings_in_the_threat_model_exist() -> None:
-    """Every camelCase name in backticks in docs/security.md is assumed to refer to a setting."""
-    text = (DOCS / "security.md").read_text()
+    """Every camelCase name in backticks in security.md is assumed to refer to a setting."""
+    text = (DOCS / "concepts/security.md").read_text()
     named = set(re.findall(r"`((?:[a-z]+\.)?[a-z]+[A-Z][A-Za-z]+)(?:: [a-z]+)?`", text))
     fields = {"externalIPs", "status.loadBalancer"}  # Service fields, not settings
     assert len(named) > 6
@@ -155,7 +192,7 @@ def test_settings_in_the_threat_model_exist() -> None:
 
 
 def test_every_kind_of_finding_is_documented() -> None:
-    section = (DOCS / "inspect-reference.md").read_text().partition("### Kinds of findings")[2]
+    section = (DOCS / "reference/commands.md").read_text().partition("## Kinds of findings")[2]
 
     documented = re.findall(r"^\| `([a-z-]+)` \|", section.partition("\n## ")[0], re.MULTILINE)
 

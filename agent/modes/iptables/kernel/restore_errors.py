@@ -3,9 +3,10 @@
 The legacy and nft backends report errors differently (as of iptables 1.8.9 and 1.8.11):
 
 - For an invalid option, both print ``Error occurred at line: 3`` and exit with status 2.
-- For an impossible chain operation, legacy prints ``line 3 failed`` and exits with status 1. If the
-  *kernel* rejects a table, legacy only points to the COMMIT line, whether the cause is a bad rule,
-  a concurrent writer or a memory shortage.
+- If a chain operation fails, such as deleting a missing chain, legacy prints ``line 3 failed`` and
+  exits with status 1.
+- If the *kernel* rejects a table, legacy only points to the COMMIT line, whether the cause is a bad
+  rule, a concurrent writer or a memory shortage.
 - nft prints one line per kernel error, such as ``line 4: RULE_APPEND failed (Invalid argument):
   rule in chain FOO``. It exits with status 4, which legacy uses when the xtables lock is held.
 - nft reports a jump to a missing chain at the COMMIT line, so we search the input for the jump.
@@ -35,7 +36,8 @@ _NO_MODULE = ("Couldn't load match", "missing kernel module", "unknown option", 
 _NOT_FOUND = re.compile(r"RULE_(APPEND|INSERT) failed \(No such file or directory\)")
 _NO_COMPAT = (
     "unless another program deleted the chain, the kernel is missing nft_compat or a match or"
-    " target module: load it on the node (docs/install.md), or set iptables.backend to legacy"
+    " target module: load it on the node (docs/reference/compatibility.md), or set"
+    " iptables.backend to legacy"
 )
 _BROKEN = (
     "you must be root",
@@ -74,8 +76,8 @@ def _classify_other_error(status: int, stderr: str, text: str, line: int | None)
         return RestoreErrorKind.INPUT, _line_of_jump(stderr, text, line) or line
     if _BUSY in stderr:
         return RestoreErrorKind.BUSY, None
-    # Status 2 means an invalid parameter (xtables.h). Don't blame the input for any other status:
-    # after an INPUT error, the agent may leave out the rules of the Service that it suspects.
+    # Blame the input only for status 2, which means an invalid parameter (xtables.h). Blaming it
+    # wrongly is costly: the agent may react by leaving out a healthy Service's rules.
     kind = RestoreErrorKind.INPUT if status == 2 else RestoreErrorKind.BROKEN
     return kind, None
 
@@ -128,8 +130,8 @@ def _contains_any(stderr: str, phrases: tuple[str, ...]) -> bool:
 def _classify_nft_errors(errors: list[re.Match[str]]) -> RestoreFailure:
     """Classify the nft backend's per-line errors, and pick the line to report.
 
-    The first error that a retry can't fix is blamed on the input (INPUT). If all errors are
-    transient, the result is BUSY, with the first error's line.
+    If any error is permanent, return INPUT (bad input) with the line of the first such error.
+    Otherwise, return BUSY (worth retrying) with the line of the first error.
     """
     for error in errors:
         # EBUSY on a deletion means that rules still jump to the chain, so retrying won't help.

@@ -80,8 +80,8 @@ def probe(runner: Runner) -> NftFeatures:
         raise HostError(
             f"cannot use nftables mode with nft {version} and Linux"
             f" {platform.release()}: {missing[Family.V4]}. It requires at least nft 1.0.6 and"
-            " Linux 5.13, with the kernel options listed in docs/install.md. Check these"
-            " requirements, or set mode to iptables"
+            " Linux 5.13, with the kernel options listed in docs/reference/compatibility.md."
+            " Check these requirements, or set mode to iptables"
         )
     families = tuple(family for family in Family if family not in missing)
     return NftFeatures(program=program, version=version, families=families, missing=missing)
@@ -101,8 +101,9 @@ def _probe_commands(node: NodeConfig) -> str:
 class Nft:
     """Implements ``NftablesKernel`` for one IP family's ``onenth`` table.
 
-    Methods that read from the kernel raise ReadError on failure. Without a ``monitor``,
-    ``foreign_changes`` and ``missed_changes`` always return 0.
+    Methods that read from the kernel raise ReadError on failure. ``monitor`` watches for changes
+    that other programs make to the table. If it is None, ``foreign_changes`` and ``missed_changes``
+    always return 0.
     """
 
     def __init__(
@@ -140,8 +141,8 @@ class Nft:
     def has_kube_proxy_table(self) -> bool:
         """Return whether kube-proxy's nftables mode has a table in this IP family.
 
-        onenth may keep a stub named ``kube-proxy`` so that Calico auto-detects nftables. That table
-        doesn't count.
+        Returns False if the ``kube-proxy`` table is only the stub that onenth keeps so that Calico
+        auto-detects nftables.
         """
         with as_read_error():
             return calico.has_kube_proxy_table(self._family)
