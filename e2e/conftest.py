@@ -127,7 +127,7 @@ def _select_cluster(request: pytest.FixtureRequest) -> Cluster:
     )
     if option.proxy_mode:
         setups = [NodeSetup(option.proxy_mode, "nft")] * 3
-        # Kubernetes' own tests find the proxy by kube-proxy's label.
+        # Upstream Kubernetes e2e tests find the proxy's pods by the label k8s-app=kube-proxy.
         return kind(setups=setups, components=["kube-proxy-label"])
     return kind()
 

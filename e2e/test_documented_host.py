@@ -17,7 +17,10 @@ _TIMEOUT_SECONDS = 2 * 60 * 60  # "make bench" takes about an hour
 @pytest.mark.timeout(_TIMEOUT_SECONDS)
 @pytest.mark.parametrize("pattern", HOST_COMMANDS)
 def test_documented_host_command_succeeds(pattern: str) -> None:
-    """Benchmarks only have to finish: whether they meet their targets depends on machine load."""
+    """Each command prints the expected output and, except for benchmarks, exits with status 0.
+
+    A benchmark's exit status is ignored because a busy machine can miss the performance targets.
+    """
     # Unset the variables through which the arguments of 'make e2e' would leak into a nested make.
     argv = (
         "env",

@@ -64,8 +64,8 @@ RESET_AFTER_EJECTION_SECONDS = 10
 SLACK_SECONDS = 10
 #: The tolerated failure rate at the ``retry`` level when half of the endpoints are dead. A
 #: connection fails only if every SYN picks a dead endpoint. Since Linux 6.5, a client sends five
-#: SYNs in 5 s, so 1/32 of the connections fail. Older kernels send three, so 1/8 do. Both limits
-#: add a small margin. The sysctl is new in Linux 6.5, so its presence tells the kernels apart.
+#: SYNs in 5 s, so 1/32 of the connections fail. Older kernels send three, so 1/8 do. The values
+#: below add a small margin. ``tcp_syn_linear_timeouts`` exists only since Linux 6.5.
 DEAD_NODE_FAILURE_RATE = (
     0.04 if Path("/proc/sys/net/ipv4/tcp_syn_linear_timeouts").exists() else 0.135
 )

@@ -33,7 +33,11 @@ def _web(cluster: Cluster) -> Iterator[Workload]:
 def test_getting_started_commands_work_when_pasted_as_one_block(
     cluster: Cluster, web: Workload
 ) -> None:
-    """All 300 connections succeed, every pod gets some, and ``verify`` finds no problems."""
+    """The commands deploy a Service, open 300 connections to it, and run ``onenth verify``.
+
+    Every connection must succeed, every pod must receive at least one, and ``onenth verify`` must
+    find no problems.
+    """
     kubeconfig = str(cluster.kubectl.kubeconfig)
     env = {**os.environ, "KUBECONFIG": kubeconfig, "PATH": programs.search_path()}
 

@@ -2,6 +2,12 @@
 
 The "Kill a server" section of docs/get-started/kind.md runs along the way. The tests share a
 dedicated cluster and run in order, each continuing where the previous one left off.
+
+The walkthrough demonstrates failover, which retries failed connection attempts on another pod and
+avoids dead nodes. Its client (docs/try/client.yaml) reaches the same pods through two Services, one
+with failover and one without, and logs a line like this every second::
+
+    03:17:56  with failover:  0 of 50 failed    without: 13 of 50 failed
 """
 
 from __future__ import annotations
@@ -35,7 +41,7 @@ def _terminal(
 
 
 def failures(log: str, label: str) -> list[int]:
-    """Return the failed connections per second from the demo client's log.
+    """Return the number of failed connections on each line of the client's log.
 
     ``label`` selects the column: ``with failover`` or ``without``.
     """
@@ -52,11 +58,11 @@ def test_make_kind_creates_a_cluster_without_kube_proxy(terminal: Terminal) -> N
     assert "daemonset.apps/kube-proxy" not in daemon_sets
 
 
-def test_a_killed_server_fails_connections_only_without_failover(terminal: Terminal) -> None:
-    """With failover, at most one connection may fail.
+def test_failover_hides_a_server_crash_from_the_client(terminal: Terminal) -> None:
+    """Killing a server causes connection failures, except through the Service with failover.
 
-    Failover can't help if the server dies just after completing a handshake, before the client has
-    checked whether the connection succeeded.
+    The test tolerates one failure even with failover, because the server may die after completing a
+    handshake but before the client's ``connect()`` returns. By then it is too late to retry.
     """
     log = terminal(*START, *START_CLIENT, *KILL_SERVER)
 
@@ -64,8 +70,8 @@ def test_a_killed_server_fails_connections_only_without_failover(terminal: Termi
     assert sum(failures(log, "without")) > 5, log
 
 
-def test_a_dead_worker_causes_lasting_failures_only_without_failover(terminal: Terminal) -> None:
-    """The last three seconds of the client's log must show failures only without failover."""
+def test_failover_routes_around_a_dead_worker(terminal: Terminal) -> None:
+    """The Service with failover recovers in seconds, while the Service without it keeps failing."""
     # Run both steps in one shell, because they share a variable that holds the worker's name.
     log = terminal(*KILL_WORKER, *START_WORKER)
 
@@ -73,7 +79,7 @@ def test_a_dead_worker_causes_lasting_failures_only_without_failover(terminal: T
     assert all(failures(log, "without")[-3:]), log
 
 
-def test_explain_names_the_wrong_target_port_as_in_the_readme(terminal: Terminal) -> None:
+def test_explain_output_for_a_wrong_target_port_matches_the_readme(terminal: Terminal) -> None:
     terminal(*BREAK)
 
     output = terminal(f"! {EXPLAIN}")
@@ -99,7 +105,10 @@ def test_make_kind_delete_removes_the_cluster(terminal: Terminal) -> None:
 
 @pytest.mark.parametrize("command", [CREATE, DELETE])
 def test_a_cluster_not_created_by_make_kind_is_left_alone(terminal: Terminal, command: str) -> None:
-    """The test fakes an unrelated cluster with a container that has kind's cluster label."""
+    """``make kind`` and ``make kind-delete`` won't touch an unrelated cluster of the same name.
+
+    The test fakes that cluster by creating a container with kind's cluster label.
+    """
     name = terminal.cluster
     node = f"--name {name}-control-plane --label io.x-k8s.kind.cluster={name}"
     terminal(f"docker create {node} $KIND_NODE_IMAGE")

@@ -27,7 +27,8 @@ PROBES = ("/healthz", "/livez", "/readyz")
 MAY_BE_EMPTY = {"INVALID packets dropped"}
 INVALID_DROPS = "kubeproxy_iptables_ct_state_invalid_dropped_packets_total"
 #: Maps the heading of each query in docs/operate/prometheus.md to a check for its value on a
-#: healthy node. Every check rejects NaN, which is the quantile of a histogram with no observations.
+#: healthy node. Every check fails on NaN, which Prometheus returns as the quantile of an empty
+#: histogram, so a latency metric that is never recorded fails the test.
 HEALTHY_VALUES: dict[str, Callable[[float], bool]] = {
     "Check the scrape": lambda up: up == 1,
     "Sync duration": lambda seconds: seconds > 0,
@@ -42,7 +43,8 @@ HEALTHY_VALUES: dict[str, Callable[[float], bool]] = {
 def _server(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
     """A running Prometheus with some activity to query.
 
-    Between scrapes of all agents, the fixture creates a Service, connects to it and scales it down.
+    To generate the activity, the fixture creates a Service, connects to it and removes one of its
+    pods. Every agent is scraped before and after, so that Prometheus sees the metrics change.
     """
     with prometheus(cluster, tmp_path_factory.mktemp("prometheus")) as server:
         server.wait_scraped(len(cluster.nodes))
@@ -90,7 +92,10 @@ def empty_queries(server: Prometheus) -> list[str]:
 
 
 def test_every_dashboard_query_returns_series(server: Prometheus) -> None:
-    """Queries may be empty at first, because ``rate()`` needs two samples, so the test polls."""
+    """Every panel has data to show, except possibly those in ``MAY_BE_EMPTY``.
+
+    The test polls because ``rate()`` returns nothing until a series has two samples.
+    """
     wait_equal("no query is empty", lambda: empty_queries(server), [])
 
 

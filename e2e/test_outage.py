@@ -44,7 +44,7 @@ def test_traffic_continues_during_an_api_server_outage(
     def is_over() -> bool:
         try:
             statuses.update(probe(probed, "/healthz") for probed in cluster.nodes)
-        except (CommandError, OSError) as error:  # wait_for would swallow the error if raised
+        except (CommandError, OSError) as error:  # record these errors, as wait_for ignores them
             statuses.add(str(error))
         return bool(seconds_without_contact(node) > duration)
 

@@ -78,7 +78,7 @@ SERVICES = {
     "shop/orders:http": (4, 1200),
 }
 FONT = 'font-family="sans-serif" font-size="13"'
-#: The chart's row headings, keyed by scenario name in failover-results.json.
+#: The failover chart's row titles and subtitles, keyed by scenario name in failover-results.json.
 FAILOVER_SCENARIOS = {
     "rollout": ("Rollouts", "no preStop hook"),
     "rollout-prestop": ("Rollouts", "with a preStop hook"),
@@ -93,8 +93,8 @@ FAILOVER_BARS = {
 }
 
 
-def in_new_network(command: str, *, check: bool) -> subprocess.CompletedProcess[str]:
-    """Run a command in a network namespace of its own."""
+def run_in_new_netns(command: str, *, check: bool) -> subprocess.CompletedProcess[str]:
+    """Run a shell command in a new network namespace, and capture its colored output."""
     environment = {
         **os.environ,
         "PATH": f"{ROOT / '.venv/bin'}:{os.environ['PATH']}",
@@ -107,13 +107,16 @@ def in_new_network(command: str, *, check: bool) -> subprocess.CompletedProcess[
 
 
 def plugin_output() -> str:
-    """Return the output of the kubectl plugin for 50 nodes, of which two have ``NODE_FAULTS``."""
+    """Run ``PLUGIN_COMMAND`` against a fake 50-node cluster, and return its output.
+
+    The nodes in ``NODE_FAULTS`` are broken, so that the plugin has problems to report.
+    """
 
     @functools.cache
     def run(fault: str, arguments: Sequence[str]) -> CommandOutput:
         rules = f"onenth render --family IPv4 {flags} | iptables-nft-restore"
         command = f"{ADD_ROUTE}; {rules}; {fault}; onenth {shlex.join(arguments)}"
-        result = in_new_network(command, check=False)
+        result = run_in_new_netns(command, check=False)
         return CommandOutput(result.returncode, result.stdout.encode())
 
     def node(name: str) -> FakeNode:
@@ -139,7 +142,10 @@ def terminal(shown: str, output: str, prompt: str = "#") -> str:
 
 
 def status_page() -> bytes:
-    """Open connections to ``SERVICES`` and return the status page as PNG."""
+    """Return a PNG screenshot of the agent's /statusz page.
+
+    Starts an agent and sends traffic to ``SERVICES`` first, so that the page has data to show.
+    """
     objects: list[dict[str, Any]] = []
     with Testbed(pods=12) as testbed, tempfile.TemporaryDirectory() as directory:
         for number, (service, (size, _)) in enumerate(SERVICES.items(), 1):
@@ -188,16 +194,16 @@ def chart(result: dict[str, Any]) -> str:
     flow = figures["flow to a non-Service IP, nft, 10000 vs. 10 Services, tree"]
     endpoint = figures["one endpoint, nft, 5000 x 10, vs. bare restore, median"]
     groups = (
-        ("First sync of 2,000 Services with 10 endpoints, seconds of CPU time", (
-            ("one transaction, as kube-proxy writes it", first["single"]),
+        ("First sync of 2,000 Services with 10 endpoints each (CPU seconds)", (
+            ("single transaction (like kube-proxy)", first["single"]),
             ("onenth", first["agent"]),
         )),
-        ("One changed endpoint among 5,000 Services, milliseconds of CPU time", (
+        ("Updating one endpoint with 5,000 Services (CPU milliseconds)", (
             ("iptables-restore alone", endpoint["bare"]["p50"]),
             ("onenth", endpoint["agent"]["p50"]),
         )),
-        ("New connection on a node with 10,000 Services, microseconds of CPU time", (
-            ("list of all Services, as in kube-proxy", flow["flat"]),
+        ("New connection on a node with 10,000 Services (CPU microseconds)", (
+            ("linear rule list (like kube-proxy)", flow["flat"]),
             ("onenth", flow["tree"]),
             ("onenth, with 10 Services", flow["few"]),
         )),
@@ -224,9 +230,10 @@ def chart(result: dict[str, Any]) -> str:
 
 
 def failover_chart(results: dict[str, Any]) -> str:
-    """Return an SVG chart of failed requests, with a row per scenario and a column per client.
+    """Return an SVG bar chart that compares failed requests under kube-proxy and onenth.
 
-    All bars share one scale.
+    Each row is a scenario, such as a node reboot, and each column is a type of client, such as
+    HTTP/2. All bars use the same scale.
     """
     failed = {
         (scenario, client, proxy): counts["failed"]
@@ -266,7 +273,7 @@ def failover_chart(results: dict[str, Any]) -> str:
 
 
 def publish_failover_results() -> None:
-    """Update the README's chart and the failover page's tables from failover-results.json."""
+    """Regenerate the README's failover chart and the tables in docs/concepts/failover.md."""
     results = json.loads((PICTURES / "failover-results.json").read_text("utf-8"))
     (PICTURES / "failover-results.svg").write_text(failover_chart(results), "utf-8")
 
@@ -285,25 +292,25 @@ def _svg(parts: list[str], width: int, height: int) -> str:
 
 
 def main() -> int:
-    """Draw all pictures."""
+    """Regenerate the pictures, and return the exit status."""
     publish_failover_results()
     if os.geteuid() != 0:
-        sys.stderr.write("the pictures of commands need network namespaces: run this as root\n")
+        sys.stderr.write("cannot create network namespaces for the screenshots: run as root\n")
         return 3
     for name, (shown, command) in TERMINALS.items():
-        output = in_new_network(command, check=True).stdout
+        output = run_in_new_netns(command, check=True).stdout
         (PICTURES / f"{name}.svg").write_text(terminal(shown, output), "utf-8")
     (PICTURES / "plugin.svg").write_text(terminal(PLUGIN_COMMAND, plugin_output(), "$"), "utf-8")
     if programs.find("chromium"):
         (PICTURES / "statusz.png").write_bytes(status_page())
     else:
-        sys.stderr.write(f"the status page stays as it is: {programs.how_to_install('chromium')}\n")
+        sys.stderr.write(f"skipping statusz.png, which {programs.how_to_install('chromium')}\n")
     results = [path for path in ROOT.glob("bench-results/*.json") if "quick" not in path.name]
     if results:
         result = json.loads(max(results).read_text("utf-8"))
         (PICTURES / "performance.svg").write_text(chart(result), "utf-8")
     else:
-        sys.stderr.write("no result of make bench: the chart stays as it is\n")
+        sys.stderr.write("skipping performance.svg: no benchmark results; run `make bench` first\n")
     return 0
 
 

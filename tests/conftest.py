@@ -46,8 +46,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput") or not config.getoption("numprocesses", None):
         user_env.isolate_environment()
 
-    # Log once now to apply the agent's structlog settings. The agent's logger applies them only if
-    # structlog is still unconfigured, and capturing logs in a test marks structlog as configured.
+    # The agent's logger configures structlog on first use, unless structlog is already configured.
+    # Trigger that now. Otherwise, a test that captures logs could mark structlog as configured
+    # first, and the agent's settings would be skipped.
     logs.get().debug("the tests begin")
 
 

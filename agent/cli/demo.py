@@ -51,8 +51,9 @@ _BAR_WIDTH = 30
 _FAILOVER_IPS = {"none": "10.96.0.11", "retry": "10.96.0.12"}
 #: Number of connections to open per failover level once the pod has been killed.
 _CONNS_PER_LEVEL = 300
-#: Deliberately shorter than the 1 s that TCP normally waits before retransmitting a SYN. When a pod
-#: refuses a connection, the failover rules prompt the client to retransmit after about 10 ms.
+#: Short enough to show that a retry doesn't wait for TCP's usual 1 s SYN retransmission. When a pod
+#: refuses a connection, the agent's nftables failover rules prompt the client to retransmit after
+#: about 10 ms.
 _CONNECT_TIMEOUT_SECONDS = 0.25
 
 

@@ -93,9 +93,9 @@ def as_text(explanations: Sequence[Explanation], *, connect: bool) -> Iterator[s
 def _found_no_problem(explanations: Sequence[Explanation]) -> bool:
     """Return whether neither the traces nor the test connections show a definite problem.
 
-    The test connections (``--connect``) always come from this node, even if the trace simulates
-    another sender, such as a pod. In that case, a failure to reach an endpoint on another node is
-    ignored, because a NetworkPolicy may block this node yet allow the simulated sender.
+    The test connections (``--connect``) always come from this node. If the trace simulates a
+    different sender, such as a pod, failed connections to endpoints on other nodes don't count: a
+    NetworkPolicy may block this node yet allow that sender.
     """
     for explanation in explanations:
         if explanation.is_fault:

@@ -176,8 +176,8 @@ class _Reflector:
         self._needs_version_check = False
         #: Monotonic time of the relist scheduled after a connection failure, or infinity if none.
         self._relist_at = math.inf
-        #: Whether the server seems to be down: the last watch attempt delivered nothing, and hit a
-        #: connection error or timeout before it had been open for ``min_watch_seconds``.
+        #: Whether the server seems to be down: the last watch attempt hit a connection error or
+        #: timeout early, before delivering anything or staying open for ``min_watch_seconds``.
         self._is_in_outage = False
         #: Monotonic time at which the server accepted the current watch, or infinity until it does.
         self._opened_at = math.inf
@@ -343,9 +343,9 @@ class _Reflector:
     def _back_off(self, event: str, failure: ApiError) -> None:
         """Log the message ``event``, then sleep for the backoff delay plus any Retry-After.
 
-        The delay is random, between a minimum that grows with each failure and twice that minimum.
-        Without a minimum, several retries could fail in quick succession and inflate the backoff,
-        causing a long wait after a short outage.
+        The delay is random, between 1 and 2 times a base that grows with each failure. If the range
+        started at 0, a few very short delays could run up the failure count, causing a long wait
+        after a short outage.
         """
         first = self._settings.backoff_first
         cap = self._settings.backoff_cap

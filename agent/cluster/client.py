@@ -156,7 +156,7 @@ class Client:
         try:
             results = socket.getaddrinfo(url.hostname, port, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError):
-            # Don't log the DNS error. Without a proxy, API requests will hit it too and report it.
+            # No need to log this. Without a proxy, API requests will report the same DNS error.
             # With a proxy, requests are unaffected, because the proxy resolves the name.
             return frozenset()
         return frozenset((str(address[0]), port) for *_, address in results)

@@ -73,8 +73,8 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
     except ManifestError:
         _reject_rule_dump(data)
         raise
-    # Some iptables and nft dumps are valid YAML, so also check for a dump if parsing succeeded but
-    # found no named objects.
+    # The user may have passed an iptables or nft dump by mistake. Some dumps are valid YAML, so
+    # they parse without an error but contain no named objects.
     if not any(obj.key for obj in objects):
         _reject_rule_dump(data)
     return objects

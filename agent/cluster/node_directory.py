@@ -58,9 +58,9 @@ _MAX_WAIT_ROUNDS = 8
 #: Maximum number of queued lookups. Further lookups are dropped, which is safe because a backlog
 #: this large causes all Nodes to be listed anyway.
 _MAX_PENDING = 10_000
-#: All Nodes are relisted at a random interval in this range, to catch unnoticed IP changes. The
-#: agent looks up a node that stops replying to probes. But if another machine has taken over the
-#: node's old IP, the probes still get replies, so no lookup is requested.
+#: All Nodes are relisted at a random interval in this range, to catch unnoticed IP changes.
+#: Normally, a node with a new IP stops replying to the agent's pings, which triggers a lookup. But
+#: if another machine has taken over the old IP, that machine replies, and no lookup happens.
 _RELIST_INTERVAL_SECONDS = (300.0, 600.0)
 #: With at most this many Nodes, it is cheap enough to fetch the full objects of all of them.
 _SMALL_CLUSTER_NODES = 25

@@ -164,7 +164,7 @@ class SliceEndpoint(Struct, frozen=True):
 
 
 class SlicePort(Struct, frozen=True):
-    """A port in an EndpointSlice. The API allows a null ``port``, but it can't be proxied."""
+    """A port in an EndpointSlice. If ``port`` is null, the entry is valid but can't be proxied."""
 
     name: str | None = None
     protocol: str | None = None

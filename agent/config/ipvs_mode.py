@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from agent.config.click_options import Source
 
-#: The modes that replace ``mode: ipvs``. The fallback is for nodes that can't run nftables mode.
+#: ``mode: ipvs`` becomes PREFERRED_MODE, or FALLBACK_MODE on a node that can't run nftables mode.
 PREFERRED_MODE = "nftables"
 FALLBACK_MODE = "iptables"
 _SCHEDULER = "ipvs.scheduler"

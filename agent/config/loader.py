@@ -218,8 +218,8 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
         *_choose_object_source(values, sources),
     ]
 
-    # ``values`` never holds "ipvs": the option's parser substitutes the default mode, and records
-    # what the user wrote in ``context.meta``.
+    # To see whether the user asked for ipvs, check the original value in ``context.meta``. In
+    # ``values``, the ``mode`` option's parser has already replaced "ipvs" with the default mode.
     is_ipvs = context.meta.get(DEFAULTED_VALUES_KEY, {}).get("mode") == IPVS
     if is_ipvs:
         values["mode"] = ipvs_replacement
@@ -295,10 +295,10 @@ def _unused_variables(context: click.Context, sources: dict[str, Source]) -> Ite
 
 
 def _describe_override(context: click.Context, setting: Setting, text: str) -> str:
-    """Return the flag or environment variable that determines a setting, as ``name=value``.
+    """Return the flag or environment variable that overrides ``text``, as ``name=value``.
 
     ``text`` is the setting's value from a lower-precedence source, such as the file. Returns "" if
-    the two values are equivalent.
+    the overriding value is equivalent to ``text``.
     """
     # Compare canonical forms, so that 60s equals 1m. If ``text`` is invalid, compare it as written
     # instead of failing, since the agent doesn't use it.

@@ -349,8 +349,8 @@ class _Agent:
         """Start the threads, run the main loop until it ends, and return the exit code."""
         code = self._run_main_loop()
 
-        # Put back the endpoints that failover removed because their node was unreachable. Once the
-        # agent is gone, nothing would restore them when the node recovers.
+        # Before exiting, put back the endpoints that failover removed because their node was
+        # unreachable. Once the agent is gone, nothing would restore them when the node recovers.
         with self._signals.postponed(), contextlib.suppress(StoppedError):
             self._controller.restore_ejected()
         if signal := self._signals.stop:

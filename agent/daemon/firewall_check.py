@@ -47,8 +47,8 @@ _INHERITED_ENV_VARS = (
 _TRACE_TIMEOUT_SECONDS = 600.0
 #: The minimum time between checks, and the polling interval while waiting for the first sync.
 _MIN_PERIOD_SECONDS = 1.0
-#: The delay after a trace is proportional to the CPU time that it used. A failed trace doesn't
-#: report its CPU time, so we assume this value.
+#: The CPU time to assume for a failed trace, which doesn't report its own. To limit CPU usage, the
+#: delay before the next trace is proportional to the CPU time of the previous trace.
 _FAILED_TRACE_CPU_SECONDS = 3.0
 _FAILURE_EVENT = "cannot check firewalls, retrying"
 

@@ -105,9 +105,8 @@ def write_kernel_settings(
     ``missing`` holds the IP families that are unavailable on this node.
 
     Returns:
-        A reader for the sysctls and node IPs that the rules depend on. The reader also reports
-            whether this function failed to enable ``route_localnet``, which node ports on localhost
-            require.
+        A reader for the sysctls and node IPs that the rules depend on. If ``route_localnet``
+            couldn't be enabled, the reader reports that node ports on localhost are unavailable.
     """
     if shared := node_ports_in_ephemeral_range():
         log.warning(
@@ -146,7 +145,7 @@ def warn_of_new_invalid_rule(config: Config, families: Iterable[Family]) -> None
 
     for family in families:
         leftovers = list_unused(config, family, SubprocessRunner(), {Proxy.KUBE_PROXY})
-        # If kube-proxy's rules can't be listed, the agent reports that when it goes to remove them.
+        # Ignore listing errors. The agent reports them later, when it removes kube-proxy's rules.
         with contextlib.suppress(LeftoverError):
             if names := leftovers.find():
                 log.warning(

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from agent.sync.family_syncer import FamilySyncer
 
 _CHECK_INTERVAL_SECONDS = 30.0
-#: When the result changes, check again this soon to confirm it.
+#: When a problem appears or disappears, the next check runs after this short delay to confirm that.
 _RECHECK_DELAY_SECONDS = 2.0
 #: The size limit for each of three samples: cluster IPs, local endpoints and remote endpoints.
 #: Checking an endpoint takes about 2 ms.

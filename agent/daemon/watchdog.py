@@ -11,7 +11,7 @@ from agent import logs
 
 #: The process exits after this long without progress. The limit is high because a node can be
 #: starved of CPU for minutes, and a restart would only add load. The liveness probe in deploy/
-#: allows the same time.
+#: likewise has to fail for 900 seconds before the kubelet restarts the agent.
 EXIT_AFTER_SECONDS = 900.0
 #: Minimum time between resets of the ``EXIT_AFTER_SECONDS`` timer. Each reset spawns a thread.
 _RENEWAL_SECONDS = 10.0
@@ -40,7 +40,7 @@ class Watchdog:
             self._renewed_at = now
             try:
                 faulthandler.dump_traceback_later(EXIT_AFTER_SECONDS, exit=True, file=sys.stderr)
-            except RuntimeError as error:  # the PID limit prevents starting the timer thread
+            except RuntimeError as error:  # the timer thread can't start, e.g. due to a PID limit
                 logs.get().warning("cannot start the watchdog, retrying", error=str(error))
 
     def is_hung(self) -> bool:

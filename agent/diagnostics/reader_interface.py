@@ -47,7 +47,8 @@ class Dump(NamedTuple):
 class KernelTables(NamedTuple):
     """The nftables tables whose rules have already been read with iptables-save.
 
-    iptables-nft stores its rules in nftables, so the nftables reader would otherwise read them too.
+    iptables-nft stores its rules in nftables, where both readers can see them. The nftables reader
+    uses this record to avoid reading the same rules a second time.
 
     Attributes:
         names: The ``ip`` or ``ip6`` tables whose built-in chains, such as ``INPUT``, were read.
@@ -151,8 +152,8 @@ class ModeReader(Protocol):
     def mode(self) -> ProxyMode:
         """The agent's implementation of this proxy mode.
 
-        In iptables mode, calling ``read()`` or ``mode.proxies()`` switches ``mode`` to whichever
-        backend (legacy or nft) holds the Service rules, unless a backend is configured explicitly.
+        With ``iptables.backend: auto``, calling ``read()`` or ``mode.proxies()`` has a side effect:
+        from then on, this object uses the backend (legacy or nft) that holds the Service rules.
         """
 
     def render(self, desired: DesiredState) -> str:

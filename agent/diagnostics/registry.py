@@ -41,9 +41,9 @@ def configured_reader(config: Config, runner: Runner) -> ModeReader:
 def detect_reader(config: Config, families: Sequence[Family], runner: Runner) -> ModeReader:
     """Detect the proxy mode in use from the node's rules, and return its reader.
 
-    A node can have rules in both modes, from onenth or kube-proxy. If kube-proxy is running, its
-    rules take precedence, starting with those in its current mode. Otherwise, onenth's rules take
-    precedence. If no proxy has rules, the iptables reader is returned.
+    A node can have rules in both modes, from onenth or kube-proxy. onenth's rules normally decide
+    the result. If kube-proxy is running, kube-proxy's rules decide instead, and if it has rules in
+    both modes, the mode that it is running in wins. With no proxy rules, the result is iptables.
 
     Raises:
         HostError: The process doesn't have the privileges to read the rules.

@@ -4,13 +4,13 @@ When the client retransmits its SYN, the rules in the ``onenth-failover`` nftabl
 to an alternate. Listing every endpoint there would double the size of the ruleset, so each
 *destination* gets at most five. A destination is a Service's ``(IP, port)`` or ``(node port,)``.
 
-The table has five maps from destination to endpoint IP, called *slots*. Since they hold only IPs,
-all alternates of a destination must have the same port, which is stored in a separate *port map*.
+Alternates are stored in five *slots*, each an nftables map from destination to endpoint IP. All of
+a destination's alternates must use the same port, which is stored once, in a separate *port map*.
 In Python, a map element looks like ``("alternate-0", ("10.96.0.1", 80, "10.1.0.2"))``.
 
 An alternate keeps its slot for as long as the Service sends traffic to that endpoint, so most
-changes to a large Service don't touch the maps. The rules also rely on stable slots: they choose a
-slot when a connection is refused, and look up its endpoint again when the client retransmits.
+changes to a large Service don't touch the maps. Retries depend on this too: the rules pick a slot
+when a connection is refused, and expect it to hold the same endpoint when the client retransmits.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from agent.failover.sets import Element, SetKey
     from agent.state.model import Endpoint
 
-#: The map names, as in ``("alternate-port", "alternate-0", ...)``, by the length of the destination
-#: key. ``(IP, port)`` and ``(node port,)`` destinations use separate maps.
+#: The names of the port map and slot maps: ``("alternate-port", "alternate-0", ...)``. There is one
+#: group of maps for ``(IP, port)`` keys (length 2), and another for ``(node port,)`` keys.
 _MAPS_BY_KEY_LENGTH = {
     2: (sets.ALTERNATE_PORT, *sets.ALTERNATES),
     1: tuple(map(sets.node_port_set_name, (sets.ALTERNATE_PORT, *sets.ALTERNATES))),
@@ -71,7 +71,7 @@ class AlternatePool:
     def fill(self, key: SetKey, current: Mapping[str, str | int]) -> list[Element]:
         """Return the destination's elements, keeping valid alternates and filling empty slots.
 
-        If the destination has no valid port yet, the one with the most endpoints is chosen.
+        If the port map has no valid entry yet, use the port that the most endpoints listen on.
         """
         if not self._ips:
             return []

@@ -28,22 +28,24 @@ if TYPE_CHECKING:
 #: Magic sequence number of the SYN-ACK that the agent forges to reset a client's connection.
 RESET_TRIGGER_SEQUENCE = 0x6F6E656E
 #: Magic sequence number that makes a SYN bypass conntrack. The agent injects such SYNs into
-#: masqueraded connections, using the post-NAT addresses, to check whether the endpoint is alive. If
-#: a tracked SYN left through a different interface than the connection's earlier packets, the
-#: kernel would delete the conntrack entry.
+#: masqueraded connections, using the post-NAT addresses, to check whether the endpoint is alive.
+#: Tracking the SYN could break the connection: the SYN may leave through a different interface, and
+#: the kernel deletes a masqueraded connection's conntrack entry when its output interface changes.
 UNTRACKED_SEQUENCE = 0x6F6E6575
 
 
 def add_ejection_chains(
     retry_chains: Mapping[str, NftChain], family: Family, *, has_reject: bool
 ) -> dict[str, NftChain]:
-    """Extend the chains for connection retries with rules for reply tracking, probes and resets.
+    """Return ``retry_chains`` plus the rules and chains for reply tracking, probes and resets.
 
+    ``retry_chains`` are the table's other chains, which retry failed connection attempts.
     ``has_reject`` says whether the kernel supports the nftables ``reject`` statement.
     """
     icmp = "icmp" if family is Family.V4 else "ipv6-icmp"
-    # When a firewall on this node rejects a packet, its RST appears to come from the endpoint. The
-    # conntrack entry is still unconfirmed at that point, which sets it apart from a real reply.
+    # When a firewall on this node rejects a packet, its RST appears to come from the endpoint. To
+    # ignore that RST, require a confirmed conntrack entry. The kernel only confirms an entry once
+    # the connection's first packet has passed the firewall.
     is_reply = f"meta l4proto != {icmp} {ENDPOINT} != @just-replied ct status confirmed"
     clear_unresponsive = (
         "ip saddr @unresponsive delete @unresponsive { ip saddr } add @just-replied { ip saddr }"

@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 #: Maximum number of Services per ``write_pending`` call, so that it can't stall the main loop.
 _SERVICES_PER_STEP = 200
-#: How long a Service address is on *hold* (has no alternates) after ``loadBalancerSourceRanges``
-#: changes. A SYN that goes to an alternate isn't checked against the ranges again, so a newly
-#: blocked client could complete a handshake that it began before the change. The hold lasts until
-#: the failover table's records of such handshakes have expired.
+#: The length of a *hold*: a period after ``loadBalancerSourceRanges`` changes, during which the
+#: Service address gets no alternates. Retries to an alternate skip the source range check, so
+#: without a hold, a newly blocked client could finish a handshake that it began before the change.
+#: After this long, the failover table has forgotten those handshakes and won't redirect them.
 HOLD_SECONDS = sets.HANDSHAKE_SECONDS + sets.STEERING_SECONDS
 
 
@@ -150,9 +150,11 @@ class ElementSyncer:
         """Put a hold on load balancer IPs that were just added to or removed from this node.
 
         This only applies to IPs with ``loadBalancerSourceRanges``. While such an IP belongs to the
-        node, a blocked client can start a handshake through an unrelated host port or node port.
-        Its retry must not reach an alternate (see ``restricted_keys``). Returns the affected
-        Services.
+        node, an unrelated host port or node port rule can DNAT a blocked client's SYN. The failover
+        rules would take that DNAT to mean that the client is allowed, and could send its retry to
+        an alternate (see ``restricted_keys``).
+
+        Returns the Services whose IPs were put on hold.
         """
         moved = self._node_ips ^ self._destinations.node_ips
         self._node_ips = self._destinations.node_ips

@@ -87,10 +87,10 @@ def restricted_keys(destination: Destination, node_ips: Collection[str]) -> list
     """Return the ``(IP, port)`` addresses where alternates could let a blocked client through.
 
     These are load balancer IPs that have ``loadBalancerSourceRanges`` and are also in ``node_ips``.
-    In iptables mode, a client outside the ranges can still be DNATed by an unrelated host port or
-    node port rule for the same IP and port. The failover rules would take that DNAT to mean that
-    the client is allowed. If the connection were then refused, they would send the retry to one of
-    the restricted Service's endpoints.
+    The failover rules don't check the ranges: they assume that any DNATed connection was allowed.
+    But in iptables mode, an unrelated host port or node port rule for the same IP and port can DNAT
+    a client from outside the ranges. If that connection were refused, its retry would be sent to
+    one of the restricted Service's endpoints.
     """
     port = destination.port
     ips = port.load_balancer_ips if port.source_ranges else ()
@@ -128,7 +128,8 @@ def _set_names(destination: Destination, node_level: FailoverLevel) -> tuple[lis
             retry_sets.append(sets.NOT_RANDOM)
 
     # Ejection needs a second endpoint to take over. If the traffic policy allows endpoints on other
-    # nodes, count all serving endpoints, even those that topology hints currently exclude.
+    # nodes, count all serving endpoints, even those that topology hints currently exclude, because
+    # the hints stop applying once the zone's last endpoint is ejected.
     endpoints = destination.serving if port.uses_cluster_endpoints else destination.usable
     can_eject = port.protocol != "sctp" and len(endpoints) >= _MIN_ENDPOINTS
     if level >= FailoverLevel.EJECT and can_eject:

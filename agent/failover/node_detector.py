@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 
     from agent.state.node_peers import NodePeers
 
-#: Time between probes of a suspect. Keep it within the 0.3 s that it can take to notice an
-#: unresponsive pod. Then, if a node dies right after a successful probe, the next probe is already
-#: due by the time the node becomes a suspect again.
+#: Minimum time between probes of a suspect. If a node dies right after a successful probe, it can
+#: take 0.3 s to notice that its pods are unresponsive. An interval longer than that would hold up
+#: the next probe, and so delay the ejection.
 _SUSPECT_INTERVAL_SECONDS = 0.3
 _EJECTED_INTERVAL_SECONDS = 1.5
 _MAX_UNANSWERED_INTERVAL_SECONDS = 60.0
@@ -60,8 +60,8 @@ _SWEEP_THRESHOLD = 10
 #: can all fail at once.
 _SMALL_CLUSTER_PEERS = 10
 #: A witness must reply within this many calls to ``step`` (0.1 s apart) after a suspect's probe
-#: starts. This shows that our own link was up before that probe sent its last packet. A later reply
-#: could just mean that the link came back after all of the probe's packets were lost.
+#: starts. A probe sends its last packet after 0.5 s, so such a reply shows that our own link was up
+#: in time. A later reply could mean that the link came back after all the packets were lost.
 _WITNESS_STEPS = 4
 #: How long failed probes are ignored after this node was cut off. Once the link is back, Linux
 #: retries neighbor resolution once a second, so some nodes become reachable later than others.
@@ -70,8 +70,8 @@ _RECONNECT_SECONDS = 1.5
 #: neighbor table (1,024 entries by default). Each probe can add an entry, which stays for at least
 #: five seconds.
 _UNANSWERED_PROBE_RATE = 100
-#: A probe that is unanswered for this long may have gone to a stale address. Fetching the Node from
-#: the API server at this point can still correct the address before the probe fails.
+#: How long a probe can go unanswered before we ask the API server whether the node's IP has
+#: changed. This is shorter than the probe's timeout, so a new IP can arrive before the probe fails.
 _OVERDUE_SECONDS = 0.5
 #: Initial backoff between API lookups of one Node's address, and the maximum number of lookups per
 #: outage.
@@ -141,8 +141,8 @@ _RECOVERING = frozenset({NodeState.PROBATION, NodeState.SUSPENDED})
 class _Probe:
     """A probe in flight."""
 
-    #: Whether the probe was started to decide on an ejection: the node was a suspect or SUSPENDED
-    #: at the time, and in a state from which it can be ejected.
+    #: Whether the probe was started to decide on an ejection. That applies to probes of SUSPENDED
+    #: nodes, and of suspects that are ANSWERING, ON_TRIAL or in PROBATION.
     is_decisive: bool
     is_witnessed: bool = False
     steps: int = 0
@@ -342,7 +342,7 @@ class NodeDetector:
             node.next_lookup_at = min(node.next_lookup_at, now + _LOOKUP_BACKOFF_SECONDS)
             node.handle(self._classify_reply(node, unresponsive), now)
         elif node.state is NodeState.UNANSWERED:
-            # Only one of the node's addresses may be reachable from here, so try them in turn.
+            # Some of the node's addresses might be unreachable from here, so try each in turn.
             node.failures += 1
             node.ip = node.addresses[node.failures % len(node.addresses)]
         elif result is ProbeResult.NO_REPLY:

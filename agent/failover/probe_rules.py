@@ -3,10 +3,10 @@
 A probe is a connection attempt that checks whether a node or endpoint is alive. These chains
 guarantee two things:
 
-**Services can't intercept a probe.** Any Service can list the target's address as an external IP,
-and its rules would then DNAT or reject the probe. But no Service can use port 0. So the SYN's
-destination port is set to 0 right after conntrack has recorded it, and restored once the packet has
-traversed the nat and filter chains of either proxy mode.
+**Services can't intercept a probe.** Any Service can list the probed IP as an external IP, and that
+Service's rules would then DNAT or reject the probe. To prevent this, the first chain changes the
+SYN's destination port to 0, which no Service can use. Once the SYN is past the Service rules, the
+second chain restores the real port from the conntrack entry.
 
 **Applications never see a probe.** The SYN-ACK is enough to complete the agent's ``connect``. The
 final ACK is dropped, so the target's kernel gets only a SYN and an RST, and ``accept`` never

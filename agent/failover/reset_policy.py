@@ -1,12 +1,15 @@
 """Decide when an endpoint is dead, and whether to reset its established TCP connections.
 
-An endpoint *departs* from its Service port when Kubernetes removes it, or when the agent *ejects*
-(stops using) its unreachable node. If it still has established connections through this node, it is
-a *candidate* for a reset. Most candidates are healthy pods that are draining, unready or relabeled,
-and they must keep their connections. So a candidate is dead only if it stays unresponsive through a
-whole *check*, which consists of five rounds, one per second:
+An endpoint *departs* from its Service port when Kubernetes removes it, or when its node is
+*ejected*, meaning that the agent has found the node unreachable and stopped using it. A departed
+endpoint that still has established connections through this node is a *candidate* for a reset.
 
-1. The first round probes the endpoint from the node. A NetworkPolicy may well drop that probe.
+Most candidates are healthy pods that are draining, unready or relabeled, and they must keep their
+connections. So a candidate is dead only if it stays unresponsive through a whole *check*, which
+consists of five rounds, one per second:
+
+1. The first round probes the endpoint from this node. Getting no reply is inconclusive, because a
+   NetworkPolicy may have dropped the probe.
 2. Each of the other rounds injects SYNs into the endpoint's existing connections. A live kernel
    replies with a challenge ACK (RFC 5961, section 4.2), which passes any stateful firewall.
 3. From the third round on, a *witness* (some other node) must also reply to a probe, to rule out
@@ -46,8 +49,8 @@ MAX_NEW_CHECKS = 50
 #: The preferred and the maximum fraction of a CPU core to spend on scanning conntrack.
 _SCAN_CPU_SHARE = 0.02
 _MAX_SCAN_CPU_SHARE = 0.1
-#: The preferred upper limit on the wait between scans. The goal is to reset connections within 15 s
-#: of an endpoint's removal, which must also cover the scan itself and the five-second check.
+#: The preferred upper limit on the wait between scans. The wait, the scan and the five-second check
+#: should together take at most 15 s, our target from an endpoint's removal to the reset.
 _SCAN_DEADLINE_SECONDS = 6.0
 
 
@@ -187,8 +190,8 @@ class ResetPolicy:
         """
         departure = self.departure(destination, candidate.ip)
         if departure is DepartureReason.EJECTED:
-            # A node that has come back can be briefly ejected again because its pods don't respond
-            # yet. It isn't in ``dead_nodes``, and its connections are left alone.
+            # An ejected node isn't necessarily dead: a node that has just come back can be briefly
+            # ejected again because its pods don't respond yet. Leave those connections alone.
             return departure if candidate.nodes & self.dead_nodes else None
         # With no ready endpoint to reconnect to, the client's best chance is to wait for the old
         # one. Only the ``full`` level resets the connection anyway.

@@ -1,34 +1,34 @@
 """Generate the ``onenth-failover`` nftables table, which makes clients retry failed handshakes.
 
 The Service rules, which live in another table, select an endpoint for the first packet of each
-conntrack entry. If the entry is gone when the client retransmits its SYN, they select again. Each
-SYN that gets an endpoint is an *attempt*, and every attempt after a handshake's first is a *retry*.
-This table brings about a retry in two cases:
+conntrack entry. If the entry is gone when the client retransmits its SYN, an endpoint is selected
+again. Each SYN that gets an endpoint is an *attempt*, and every attempt after a handshake's first
+is a *retry*. This table brings about a retry in two cases:
 
 - **No reply.** The conntrack entry gets a one-second timeout, so it expires before the client
   retransmits. If a SYN-ACK arrives after that, it is *late*: the endpoint is marked as *slow*, and
   attempts to it keep the default timeout.
 - **A refusal** (an RST in reply to the SYN). Conntrack itself destroys the entry. The RST is
   rewritten into a *nudge*: an ACK with a wrong acknowledgment number, which makes Linux retransmit
-  its SYN after about 10 ms. A nudge works only once per handshake. To avoid wasting it on the same
-  endpoint, the retry is *steered* (DNATed directly) to an *alternate*, one of up to five endpoints
-  that the agent lists for the destination. A *good* alternate is one that isn't known to be
-  refusing connections. See ``steering_rules``.
+  its SYN after about 10 ms. A nudge works only once per handshake, so the retry should avoid the
+  endpoint that just refused. The retry is therefore *steered* (DNATed directly) to an *alternate*,
+  one of up to five endpoints that the agent lists for the destination. A *good* alternate is one
+  that isn't known to be refusing connections. See ``steering_rules``.
 
 A *destination* is the Service IP and port that the client connects to. The rules are the same
 whatever Services exist; all per-Service data is in the sets that ``sets`` describes.
-``eject_rules`` adds the rules that help detect dead nodes and reset connections. Those are only
-included if the *failover level* setting (``none``, ``retry``, ``eject`` or ``full``) is at least
-``eject``.
+If the *failover level* setting (``none``, ``retry``, ``eject`` or ``full``) is at least ``eject``,
+``eject_rules`` adds rules for detecting dead nodes and for resetting connections.
 
 **Safety.** Only SYNs without a payload are retried, so data is never delivered twice. If a set is
 full, the rule that adds to it stops matching, and the packet is treated as if this table didn't
-exist. The last attempt keeps the default timeout, so even a slow endpoint is always reachable.
+exist. A handshake's sixth and last attempt keeps the default timeout, so even a slow endpoint is
+always reachable.
 
 Rules are written for IPv4 and converted for IPv6. Each has a comment, which identifies it no matter
 how nft prints the rest. ``@th,32,16`` and ``@th,64,16`` are the upper 16 bits of the sequence and
-acknowledgment numbers, which match a SYN to its reply. docs/contributing/failover-rules.md follows
-two handshakes through the chains.
+acknowledgment numbers. The rules use these bits to pair a SYN with its reply.
+docs/contributing/failover-rules.md follows two handshakes through the chains.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ _MAX_SHORT_RETRIES = 4
 #: is dropped.
 _MAX_HIDDEN_REFUSALS = 2
 #: Maximum ICMP errors to drop per handshake. The limit doesn't apply while the destination is
-#: accepting other connections.
+#: accepting other connections, because a retry can then still reach a working endpoint.
 _MAX_DROPPED_ERRORS = 2
 #: The "destination unreachable" codes that routers send when a pod or node is gone. Firewalls and
 #: NetworkPolicies use others, such as "port unreachable" and "administratively prohibited", which
@@ -76,8 +76,8 @@ _UNREACHABLE_CODES = {
     # RFC 4443, 3.1: no route (0), address unreachable (3), reject route (6).
     Family.V6: ("icmpv6", (0, 3, 6)),
 }
-#: A SYN with a lower TTL, such as traceroute's, can expire on the way to a healthy endpoint. Such
-#: SYNs are never retried. If a SYN with at least this TTL expires, we assume a routing loop.
+#: The minimum TTL for a SYN to be retried. A SYN with a lower TTL, such as traceroute's, can expire
+#: on the way to a healthy endpoint. If any other SYN expires, we assume a routing loop.
 _MIN_TTL = 16
 #: All possible TCP header lengths, in 32-bit words. The length of a Linux SYN is tried first.
 _TCP_HEADER_WORDS = (10, *range(5, 10), *range(11, 16))
@@ -133,8 +133,8 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
     entry = (
         commented(connected, "skip established connections"),  # most packets end at this rule
         commented("ct status dnat goto translated", "DNATed connections"),
-        # A client responds to a nudge with an RST. That RST doesn't count as DNATed, because the
-        # refusal has already destroyed the conntrack entry.
+        # Drop the RST that a client sends in response to a nudge. The DNAT match above misses this
+        # RST, because the refusal has already destroyed the conntrack entry.
         commented(
             f"tcp flags == rst tcp sequence {NUDGE_ACK_NUMBER} drop",
             "client's RST in response to a nudge",
@@ -165,9 +165,10 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
         ),
     )
 
-    # Handles a SYN-ACK whose conntrack entry has expired. Marks the endpoint as slow. The
-    # destination is unknown without the entry, so the chain also flags the handshake, whose next
-    # SYN then marks the destination as slow.
+    # Handles a SYN-ACK whose conntrack entry has expired, and marks the endpoint as slow. Without
+    # the entry, we can't tell which destination the client connected to. The chain therefore adds
+    # the handshake to ``replied-late``, so that the ``translated`` chain can mark the destination
+    # as slow when the client's next SYN arrives.
     late = (
         commented("update @slow { ip saddr . tcp sport }", "mark the endpoint as slow"),
         commented(
@@ -194,8 +195,9 @@ def _syn_chains(family: Family) -> dict[str, NftChain]:
     connect = sets.destination_rules("retry-tcp", "goto syn")
     # IPv4's length field includes the IP header, whereas IPv6's doesn't.
     ip_header = 20 if family is Family.V4 else 0
-    # Selects SYNs without a payload, by comparing the TCP header length with the packet length. It
-    # takes one rule per length, because nft 1.0.6 can't list a set of such pairs.
+    # Selects SYNs without a payload, by comparing the TCP header length with the packet length.
+    # There is one rule per header length, because nft 1.0.6 can't list a set of ``tcp doff . ip
+    # length`` pairs.
     syn = (
         *(
             commented(f"tcp doff {words} ip length {ip_header + 4 * words} goto attempt", "no data")
@@ -335,8 +337,9 @@ def _icmp_chains(family: Family) -> dict[str, NftChain]:
         commented("goto finish", "the client gets the error"),
     )
 
-    # Drops a routing error if the client's next SYN will select an endpoint again, and the
-    # destination has worked recently enough for that retry to be worthwhile.
+    # Drops an ICMP routing error so that the client retries, but only if the retry could succeed.
+    # The destination must have worked recently, and the conntrack entry must be gone before the
+    # next SYN, or that SYN would go to the same endpoint.
     unreachable = (
         commented("ct status confirmed ct expiration > 1s return", "no new endpoint next time"),
         commented(f"ct protocol tcp {CONNECTION} != @connecting return", "not retried"),
@@ -439,8 +442,9 @@ def _refusal_chains() -> dict[str, NftChain]:
     )
 
     # Handles a refusal for which a good alternate was found. A handshake's first refusal becomes a
-    # nudge, and its second is dropped if the destination has accepted a connection recently. Any
-    # other refusal returns to the ``refusal`` chain.
+    # nudge. The second is dropped if the destination has accepted a connection recently: a nudge
+    # works only once, so the client has to wait for its retransmission timer. Any other refusal
+    # returns to the ``refusal`` chain.
     good_alternate = (
         steering_rules.RESTORE_SOURCE,
         commented(f"{is_first} goto nudge", "the first refusal"),

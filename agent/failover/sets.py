@@ -5,7 +5,8 @@ agent fills its *static* sets. The rules fill its *dynamic* sets, whose elements
 here:
 
 - *destination*: The IP and port that a client connects to, before DNAT.
-- *attempt*: A SYN for which an endpoint is selected. All but a handshake's first are *retries*.
+- *attempt*: A SYN for which an endpoint is selected. Every attempt after the first in a handshake
+  is a *retry*.
 - *refusal*: An RST in reply to a SYN.
 - *nudge*: A refusal rewritten into a bad ACK, which makes the client retransmit its SYN early.
 - *alternate*: An endpoint to which a retry can be *steered* (DNATed directly). Each destination has
@@ -13,9 +14,9 @@ here:
 - *level*: How much failover is enabled: ``none``, ``retry``, ``eject`` (also stop using the
   endpoints of dead nodes) or ``full``. Each level includes the previous ones.
 
-Expressions are written for IPv4, and the ``rules`` module converts them for IPv6. Declarations use
-``typeof``, name a specific protocol (``tcp dport``) and have at most four fields, because nft 1.0.6
-can't list the set otherwise.
+Expressions are written for IPv4, and the ``rules`` module converts them for IPv6. For nft 1.0.6 to
+be able to list a set, its declaration must use ``typeof``, have at most four fields, and name a
+specific protocol (``tcp dport`` rather than ``th dport``).
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ CLIENT = "ct original ip saddr"
 ENDPOINT = "ct reply ip saddr"
 SERVICE = "ct original ip daddr . ct original proto-dst"
 CONNECTION = f"{CLIENT} . ct original proto-src . {SERVICE}"
-#: Identifies a handshake from a reply to any of its SYNs. It uses the acknowledgment number instead
-#: of the source port, because a NAT in front of the node can give each attempt a different port.
+#: Identifies the handshake that a reply belongs to. The acknowledgment number is the same for all
+#: of a handshake's attempts, unlike the client's port, which a NAT in front of the node can change.
 HANDSHAKE_KEY = f"{CLIENT} . {SERVICE} . tcp ackseq"
 #: These two keys match a SYN to its reply. The reply acknowledges the SYN's sequence number plus
 #: one, and nftables can't subtract, so the keys use only the upper 16 bits of the sequence and
@@ -46,7 +47,7 @@ SYN_REPLY_KEY = f"{CLIENT} . {SERVICE} . @th,64,16"
 
 # Static sets and maps.
 
-#: Slot numbers. There are five, so that each retry of a handshake can go to a different alternate.
+#: Slot numbers. A handshake gets up to five retries, and each can go to a different alternate.
 SLOTS = range(5)
 NODE_IPS = "node-ips"
 #: Holds ``(cluster IP, endpoint IP)`` for each endpoint that is out of use because its node is
@@ -56,8 +57,8 @@ EJECTED = "ejected"
 #: ``eject``, which has the same rules.
 FULL_MARKER = "level-full"
 #: Destinations that have a load-balancing algorithm other than ``random``, and no session affinity.
-#: Their retries are steered even after a timeout, as the algorithm could pick the same endpoint
-#: again.
+#: After an unanswered SYN, the Service's algorithm normally picks the next endpoint. A non-random
+#: algorithm could pick the same one again, so these destinations use an alternate instead.
 NOT_RANDOM = "not-random"
 #: One map per slot, from a destination to the IP of its alternate in that slot.
 ALTERNATES = tuple(f"alternate-{slot}" for slot in SLOTS)
@@ -174,11 +175,11 @@ _CONNECTION = KeyType(
 _SYN = KeyType(
     "client, destination, upper 16 sequence bits", f"ip saddr . {_ADDRESS_AND_PORT} . tcp window"
 )
-#: Timeout for per-handshake state. It must outlast the longest gap between attempts: before Linux
-#: 6.5, a client waits 16 s before its sixth SYN.
+#: Timeout for per-handshake state. It must outlast the longest gap between attempts, which is the
+#: 16 s that a client older than Linux 6.5 waits before the sixth and last attempt.
 HANDSHAKE_SECONDS = 20
-#: Timeout for state that only has to last until the client's next SYN. If the rules drop a refusal,
-#: that SYN can take 4 s to arrive from a client older than Linux 6.5.
+#: Timeout for state that only has to last until the client's next SYN. When the rules drop a
+#: refusal to force a retry, a client older than Linux 6.5 can take 4 s to retransmit its SYN.
 STEERING_SECONDS = 6
 
 CONNECTING = DynamicSet(
@@ -195,8 +196,8 @@ REFUSING = DynamicSet(
     60,
     "The endpoint's last reply to any client's SYN was a refusal.",
 )
-#: Further connections don't extend an element's timeout. Once the element has expired, the next
-#: accepted connection adds it again.
+#: A destination expires from this set even if it keeps accepting connections. The next accepted
+#: connection then adds it again.
 ACCEPTING = DynamicSet(
     "accepting", _DESTINATION, 1.5, "An endpoint has just accepted a connection."
 )
@@ -227,8 +228,8 @@ _NO_REPLY_SETS = (
         60,
         "An attempt to the endpoint got a short conntrack timeout, so its reply may come too late.",
     ),
-    # Only the sequence number can identify the handshake here: the reply's conntrack entry has
-    # expired, and masquerading may have changed the client's IP and port.
+    # ``replied-late`` is keyed by sequence number alone. A late reply may be addressed to a
+    # masqueraded IP and port, and no conntrack entry is left to map them back to the client's.
     DynamicSet(
         "replied-late",
         KeyType("upper 16 sequence bits", "tcp window"),
@@ -289,8 +290,8 @@ _STEERING_SETS = (
         " The IP is repeated so that rules can also detect hairpin connections.",
     ),
     DynamicSet("masqueraded", _CONNECTION, HANDSHAKE_SECONDS, "The attempt is masqueraded."),
-    # Elements of ``steer-masqueraded`` are left to expire instead of being deleted. The key has no
-    # source port, so two concurrent handshakes can share an element.
+    # The rules never delete elements of ``steer-masqueraded``. The key has no source port, so a
+    # concurrent handshake may share an element and still need it.
     DynamicSet(
         "steer-masqueraded", _SYN, STEERING_SECONDS, "The steered retry must be masqueraded."
     ),

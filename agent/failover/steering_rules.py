@@ -15,10 +15,10 @@ currently in the maps. The agent deletes an endpoint from the maps before removi
 Service's rules. If the slot is empty, the Service's rules select the endpoint. A handshake is only
 steered if the Service's rules allowed its first SYN.
 
-An alternate is *good* unless it is in the ``refusing`` set, meaning that it recently refused some
-client. That is weak evidence: a single client that a NetworkPolicy rejects can put every endpoint
-in the set. So although good alternates are preferred, the others can still be chosen. The set has
-no effect on a handshake's first SYN.
+An alternate is *good* if it isn't in the ``refusing`` set, which holds the endpoints that recently
+refused any client. Those endpoints may well be healthy: a single client that a NetworkPolicy
+rejects can put every endpoint in the set. So although good alternates are preferred, the others can
+still be chosen. The set has no effect on a handshake's first SYN.
 """
 
 from __future__ import annotations
@@ -40,10 +40,11 @@ CLEANUP_RULES = tuple(
     for slot in SLOTS
 )
 
-#: Matches clients that may have had a recent failure. The ``clients`` set stores each client's IP
-#: twice (``IP . IP``), so that other rules can look up ``source . destination`` to detect a pod
-#: connecting to itself. This match runs for every SYN, so it uses packet fields, which are faster
-#: to read than conntrack fields.
+#: Matches clients that may have had a recent failure. It runs for every SYN, so it uses packet
+#: fields, which are faster to read than conntrack fields.
+#:
+#: Elements of ``clients`` repeat the IP, as in ``10.0.0.5 . 10.0.0.5``. That lets other rules
+#: detect a pod connecting to itself: ``ip saddr . ip daddr`` only matches if the two IPs are equal.
 _HAS_FAILED = "ip saddr . ip saddr @clients"
 _IS_MASQUERADED = f"meta l4proto tcp {CONNECTION} @masqueraded"
 _NODE_PORT = "ct original proto-dst"
@@ -136,8 +137,8 @@ def _fair_order(number: str) -> list[tuple[int, str]]:
     """Return ``(slot, nft match)`` pairs that, tried in order, pick evenly among the filled slots.
 
     The first pass counts down: slot 4 matches 1/5 of the packets that reach it, slot 3 matches 1/4,
-    and so on. In case the first pass picks nothing, a second pass tries every slot unconditionally
-    (the match is "").
+    and so on to slot 1. The remaining packets get a second pass, which starts at slot 0 and takes
+    the first usable slot (the match is "").
 
     ``number`` is a template for an nft expression that yields a number below ``{n}``, such as
     ``numgen random mod {n}``.
@@ -223,8 +224,9 @@ def _masquerade_chains(mask: str) -> dict[str, NftChain]:
         commented(f"{_HAS_FAILED} goto restore-mark", "possibly a steered retry"),
     )
 
-    # Records this SYN in the ``masqueraded`` set. If the set is full, a steered retry would lose
-    # the mark. In that case, the chain accepts the SYN, which skips the rules that set up retries.
+    # Records in the ``masqueraded`` set that this handshake needs masquerading. If the set is full,
+    # a steered retry wouldn't be masqueraded, so the chain prevents retries: its ``accept`` verdict
+    # skips the rules that would set them up.
     remember = (
         commented(
             f"meta l4proto tcp update @masqueraded {{ {CONNECTION} }} return", "save the mark"

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from agent.state.model import Family
     from agent.sync.events import DestinationsChanged, DestinationsChanging, ReportEvent
 
-#: How often to check the rules for drift. They are only read if some nftables table has changed.
+#: How often to check the rules for drift. The check is skipped if nothing in nftables has changed.
 _RULE_CHECK_SECONDS = 1.0
 #: How often to check for set overflows, and how long a set is reported as full after one.
 _OVERFLOW_CHECK_SECONDS = 5.0
@@ -140,7 +140,8 @@ class TableSyncer:
         )
         self._hash: bytes | None = None
         self._generation: int | None = None  # nftables generation ID at the last rule check
-        self._audited_generation: int | None = None  # ID when the latest pass over the sets began
+        # The nftables generation ID at the start of the latest audit pass over the sets.
+        self._audited_generation: int | None = None
         self._unaudited: list[str] = []  # names of the sets still to be audited
         self._audit_budget = 0  # how many more elements the current audit may read
         self._drift = ""
@@ -252,10 +253,10 @@ class TableSyncer:
         return ""
 
     def _begin_audit(self) -> None:
-        """Begin an audit, which continues the current pass over the sets.
+        """Begin an audit, resuming with the sets that the previous audit didn't reach.
 
-        If that pass is complete, start a new one only if nftables may have changed since the
-        completed pass began.
+        If no sets are left, start a new pass over all of them, unless the generation ID shows that
+        nftables hasn't changed since the last pass began.
         """
         self._audit_budget = _ELEMENTS_PER_AUDIT
         generation = self._kernel.generation()
@@ -327,7 +328,8 @@ class TableSyncer:
 
         if not self._is_writing:
             self._is_writing = True
-            self._missing -= {Feature.TIMEOUTS, Feature.REJECT}  # the kernel may have them by now
+            # Try these features again, in case the kernel has gained support since the last write.
+            self._missing -= {Feature.TIMEOUTS, Feature.REJECT}
             self._start_replace()
 
         # Once nft has finished, record the hash for later drift checks and start filling the sets.

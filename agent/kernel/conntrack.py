@@ -3,12 +3,14 @@
 The table can hold a million entries and changes during a dump, so entries are streamed. Only the
 protocol, addresses and ports are decoded up front, from fixed offsets in each message.
 
-Deletion has to guard against a race: a stale entry can expire before we delete it, and the client's
-next packet can create a new one that points to the right endpoint. To leave the new entry alone, we
-delete by *reply* tuple, which contains the old endpoint. In case another connection has reused that
-tuple, we also send the zone and the entry's ID, a hash that covers the original tuple (see
-``nf_ct_get_id``). The request simply echoes the dumped attributes from the reply tuple onward; the
-kernel ignores those that it doesn't need.
+Deletion has to guard against a race. An entry that points to a removed endpoint can expire before
+we delete it, and the client's next packet can create a valid entry with the same original tuple. To
+leave the new entry alone, we delete by *reply* tuple, which contains the removed endpoint.
+
+Another connection could have reused that reply tuple, so we also send the conntrack zone and the
+entry's ID. The ID tells the two connections apart because it is a hash that covers the original
+tuple (see ``nf_ct_get_id``). To send all three values, the request simply echoes the dumped
+attributes from the reply tuple onward; the kernel ignores those that it doesn't need.
 
 Functions that talk to the kernel raise the same errors as ``NetlinkSocket``. The netlink attributes
 are defined in ``linux/netfilter/nfnetlink_conntrack.h``.

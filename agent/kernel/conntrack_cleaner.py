@@ -114,8 +114,8 @@ class ConntrackCleaner(Worker):
     def _delete_unanswered(self, family: Family) -> Iterator[int]:
         """Delete unanswered entries that predate the DNAT rules for a new TCP or SCTP address.
 
-        Such an entry makes the client's retransmissions bypass DNAT too. Yields the number of
-        entries deleted in each batch.
+        NAT is decided on a connection's first packet, so retransmissions bypass the new rules for
+        as long as the entry exists. Yields the number of entries deleted in each batch.
         """
         with self._lock:
             targets = self._new_targets.pop(family, set())

@@ -126,7 +126,7 @@ def _addresses_in(sock: NetlinkSocket, namespace: int) -> set[str]:
 
 
 def _ports_of(sock: NetlinkSocket, bridge: int) -> dict[int, Any]:
-    """Map the ID of each network namespace attached to a bridge to its port's link message."""
+    """Return a bridge's ports as netlink link messages, keyed by the veth peer's namespace ID."""
     request = ifinfmsg()
     request["attrs"] = [("IFLA_MASTER", bridge)]
     links = sock.nlm_request(request, RTM_GETLINK)
@@ -145,7 +145,9 @@ def _on_link_routes(sock: IPRoute, pods: set[int]) -> dict[int, list[Route]]:
         with contextlib.suppress(NetlinkError, OSError):  # the process has exited
             namespace = sock.get_netnsid(pid=int(process.name))["nsid"]
             if namespace not in pods:
-                continue  # any user could create an unrelated namespace with millions of routes
+                # Read only the pods' routes. Otherwise, any user could stall us by creating a
+                # namespace with millions of routes.
+                continue
             pod_routes = read_routes(process, Family.V4)
             routes[namespace] = [route for route in pod_routes if not route.gateway]
     return routes

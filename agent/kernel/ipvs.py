@@ -162,12 +162,13 @@ def _parse_virtual_server(line: str) -> tuple[str, int]:
 
 
 def delete_virtual_servers(family: int, addresses: Container[str]) -> int:
-    """Delete one IP family's virtual servers on ``addresses`` or in the default node port range.
+    """Delete kube-proxy's virtual servers in one IP family (``AF_INET`` or ``AF_INET6``).
 
-    ``family`` is ``AF_INET`` or ``AF_INET6``. Errors from pyroute2 are not translated.
+    A virtual server is considered kube-proxy's if its IP is in ``addresses`` or its port is in the
+    default node port range. Exceptions from pyroute2 propagate to the caller.
 
     Returns:
-        How many such virtual servers remain in the other IP family.
+        How many of kube-proxy's virtual servers remain in the other IP family.
     """
     other_family_count = 0
     try:

@@ -117,8 +117,8 @@ def prefer_node_address() -> None:
 def _delete_kernel_route(sock: IPRoute, route: dict[str, Any]) -> None:
     """Delete the local route that the kernel created automatically for an IPv6 address.
 
-    That route has metric 0, so the route that ``prefer_node_address`` adds can neither replace it
-    nor take priority over it.
+    The kernel's route has metric 0, the highest priority, which userspace can't give to an IPv6
+    route. If left in place, it would override the route that ``prefer_node_address`` adds.
     """
     try:
         sock.route("del", dst_len=Family.V6.host_bits, proto="kernel", **route)
@@ -157,9 +157,9 @@ def _default_source_ip(family: Family, node_ips: Iterable[_Address]) -> str | No
 
 
 def _answers_arp(route: Route, node_ips: Collection[_Address]) -> bool:
-    """Return whether the route is for one of the node's IPv4 subnets, with strict ARP off.
+    """Return whether the node would reply to ARP requests for Service IPs on the route's subnet.
 
-    On such a subnet, the node replies to ARP requests for any local IP, including Service IPs.
+    It would if this is a directly connected IPv4 subnet with a node IP, and strict ARP is off.
     """
     network = route.network
     is_on_link = network.version == 4 and network.prefixlen and not route.gateway

@@ -57,8 +57,8 @@ def read_kube_proxy_status(metrics_port: int) -> KubeProxyStatus:
     # A metrics proxy such as kube-rbac-proxy may use the same port on the node's IP, so prefer a
     # listener on loopback.
     ip = next((ip for ip in ips if ip.is_loopback), ips[0])
-    # Reach any wildcard listener over IPv4. Go binds 0.0.0.0 as a dual-stack socket, which shows up
-    # as ``::`` even on nodes that have no ::1.
+    # Use 127.0.0.1 even for a listener on ``::``. Go binds 0.0.0.0 as a dual-stack socket, which
+    # shows up as ``::``. Such a socket accepts IPv4, whereas ::1 may not exist on this node.
     host = "127.0.0.1" if ip.is_unspecified else bracketed(str(ip))
     url = local_url(f"{host}:{metrics_port}")
 

@@ -16,7 +16,8 @@ from agent.kernel.netlink import ATTRIBUTES_OFFSET, NetlinkSocket, messages, val
 from agent.state.addresses import can_be_endpoint, canonical_addresses
 
 _RTM_GETADDR = 22
-#: A zero ``ifa_index``. ``NetlinkSocket`` fills in the preceding fields of ``struct ifaddrmsg``.
+#: The last field of ``struct ifaddrmsg``: an ``ifa_index`` of 0, meaning all interfaces.
+#: ``NetlinkSocket`` fills in the other fields.
 _ANY_INTERFACE = bytes(4)
 _IFA_ADDRESS = 1
 _IFA_LOCAL = 2

@@ -83,8 +83,8 @@ _NFT_REG_VERDICT = bytes(4)
 
 #: Matches an encoded counter expression: its name, then 28 bytes with the byte and packet counts.
 _COUNTER = re.compile(re.escape(string(_EXPRESSION_NAME, "counter")) + b".{28}", re.DOTALL)
-#: Offset of ``nlmsg_pid``. The bytes from here to the attributes hold the socket's port ID and the
-#: ruleset generation, so they are constant within a dump but vary between dumps.
+#: Offset of ``nlmsg_pid`` in a netlink message. ``_hash`` ignores the headers from this offset on,
+#: because they hold the socket's port ID and the ruleset generation, which vary between dumps.
 _PORT_ID_OFFSET = 12
 #: Matches an encoded NFT_JUMP verdict, and captures the name of the target chain.
 _JUMP = re.compile(
@@ -262,8 +262,8 @@ def can_drop(family: Family, *, ignored: Container[str]) -> bool:
     This is a quick scan of the encoded rules, which assumes that every verdict map can drop.
 
     The goal is to detect a firewall, so the scan skips Kubernetes' own rules (``KUBE-*`` chains),
-    the ``nat`` table, and the tables in ``ignored``. Only ``ip`` and ``ip6`` tables are skipped: an
-    ``inet`` table with the same name is a different table.
+    the ``nat`` table, and the tables in ``ignored``. These table names refer to the ``ip`` and
+    ``ip6`` families only. For example, ``ip nat`` is skipped, but ``inet nat`` is scanned.
     """
     for is_inet, table in active_tables(family):
         if not is_inet and (table in ignored or table == "nat"):

@@ -185,8 +185,8 @@ class NftSet(NamedTuple):
         size = len(self.fields)
         pack = functools.partial(_pack, FAMILIES[self.family])
 
-        # All elements have the same attribute headers and padding, so for speed, derive them once
-        # from the first element. Three nested headers precede the key (LIST_ELEM, SET_ELEM_KEY and
+        # For speed, build the attribute headers and padding for the first element, and reuse them
+        # for all the others. Three nested headers precede the key (LIST_ELEM, SET_ELEM_KEY and
         # DATA_VALUE), and two precede the value (SET_ELEM_DATA and DATA_VALUE).
         key, value = pack(elements[0][:size]), pack(elements[0][size:])
         key_part = attribute(_NFTA_SET_ELEM_KEY, attribute(_NFTA_DATA_VALUE, key), nested=True)

@@ -1,8 +1,8 @@
 """Look up individual routes in the kernel, like ``ip route get``.
 
-Outbound lookups use our own netlink client, because ``onenth verify`` does one for each of
-thousands of endpoints, which would take seconds with pyroute2 (see
-docs/contributing/decisions/005). The message format is defined in ``linux/rtnetlink.h``.
+Lookups by destination IP use our own netlink client. ``onenth verify`` looks up thousands of
+endpoints, which would take seconds with pyroute2 (see docs/contributing/decisions/005). The message
+format is defined in ``linux/rtnetlink.h``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Run binaries such as iptables and nft with a timeout, a minimal environment and no shell.
 
 Each child runs in its own session, so a signal sent to the agent's process group, such as Ctrl-C,
-doesn't interrupt a transaction. The agent lets the child finish before shutting down.
+doesn't interrupt a rule update. The agent lets the child finish before shutting down.
 """
 
 from __future__ import annotations

@@ -191,8 +191,7 @@ def tcp_timeouts() -> dict[str, int]:
 def node_ports_in_ephemeral_range() -> list[int]:
     """Return the ports in ``NODE_PORTS`` that the kernel may also pick as ephemeral source ports.
 
-    An outgoing connection that gets such a port can fail. The result only feeds a warning, so it is
-    simply empty if the sysctls can't be read.
+    Returns an empty list if the sysctls can't be read, since the result is only used for a warning.
     """
     try:
         first, last = map(int, (ROOT / LOCAL_PORTS).read_text("ascii").split())

@@ -47,9 +47,9 @@ _MAX_MESSAGES = 70
 def attach_table_filter(monitor: socket.socket, tables: Collection[str]) -> None:
     """Make the socket drop datagrams that have no message about any of ``tables``.
 
-    The filter compares a single 32-bit word of each table name: the last three characters and the
-    NUL terminator. Names must therefore have at least three characters. An unrelated table also
-    passes the filter if its name has the same length and ending.
+    For each table, the filter compares a single 32-bit word: the name's last three characters and
+    NUL terminator, at their expected offset. Names must therefore have at least three characters.
+    An unrelated name with the same length and ending also passes: ``router`` matches ``filter``.
 
     Raises:
         OSError: The kernel rejected the filter.

@@ -72,9 +72,10 @@ class TableMonitor:
     """
 
     def __init__(self, tables: Collection[str], chain_prefixes: tuple[str, ...] = ("",)) -> None:
-        """Watch ``tables``, and the chains in them whose names start with any ``chain_prefixes``.
+        """Watch ``tables`` for changes.
 
-        By default, all chains are watched. ``take_touched`` only reports watched chains.
+        ``take_touched`` only reports *watched chains*: those whose names start with one of
+        ``chain_prefixes``. By default, all chains are watched.
         """
         self.missed = 0
         self._tables = {table.encode() + b"\0": table for table in tables}
@@ -151,7 +152,8 @@ class TableMonitor:
         # The filter is only an optimization, since _parse also skips unwatched tables.
         with contextlib.suppress(OSError):
             attach_table_filter(monitor, self._tables.values())
-        with contextlib.suppress(OSError):  # needs CAP_NET_ADMIN in the initial user namespace
+        # Without CAP_NET_ADMIN in the initial user namespace, the buffer keeps its default size.
+        with contextlib.suppress(OSError):
             monitor.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
         try:
             monitor.bind((0, 0))  # the kernel sends no notifications to an unbound socket
@@ -222,7 +224,8 @@ class TableMonitor:
 
         If a message isn't about a chain or rule (a set update, for example), ``chain`` is:
 
-        - "", meaning "any chain", if all chains are watched or the message is NFT_MSG_NEWTABLE.
+        - "", meaning "any chain", if all chains are watched. NFT_MSG_NEWTABLE also gives "",
+          because a table flag such as ``dormant`` affects every chain.
         - None, meaning "no watched chain", otherwise.
         """
         for message in messages(data):

@@ -10,9 +10,9 @@ after the SYN-ACK would reset the connection. Each entry therefore gets a grace 
 checked again just before it is deleted.
 
 An entry is kept if its SYN is known to have carried data (TCP Fast Open): the endpoint may have
-processed the data already, and the client would replay it to the next endpoint. Such SYNs are only
-recorded when *failover* is enabled, onenth's optional feature that retries a failed handshake on
-another endpoint. The cleanup itself runs with or without failover.
+processed the data already, and the client would replay it to the next endpoint. This exception
+applies only when onenth's optional failover feature is enabled, because we rely on that feature's
+nftables rules to record which SYNs carried data.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ class ProxyMode(Protocol):
         """
 
     def syncer(self, node: NodeConfig, runner: Runner, measure: Measure) -> FamilySyncer:
-        """Create the syncer that programs the rules for ``node.family``.
+        """Create the syncer, which keeps the kernel's rules for ``node.family`` up to date.
 
         The syncer runs binaries through ``runner``, and times the phases of a sync with
         ``measure``.

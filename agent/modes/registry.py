@@ -36,9 +36,9 @@ def all_modes(config: Config, runner: Runner) -> list[ProxyMode]:
 def proxy_rank(proxy: Proxy, mode: str, kube_proxy_mode: str | None) -> tuple[int, ...]:
     """Return a sort key for deciding which proxy is in use when a node has rules from several.
 
-    The lowest key wins. A running kube-proxy is assumed to have replaced onenth, so onenth's rules
-    then rank last, and rules of the mode that kube-proxy is running in rank first. Ties go by the
-    order of the ``Proxy`` enum.
+    The lowest key wins. If kube-proxy is running, we assume that it has replaced onenth, and rank
+    onenth's rules last. Among the remaining rules, those that match kube-proxy's current mode rank
+    first. Ties are broken by the order of the ``Proxy`` enum.
 
     Args:
         proxy: The proxy that wrote the rules.

@@ -69,7 +69,8 @@ class Listing:
     """A table parsed from ``nft list table`` output, with IP addresses in canonical form.
 
     Attributes:
-        chains: Each chain's rules, by chain name. A base chain's first entry is its hook line.
+        chains: Each chain's rules, by chain name. A base chain's list starts with its declaration,
+            such as ``type nat hook output priority -100; policy accept;``.
         elements: ``{set or map name: {key: value}}``. A key includes the element's comment, if any.
             In a set, the values are "". Elements that expire are left out.
         packets: Each element's packet count, keyed like ``elements``. It is 0 without a counter.

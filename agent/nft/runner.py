@@ -147,8 +147,8 @@ def cause_of(status: int, stderr: str) -> Cause:
     if cause := find_cause(status, stderr):
         return cause
     if _NOT_PERMITTED in stderr:
-        # Either we lack CAP_NET_ADMIN, or another process owns the table. To tell which, try a
-        # read, which needs the same capability.
+        # Either we lack CAP_NET_ADMIN, or another process owns the table. Reading from
+        # nftables also needs CAP_NET_ADMIN, so if a read succeeds, the cause must be ownership.
         has_privilege = nftables_netlink.generation() is not None
         return OWNED_TABLE if has_privilege else Cause(RestoreErrorKind.BROKEN, PRIVILEGE_REMEDY)
     if any(phrase in stderr for phrase in TRANSIENT_ERRORS):

@@ -59,8 +59,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         expected: The correct rule or a suggested fix, worded to follow "should be:". Empty if the
             rule should just be removed.
         endpoints: For a missing route, the affected endpoint IPs. ``text`` must contain the result
-            of ``endpoints_text(endpoints)``, because that substring is replaced if some of the IPs
-            are later filtered out.
+            of ``endpoints_text(endpoints)``. ``onenth verify`` rewrites that substring to leave out
+            any endpoints that changed while it was running.
     """
 
     kind: FindingKind

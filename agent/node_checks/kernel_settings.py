@@ -190,8 +190,8 @@ def check_hairpin(
     on, which requires hairpin mode. Without br_netfilter, the node routes the packet, so hairpin
     mode doesn't matter.
 
-    Making the bridge promiscuous is no substitute for hairpin mode. The packet then reaches the
-    node's IP stack, but the kernel strips its conntrack entry on the way (in ``br_nf_local_in``).
+    A promiscuous bridge needs hairpin mode too. Although such a bridge passes the packet up to the
+    node's IP stack, ``br_nf_local_in`` detaches the conntrack entry that NAT depends on.
     """
     name, option = _BRIDGE_SETTINGS[family]
     if not (kernel.setting(name) or kernel.setting(f"/sys/class/net/{bridge}/bridge/{option}")):

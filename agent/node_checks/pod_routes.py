@@ -2,7 +2,7 @@
 
 Many clusters reach remote pods via the default route by design, as with the AWS VPC CNI or native
 routing on GKE. We therefore only report a missing route if the CNI plugin seems to install one
-route per node. We assume that it does if any route to pod IPs uses a non-default gateway.
+route per node, that is, if some route to pod IPs uses a gateway other than the default one.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ def check_pod_routes(
 
     Returns:
         ``(findings, not_checked)``. ``findings`` has one entry if routes are missing.
-        ``not_checked`` is "" unless we can't tell whether using the default route is intended. It
-        is then a phrase such as "whether the default route leads to ...".
+        If we can't tell whether using the default route is intended, ``not_checked`` is a phrase
+        such as "whether the default route leads to ...". Otherwise, it is empty.
     """
     routes = kernel.route_table(family)
     default_routed = _default_routed_ips(kernel, routes, endpoints)

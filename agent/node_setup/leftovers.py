@@ -81,9 +81,9 @@ def list_failover_table(family: Family, *, only_unused: bool) -> LeftoverList:
 def unused_proxies(config: Config, runner: Runner, known: Mapping[str, set[Proxy]]) -> set[Proxy]:
     """Return the proxies whose rules ``onenth cleanup --leftovers`` removes.
 
-    Rules that onenth may have written are only removed if another proxy is definitely serving the
-    node. This includes the iptables rules, because onenth and kube-proxy write identical ones.
-    ``Proxy.EITHER`` stands for the unknown owner of such rules.
+    onenth's rules are only removed if another proxy is definitely serving the node. The same goes
+    for iptables-mode rules. onenth and kube-proxy write identical iptables rules, so their owner is
+    unknown, and is represented by ``Proxy.EITHER``.
 
     ``known`` holds what the caller has already read from the kernel, to avoid rereading large
     tables. It maps a mode's name to the proxies that have rules in that mode.
@@ -105,8 +105,8 @@ def unused_proxies(config: Config, runner: Runner, known: Mapping[str, set[Proxy
         return {Proxy.KUBE_PROXY}
     unused = set(Proxy) - {in_use}
     if kube_proxy_mode is None and in_use is Proxy.ONENTH:
-        # onenth's nftables table suggests that the agent is in nftables mode, but the table could
-        # be left over from before a switch to iptables mode. Keep any iptables rules too.
+        # onenth's nftables table exists, but the agent may have since switched to iptables mode.
+        # Any iptables rules could therefore be the ones in use, so keep them too.
         return unused - (modes.keys() & {Proxy.EITHER})
     if kube_proxy_mode is not None and kube_proxy_mode != modes[in_use]:
         # kube-proxy is running, but its mode is unknown or doesn't match the rules that we found.

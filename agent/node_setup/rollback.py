@@ -67,7 +67,10 @@ def wait_for_kube_proxy(metrics_port: int, timeout: float, report: Callable[[str
 
 
 def _require_kube_proxy(metrics_port: int) -> str:
-    """Return kube-proxy's mode if it has taken over every IP family that has Services."""
+    """Return kube-proxy's mode if it has taken over every IP family that has Services.
+
+    Otherwise, raise KubeProxyNotReadyError.
+    """
     if agent_is_running():
         raise KubeProxyNotReadyError("the onenth agent is still running")
     status = read_kube_proxy_status(metrics_port)
@@ -75,8 +78,8 @@ def _require_kube_proxy(metrics_port: int) -> str:
         raise KubeProxyNotReadyError("kube-proxy has not finished its first sync")
 
     # Check that kube-proxy's rules are really in the kernel, because the agent may have deleted
-    # them before it stopped. In iptables and IPVS modes, kube-proxy writes a KUBE-SERVICES chain
-    # just as onenth does, so we can't tell which proxy wrote the rules (Proxy.EITHER).
+    # them before it stopped. If kube-proxy is in iptables or IPVS mode, settle for rules that
+    # either proxy could have written (Proxy.EITHER), since both use a KUBE-SERVICES chain.
     expected_owner = Proxy.KUBE_PROXY if status.mode == KubeProxyMode.NFTABLES else Proxy.EITHER
     modes = registry.all_modes(default_config(), SubprocessRunner())
     for family in Family:

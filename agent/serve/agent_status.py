@@ -199,7 +199,7 @@ class Status(msgspec.Struct, frozen=True, rename="camel"):
     state: AgentState
     summary: str  # human-readable explanation of the state
     mode: str
-    facts: dict[str, str]  # versions, settings, and other programs that affect Services
+    facts: dict[str, str]  # details to display, such as versions and settings
     at: str
     started: str
     pending: dict[str, int]  # number of unsynced changes per object kind

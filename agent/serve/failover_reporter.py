@@ -53,10 +53,10 @@ _ADDRESS_ADVICE = {
 
 
 class FailoverReporter:
-    """Handles failover events for ``agent.serve.reporter.Reporter``, under that object's lock.
+    """Handles failover events. ``agent.serve.reporter.Reporter`` calls it while holding a lock.
 
     ``statuses`` holds each IP family's part of the ``/statusz`` document, and is updated in place.
-    ``record`` logs a message and adds it to that document's recent log entries. It is called as
+    ``record`` logs a message and adds it to the recent log entries in ``/statusz``. Call it as
     ``record(log.warning, "message", **fields)``.
 
     Attributes:

@@ -99,7 +99,8 @@ class HealthState:
         }
         self.lists_complete = False  # every required object kind has been listed at least once
         self.node_eligible = True  # the Node exists and is not about to be deleted
-        self.unserved = ""  # name of the Node's primary IP family if unavailable; otherwise empty
+        # The Node's primary IP family ("IPv4" or "IPv6") if the agent can't serve it, or else "".
+        self.unserved = ""
         self._timeout = timeout
         self._is_hung = is_hung
 

@@ -34,7 +34,7 @@ def metrics_route(registry: CollectorRegistry) -> Handler:
 class _ScrapeHandler:
     """Runs scrapes one at a time on the event loop's single-threaded executor.
 
-    Each client IP may have only one scrape in the executor's queue, so it can't starve the others.
+    The executor's queue holds at most one scrape per client IP, so no client can starve the rest.
     """
 
     def __init__(self, registry: CollectorRegistry) -> None:

@@ -269,9 +269,9 @@ class Reporter:
         health = self.health.families[event.family]
         health.has_services = event.has_services
 
-        # Avoid a false alarm when syncs fail in an IP family that has no Services. The Prometheus
-        # alert for stale rules compares this timestamp with that of the last successful sync, so
-        # advancing the timestamp would trigger the alert even though no traffic is affected.
+        # Don't advance ``last_sync_request`` for an IP family that fails to sync but has no
+        # Services. The Prometheus alert for stale rules compares that metric with the time of the
+        # last successful sync, and would fire even though no traffic is affected.
         if not health.is_ignored:
             self.metrics.last_sync_request.labels(event.family.value).set(self.health.wall())
 

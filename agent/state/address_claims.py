@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.state.model import ServicePort
 
-#: Limits the work when a target gets a new winner: conflicts are recomputed for only this many
-#: Services, those with the strongest claims. The remaining Services lose either way, but their
-#: "belongs to Service X" messages may keep naming the old winner.
+#: Maximum number of competing Services to recheck when a target gets a new winner, strongest claims
+#: first. Skipping the rest is safe because they lose either way, although their "belongs to Service
+#: X" messages may keep naming the old winner.
 MAX_CONFLICT_UPDATES = 10
 #: The placeholder addresses under which node ports are claimed. They appear in conflict messages.
 _NODE_PLACEHOLDERS = {Family.V4: "node", Family.V6: "IPv6 node"}
@@ -194,9 +194,10 @@ class AddressClaims:
     def _overlapping_claims(
         self, target: ClaimedAddress, aliases: Collection[str]
     ) -> Iterator[list[Claim]]:
-        """Yield the sorted list of claims on ``target``, then the list for each of ``aliases``.
+        """Yield the claims that compete for ``target``, as one sorted list per address.
 
-        Only claims on the target's protocol and port are included.
+        The claims on ``target`` itself come first, followed by those on the same protocol and port
+        at each address in ``aliases``.
         """
         for address in (target.address, *aliases):
             if claims := self._claims.get(target._replace(address=address)):

@@ -39,9 +39,9 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
         selected: The endpoints that this node actually sends traffic to.
         internal: The selected endpoints for traffic to the cluster IP.
         external: The selected endpoints for traffic to the node port, external IPs and load
-            balancer IPs. With ``externalTrafficPolicy: Local``, external clients follow the Local
-            policy, while this node and its pods follow the Cluster policy. To be valid for every
-            client, this field then holds only the endpoints that both policies select.
+            balancer IPs. With ``externalTrafficPolicy: Local``, this holds only the endpoints that
+            are valid for both kinds of client: external clients, which follow the Local policy, and
+            this node and its pods, which still follow the Cluster policy.
         choices: How many endpoints ``internal`` would have if none were ejected.
         ejected: The IPs of the ejected endpoints.
     """

@@ -1,8 +1,8 @@
 """Eject unreachable nodes, by treating their endpoints as not ready in all Services.
 
 A Service port is exempt from ejection if it would be left with no endpoints, or would have to fall
-back to terminating ones. The exemption is reevaluated whenever the endpoints are read: if
-Kubernetes later removes a port's last healthy endpoint, the ejected endpoints are used again.
+back to terminating ones. A port can also become exempt during an ejection: if Kubernetes removes
+its last healthy endpoint, the ejected endpoints are used again.
 
 The *failover level* says how much the agent does about failing endpoints. In increasing order, the
 levels are ``NONE``, ``RETRY``, ``EJECT`` and ``FULL``. Ejection requires at least ``EJECT``.
@@ -77,8 +77,8 @@ class Ejection(NamedTuple):
     def ejected_ips(self, port: ServicePort, endpoints: tuple[Endpoint, ...]) -> frozenset[str]:
         """Return the IPs to eject from a Service port, given all of its endpoints.
 
-        The set is empty if the port's failover level is below ``EJECT``, or if no suitable endpoint
-        would be left to take over.
+        The set is empty if the node's or the Service's failover level doesn't allow ejection, or if
+        no suitable endpoint would be left to take over.
         """
         if port.failover_on(self.level) < FailoverLevel.EJECT:
             return frozenset()

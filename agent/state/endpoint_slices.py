@@ -169,8 +169,8 @@ def _resolve_duplicate(earlier: Endpoint, later: Endpoint) -> Endpoint:
 def _usability_rank(endpoint: Endpoint) -> tuple[bool, bool, bool]:
     """Rank an endpoint: ready is highest, then serving and terminating, then merely serving.
 
-    Terminating ranks higher because a port with no ready endpoints falls back only to those that
-    are both serving and terminating.
+    A port with no ready endpoints falls back to endpoints that are both serving and terminating. An
+    endpoint that is merely serving is never selected, which is why it ranks lower.
     """
     is_draining = endpoint.serving and endpoint.terminating and not endpoint.ready
     return endpoint.ready, is_draining, endpoint.serving or endpoint.ready
@@ -198,7 +198,8 @@ def merge(
     if sum(len(endpoints) for parts in sources.values() for endpoints, _ in parts) <= limit:
         return {port: _all_endpoints(parts) for port, parts in sources.items()}
 
-    # Over the cap. Sort each slice once, so that each port only has to read the best entries.
+    # There are too many endpoints. Sort each slice with the preferred endpoints first, so that each
+    # port can take its share without scanning the rest.
     ordered = [
         replace(state, endpoints=tuple(sorted(state.endpoints, key=_preference_key)))
         for state in states

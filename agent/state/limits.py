@@ -25,10 +25,10 @@ MAX_PARSED_ENTRIES = 5000
 #: Limit on endpoints * ports. Each pair needs a chain, and iptables-nft takes 2 s to load 10,000
 #: chains but 30 s for 20,000. An iptables-restore timeout would affect all Services.
 MAX_SERVICE_ENDPOINTS = 10_000
-#: The lower limit on endpoints * ports for a Service with session affinity or many IPs, whose
+#: A stricter limit on endpoints * ports for a Service with session affinity or many IPs, whose
 #: endpoints need more and longer rules.
 MAX_COSTLY_ENDPOINTS = 2500
-#: A Service with more IPs than this in one family, including its cluster IP, gets the lower limit.
+#: MAX_COSTLY_ENDPOINTS applies above this many Service IPs in one family, counting the cluster IP.
 COSTLY_ADDRESS_THRESHOLD = 4
 #: When a Service's EndpointSlices of one IP family are merged, the remaining slices are ignored
 #: once this many entries (endpoints + ports) have been collected.
@@ -36,7 +36,7 @@ MAX_CANDIDATES = 50_000
 
 
 def has_costly_endpoints(port: ServicePort) -> bool:
-    """Return whether a port gets the lower endpoint limit, due to session affinity or many IPs."""
+    """Return whether MAX_COSTLY_ENDPOINTS applies, due to session affinity or many IPs."""
     return bool(port.affinity_seconds) or len(port.addresses) > COSTLY_ADDRESS_THRESHOLD
 
 

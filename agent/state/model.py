@@ -52,8 +52,8 @@ class Family(enum.Enum):
 class Proxy(enum.Enum):
     """The Service proxy that wrote a set of rules.
 
-    The order of the members matters. If a node has rules from several proxies and nothing else
-    shows which proxy is in use, the earliest member is assumed.
+    The order of the members breaks ties: if a node has rules from several proxies and we can't tell
+    which proxy is in use, we assume the one listed first here.
     """
 
     ONENTH = "onenth"
@@ -108,8 +108,8 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
     health_check_node_port: int = 0
     failover: FailoverLevel = FailoverLevel.FULL  # the highest level that the Service allows
     algorithm: Algorithm = Algorithm.RANDOM
-    #: Whether ``<node IP>:<node port>`` goes to another Service for at least one of this node's
-    #: IPs. The node port is still served on the remaining IPs.
+    #: Whether another Service has one of this node's IPs as its own address, and takes precedence
+    #: there for the node port's number. The node port is still served on the node's other IPs.
     shares_node_port: bool = False
 
     @property

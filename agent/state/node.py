@@ -184,7 +184,8 @@ def networks_in_use(settings: NodeSettings, info: NodeInfo, facts: KernelFacts) 
     """Return the node and pod IPs and CIDRs, which a ServiceCIDR must not overlap.
 
     Covers both IP families. Interface addresses with a /32 or /128 prefix are left out, because
-    kube-proxy's IPVS mode and node-local DNS caches assign cluster IPs to interfaces that way.
+    they may be cluster IPs, which do belong in a ServiceCIDR. kube-proxy's IPVS mode and node-local
+    DNS caches both assign cluster IPs to interfaces.
     """
     parsed = filter(None, map(parse_cidr, facts.addresses))
     subnets = [cidr for family, cidr in parsed if prefix_length(cidr) < family.host_bits]
@@ -231,7 +232,7 @@ def _local_traffic_detector(
     """Return the method for detecting traffic from local pods, and the value that it matches.
 
     Returns ``(None, "")`` if the configured mode has no usable value. A /0 CIDR is ignored, because
-    iptables-nft rejects a negated match such as ``! -s 0.0.0.0/0``.
+    the rules match non-pod traffic with ``! -s CIDR``, and iptables-nft rejects ``! -s 0.0.0.0/0``.
     """
     if settings.detect_mode in {"ClusterCIDR", "NodeCIDR"}:
         uses_node_cidr = settings.detect_mode == "NodeCIDR"

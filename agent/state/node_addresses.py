@@ -22,10 +22,9 @@ class AddressOwnership:
         identifying: Maps each node name to the IPs that belong to that node alone, in canonical
             form and in the Node's order. The tuple is empty if all of its IPs are shared. Nodes
             without any valid IP are omitted.
-        disputed: The ``(node name, IP)`` pairs whose Node is worth fetching again, in case it has
-            more addresses or no longer has this IP. An IP is disputed if several Nodes have listed
-            it or it is on a local interface. Only the first IP in each Node's address list is
-            checked, but every Node that lists a disputed IP is included.
+        disputed: A ``(node name, IP)`` pair for every Node that lists a disputed IP. A Node's first
+            IP is disputed if another Node has listed it too, or if it is on a local interface. The
+            caller refetches these Nodes, in case they have more addresses or no longer have the IP.
     """
 
     def __init__(self) -> None:
@@ -70,8 +69,9 @@ class AddressOwnership:
 
     def _identifying_ips(self, ips: tuple[str, ...]) -> tuple[str, ...]:
         exclusive = [ip for ip in ips if len(self._holders[ip]) == 1 and ip not in self._local_ips]
-        # An address that used to belong to another Node may be a virtual IP that will move again.
-        # Use it only as a last resort, assuming that it was reassigned for good, such as by DHCP.
+        # Avoid addresses that used to belong to another Node, because they may be virtual IPs that
+        # will move again. If that leaves none, use them anyway: they may simply have been
+        # reassigned, for example by DHCP.
         stable = [ip for ip in exclusive if len(self._history[ip]) == 1]
         return tuple(stable or exclusive)
 

@@ -68,8 +68,8 @@ class NodePeers:
 
     Attributes:
         addresses: Maps each peer's name to its identifying addresses, best first and never empty.
-            A cloud provider can delete a dead Node while its endpoints still exist. So that such a
-            peer can still be probed, it keeps each address until another node reuses that address.
+            A cloud provider can delete a dead Node while its endpoints still exist. Such a peer
+            still needs to be probed, so we remember each address until another node reuses it.
         unknown_names: The nodes that have endpoints but no identifying address.
         other_nodes: The identifying addresses of all other Nodes that have any, whether or not they
             have endpoints. The mapping is never mutated, so other threads may read it.
@@ -147,7 +147,11 @@ class NodePeers:
         return True
 
     def _update_ownership(self) -> None:
-        """Recompute the identifying addresses, and refetch Nodes with a new address conflict."""
+        """Recompute the identifying addresses.
+
+        A Node whose address is newly found to be shared is fetched again, in case it has other
+        addresses or our cached copy is stale.
+        """
         already_disputed = self._ownership.disputed
         self._ownership.update(self._listed, self._local_ips)
         self.other_nodes = {
@@ -168,7 +172,7 @@ class NodePeers:
         return remembered
 
     def _update_peers(self) -> None:
-        """Recompute the peers, and look up any new node names or IPs that can't be matched."""
+        """Recompute the peers, and look up new node names and endpoint IPs with no known Node."""
         known = {**self._remembered_addresses(), **self.other_nodes}
         self._owners = {ip: name for name, ips in known.items() for ip in ips}
         unnamed_ips = self.endpoints.ips_on(UNNAMED)

@@ -199,9 +199,10 @@ def _check_enum_fields(service: Service, report: ReportProblem) -> None:
 
 
 def _failover_level(service: Service) -> FailoverLevel:
-    """Parse the annotation that limits what onenth may do to route around dead endpoints.
+    """Parse the Service's ``onenth.dev/failover`` annotation.
 
-    Returns ``FULL``, meaning no limit, if the annotation is missing or invalid.
+    The annotation limits what onenth may do to route around dead endpoints. If it is missing or
+    invalid, the result is ``FULL``, meaning no limit.
     """
     text = (service.metadata.annotations or {}).get(ANNOTATION_FAILOVER, "")
     return FAILOVER_LEVELS.get(text, FailoverLevel.FULL)
@@ -311,9 +312,9 @@ class _ServiceReader:
         ranges = self._ranges.get(family, [])
         vips = self._load_balancer_ips.get(family, [])
 
-        # If loadBalancerSourceRanges was too long to parse in full, we may have missed all of this
-        # family's ranges. No ranges means "allow all clients", so fail closed by not serving the
-        # load balancer IPs.
+        # Only the first MAX_PARSED_ENTRIES of loadBalancerSourceRanges are parsed, so we may have
+        # missed all of this family's ranges. An empty list would allow all clients, so fail closed
+        # by not serving the load balancer IPs.
         if self._has_unread_ranges and not ranges:
             vips = []
         if _includes_everyone(ranges):

@@ -122,8 +122,8 @@ class ServiceRecord:
         )
 
     def _endpoint_limit(self, family: Family) -> int:
-        # The limit is lower for a Service with many addresses. Count the declared addresses, so
-        # that a conflict with another Service can't change the limit.
+        # A Service with many IPs has a lower limit, because its endpoints cost more to program. Use
+        # ``declared``, so that losing an IP to another Service can't change the limit.
         return endpoint_limit(self.declared[family][0], len(self.declared))
 
 

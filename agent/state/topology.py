@@ -34,7 +34,7 @@ class Selection(msgspec.Struct, frozen=True, gc=False):
 
 
 class Topology(enum.Enum):
-    """Where topology hints restrict this node's traffic to. ANY means that no hints apply."""
+    """Which endpoints this node uses according to topology hints. ANY if no hints apply."""
 
     ANY = "any"
     SAME_NODE = "same node"

@@ -63,7 +63,7 @@ class UdpTable(msgspec.Struct, frozen=True):
     def flows(self) -> object:
         """The fields that determine where UDP flows go, as one opaque value.
 
-        Compare two tables' values to detect UDP changes while ignoring TCP-only Services.
+        Compare this value between snapshots to detect UDP changes while ignoring TCP-only Services.
         """
         return self.addresses, self.node_ports, self.node_ips
 
@@ -119,8 +119,8 @@ class FormerEndpoints:
     """Remembers the old endpoints of changed destinations until their flows are cleaned up."""
 
     def __init__(self) -> None:
-        # Each destination's past endpoint sets. All IPs of a Service port share the same set
-        # objects, whereas storing their union would take a separate copy per IP.
+        # Each destination's past endpoint sets, kept unmerged to save memory. All IPs of a Service
+        # port share the same set objects, and merging would create a new set for each IP.
         self._endpoints: dict[Address, set[frozenset[Address]]] = {}
         self.inherited: set[Address] = set()  # destinations whose endpoints are unknown
 
@@ -178,7 +178,7 @@ class UdpServices:
         self._changed = True
 
     def take_changed(self) -> bool:
-        """Return whether a new table is needed, and reset the flag. Initially True."""
+        """Return whether changes since the last call require a new snapshot. Initially True."""
         changed = self._changed
         self._changed = False
         return changed

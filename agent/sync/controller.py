@@ -105,7 +105,7 @@ class FamilySync:
     generation: int = 0
     #: The IPs of this family that are assigned to the node's interfaces.
     node_ips: Sequence[str] = ()
-    #: ``node_ips`` as of the last ``FlowsChanged`` event, excluding IPv6 link-local addresses.
+    #: ``node_ips`` as last reported to conntrack cleanup, excluding IPv6 link-local addresses.
     reported_ips: Sequence[str] | None = None
     #: When to next poll for rule changes made by other programs, in monotonic time.
     next_poll_at: float = 0.0
@@ -299,9 +299,9 @@ class Controller:
         """
         changed = self.store.eject(NO_EJECTION)
         for family in self.families:
-            # Sync if the kernel's rules may still omit ejected endpoints. ``has_ejected`` covers
-            # ejections written by the last completed sync. ``changed`` covers newer ejections,
-            # which an interrupted sync may have written.
+            # Sync if the kernel's rules may still omit ejected endpoints. Either the last completed
+            # sync left them out (``has_ejected``), or they were ejected later (``changed``) and an
+            # interrupted sync may have removed them.
             has_ejected = any(destination.ejected for destination in family.destinations)
             if family.name in changed or has_ejected:
                 self._sync(family)
@@ -409,7 +409,7 @@ class Controller:
         family.scheduler.audited()
         is_repair_pending = family.scheduler.is_repair_pending
         if family.syncer.needs_full and not is_repair_pending:
-            return  # The next sync compares all rules anyway.
+            return  # The next sync is a full sync, which repairs any drift anyway.
         self._update_node_configs()
 
         # While a repair is pending, comparing the rules would only find the same drift again.
@@ -547,8 +547,9 @@ class Controller:
     def _report_health_ports_and_flows(self, family: FamilySync) -> None:
         """Report changes to the health check node ports and to the endpoints UDP flows may use.
 
-        A change in this node's IPs can also make flows to node ports stale. IPv6 link-local
-        addresses are ignored, because one comes and goes with every pod's interface.
+        Conntrack cleanup uses the endpoints to find stale flows. It is also notified when this
+        node's IPs change, which can make flows to node ports stale. IPv6 link-local addresses are
+        ignored, because they come and go with the pods' interfaces.
         """
         if family.health_ports.take_changed():
             ports = dict(family.health_ports.services)

@@ -55,8 +55,9 @@ class ObjectChecked(NamedTuple):
 class ListChecked(NamedTuple):
     """All objects of a kind were listed and validated.
 
-    Observers should forget the problems reported earlier for this kind, except for the objects
-    whose keys are in ``invalid``. A key of None stands for an object that couldn't be identified.
+    ``invalid`` holds the keys of the objects that may still have problems, with None for an object
+    that couldn't be identified. Observers should forget the problems reported earlier for all other
+    objects of this kind.
     """
 
     kind: Kind
@@ -136,8 +137,8 @@ class AuditFailed(NamedTuple):
 class ConflictChanged(NamedTuple):
     """Another program, such as a second proxy, has started or stopped competing for the rules.
 
-    ``returned`` names any leftovers that have appeared since the agent last removed leftovers.
-    They show that another proxy is still running.
+    ``returned`` names any leftovers that appeared after the agent's last cleanup, which means that
+    another proxy is still running and creating them.
     """
 
     family: Family
@@ -184,7 +185,7 @@ class FirewallsChecked(NamedTuple):
 class HealthPortsChanged(NamedTuple):
     """The health check node ports of an IP family, or their endpoint counts, have changed.
 
-    ``ports`` maps each Service that has one to ``(port, number of ready local endpoints)``.
+    ``ports`` holds ``(health check node port, number of ready local endpoints)`` by Service.
     """
 
     family: Family

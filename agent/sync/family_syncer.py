@@ -1,7 +1,7 @@
-"""The interface between the controller and a proxy mode (iptables or nftables).
+"""The interface between the agent's sync loop and a proxy mode (iptables or nftables).
 
 A *sync* writes the desired rules to the kernel. An *audit* checks that the rules last applied are
-still intact. The controller decides when to do each, and the mode's ``FamilySyncer`` decides how. A
+still intact. The sync loop decides when to do each, and the mode's ``FamilySyncer`` decides how. A
 Service whose rules the kernel rejects is *quarantined*: left without rules and retried later.
 """
 
@@ -40,7 +40,7 @@ class SyncResult(msgspec.Struct):
     #: The error from deleting unused chains, if that failed. The deletion is retried later.
     deletion_error: RestoreError | None = None
     quarantined: dict[Key, QuarantineEntry] = {}  # Services that were quarantined in this sync
-    #: The names of any objects left by a previous proxy that this sync's transactions also deleted.
+    #: What this sync deleted of a previous proxy's state, such as kube-proxy's nftables table.
     leftovers: tuple[str, ...] = ()
 
 
@@ -92,9 +92,10 @@ class FamilySyncer(ABC):
         needs_full: Whether the next sync must cover every Service, not just the changed ones.
         quarantine: The Services whose rules the kernel has rejected.
         size_limit: The maximum size of one transaction.
-        inherited_udp: The UDP ``(IP, port)`` pairs that the first sync found in a previous
-            process's rules. Their Services may be gone by now, leaving stale conntrack entries to
-            delete. A pair may be omitted if the sync kept its rule. A node port has an empty IP.
+        inherited_udp: The ``(IP, port)`` pairs of UDP Services that the first sync found in a
+            previous process's rules. The IP is "" for a node port. Conntrack cleanup uses them to
+            find stale entries for Services that have since been deleted, so pairs that are still in
+            use may be omitted.
     """
 
     def __init__(self, clock: Callable[[], float], measure: Measure) -> None:

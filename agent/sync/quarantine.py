@@ -53,7 +53,7 @@ class Quarantine:
         self._generation = 0
 
     def add(self, key: Key, reason: str, table: str = "", rule: str = "") -> QuarantineEntry:
-        """Quarantine a Service, with a backoff that grows each time it is rejected unchanged."""
+        """Quarantine a Service. The backoff grows with each rejection until the Service changes."""
         rejections = self._rejections[key] = self._rejections.get(key, 0) + 1
         until = self._clock() + retry_delay(rejections)
         self.entries[key] = QuarantineEntry(
@@ -101,9 +101,9 @@ def rejected_items(
         items: A non-empty batch that is rejected as a whole.
         accepts: Tries the given items on top of all those that it has accepted so far, and returns
             whether that succeeded.
-        was_tried: Whether ``items`` was actually tried. The recursion passes False for the second
-            half of a rejected batch if the first half was accepted, as the second is then presumed
-            bad. An item is never reported on that presumption alone: it is tried first.
+        was_tried: False if ``items`` is only presumed to be rejected. When the first half of a
+            rejected batch is accepted, the recursion presumes that the second half is bad. A single
+            item is always tried before it is reported.
     """
     if len(items) == 1:
         return [] if not was_tried and accepts(items) else list(items)

@@ -151,8 +151,8 @@ class SyncScheduler:
         cost = min(self._cpu_clock() - self._cpu_at_start, self._clock() - self._started_at)
         if self._periods.min_period is None:
             # If this sync started ahead of schedule, add the wait that it skipped to the next
-            # interval. Repairs and ``request_now`` syncs ignore the schedule, so without a cap, a
-            # series of them would build up a long delay for the next ordinary sync.
+            # interval. Cap this debt: repairs and ``request_now`` syncs ignore the schedule, so a
+            # series of them could otherwise build up a long delay for the next ordinary sync.
             debt = min(max(self._interval_ends_at - self._started_at, 0.0), _BURST_CREDIT_SECONDS)
             self._interval_ends_at = self._started_at + debt + self._sync_interval(cost)
             earliest = max(

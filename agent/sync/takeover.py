@@ -154,7 +154,7 @@ class ConflictDetector:
 
     Such modifications are called *drift*. One-off drift is treated as an accident, but drift that
     keeps coming back is a conflict. onenth reports the conflict and continues to repair the rules,
-    because the other program's version may be wrong.
+    because the rules that the other program writes may be wrong.
 
     All drift between two periodic audits counts once. Otherwise a single firewall reload, which
     changes the rules in several steps, could look like a conflict.

@@ -225,7 +225,10 @@ class LoadClient(Child):
         return msgspec.json.decode(self.read_line(timeout), type=Tally)
 
     def ask(self, timeout: float = 60.0) -> Tally:
-        """Send a request on every open connection, and return the report. Requires ``--hold``."""
+        """Send a request on every open connection, and return the report.
+
+        The client must have been started with ``--hold``, which keeps its connections open.
+        """
         if self.process.stdin:
             self.process.stdin.write("ask\n")
             self.process.stdin.flush()

@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 #: Requests per second from each client through each proxy.
 RATE = 24
-#: k6 virtual users per client, which is also the number of HTTP/2 connections. Matching ``RATE``
-#: gives each connection only one request per second, which keeps k6 from recovering without the
-#: proxy's help: k6 replaces a hung connection once 128 requests on it have timed out (nginx's
-#: stream limit), and no scenario's outage lasts 128 seconds.
+#: k6 virtual users per client, which is also the number of HTTP/2 connections. At this value,
+#: each connection carries one request per second. k6 replaces a hung connection once 128 requests
+#: on it have timed out (nginx's stream limit). At this rate, that takes longer than any scenario's
+#: outage, so k6 can't recover without the proxy's help.
 USERS = 24
 #: The time limit for a whole request, including the connection attempt.
 TIMEOUT_SECONDS = 2

@@ -104,7 +104,9 @@ class Docker:
         """Take the lock on the private daemon, waiting for any other test run to release it.
 
         Runs can't share the daemon, because the one that started it stops it on exit. The lock is
-        held until ``stop`` is called or this process exits. Does nothing unless running as root.
+        held until ``stop`` is called or this process exits.
+
+        Only root can start the daemon, so this does nothing for other users.
         """
         if os.geteuid() == 0:
             RUN.mkdir(parents=True, exist_ok=True)

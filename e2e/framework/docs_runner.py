@@ -5,6 +5,9 @@
     METHOD [ARGUMENT] [=> REGEX]
 
 A step calls the named ``DocsRunner`` method, and searches its output for the regular expression.
+For example, ``host docker push * => digest`` finds the command in the docs that matches
+``docker push *``, passes it to ``DocsRunner.host``, and expects "digest" in the output.
+
 The docs contain placeholders, such as ``NAME``, which ``DocsRunner.replacements`` maps to values.
 """
 
@@ -50,8 +53,8 @@ def steps(script: str) -> Iterator[tuple[str, str, str]]:
 class DocsRunner:
     """Runs scenarios on kind, after copying the repository's tracked files to ``directory``.
 
-    Besides running documented commands, its methods check the results and perform the steps that
-    the docs only describe in prose.
+    Some methods run a command from the docs. Others check the results, or carry out instructions
+    that the docs give only in prose.
 
     Attributes:
         passed: The names of the scenarios that have succeeded so far.
@@ -81,7 +84,7 @@ class DocsRunner:
             "BUILDX_NO_DEFAULT_ATTESTATIONS": "1",  # kind cannot load attestations
         }
         version = "$(kubeadm version -o short)"
-        no_preflight = "--ignore-preflight-errors=all"  # kind nodes are only containers
+        no_preflight = "--ignore-preflight-errors=all"  # the checks can fail inside a container
         self.replacements = {
             "NAME": "kind",
             "worker-1": "kind-worker",
@@ -125,7 +128,7 @@ class DocsRunner:
         return self.host(f"docker exec -w /srv {CONTROL_PLANE} sh -c {shlex.quote(command)}")
 
     def assign(self, command: str) -> str:
-        """Run a ``VARIABLE=...`` command, and return the value. Later steps can use it too."""
+        """Run ``VARIABLE=...``, export the variable to later steps, and return its value."""
         variable = command.partition("=")[0]
         self.env[variable] = self.host(f'{command}; echo "${variable}"')
         return self.env[variable]
@@ -198,7 +201,11 @@ class DocsRunner:
         self.host(f"docker tag {images}; kind load docker-image {images}; docker rmi {images}")
 
     def prepare_monitoring(self) -> None:
-        """Save the documented monitoring.yaml, and create stand-in Prometheus Operator CRDs."""
+        """Save the Helm values from docs/operate/prometheus.md as monitoring.yaml.
+
+        The cluster has no Prometheus Operator, so this also creates stub CRDs that let the chart
+        install its PodMonitor and PrometheusRule.
+        """
         values = yaml_example("docs/operate/prometheus.md", "monitoring:")
         (self.directory / "monitoring.yaml").write_text(values, "utf-8")
         for kind in ("PodMonitor", "PrometheusRule"):
@@ -208,7 +215,8 @@ class DocsRunner:
     def reset_tcp_be_liberal(self) -> None:
         """Turn off the ``nf_conntrack_tcp_be_liberal`` sysctl on every node.
 
-        A command in the runbooks turns it on, and uninstalling onenth doesn't undo that.
+        The "runbooks" scenario turns it on, and uninstalling onenth doesn't undo that. If left on,
+        it would change the rules that onenth generates in later scenarios.
         """
         sysctl = "/proc/sys/net/netfilter/nf_conntrack_tcp_be_liberal"
         for node in self.nodes:
@@ -242,7 +250,8 @@ class DocsRunner:
     def check_service(self, *nodes: str) -> None:
         """Create a NodePort Service, and wait until it responds on ``nodes`` (by default, all).
 
-        An existing Service would prove nothing, since its rules keep working after the proxy stops.
+        Only a new Service proves that onenth or kube-proxy is running, because the rules for
+        existing Services keep working after the proxy stops.
         """
         nodes = nodes or self.nodes
         name = f"web-{os.urandom(4).hex()}"
@@ -267,10 +276,11 @@ class MinikubeDocsRunner(DocsRunner):
         profile = f"onenth-docs-{os.urandom(3).hex()}"
         self.nodes = (profile, f"{profile}-m02")
         self.env |= {
-            "MINIKUBE_PROFILE": profile,  # also the name of containers, volumes and the network
+            "MINIKUBE_PROFILE": profile,  # minikube names its Docker resources after the profile
             # Use a separate home, or "minikube delete" would reset the user's active profile.
             "MINIKUBE_HOME": str(home),
-            "MINIKUBE_DRIVER": "docker",  # "none" and "ssh" would use an existing machine
+            # Pin the driver: the "none" and "ssh" drivers would modify an existing machine.
+            "MINIKUBE_DRIVER": "docker",
         }
 
     def select_version(self) -> None:

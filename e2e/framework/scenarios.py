@@ -7,6 +7,9 @@ Each scenario continues where the previous one left off. Its script has one step
 METHOD is a method of ``e2e.framework.docs_runner.DocsRunner``, and REGEX must be found in its
 output. For ``host``, ``node``, ``assign``, ``create``, ``forward`` and ``search``, ARGUMENT is a
 glob pattern that must match exactly one command in the docs. That command is what the step runs.
+
+For example, ``host docker push * => digest`` runs the documented ``docker push`` command on this
+machine, and expects "digest" in the output.
 """
 
 from __future__ import annotations

@@ -33,8 +33,8 @@ class Terminal:
     def __init__(self, docker: Docker, directory: Path) -> None:
         self.cluster = f"onenth-{secrets.token_hex(3)}"
         self.kubeconfig = directory / "kubeconfig"
-        # Put a "uv" wrapper on PATH. It calls hack/uv.sh, which makes uv use the same package index
-        # as pip.
+        # The README's commands need uv. Provide it through hack/uv.sh, which passes on pip's index
+        # settings, so that installs also work on machines that use a PyPI mirror.
         uv = directory / "uv"
         uv.write_text(f'#!/bin/sh\nexec {shlex.quote(str(ROOT))}/hack/uv.sh "$@"\n', "utf-8")
         uv.chmod(0o755)

@@ -73,8 +73,8 @@ def deployment_object(name: str, replicas: int, *, nodes: Sequence[str], image: 
     """Return a Deployment of echo servers labeled ``app=<name>``, spread over ``nodes``."""
     labels = {"app": name}
     pod = {
-        # Make the pause container PID 1. As PID 1, the echo server would ignore SIGTERM instead of
-        # exiting immediately, as most servers do.
+        # The echo server should exit immediately on SIGTERM, but would ignore the signal if it ran
+        # as PID 1. Sharing the process namespace makes the pause container PID 1 instead.
         "shareProcessNamespace": True,
         "enableServiceLinks": False,
         "tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}],

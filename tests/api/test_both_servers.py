@@ -376,10 +376,9 @@ def test_node_directory_has_one_ip_per_worker_and_all_control_plane_ips(
 ) -> None:
     """``NodeDirectory``, the agent's cache of node IPs, gets the same IPs from both servers.
 
-    It asks for the Nodes as a Table (kubectl's columns). The fake server returns full Nodes anyway,
-    but the real Table has only each Node's first InternalIP. The directory must then fetch the
-    control plane Nodes in full. The agent needs all their IPs to find the Node behind each endpoint
-    of the ``kubernetes`` Service, since those endpoints have no ``nodeName``.
+    The directory requests the Nodes in Table format (kubectl's columns). The fake server ignores
+    the format and returns full Nodes. The real server returns only each Node's first InternalIP, so
+    the directory has to fetch the control plane Nodes separately to get their other IPs.
     """
     role = {"node-role.kubernetes.io/control-plane": ""}
     server.api.put(node("198.51.100.200", "2001:db8::c", name="control", labels=role))

@@ -448,10 +448,11 @@ def test_unanswered_watch_requests_cause_no_immediate_relist(
 def test_connection_reset_causes_one_delayed_relist(
     server: FakeAPIServer, source: Start, observer: RecordingObserver
 ) -> None:
-    """A reset may be the only sign that the server was down and has been restored from a backup.
+    """The agent relists in case etcd was restored from a backup while the connection was down.
 
-    The agent therefore relists once. It first waits a random time between ``watch_min`` and
-    ``watch_max`` (always 1 s here), so that the nodes don't all relist together.
+    A resumed watch wouldn't report the objects that the restore rolled back. The relist is delayed
+    by a random time between ``watch_min`` and ``watch_max``, so that the nodes don't all relist
+    together. In this test, the delay is always 1 s.
     """
     _, sink = source(watch_min=0.5, watch_max=1.0)
     sink.wait(lambda: Kind.SERVICE in observer.started)

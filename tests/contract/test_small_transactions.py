@@ -171,9 +171,10 @@ def test_a_restart_interrupts_no_service(
     """Half of the Services change while the agent is down, and the agent then catches up.
 
     Catching up takes several transactions. After each, a Service must have either all its old
-    endpoints or all its new ones. The test checks two changed Services, and also ``s33``. Although
-    ``s33`` doesn't change, the restarted agent moves it to a different map when using round robin
-    in nftables mode.
+    endpoints or all its new ones. The test checks two changed Services and the unchanged ``s33``.
+
+    Even an unchanged Service is at risk. nftables mode spreads the endpoints of round-robin
+    Services over several maps, and a restarted agent may assign a Service to a different map.
     """
     for number in range(1, SERVICES + 1):
         node.put(number, range(3), algorithm=algorithm)

@@ -53,9 +53,9 @@ CASES = (
         {f"process_start_time_seconds{{{NODE}}}": "1x4 2x4 3x4 4x4 5x4 6x4"},
         ("1x10 2x40",), 15, 25, f"{NODE}, {WARNING}",
     ),
-    # The sample values are timestamps. A sync is queued at 500, but the last completed sync stays
-    # at 301. The alert fires once that gap has been over 60 s for two minutes. Quiet: the queued
-    # sync finishes at 501.
+    # The sample values are timestamps. The last sync finished at 301, and the next is queued at 500
+    # but never finishes. The alert fires after two minutes of "queued - finished > 60". Quiet: the
+    # queued sync finishes at 501.
     Case(
         "OnenthSyncStale",
         {

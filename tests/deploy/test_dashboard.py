@@ -105,7 +105,7 @@ def test_every_expression_uses_existing_series_and_labels(expr: str) -> None:
 
 
 def test_selectors_are_found_in_nested_expressions() -> None:
-    """If the ``selectors`` helper skipped a subexpression, its series would go unchecked."""
+    """Test the ``selectors`` helper itself, since the test above only checks what it finds."""
     expr = promql_parser.parse("max(a) / (sum by (x) (rate(b{c='d'}[5m])) + quantile(0.5, e)) > -f")
     assert sorted(selector.name for selector in selectors(expr)) == ["a", "b", "e", "f"]
 
@@ -138,7 +138,11 @@ MIXIN_SERIES = (
 
 
 def test_the_documented_pod_monitor_keeps_metrics_for_kube_proxy_dashboards() -> None:
-    """kubernetes-mixin's dashboard needs kube-proxy's metrics, labeled ``job="kube-proxy"``."""
+    """The PodMonitor in docs/operate/prometheus.md supports kubernetes-mixin's proxy dashboard.
+
+    It must keep ``MIXIN_SERIES``, set the ``job="kube-proxy"`` label that the dashboard selects on,
+    and drop the ``onenth_*`` metrics.
+    """
     text = (ROOT / "docs/operate/prometheus.md").read_text("utf-8")
     (block,) = [
         part for part in re.findall(r"```yaml\n(.*?)```", text, re.DOTALL) if "as-kube" in part

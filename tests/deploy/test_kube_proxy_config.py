@@ -76,8 +76,8 @@ def load_in(container: str, files: dict[str, str], values: str = "") -> LoadedCo
             id="minikube",
         ),
         pytest.param("logging: {format: text}", {"logging.format": "text"}, id="log-format"),
-        # kubeadm passes kube-proxy the node name as a flag, so a bogus hostnameOverride in the file
-        # goes unnoticed. The chart must also use the real node name instead of the file's value.
+        # A working cluster can have a bogus hostnameOverride in this file, because kubeadm
+        # overrides it with a kube-proxy flag. The chart must likewise ignore the file's value.
         pytest.param("hostnameOverride: $(NODE_NAME)", {}, id="placeholder-node-name"),
     ],
 )

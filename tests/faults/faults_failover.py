@@ -111,9 +111,10 @@ def _node_unresponsive(run: Run, rng: random.Random) -> Iterator[None]:
 
 
 def _has_probed_both_nodes(run: Run) -> bool:
-    """Return whether the test cluster's two other nodes have replied to the agent's probes.
+    """Return whether both remote nodes have replied to the agent's probes.
 
-    The agent never ejects a node that hasn't replied at least once.
+    The test cluster has two nodes besides the agent's own: a healthy node and the failing pod's.
+    The agent can eject a node only after that node has replied at least once.
     """
     return run.agent.metric("onenth_failover_nodes", state="answering") == 2
 

@@ -106,7 +106,10 @@ def _take_over(run: Run) -> None:
 
 
 def _remove_firewall(run: Run) -> None:
-    """Remove the IPv6 KUBE-FIREWALL chain, which kube-proxy leaves and the agent does not use."""
+    """Remove the IPv6 KUBE-FIREWALL chain that kube-proxy leaves behind.
+
+    The agent doesn't use this chain in IPv6, so the test has to clean it up.
+    """
     lines = [
         f"-D {chain} {rule}"
         for chain, rules in run.actual_tables(Family.V6)["filter"].items()

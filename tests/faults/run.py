@@ -62,8 +62,9 @@ _BOOKMARK_SECONDS = 0.5
 _FAMILIES = (Family.V4, Family.V6)
 
 
-#: A synthetic log event that faults can wait for. It matches the log entry of any full sync, except
-#: a sync triggered by outside changes to the rules, which the agent logs as a separate event.
+#: A fault lists this name in its ``log_events`` to wait for a full sync. The agent logs every sync
+#: as "synced", so ``_event_name`` gives this name to the full ones. Syncs that repair externally
+#: modified rules don't count.
 FULL_SYNC = "synced in full"
 #: The ``/statusz`` fields that must be empty once failover has recovered.
 _FAILOVER_PROBLEMS = ("failoverError", "ejected")
@@ -297,9 +298,9 @@ class Run:
         rng = random.Random(step.seed)
         if faults[0].domain == FAILOVER:
             self.settle_failover()  # an earlier step may have deleted the failover table
-        # Only check for a fault's expected log events if it is the step's sole fault, because a
-        # second fault could prevent them. Faults that target failover don't prevent other faults'
-        # events, so they don't count as a second fault.
+        # One fault can prevent the log events that another expects, so events are only checked if
+        # the step has a single main fault. Failover faults don't interfere in this way, so they are
+        # left out of ``main`` unless the step has no other kind.
         main = [fault for fault in faults if fault.domain != FAILOVER] or faults
         lines = len(self.agent.logs())
         with contextlib.ExitStack() as stack:

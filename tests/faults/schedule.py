@@ -65,8 +65,9 @@ class Fault:
         act: A generator function that injects the fault, yields, and then cleans up.
         breaks: The connections that may fail.
         backends: The entries of ``ALL_BACKENDS`` that the fault applies to.
-        log_events: If not empty, the agent must log one of these events. A simultaneous fault could
-            prevent the event, so the check is skipped if the step has another, non-failover fault.
+        log_events: If not empty, the agent must log one of these events. The check is skipped if
+            another fault in the same step could prevent the event. Any fault is assumed to be able
+            to do so, except those that test failover.
         seconds: The minimum duration.
         alone: Whether the fault needs a step to itself.
         weight: The relative probability of being selected.

@@ -3,8 +3,8 @@
 *Stable* Services never change, and receive the test traffic. *Churned* Services receive no traffic,
 and change during every fault so that the agent always has something to sync.
 
-The ``pods`` arguments are ``Stage.pods``: three local pods, a pod on another node, and the *failing
-pod*, which some faults make drop or refuse connections.
+Each ``pods`` argument lists five test pods: three on the agent's node, one on another node, and the
+*failing pod*, which drops or refuses connections during some faults.
 """
 
 from __future__ import annotations

@@ -84,9 +84,9 @@ class Stage:
 
     @property
     def pods(self) -> tuple[Pod, ...]:
-        """The endpoint pods: three local ones, a remote one, and one for faults to break.
+        """The endpoint pods, in order: three local, one remote, and a local one that faults break.
 
-        The testbed's fourth local pod is left out because it acts as a client.
+        ``testbed.pods[3]`` is left out because it acts as a client.
         """
         return (*self.testbed.pods[:3], *self.testbed.remote_pods, self.testbed.pods[4])
 

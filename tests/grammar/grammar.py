@@ -87,8 +87,8 @@ def _with_tree(rules: list[str]) -> list[str]:
 def _saved_forms(where: str) -> list[str]:
     """Return the "no endpoints" REJECT and DROP forms as iptables-save prints them.
 
-    When the agent needs to keep an existing rule during an update, it may copy the rule from
-    iptables-save output, where the options are in a different order.
+    The agent may write back existing rules that it read from iptables-save. These need their own
+    forms, because iptables-save orders a rule's options differently than the agent does.
 
     ``where`` is ``"address"`` for rules that match an IP, or ``"node"`` for node port rules.
     """

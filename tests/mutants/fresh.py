@@ -82,8 +82,8 @@ PytestRunner.run_tests = _run_collected
 def _is_called_at_import(mutant_name: str) -> bool:
     """Return whether the mutated function is assumed to run at import time.
 
-    The heuristic is that mutmut lists every test as a caller of the function, because that is how
-    ``pytest_runtest_setup`` below records import-time functions.
+    ``pytest_runtest_setup`` below records each import-time function as called by every test. So if
+    every test is listed as a caller, the function probably runs at import time.
     """
     function = mutant_name.partition("__mutmut_")[0]
     tests = state().tests_by_mangled_function_name.get(function, ())

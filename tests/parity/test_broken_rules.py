@@ -142,8 +142,8 @@ def missed_faults(cases: Iterable[Case], counts: Counter[str]) -> list[str]:
         rng = random.Random(case["name"])  # noqa: S311  not used for security
         for name, fault in FAULTS.items():
             if name == "orphaned chain" and not rules.comments:
-                # In a large cluster, onenth omits rule comments and keeps unused chains until the
-                # next full sync. An orphaned chain is therefore not a fault there.
+                # Comments are off only in large clusters. There, onenth deliberately keeps unused
+                # chains until the next full sync, so an orphaned chain isn't a fault.
                 continue
             candidates = [at for at, line in enumerate(lines) if re.search(fault.pattern, line)]
             if not candidates:

@@ -142,7 +142,7 @@ class Soak:
             self._run_for_duration()
 
     def lines(self) -> Iterator[ReportRow]:
-        """Yield the growth of each resource after the warm-up."""
+        """Yield each resource's growth, ignoring the first ``_WARM_UP_FRACTION`` of the run."""
         warm = self._places[0] + (self._places[-1] - self._places[0]) * _WARM_UP_FRACTION
         start = next(i for i, place in enumerate(self._places) if place >= warm)
         places, readings = self._places[start:], self._readings[start:]
@@ -158,7 +158,7 @@ class Soak:
             yield ReportRow(resource, unit, scale, slope.measure(places, values), allowed)
 
     def span(self) -> float:
-        """Return the length of the run after the warm-up, in hours or reconnects."""
+        """Return how many hours or reconnects the growth figures from ``lines`` cover."""
         return (self._places[-1] - self._places[0]) * (1 - _WARM_UP_FRACTION)
 
     # Workloads ---------------------------------------------------------------------------

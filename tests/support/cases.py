@@ -612,7 +612,10 @@ FROM_CONNECT = f"{FROM} --connect"
 
 @healthy(BLIND, "allows only pods with app=client in shop; otherwise the rules let connections")
 def ok_netpol_admits_pods_not_nodes(scene: Scene) -> None:
-    """The policy allows only the client pod, so test connections from other nodes should fail."""
+    """The policy allows only the client pod, so the web pods drop connections from remote nodes.
+
+    That includes the test connections of ``--connect``, which must not be reported as a fault.
+    """
     ingress_policy(scene, APP_CLIENT)
     enforce_ingress(scene, CLIENT_IP)
 
@@ -1029,8 +1032,10 @@ def ok_pod_masqueraded_twice(scene: Scene) -> None:
     """Both the client's node and the endpoint's node masquerade a node port connection.
 
     The ingress policy allows only the client pod. The connection still works, because it appears to
-    come from the endpoint's own node, which is always allowed. ``explain`` must still warn, because
-    with some CNI plugins, such as kindnet, the policy sees the client's node as the source.
+    come from the endpoint's own node, which is always allowed.
+
+    ``explain`` must warn anyway. Some CNI plugins, such as kindnet, apply the policy before the
+    second masquerade, when the source is still the client's node.
     """
     node_port(scene)
     del scene.pods["web-b"]

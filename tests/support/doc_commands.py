@@ -69,8 +69,8 @@ def _read_all_commands() -> list[str]:
         prose = re.sub(r"```.*?```", "", text, flags=re.DOTALL)
         mentions |= set(re.findall(rf"`((?:{_INLINE}) [^`]*)`", prose))
     plain = {_normalize(command) for command in commands}
-    # Skip inline code that is a prefix of a command in a console block. For example,
-    # "onenth explain" in a sentence just names the subcommand.
+    # Inline code such as "onenth explain" often just names a command, and isn't meant to be run.
+    # Skip it if a command in a console block starts with the same words.
     names = {name for name in mentions if any(f"{c} ".startswith(f"{name} ") for c in plain)}
     mentions = {name for name in mentions - names if not _INCOMPLETE.search(name)}
     return sorted(plain | mentions)
@@ -90,7 +90,7 @@ def _normalize(command: str) -> str:
 
 
 def find_command(pattern: str) -> str:
-    """Return the only documented command that matches a shell pattern."""
+    """Return the one documented command that matches a glob pattern, such as ``docker push *``."""
     matches = fnmatch.filter(COMMANDS, pattern)
     assert len(matches) == 1, f"{pattern!r} must match one documented command: {matches}"
     return matches[0]

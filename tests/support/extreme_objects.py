@@ -103,8 +103,8 @@ def extremes(server: RealApiServer, kind: str) -> list[Extreme]:
 
 def _can_be_sent(extreme: Extreme) -> bool:
     if extreme.path in {("metadata", "name"), ("metadata", "generateName")}:
-        # Skip very long and non-alphanumeric names. Some invalid Service names make the API server
-        # try every IP in the Service CIDR when it allocates the cluster IP.
+        # Skip very long and non-alphanumeric names, which can stall the API server. Given some
+        # invalid Service names, it retries cluster IP allocation with every IP in the Service CIDR.
         return bool(extreme.value.isalnum() and len(extreme.value) < 300)
     return extreme.path not in {("kind",), ("apiVersion",), ("metadata", "namespace")}
 

@@ -162,7 +162,8 @@ def _sort_rules(rules: Iterable[str]) -> list[str]:
     for rule in rules:
         if rule in tail:
             continue
-        # A rule that counts localhost traffic to a node port must stay just before the port's rule.
+        # A node port can have two rules: one that counts and handles localhost traffic, then one
+        # for all other traffic. Their order matters, so sort the pair as a unit.
         if "-d 127.0.0.0/8 " in rule:
             pending = (rule,)
         else:

@@ -127,7 +127,10 @@ def printing(result: object) -> RunCommand:
 
 
 def agent_status(*families: FamilyStatus, mode: str = "iptables", **pending: int) -> Status:
-    """Build an agent's status report, timestamped 12:05:00. By default, IPv4 synced 12 s before."""
+    """Build an agent's status report, timestamped 12:05:00.
+
+    ``families`` defaults to IPv4 only, last synced 12 seconds before that timestamp.
+    """
     families = families or (synced_family(),)
     summary = summarize(families)
     return Status(

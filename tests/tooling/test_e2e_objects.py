@@ -21,7 +21,7 @@ def test_settings_and_image_reach_the_manifests() -> None:
 
 
 def test_the_limit_for_random_failures_is_a_binomial_quantile() -> None:
-    """The limit is the smallest failure count that is exceeded by chance in under 1 in 1e7 runs.
+    """``max_expected_failures`` is the lowest limit with under a 1e-7 chance of being exceeded.
 
     Suppose that each trial fails half the time. All of 23 trials fail with probability 1.2e-7,
     which is above 1e-7, so the limit must allow 23 failures. All of 24 trials fail with probability

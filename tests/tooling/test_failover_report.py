@@ -48,8 +48,8 @@ def test_recovery_is_timed_from_endpoint_removal_or_ejection_depending_on_level(
 ) -> None:
     """The deadline for HTTP/2 clients to recover depends on the failover level.
 
-    At level ``eject``, they have 15 s from when Kubernetes removes the endpoint (50 s into the
-    outage). At level ``full``, they have 10 s from the ejection (2 s into the outage). The
+    At level ``eject``, it is 15 s after Kubernetes removes the endpoint: here, 50 + 15 = 65 s into
+    the outage. At level ``full``, it is 10 s after the ejection: here, 2 + 10 = 12 s. The
     parameters give each level's recovery time, or None if the clients never recovered.
     """
     recovery = {"eject": eject, "full": full}

@@ -23,7 +23,7 @@ SETUP = ROOT / "hack/setup.sh"
 def test_setup_leaves_no_temporary_file(tmp_path: Path, status: int, shown: str) -> None:
     """The script captures apt-get's output in a temporary file, and prints it only on failure.
 
-    To stop the script even if apt-get succeeds, ``PYTHON`` names an interpreter that doesn't exist.
+    ``PYTHON`` names a nonexistent interpreter, to skip the rest of the setup if apt-get succeeds.
     The script exits with status 3 for both a failed apt-get and a missing interpreter.
     """
     apt_get = tmp_path / "bin/apt-get"

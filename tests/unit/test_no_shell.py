@@ -15,8 +15,7 @@ if TYPE_CHECKING:
 
 AGENT = ROOT / "agent"
 FILES = sorted(AGENT.rglob("*.py"))
-#: The only modules outside agent/testbed that may spawn processes. They run external binaries, the
-#: daemon's own child processes, kubeconfig credential plugins and the demo, respectively.
+#: The only modules outside agent/testbed that may spawn processes.
 SPAWN_ALLOWLIST = {
     "kernel/subprocess_runner.py",
     "kernel/child_process.py",

@@ -162,9 +162,9 @@ def test_an_invalid_field_affects_no_other_service(
 
 
 def delete_renamed(evil: FiftyServices, kind: Kind, bad: dict[str, Any]) -> None:
-    """Delete the extra object that a test created by corrupting a name or namespace.
+    """Delete ``bad``, which the agent sees as a new object because its name or namespace changed.
 
-    If ``bad`` still has this node's name, it is the agent's own Node and is not deleted.
+    The exception is a Node whose name is unchanged, since that is still the agent's own Node.
     """
     if bad["metadata"]["name"] != NODE:
         evil.line(kind, event("DELETED", bad))

@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 
 #: A made-up ingress interface name that can't be mistaken for a pod's interface.
 _UPLINK = "(uplink)"
-#: This many destinations are traced from all three clients: an external host, the node and a pod.
-#: After that, cluster IPs are traced only from the external host, to save time.
+#: How many destinations to trace from three simulated clients: an external host, the node and a
+#: pod. To save time, any further cluster IPs are traced only from the external host.
 _MAX_FULLY_TRACED = 100
 #: A problem's kind and message. The destination is added later, when it is reported to the user.
 _Problem = tuple[FindingKind, str]

@@ -66,8 +66,9 @@ _POD_PREFIXES = (
 )
 #: Name prefixes of overlay tunnels to other nodes.
 _TUNNEL_PREFIXES = ("flannel", "tunl", "vxlan", "genev")
-#: Name prefixes of Docker and libvirt bridges. Those programs add their own ACCEPT rules, so a
-#: packet that gets in through their bridges says nothing about other clients.
+#: Name prefixes of Docker and libvirt bridges. They are not tried as incoming interfaces: both
+#: programs add ACCEPT rules for their own bridges, which would make a firewall that blocks all real
+#: clients look partly open.
 _CONTAINER_PREFIXES = ("docker", "br-", "virbr")
 #: Name prefixes of the chains and tables that NetworkPolicy engines and Service proxies own.
 _POLICY_CHAINS = (
@@ -311,7 +312,10 @@ class _FirewallTracer:
         *,
         is_other_pod: bool,
     ) -> list[str]:
-        """Return the endpoints that were ``blocked`` for the first client but allow ``packet``."""
+        """Return the endpoints in ``blocked`` for which no firewall blocks ``packet``.
+
+        ``blocked`` comes from an earlier trace that used another source pod or incoming interface.
+        """
         result = trace(self._rules.chains, packet, self._host)
         still_blocked = self._blocked_endpoints(result, destination)
         if "" in still_blocked:
@@ -382,8 +386,9 @@ class _FirewallTracer:
             return []
 
         # The client pod we picked is on another node, so we don't know which interface a local pod
-        # would use. Try every interface except the uplink, but only one for each of the
-        # ``_POD_PREFIXES``. If no interface has a given prefix, make one up, such as ``cali0``.
+        # would use. Try all but the uplink. Pod interfaces with the same prefix are assumed to be
+        # equivalent, so try one per prefix. The node may have no pods yet, so make up a name, such
+        # as ``cali0``, for each prefix that isn't in use.
         names = [
             name for name in names if name != self._host.route(EXAMPLE_EXTERNAL_IPS[self._family])
         ]
@@ -422,7 +427,7 @@ class _FirewallTracer:
     def _blocking_rule(self, outcomes: Sequence[Outcome]) -> RuleLocation | None:
         """Return the firewall rule that blocks the most probable of a trace's outcomes.
 
-        Returns None if any of the outcomes isn't blocked by a firewall.
+        Returns None unless a firewall blocks every outcome.
         """
         for outcome in outcomes:
             if outcome.end is PathEnd.UNKNOWN or not (outcome.by and self._is_firewall(outcome.by)):

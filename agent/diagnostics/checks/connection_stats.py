@@ -55,9 +55,9 @@ class ChainCounters(msgspec.Struct, frozen=True):
         counters: The kernel's raw counter values.
         new: Connections since the previous reading. Filled in by the ``after`` method.
         total: Connections accumulated across readings. Filled in by ``after``.
-        untested: The value of ``total`` when the chi-square test last started over. The test
-            ignores these earlier connections. Pass an empty tuple, which ``after`` fills in, if the
-            counters can start at different times. Pass None if they always start together.
+        untested: The connections that the chi-square test ignores: the value of ``total`` when the
+            test last started over. None if the kernel always resets the chain's counters together.
+            For independent counters, such as those of map elements, initialize this to ``()``.
     """
 
     service: str
@@ -110,8 +110,8 @@ class ChainCounters(msgspec.Struct, frozen=True):
             earlier = dict(zip(before.endpoints, counts, strict=False))
             untested = before.untested if before.endpoints == self.endpoints else None
         elif before and self.algorithm is Algorithm.ROUND_ROBIN:
-            # With iptables-legacy, the source of a round-robin chain's counts can switch from its
-            # own rules to the endpoints' KUBE-SEP chains, as it just did. The KUBE-SEP counters may
+            # The previous reading came from this chain's own rules, but the current one comes from
+            # the endpoints' KUBE-SEP chains (this happens with iptables-legacy). Those counters may
             # have been running for a long time, so use their current values as the baseline.
             present = zip(self.endpoints, self.counters, strict=False)
             earlier = {name: (counter, 0) for name, counter in present if name in before.endpoints}
@@ -218,7 +218,7 @@ class ConnectionStats:
         self._services: dict[SocketAddress, str] = {}
         self._established: _Connections | None = None
         self._unanswered: _Connections | None = None
-        # Like ``_unanswered``, but limited to evidence that an endpoint is unresponsive right now.
+        # The unanswered connections that suggest their endpoint is unresponsive right now.
         self._recent_unanswered: _Connections = Counter()
         self._ejected: dict[str, Sequence[str]] = {}
         self._refusing: set[tuple[str, str]] = set()  # (Service port, endpoint IP)
@@ -306,8 +306,8 @@ class ConnectionStats:
         tests = sum(p is not None for p in p_values)
 
         # A Service port can have two rows: one for all endpoints, and one for a Local traffic
-        # policy. If it has both, leave ejected endpoints out of the Local row, which should list
-        # only endpoints on this node.
+        # policy. Ejected endpoints are on other nodes, so list them in the Local row only if it is
+        # the sole row.
         with_cluster_row = {chain.service for chain in chains if not chain.local}
         rows = []
         for chain, p in zip(chains, p_values, strict=True):

@@ -18,8 +18,8 @@ MAX_ENDPOINTS = 10
 #: Linux takes three seconds to give up on an ARP or NDP lookup. Wait longer than that, so that a
 #: failed lookup is reported as "unreachable" rather than as a timeout.
 CONNECT_TIMEOUT_SECONDS = 4.0
-#: A port that IANA hasn't assigned, so it should be closed. Sending to it tests whether a host's
-#: "port closed" errors reach us at all.
+#: A port that IANA hasn't assigned, so it should be closed. It serves as a control: if a host
+#: returns an error for this port but not for the port being tested, the tested port is likely open.
 CLOSED_PORT = 4
 
 

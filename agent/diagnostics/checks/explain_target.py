@@ -145,8 +145,9 @@ def parse_target(text: str, protocol: str = "", namespace: str = "default") -> E
 def service_argument(service: str) -> str:
     """Format a Service's ``namespace/name`` so that ``parse_target`` reads it back correctly.
 
-    Ambiguous names get an ``svc/`` prefix. Without it, ``80/tcp`` would be read as a node port, and
-    the namespace in ``svc/web`` as a kubectl-style resource type.
+    Ambiguous names get an ``svc/`` prefix. For example, ``80/tcp`` looks like a node port, so it
+    becomes ``svc/80/tcp``. The Service ``web`` in a namespace named ``svc`` becomes
+    ``svc/svc/web``.
     """
     return f"svc/{service}" if _KIND.match(service) or _ADDRESS.fullmatch(service) else service
 

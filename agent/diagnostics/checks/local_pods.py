@@ -35,8 +35,8 @@ def local_pods(
     table. An IP counts as a pod if it is routed directly through a pod's veth or bridge, and the
     proxy's rules would treat its traffic as pod traffic.
 
-    If no candidate qualifies, try a made-up IP from each subnet that is attached to a pod veth or
-    bridge.
+    If no real pod is found, fall back to hypothetical pods: apply the same test to one example IP
+    from each subnet that is attached to a pod veth or bridge.
     """
     routes = kernel.route_table(services.family)
     interfaces = _pod_interfaces(links, routes) - {

@@ -19,9 +19,9 @@ def explain_no_endpoints(
 ) -> Iterator[str]:
     """Yield the reasons why a Service port has no usable endpoint, or nothing if all is well.
 
-    Each reason is a clause for display, such as ``2 endpoints are not ready``. A ``Local`` traffic
-    policy with no usable endpoint on this node counts as a reason, even if the Service's other
-    traffic policy (internal or external) is ``Cluster`` and still works.
+    Each reason is a clause for display, such as ``2 endpoints are not ready``. A reason may affect
+    only some traffic. For example, having no local endpoint under ``externalTrafficPolicy: Local``
+    is reported even if internal traffic still reaches endpoints on other nodes.
     """
     slices = [slice_ for slice_ in record.slices.values() if slice_.family is node.family]
     endpoints = record.endpoints(node.family).get((port.port_name, port.protocol), ())

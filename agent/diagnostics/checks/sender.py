@@ -156,8 +156,9 @@ def find_sender(
 def _sender_for_pod(services: ServiceIndex, pod: Pod | None, interface: str) -> Sender:
     """Return a sender for ``pod``, or for a made-up pod if it is None.
 
-    The sender's interface may be left unknown. Looking it up in the routing table would be
-    unreliable, because the route to a made-up IP may not lead to a pod interface.
+    The incoming interface is ``interface``, the pod's interface, or the bridge by which the proxy
+    detects pods, in that order. Failing those, it stays unknown. A route lookup wouldn't help,
+    because the route to a made-up IP may not lead to a pod interface.
     """
     method, value = services.pod_detection
     pod = pod or Pod(pod_sender(services.family, services.pod_detection)[0])

@@ -111,11 +111,12 @@ def persistent_findings(
 ) -> list[Finding]:
     """Repeat a check up to three times, and return the findings from ``earlier`` that persist.
 
-    A finding is confirmed when it recurs while its Service port and endpoints are unchanged.
+    A finding persists if it recurs in every check. If the Service port or endpoints involved
+    changed between two checks, the change may have caused the finding, so another check is run.
 
-    A Service that changes constantly could prevent confirmation and so hide a wrong rule. An
-    unconfirmed finding is therefore still returned if it recurs in every check. The exception is a
-    finding about specific endpoints, such as a missing route, which pod churn alone can cause.
+    If the objects are still changing at the last check, findings about specific endpoints, such as
+    a missing route, are dropped because pod churn alone can cause them. Other findings are kept, so
+    that a constantly changing Service can't hide a wrong rule.
     """
     for _ in range(_MAX_RECHECKS):
         latest = check_again()

@@ -99,11 +99,11 @@ class FamilyRules(msgspec.Struct, frozen=True):
 
 
 def rules_in_use(candidates: Sequence[ActualRules], kube_proxy_mode: str | None) -> ActualRules:
-    """Return the active proxy's ruleset, or the first candidate if none has proxy rules.
+    """Return the active proxy's ruleset, or the first candidate if no proxy has any rules.
 
-    More than one ruleset can have proxy rules, for example after a mode switch. Prefer one whose
-    rules are reachable from a netfilter hook. If several are, ``registry.proxy_rank`` chooses
-    based on which proxy wrote each ruleset and the mode of any running kube-proxy.
+    Several candidates can contain rules from onenth or kube-proxy, for example after a mode switch.
+    A candidate is preferred if those rules are reachable from a netfilter hook. Ties are broken by
+    ``registry.proxy_rank``.
     """
 
     def rank(rules: ActualRules) -> tuple[int, ...]:

@@ -181,7 +181,8 @@ def _served_clients(
 def _is_recent(entry: ConntrackEntry, timeouts: Mapping[str, int]) -> bool:
     """Return whether a conntrack entry has seen a packet recently.
 
-    A packet resets the entry's timer, so the idle time is the full timeout minus the time left.
+    Each packet resets the entry's timer to the value in ``timeouts`` for its TCP state or protocol.
+    The idle time is therefore that value minus the time left on the timer.
     """
     state = tcp_state(entry) if entry.protocol == "tcp" else entry.protocol
     return timeouts.get(state, 0) - seconds_left(entry) <= _RECENT_SECONDS

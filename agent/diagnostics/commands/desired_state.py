@@ -60,9 +60,9 @@ def families_in_use(
 ) -> set[Family]:
     """Return the IP families that either have proxy rules or should have them.
 
-    A family should have rules if it is enabled and a Service uses it. Without ``objects``, the
-    Services are unknown, so return the families that already have proxy rules. If those rules
-    contain no Services at all, also include IPv4 (if enabled).
+    A family should have rules if it is enabled and a Service uses it. If ``objects`` is None, the
+    cluster's Services are unknown, so the existing rules decide. Every cluster has at least one
+    Service, though, so if the rules contain none, assume that an IPv4 Service is missing.
     """
     needed: set[Family] = set()
     if objects:
@@ -97,6 +97,6 @@ def prepare_desired_state(
 def prepare_desired_for(
     actual: ActualRules, config: Config, objects: Objects, node: NodeFacts
 ) -> DesiredState:
-    """Return the desired state for the proxy mode of ``actual``, whichever mode is configured."""
+    """Return the desired state for the proxy mode of ``actual``, ignoring ``config.mode``."""
     facts = actual.kernel_facts(node.facts)
     return prepare_desired_state(config.with_mode(actual.mode), objects, actual.family, facts)

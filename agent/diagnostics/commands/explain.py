@@ -138,7 +138,7 @@ def _with_connections(
 ) -> list[Explanation]:
     """Connect to a sample of the endpoints, and return the explanations with the results added.
 
-    ``name`` is the DNS name to query UDP endpoints for (``--resolve``), or empty.
+    If ``name`` (``--resolve``) isn't empty, UDP endpoints are sent a DNS query for that name.
     """
     probes = sample_endpoints(explanation.probes for explanation in explanations)
     results = connect_to(probes, name)

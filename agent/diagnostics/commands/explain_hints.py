@@ -267,8 +267,8 @@ def _for_service(target: ExplainTarget, clusters: Iterable[Cluster]) -> list[str
         if matching := matching_ports(target, choices):
             return list(_missing_rules(*matching[0], cluster))
 
-        # The target port wasn't found in this IP family. Prepare a hint that says why, in case the
-        # port isn't found in the other family either. More specific reasons overwrite ``fact``.
+        # The requested Service port wasn't found in this IP family. Prepare a hint with the most
+        # specific reason available, in case the port is missing from the other family too.
         names |= {f"{port.port_name or '(no name)'} ({port.port})" for _, port in ports}
         fact = cluster.objects.no_cluster_ip_reasons.get(target.service, "there is no such Service")
         if names:

@@ -173,7 +173,7 @@ class Explainer:
                 yield explanation
 
     def _can_be_health_check(self, destination: ServiceDestination) -> bool:
-        """Return whether the destination could be a health check node port that has no rule.
+        """Return whether the destination could be an unrecognized health check node port.
 
         Health check node ports don't appear in nftables mode's rules, or in a dump without the
         filter table. In those cases, any TCP port on a node IP is a candidate, unless the rules
@@ -221,9 +221,9 @@ class Explainer:
         faults = self._kernel_faults(self._kernel, sender, address, result) if self._kernel else []
         addresses = destinations_of(destination.service, self._services)
 
-        # ``_failover_level`` counts the Service's endpoints from a trace. With source-hash load
-        # balancing, a client IP given by the user hashes to just one endpoint. Trace again with the
-        # IP marked as an example, which makes the trace follow every possible hash value.
+        # ``_failover_level`` needs a trace that reaches all of the Service's endpoints, to count
+        # them. With source-hash load balancing, a specific client IP reaches only one. In that
+        # case, trace again with ``is_example`` set, which follows every possible hash value.
         algorithm = self._services.algorithm_of(destination.service)
         any_client_trace = result
         if algorithm is Algorithm.SOURCE_HASH and not sender.is_example:
@@ -254,7 +254,7 @@ class Explainer:
         return msgspec.structs.replace(explanation, hints=hints)
 
     def _adjusted_result(self, explanation: Explanation) -> Reachability:
-        """Return the rules' verdict, adjusted for factors such as sysctls, routes and Cilium."""
+        """Return ``explanation.result``, adjusted for factors like sysctls, routes and Cilium."""
         result = explanation.result
         if self._is_untracked_for_node(explanation.destination, explanation.trace):
             result = Reachability.PASSES if explanation.has_listener else Reachability.FAILS
@@ -305,8 +305,9 @@ class Explainer:
         if destination.is_health_check:
             return without_endpoint
 
-        # A packet that passes without DNAT normally means that a rule is missing. But health check
-        # node ports aren't DNATed either, and we may need the Service objects to recognize them.
+        # A packet that passes without DNAT normally means that a rule is missing, but is expected
+        # for a health check node port. If the destination could be such a port and there are no
+        # Service objects to confirm it, report the result as uncertain.
         summary = reachability(result)
         passes_without_dnat = (summary, without_endpoint) == (
             Reachability.FAILS,
@@ -330,8 +331,8 @@ class Explainer:
     ) -> EffectiveLevel | None:
         """Return how much protection against failing endpoints the destination gets.
 
-        The levels are ``none``, ``retry``, ``eject`` and ``full``. Returns None if the level is
-        unknown or doesn't apply, as for a health check node port.
+        ``FailoverLevel`` describes the levels. Returns None if the level is unknown or doesn't
+        apply, as for a health check node port.
         """
         if destination.is_health_check:
             return None
@@ -448,7 +449,7 @@ class Explainer:
             yield "The result may differ for other clients: use --from to check a specific IP"
 
     def _is_ended_by_proxy(self, outcome: Outcome) -> bool:
-        """Return whether the packet's path ended at a rule in the proxy's own DNAT table."""
+        """Return whether the packet's path ended in the table where the proxy DNATs Services."""
         return outcome.by is not None and outcome.by.table == self._services.table
 
     def _kernel_faults(

@@ -48,8 +48,8 @@ class Explanation(msgspec.Struct, frozen=True, tag="trace"):
             packet passes.
         failover: How much protection against failing endpoints the destination gets. None if that
             doesn't apply: for a health check port, a non-Service address, or traffic that Cilium
-            handles. Also None if the ``onenth-failover`` nftables table is absent where it isn't
-            required: in a dump, or on a node that runs kube-proxy.
+            handles. For a dump or a node that runs kube-proxy, this field is only set if the
+            ``onenth-failover`` nftables table, which provides the protection, is present.
         algorithm: The load-balancing algorithm that the rules implement.
         connections: The results of real connection attempts (``--connect``).
         has_cilium: Whether Cilium selects the endpoint, bypassing the rules.

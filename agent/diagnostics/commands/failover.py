@@ -84,8 +84,9 @@ def failover_table_of(rules: FamilyRules, options: RuleSource) -> ActualTable | 
 def apply_ejections(table: ActualTable | None, options: RuleSource, objects: Objects) -> None:
     """Record in ``objects.store`` which endpoints the agent has deliberately left out of the rules.
 
-    The agent *ejects* endpoints on unreachable nodes: it removes their rules and lists them in the
-    table. Recording these endpoints keeps their rules from being reported as missing.
+    The agent *ejects* endpoints on unreachable nodes: it removes their Service rules and lists the
+    endpoints in the failover table. Recording them here keeps the removed rules from being reported
+    as missing.
 
     If the table comes from the kernel and no agent is running, record nothing. With no agent to
     restore the ejected endpoints, their missing rules are a real problem.

@@ -78,8 +78,8 @@ def this_node(options: RuleSource) -> NodeFacts:
 def pods_of_node(node: NodeFacts, rules: ActualRules, objects: Objects | None) -> list[Pod]:
     """Return the local pods in the rules' IP family, as inferred from routes and neighbor entries.
 
-    If none are found, returns a made-up pod with an IP from the Node's pod CIDR. The list is empty
-    if the pod CIDR is unknown too.
+    If none are found, returns a made-up pod with an IP from the Node's pod CIDR, so that traffic
+    from a pod can still be simulated. The list is empty if the pod CIDR is unknown too.
 
     Raises:
         KernelError: The interfaces, neighbors or routes can't be listed.

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from agent.cluster.client import Client
     from agent.cluster.source import ObjectRejected
 
-#: How long to wait for each list from the API server, in seconds.
+#: How long to wait for the API server to list each kind of object, in seconds.
 LIST_TIMEOUT = 15.0
 #: How long to wait before telling the user that the API server is slow.
 SLOW_NOTICE_SECONDS = 2.5

@@ -58,7 +58,7 @@ def check(argv: Sequence[str], timeout: float = CHECK_TIMEOUT_SECONDS) -> dict[s
     except KernelError as error:
         raise RuntimeError(str(error)) from error
     if not isinstance(report, dict):
-        raise RuntimeError("verify printed no report")  # noqa: TRY004  not a caller error
+        raise RuntimeError("verify printed no report")  # noqa: TRY004  not an argument check
     return report
 
 
@@ -175,7 +175,7 @@ class PeriodicVerifier:
         log.info("rules verified", result=result, findings=len(findings))
 
     async def _livez(self, _: web.Request) -> web.Response:
-        # Even a failed check keeps /livez passing, as restarting the container wouldn't fix it.
+        # A failed check still counts as alive, since a container restart wouldn't fix the failure.
         return self._health_response("check", self._ended_at)
 
     async def _healthz(self, _: web.Request) -> web.Response:

@@ -70,9 +70,9 @@ class FamilyPlan(msgspec.Struct, frozen=True):
         groups: The changes to the Service rules, grouped for display.
         new_layout: The new layout of the Service lookup rules: ``flat`` (one list) or ``tree``
             (nested chains). Empty if the layout stays the same.
-        new_failover: A description of the failover table, if it would be created. Creating the
-            table doesn't count as a change. Otherwise, a plan could never report "no changes" on a
-            node that runs kube-proxy, which has no such table.
+        new_failover: A description of the failover table, if it would be created. Creating it
+            doesn't count as a change, so that a plan can report "no changes" on a node that runs
+            kube-proxy, which never has this table.
         failover: The changes to an existing failover table.
     """
 
@@ -234,9 +234,9 @@ def _rules_to_change(
     if not actual:
         raise InspectionError(f"the binaries for {config.mode} mode are not installed")
 
-    # If no IP families are configured, plan for all of them. But when taking over existing
-    # iptables-mode rules (``Proxy.EITHER``), skip a family that has neither rules nor Services, so
-    # that an unused family doesn't show up as a change.
+    # If no IP families are configured, plan for all of them. But if the node already has
+    # iptables-mode rules, skip a family with neither rules nor Services, so that it doesn't show up
+    # as a change. ``Proxy.EITHER`` identifies such rules: either onenth or kube-proxy wrote them.
     families = set(config.ip_families)
     if not families and any(rules.services.proxy is Proxy.EITHER for rules in actual):
         families = families_in_use([rules.services for rules in actual], config, objects)

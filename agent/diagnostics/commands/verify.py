@@ -346,9 +346,9 @@ def _check_failover(
         result = check_missing_table(rules.family, config, level)
     else:
         destinations = destinations_of(desired, node.facts) if desired else None
-        # The failover table lists the IPs that serve node ports. Checking that list requires the
-        # live node's addresses and the nodePortAddresses setting. We can't infer the setting if the
-        # proxy's rules have an empty list of node port IPs.
+        # The failover table lists the IPs that serve node ports. To check that list, we need a live
+        # node, to read its addresses. We also need the nodePortAddresses setting, which can't be
+        # inferred from Service rules that serve node ports on no IP at all.
         knows_node_ips = node.kernel is not None and rules.services.node_port_ips != ()
         result = check_table(table, destinations, level, knows_node_ips=knows_node_ips)
     notes.warnings.append(result.warning)
@@ -381,7 +381,7 @@ def _check_loopback(rules: FamilyRules, node: NodeFacts) -> list[Finding]:
     try:
         return check_loopback(rules.base_chains(), node.host)
     except (ParseError, TraceLimitError):
-        return []  # _check_firewalls reports untraceable rules as "not checked".
+        return []  # _check_firewalls reports these errors as "not checked".
 
 
 def _inconclusive_firewall_note(rules: FamilyRules, node: NodeFacts) -> str:
@@ -450,8 +450,9 @@ def _check_leftovers(
     for rules in actual:
         services = rules.services
         if services.proxy is Proxy.EITHER and services.is_attached and services.entries:
-            # Proxy.EITHER means iptables mode, where onenth and kube-proxy use the same chains, so
-            # there is no second set of rules to find. Save unused_proxies from rereading iptables.
+            # Tell unused_proxies() that iptables mode rules are active, so that it doesn't have to
+            # reread iptables. Their owner is always Proxy.EITHER, because onenth and kube-proxy
+            # write the same chains.
             known[rules.in_use.mode] = {Proxy.EITHER}
     unused = unused_proxies(config, runner, known)
 
@@ -468,9 +469,9 @@ def _check_leftovers(
         notes.not_checked.append(str(error))
         return []
 
-    # 'cleanup --leftovers' keeps rules that might belong to the running proxy. Report such rules
-    # too if they aren't from the active mode. Since cleanup won't remove them, suggest restarting
-    # the proxy, which removes other modes' rules when it takes over.
+    # Also report the leftovers that 'cleanup --leftovers' won't remove because it can't be sure
+    # that they are unused. For those, suggest restarting the proxy, which removes other modes'
+    # rules at startup.
     kube_proxy_mode = actual[0].kube_proxy_mode
     in_use = rules_in_use([rules.in_use for rules in actual], kube_proxy_mode)
     if in_use.services.proxy and in_use.services.proxy not in unused:

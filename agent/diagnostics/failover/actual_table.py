@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class ActualTable(msgspec.Struct, frozen=True, kw_only=True):
-    """One IP family's failover table, as read from the kernel or a dump.
+    """One IP family's failover table, as read from the kernel or from a saved ruleset dump.
 
     Attributes:
         sets: The names of all sets and maps.
@@ -71,7 +71,9 @@ class ActualTable(msgspec.Struct, frozen=True, kw_only=True):
     def level_at(self, protocol: str, address: str, port: int) -> FailoverLevel:
         """Return the failover level of a Service IP and port, or of a node port (empty address).
 
-        ``full`` is reported as ``eject``, because the two levels share the same sets.
+        This can be lower than the table's level, for example because of the Service's
+        ``onenth.dev/failover`` annotation. ``full`` is reported as ``eject``, because addresses at
+        both levels are listed in the same sets.
         """
         key = (address, port) if address else (port,)
         for level in (FailoverLevel.EJECT, FailoverLevel.RETRY):

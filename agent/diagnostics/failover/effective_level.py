@@ -141,8 +141,8 @@ def with_notes(
 def _affinity_prevents_ejection(node_level: FailoverLevel, allowed: FailoverLevel | None) -> bool:
     """Return whether session affinity would lower the level from ``eject`` to ``retry``.
 
-    Ejecting an endpoint moves the clients that are pinned to it, which only ``full`` may do. This
-    mirrors ``ServicePort.failover_on``.
+    Ejecting an endpoint breaks the affinity of its clients, so Services with session affinity only
+    get ejection at level ``full``. The agent applies the same rule in ``ServicePort.failover_on``.
     """
     return min(node_level, node_level if allowed is None else allowed) is FailoverLevel.EJECT
 

@@ -54,8 +54,9 @@ def find_refusals(
             address, port = destination = str(key[0]), int(key[1])
             endpoints.add((address, port, str(key[2])))
 
-            # The rules refresh a known-good element at most once per ACCEPTING.seconds, so the last
-            # accepted connection may be that much more recent than the element's age suggests.
+            # Accepted connections refresh a known-good element at most once every 1.5 s
+            # (``ACCEPTING.seconds``). Subtract that interval from the element's age, since another
+            # connection may have been accepted after the last refresh.
             known_good_age = sets.KNOWN_GOOD.seconds - known_good.get(destination, -math.inf)
             if known_good_age - sets.ACCEPTING.seconds > max(age, _MIN_SECONDS_SINCE_ACCEPT):
                 destinations.add(destination)

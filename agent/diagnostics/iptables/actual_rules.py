@@ -47,7 +47,8 @@ class LiveNode(NamedTuple):
             base chains of equal priority. Empty with ``legacy``.
         other_backend: The other backend's name and tables, if it contains Kubernetes chains.
         legacy_firewall: With the ``nft`` backend, any iptables-legacy tables, since packets
-            traverse those too. The legacy nat table is left out: its rules only trigger a warning.
+            traverse those too. The legacy nat table is left out, because the diagnostics warn about
+            its rules instead of simulating them.
         dormant: The tables that another program has disabled with the nftables ``dormant`` flag.
     """
 
@@ -140,7 +141,7 @@ class IptablesRules:
         """Return ``facts`` with the optional iptables features, such as nfacct counters, filled in.
 
         A feature counts as available if the existing rules use it or the live node supports it.
-        ``--random-fully`` is assumed to work unless the rules in a dump show otherwise.
+        ``--random-fully`` is assumed to work unless a dump has KUBE-POSTROUTING rules without it.
         """
         inferred = infer_node_config(self._tables, tcp_be_liberal=self._tcp_be_liberal)
         has_rules = bool(self._tables.entries("nat", chain_names.POSTROUTING))

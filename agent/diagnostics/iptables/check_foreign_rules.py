@@ -158,7 +158,7 @@ def _check_sample_packets(tables: Tables, services: ServiceIndex, mark: int) -> 
         try:
             result = trace(base_chains(tables), packet, Host(frozenset({node})))
         except (TraceLimitError, ParseError):
-            continue  # `onenth explain` reports these errors
+            continue  # can't trace this packet; `onenth explain` would tell the user why
 
         for kind, text, step in _harmful_steps(result, mark):
             chain = step.rule.table, step.rule.chain

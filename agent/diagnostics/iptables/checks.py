@@ -1,7 +1,7 @@
 """The checks that ``onenth verify`` runs on a node's iptables rules.
 
-If the cluster's Services are available, the rules are compared with those that the Services call
-for. Otherwise, they are checked for consistency with each other.
+If the cluster's Services are available, the actual rules are compared with the desired rules for
+those Services. Otherwise, the actual rules are checked for internal consistency.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ def verify(
     other programs' rules.
 
     Args:
-        index: The actual rules, which must include those of a Service proxy.
+        index: The actual rules. They must include onenth's or kube-proxy's chains.
         desired: The rules for the cluster's Services, or None to infer them from the actual rules.
-        tcp_be_liberal: The ``nf_conntrack_tcp_be_liberal`` sysctl, or None if unknown. Only used to
-            infer the desired rules.
+        tcp_be_liberal: The ``nf_conntrack_tcp_be_liberal`` sysctl, or None if unknown. When the
+            desired rules are inferred, this decides whether they should drop INVALID packets.
     """
     rules = desired or infer_desired_rules(index, tcp_be_liberal=tcp_be_liberal)
     changes = [

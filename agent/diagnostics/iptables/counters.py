@@ -90,11 +90,13 @@ def _with_endpoint_chain_counters(
 ) -> ChainCounters:
     """Take a round-robin chain's connection counts from its KUBE-SEP chains, where possible.
 
-    With iptables-legacy, a change to another Service can rewrite a round-robin chain and so reset
-    its counters (see ``agent.modes.iptables.sync.starting_points``). The KUBE-SEP counters survive,
-    but don't show which rule sent a connection to the endpoint. So ``chain`` is returned unchanged
-    if several rules can jump to the same KUBE-SEP chain, which happens when the port uses session
-    affinity or has both a KUBE-SVC and a KUBE-SVL chain.
+    With iptables-legacy, every write restarts all round robins. The agent therefore rewrites even
+    unchanged round-robin chains to vary their first endpoint, which resets their packet counters
+    (see ``agent.modes.iptables.sync.starting_points``).
+
+    The KUBE-SEP counters survive, but don't show which rule sent a connection to the endpoint. So
+    ``chain`` is returned unchanged if several rules can jump to the same KUBE-SEP chain, which
+    happens when the port uses session affinity or has both a KUBE-SVC and a KUBE-SVL chain.
     """
     if chain.algorithm is not Algorithm.ROUND_ROBIN:
         return chain

@@ -374,8 +374,8 @@ class _PortReader:
             algorithm=port_algorithm(self._tables, self._hash),
         )
 
-        # With a Local traffic policy, endpoints on other nodes may get no KUBE-SEP chain. So the
-        # port can have endpoints even if we found no such chains.
+        # Finding no KUBE-SEP chains doesn't prove that the port has no usable endpoints. With a
+        # Local traffic policy, endpoints on other nodes may get no chain.
         is_local_only = facts.has_endpoints and (facts.internal_local or external_local)
         selection = Selection(
             tuple([endpoints[chain] for chain in self._cluster if chain in endpoints]),
@@ -423,10 +423,10 @@ class _PortReader:
     def _read_firewall(self) -> tuple[tuple[str, ...], tuple[str, ...], str]:
         """Infer ``(loadBalancerSourceRanges, load balancer IPs, node IP)`` from the KUBE-FW chain.
 
-        If the node's IP lies in one of the source ranges, the proxy adds rules that also allow
-        traffic from the load balancer IPs. We don't know the real node IP. So if the chain has such
-        rules, we return an address from the first range, which makes the desired rules include them
-        too. Otherwise, the returned node IP is empty.
+        The node IP is a stand-in, because the rules don't record the real one. The proxy allows
+        traffic *from* the load balancer IPs only if the node's IP is within a source range. If the
+        chain allows that traffic, we return an IP from the first range, so that recompiling the
+        port produces the same rules. Otherwise, the node IP is empty.
         """
         firewall = self._rules(chain_names.FW)
         sources = [match.cidr for rule in firewall if (match := find_match(rule, Source))]

@@ -131,8 +131,8 @@ class _Comparison:
             service = service_from_comment(comment_of(entry.rule))
             by_service.setdefault(service, ([], []))[1].append(entry)
 
-        # Ignore the order of a port's rules, with one exception: the nfacct rule that counts node
-        # port connections to localhost must come before the regular node port rule.
+        # Ignore the order of a port's rules, with one exception. The nfacct rule that counts
+        # localhost connections must precede the regular node port rule, or no packet reaches it.
         changes: list[Change] = []
         for service, (texts, actual) in sorted(by_service.items()):
             template = Change(type=change_type, table=chain[0], chain=chain[1], service=service)

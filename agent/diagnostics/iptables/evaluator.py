@@ -55,8 +55,8 @@ def base_chains(
 
     Args:
         tables: The rules of one IP family.
-        numbers: With iptables-nft, each table's kernel handle, keyed by name. The tracer uses these
-            to order chains of equal priority.
+        numbers: With iptables-nft, each table's kernel handle, keyed by name. Newer tables have
+            higher handles, and their chains run first when priorities are equal.
         prefix: Prepended to the table names shown in the trace.
     """
     chains = []

@@ -64,7 +64,8 @@ class IptablesReader:
     def parse(self, dump: Dump) -> list[IptablesRules]:
         """Parse a dump as iptables output.
 
-        The format isn't checked first, because there is no reliable way to recognize it.
+        There is no reliable way to recognize this format, so any text is assumed to be in it.
+        Callers should therefore try the nftables reader first.
 
         Raises:
             InspectionError: The dump is invalid, or omits a table that iptables couldn't print.

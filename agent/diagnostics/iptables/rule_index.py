@@ -115,10 +115,11 @@ class RuleIndex:
     def has_old_layout(self) -> bool:
         """Whether the rules were written by kube-proxy 1.25 or older.
 
-        KUBE-MARK-DROP must exist, since the kubelet of those versions creates it. That alone isn't
-        proof, because the chain can survive an upgrade. Newer proxies write a KUBE-PROXY-FIREWALL
-        chain and end each KUBE-FW chain with a comment-only rule, so one of the two must also be
-        missing.
+        The first sign is a KUBE-MARK-DROP chain, which the kubelet of those versions creates. That
+        chain can survive an upgrade, so we also require one of these signs:
+
+        - There is no KUBE-PROXY-FIREWALL chain, which newer proxies write.
+        - A KUBE-FW chain is missing the comment-only rule that newer proxies end it with.
         """
         nat = self.tables.tables.get("nat", {})
         return "KUBE-MARK-DROP" in nat and (

@@ -61,7 +61,7 @@ class NftablesRules:
             family: The IP family.
             tables: The tables that apply to this family, excluding dormant ones.
             file: The name of the dump file, or empty if the tables were read from the kernel.
-            warnings: Messages for the user about rules that are missing from ``tables``.
+            warnings: Messages for the user about rules that couldn't be read and so go unchecked.
             list_own_table: Returns the output of ``nft list table`` for onenth's table. None if the
                 tables came from a dump.
             kube_proxy_runs: Whether kube-proxy is running on the node instead of onenth. If both

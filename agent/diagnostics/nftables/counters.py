@@ -1,10 +1,12 @@
 """Count connections per endpoint in nftables mode, for ``onenth top`` and the metrics.
 
 In onenth's table, the endpoints of each destination (such as a cluster IP and port) occupy numbered
-*slots*, and *endpoint maps* map a destination and slot to an endpoint. Each map element has a
-counter, and an endpoint's total is the sum over all of its Service port's destinations. Some
-Service ports instead select an endpoint in a chain of their own, a *dedicated chain*. Their counts
-come from the counters on that chain's rules.
+*slots* in an *endpoint map*. For example, one element might map slot 2 of 10.96.0.1:80 to the
+endpoint 10.244.1.5:8080. Each element has a counter, and an endpoint's total is the sum over all of
+its Service port's destinations.
+
+Some Service ports, such as those balanced by source hash, instead select an endpoint in a chain of
+their own, a *dedicated chain*. Their counts come from the counters on that chain's rules.
 
 kube-proxy's table has no counters, so we count conntrack entries. By default, the kernel keeps an
 entry for at least 10 s after the last packet (``nf_conntrack_tcp_timeout_close``), so polling more
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
 #: Connection counts, keyed by ``(endpoint ip:port, whether the connection was load-balanced)``. A
 #: connection that follows session affinity isn't load-balanced.
 _Counts = Counter[tuple[str, bool]]
-#: Matches the name of a dedicated chain, such as that of a port that is balanced by source hash.
+#: Matches the name of a dedicated chain, such as ``everywhere-shop/web/tcp/http``.
 #: ``everywhere-`` chains select from all endpoints, and ``here-`` chains from those on this node.
 _DEDICATED_CHAIN = re.compile(r"(everywhere|here)-(.+)/(tcp|udp|sctp)/(.*)")
 #: A rule in a dedicated chain. Captures the affinity set (if any), the packet count, and either the
@@ -184,9 +186,9 @@ class TrackedConnections:
                 has_same_endpoints = row in before and before[row].keys() == zero.keys()
                 self._rows[row] = before[row] if has_same_endpoints else zero
                 # Conntrack doesn't show how an endpoint was chosen, so don't count a connection as
-                # load-balanced if its chain uses session affinity. Also exclude position 1: with a
-                # Local traffic policy, that is the cluster-wide chain, which this destination only
-                # uses for clients that are exempt from the policy.
+                # load-balanced if its chain uses session affinity. A destination has a second chain
+                # only under a Local traffic policy. That chain just serves clients that are exempt
+                # from the policy, and their connections don't count as load-balanced either.
                 is_balanced = position == 0 and "@affinity-" not in text
                 candidates[key].append(_Candidate(row, is_balanced))
 

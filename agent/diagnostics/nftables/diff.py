@@ -1,6 +1,6 @@
 """Compare onenth's nftables table in the kernel with the desired one.
 
-Differences in sets and maps are reported as if they were chains, with their elements as rules.
+A set or map is reported in the same format as a chain, with each element shown as a rule.
 
 The endpoints of each destination (such as a cluster IP and port) occupy numbered *slots*, and an
 *endpoint map* maps a destination and slot to an endpoint. The order of endpoints, whether in slots
@@ -91,9 +91,9 @@ def diff_table(rules: DesiredTable, actual: Listing) -> Iterator[Change]:
 def _without_service_cidrs(chains: Mapping[str, list[str]]) -> dict[str, list[str]]:
     """Remove the rules that drop traffic to unallocated IPs in the ServiceCIDRs.
 
-    Used when this command found no ServiceCIDRs, which may only mean that the user has no
-    permission to read them. The agent has its own permissions and may have been right to write
-    these rules, so they mustn't be reported as unexpected.
+    Used when the desired table was built without any ServiceCIDRs. The user running the comparison
+    may simply lack permission to read ServiceCIDRs while the agent can read them. The rules could
+    therefore be correct, and must not be reported as unexpected.
     """
     return {
         name: [rule for rule in rules if not rule.endswith(f"goto {UNALLOCATED}")]
@@ -240,8 +240,8 @@ def _lines(
     """Map the name of each chain, set and map to its contents, normalized for comparison.
 
     Slot numbers are dropped from endpoint maps, so that the order of endpoints doesn't matter.
-    ``desired``, if given, holds the keys that each map should have. An element with any other key
-    keeps its slot number, and so shows up as a difference.
+    ``desired``, if given, holds the keys that each map should have. An element whose key isn't
+    listed there keeps its slot number, so that the unexpected slot shows up as a difference.
     """
     lines = {
         name: [_Line("", rule) for rule in _sort_round_robin(rules)]

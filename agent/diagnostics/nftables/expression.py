@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from agent.diagnostics.nftables.rule import Comparison, Expression
     from agent.diagnostics.trace.packet import PacketAtHook
 
-#: The ``ct status`` bits after NAT: ``IPS_DST_NAT | IPS_DST_NAT_DONE`` and the SNAT equivalent
-#: (``linux/netfilter/nf_conntrack_common.h``).
+#: The ``ct status`` bits that DNAT and SNAT set. Bit 8 is ``IPS_DST_NAT_DONE`` and bit 7 is
+#: ``IPS_SRC_NAT_DONE`` (``linux/netfilter/nf_conntrack_common.h``).
 _DNAT_STATUS = FLAGS["dnat"] | 1 << 8
 _SNAT_STATUS = FLAGS["snat"] | 1 << 7
 #: The kernel only allows shifts by fewer than this many bits (``nft_bitwise_init_shift``).

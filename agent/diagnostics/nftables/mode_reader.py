@@ -92,7 +92,7 @@ class NftablesReader:
         families = [dump.family] if dump.family else Family
         results = [_from_dump(dump, family, tables) for family in families]
 
-        # Reject the dump if its Services are in iptables-nft tables, or all its sets are empty.
+        # Reject a dump that seems to be incomplete, as it would give misleading results.
         if "KUBE-SERVICES" in dump.text and service_table(tables) is None:
             reason = "the Services are in iptables tables, which nft cannot print in full"
             raise dump.error(reason, command="iptables-save")

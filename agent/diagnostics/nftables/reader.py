@@ -46,7 +46,8 @@ _IPTABLES_CHAIN = re.compile(
 )
 #: Finds ``iif`` and ``oif`` in a dump, to replace them with ``iifname`` and ``oifname``. nft only
 #: loads ``iif eth0`` if eth0 exists, and the temporary namespace has none of the node's interfaces.
-#: The regex's first branch skips expressions like ``fib saddr . iif oif``, which must not change.
+#: In a ``fib`` expression, such as ``fib saddr . iif oif``, the keywords must not change, so the
+#: regex matches the whole expression without capturing them.
 _INTERFACE = re.compile(r"\bfib \w+(?: \. \w+)* \w+|(?<!\S)([io]if)(?!\S)")
 #: Matches an ``include "file"`` statement, which would let a dump read local files. Doesn't match a
 #: Service name at the end of a comment, as in ``comment "shop/include"``.

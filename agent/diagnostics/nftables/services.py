@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from agent.diagnostics.nftables.rule import ListedTable, SetElement
     from agent.state.model import Family
 
-#: The names of kube-proxy's and onenth's verdict maps. Each proxy has maps that lead to DNAT, and
-#: maps that reject or drop traffic to Services without endpoints, listed in that order.
+#: The names of kube-proxy's and onenth's verdict maps. For each proxy, the maps that lead to DNAT
+#: come first, followed by the maps that reject or drop traffic to Services without endpoints.
 _MAPS = (
     *KUBE_PROXY_MAPS,
     *("no-endpoint-services", "no-endpoint-nodeports"),
@@ -131,7 +131,7 @@ def endpoint_addresses(table: ListedTable) -> set[str]:
 def check_table(table: ListedTable, services: ServiceIndex) -> Iterator[Finding]:
     """Yield problems that are evident from the table alone, without the desired state.
 
-    This finds two problems that simulating a packet to each of the table's Service ports misses:
+    Simulating a packet to each Service port wouldn't reveal either of these problems:
 
     - An endpoint is never selected, as when ``numgen random mod 2`` indexes a map of three.
     - An IP is in the table's set of cluster IPs, but no verdict map has an entry for it.

@@ -40,8 +40,8 @@ class Action(msgspec.Struct, frozen=True):
         next: The verdict.
         state: The packet's state after the action.
         effect: How the action appears in the trace, or None to leave it out.
-        detail: The effect's argument, such as a chain name, endpoint or mark. For an unknown
-            verdict, a description of what couldn't be determined.
+        detail: The text that goes with ``effect``, such as the chain jumped to or the DNAT
+            destination. If ``next`` is UNKNOWN, a description of what couldn't be determined.
     """
 
     next: NextStep

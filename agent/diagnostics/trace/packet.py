@@ -108,8 +108,8 @@ class PacketState(msgspec.Struct, frozen=True):
 
     Attributes:
         endpoint: The DNAT target as ``ip:port``, or empty if the packet hasn't been DNATed.
-        source: The SNAT address or a description of it, or empty if the packet hasn't been SNATed.
-            Masquerading sets ``masqueraded`` instead.
+        source: The SNAT address, or a phrase such as "one of several addresses". Empty if the
+            packet hasn't been SNATed. Masquerading sets ``masqueraded`` instead.
         tracked: False if the packet is exempt from conntrack.
         has_connection_mark: Whether a rule has set the conntrack mark.
     """

@@ -132,7 +132,8 @@ def merge(paths: Iterable[Path], base: int) -> list[Path]:
 
     Args:
         paths: Paths that have reached the same point in a chain.
-        base: How many steps the paths had when they entered that chain. These are always compared.
+        base: How many steps the paths had when they entered that chain. Only steps added since
+            then can be ignored as trailing jumps or conditions.
     """
     merged: dict[tuple[PacketState, Steps], Path] = {}
     states: set[PacketState] = set()

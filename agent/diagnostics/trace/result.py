@@ -18,7 +18,7 @@ from agent.text import unique
 #: They go in ``Condition.subjects``.
 INCOMING_INTERFACE = "the incoming interface"
 OUTGOING_INTERFACE = "the outgoing interface"
-#: The phrase for a source IP lookup in an IP set, which is how NetworkPolicy rules select clients.
+#: Used when a rule looks up the packet's source IP in an IP set, as NetworkPolicy rules do.
 CLIENT_SET = "the clients in an IP set"
 
 
@@ -33,7 +33,7 @@ class PathEnd(enum.Enum):
 
 
 class Effect(enum.Enum):
-    """What a rule did. A trace prints the value followed by ``Step.detail``: "jump to CHAIN"."""
+    """What a rule did. Each enum value is printed before ``Step.detail``: ``jump to CHAIN``."""
 
     JUMP = "jump to"
     MARK = "mark becomes"

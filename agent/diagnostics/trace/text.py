@@ -22,7 +22,10 @@ MAX_SHOWN = 12
 
 
 def trace_text(trace: Trace) -> Iterator[str]:
-    """Yield the lines for each table: a heading, the steps common to all paths, then branches."""
+    """Yield a section of text, line by line, for each netfilter table that the packet traverses.
+
+    A section lists the steps that all paths start with, then the rest of each path (its *branch*).
+    """
     for table in trace.tables:
         yield f"{table.hook}, table {table.table}"
         common = _common_prefix_length(steps for steps, _ in table.paths)

@@ -93,7 +93,8 @@ def _chain_order(chain: BaseChain) -> tuple[int, int, int]:
     return called_at, chain.priority, -chain.table_number
 
 
-#: The probability of each possible packet state, or 0 if it is only reached under a condition.
+#: Maps each possible packet state to its probability. A state that can only be reached under a
+#: condition has unknown odds, which are recorded as 0.
 _Packets = dict[PacketState, Fraction]
 _Conditions = tuple[Condition, ...]
 

@@ -1,1 +1,1 @@
-"""Failover's I/O: nftables access, probes, raw packets, and the threads that drive them."""
+"""The I/O for routing around dead endpoints: nftables, probes, raw packets and worker threads."""

@@ -38,8 +38,8 @@ _MAX_PROBES = 200
 #: this node's own network works. A failed probe proves nothing until a witness replies, so there
 #: must be room for witnesses even when ``_MAX_PROBES`` is reached.
 _RESERVED_PROBES = 20
-#: connect(2) errors that mean that a route or an ICMP error declared the target unreachable. Apart
-#: from a refusal or reset, any other error is a local problem and says nothing about the target.
+#: connect(2) errors that mean that a route or an ICMP error declared the target unreachable. An
+#: error listed neither here nor in ``_REPLY_ERRNOS`` is local, and says nothing about the target.
 _UNREACHABLE_ERRNOS = {
     errno.ENETUNREACH,
     errno.EHOSTUNREACH,
@@ -61,8 +61,8 @@ class ProbeTarget(NamedTuple):
     """An IP address to probe, and the TCP port to try if it doesn't reply to a ping.
 
     ``refusal_is_reply`` says whether "connection refused" proves that the target is alive. It
-    usually does, but a router's ICMP "port unreachable" causes the same error. Turn the option off
-    if a failed probe will be followed by a more reliable check.
+    usually does, but a router's ICMP "port unreachable" causes the same error. With False, a live
+    target may fail the probe, so the caller must confirm a failure with a more reliable check.
     """
 
     ip: str

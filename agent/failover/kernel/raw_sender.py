@@ -86,8 +86,8 @@ class RawSender:
         except OSError as error:
             if error.errno not in {errno.EAGAIN, errno.ENOBUFS}:
                 raise
-            # Packets for a dead neighbor fill the send buffer until ARP or NDP gives up, which
-            # takes seconds. A new socket has an empty buffer.
+            # The send buffer is full, so retry on a new socket. Waiting could take seconds, because
+            # packets for a dead neighbor stay in the buffer until ARP or NDP gives up.
             self._socket.close()
             self._socket = self._open()
             self._socket.sendto(packet, (ip, 0))

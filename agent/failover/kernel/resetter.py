@@ -256,7 +256,8 @@ class Resetter(Worker):
         failed_probe = [c for c in pods if results.get(pods[c]) is ProbeResult.NO_REPLY]
         unresponsive = _without_traffic([*failed_probe, *challenged], since)
         if self._count_unrecorded_replies() != unrecorded_before:
-            # The failover table failed to record a reply, which any candidate could have sent.
+            # The failover table failed to record a reply. Any candidate could have sent that reply,
+            # so none of them counts as unresponsive in this round.
             unresponsive.clear()
 
         for candidate, departure in due.items():
@@ -272,7 +273,7 @@ class Resetter(Worker):
     def _count_unrecorded_replies(self) -> float | None:
         """Return how many TCP replies from endpoints the failover table has failed to record.
 
-        Its rules add each endpoint that replies to the ``last-reply`` set, which can fill up.
+        The table records replies in the ``last-reply`` set, and can miss them if that set is full.
         The count is cumulative. Returns None if the counter can't be read.
         """
         return FailoverTable(self._family).counter(overflow_counter(LAST_REPLY.name))
@@ -304,8 +305,9 @@ class Resetter(Worker):
 
         # This connection is masqueraded, so the kernel deletes its conntrack entry if a packet
         # leaves through a different interface than before (nf_nat_oif_changed). That could happen
-        # to our SYN with multipath routing or after a route change, so use the sequence number that
-        # the failover table exempts from conntrack. The endpoint's reply still matches the entry.
+        # to our SYN with multipath routing or after a route change, so the SYN must bypass
+        # conntrack. The failover table has a notrack rule for SYNs with the magic sequence number
+        # UNTRACKED_SEQUENCE. The endpoint's reply still matches the conntrack entry.
         return sender.send(source, entry.endpoint, flags=SYN, sequence=UNTRACKED_SEQUENCE)
 
     def _probe_for_one_round(

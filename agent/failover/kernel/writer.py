@@ -113,7 +113,7 @@ class TableWriter(FailoverTable):
             self._commit(self._set(name).flushing() for name in names)
 
     def overflows(self) -> dict[str, int]:
-        """Map each of ``sets.ESSENTIAL_SETS`` to how many inserts failed because it was full."""
+        """Return how many inserts failed for lack of space in each set that failover needs."""
         with self._open_socket() as sock:
             counters = nftables_netlink.all_counters(sock, self.family, FAILOVER_TABLE)
         return {name: counters.get(sets.overflow_counter(name), 0) for name in sets.ESSENTIAL_SETS}

@@ -200,9 +200,9 @@ class IptablesMode:
     def firewall_version(self, families: Sequence[Family]) -> int | None:
         """Return a hash of the iptables-legacy firewall, or None if it has no DROP or REJECT.
 
-        Callers use the hash to detect firewall changes. It excludes the nat table and the KUBE-*
-        chains. iptables-nft rules are stored in nftables, so they are covered by nftables mode's
-        ``firewall_version``, which is called regardless of the configured mode.
+        Callers use the hash to detect firewall changes. The nat table and the KUBE-* chains aren't
+        hashed. Neither are iptables-nft rules: the kernel stores them in nftables, so nftables
+        mode's ``firewall_version`` covers them, and callers always query both modes.
         """
         rules: list[str] = []
         for family in families:
@@ -249,9 +249,9 @@ class IptablesMode:
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
         """Yield a removal step for each backend in which ``proxies`` may have left rules.
 
-        Include ``Proxy.EITHER`` in ``proxies`` to remove the iptables mode rules, which are the
-        same for onenth and kube-proxy. Include ``Proxy.KUBE_PROXY`` to remove the chains of
-        kube-proxy's IPVS mode.
+        ``proxies`` says whose rules to remove. ``Proxy.EITHER`` selects the iptables mode rules,
+        which either onenth or kube-proxy could have written. ``Proxy.KUBE_PROXY`` selects the
+        chains of kube-proxy's IPVS mode.
         """
         has_ipvs = Proxy.KUBE_PROXY in proxies and bool(ipvs.ip_sets(family))
         if not has_ipvs and Proxy.EITHER not in proxies:

@@ -118,7 +118,8 @@ class NftablesMode:
     def proxies(self, families: Sequence[Family]) -> set[Proxy]:
         """Return which of onenth and kube-proxy have a table in any of ``families``.
 
-        The Calico marker doesn't count, and neither does a dormant (disabled) ``onenth`` table.
+        A ``kube-proxy`` table doesn't count if it is only onenth's stub for Calico. A dormant
+        (disabled) ``onenth`` table doesn't count either.
         """
         proxies = set()
         if any((False, TABLE) in active_tables(family) for family in families):
@@ -161,8 +162,8 @@ class NftablesMode:
             tables = LeftoverList(functools.partial(self._removable_tables, family))
             removed = tables.clean(family.value, dry_run=dry_run)
 
-            # With route_localnet on, deleting the main IPv4 table creates the guard table. A dry
-            # run creates nothing, but must still report that the guard table would be left behind.
+            # With route_localnet on, ``_delete_table`` replaces the main IPv4 table with the guard
+            # table. A dry run skips that step, but must still report the guard table as kept.
             writes_guard = dry_run and family is Family.V4 and has_table(family, TABLE)
             has_guard = writes_guard or has_table(family, GUARD_TABLE)
             if not removed.problems and has_guard and routes_localnet():

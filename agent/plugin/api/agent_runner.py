@@ -39,8 +39,8 @@ T = TypeVar("T")
 #: Maximum number of concurrent commands. This limits the load on the API server, because
 #: ``explain`` and ``verify`` make each node list all Services.
 MAX_PARALLEL = 32
-#: Give up on a node that sends nothing for this long. The shorter limit is for NotReady nodes. Both
-#: grow if the request timeout is raised above its default: doubling the timeout doubles them.
+#: How long a Ready node and a NotReady node, respectively, may send nothing before we give up on
+#: it. These limits scale up in proportion if the request timeout is raised above its default.
 UNRESPONSIVE_TIMEOUT_SECONDS = 8.0
 NOT_READY_TIMEOUT_SECONDS = 2.0
 _DEFAULT_TIMEOUT_SECONDS = 30.0

@@ -41,9 +41,9 @@ _STDOUT, _STDERR, _STATUS = _CHANNELS = (1, 2, 3)
 #: A node is considered unresponsive after this many consecutive read timeouts. Until then, each
 #: timeout triggers a ping, so a live node sends something even if the command prints nothing.
 _MAX_READ_TIMEOUTS = 4
-#: ``listens_at_localhost`` forwards two ports: the port under test, and a *control port* that
-#: should always be closed. Each port gets a data channel followed by an error channel. These are
-#: the numbers of the two error channels.
+#: The error channels of the two ports that ``listens_at_localhost`` forwards. Each port gets a data
+#: channel and an error channel: 0 and 1 for the port under test, and 2 and 3 for the *control
+#: port*, which should always be closed.
 _TESTED_ERRORS, _CONTROL_ERRORS = 1, 3
 #: How long to wait for a port-forward to report a result.
 _FORWARD_SECONDS = 5.0
@@ -158,9 +158,10 @@ class PodExec:
     def listens_at_localhost(self, namespace: str, pod: str, port: int) -> bool | None:
         """Return whether a pod accepts TCP connections on ``localhost:port``, or None if unknown.
 
-        A port-forward reports only failures, so success looks the same as a node that hasn't tried
-        yet. We therefore also forward a *control port* that should always be closed. If only the
-        control port is refused, the node has tried both and ``port`` is open.
+        A port-forward reports only failures, so silence can mean either that the port is open or
+        that the node hasn't tried to connect yet. To tell which, we also forward a *control port*
+        that should always be closed. Its refusal shows that the node has started connecting, so if
+        ``port`` isn't refused shortly afterward, we consider it open.
         """
         try:
             with contextlib.closing(_LimitedSocket(self._client.connect())) as connection:

@@ -1,13 +1,13 @@
 """Run ``kubectl onenth explain``: collect facts, check them, and build the report.
 
-If objects change midway, the facts may be inconsistent and show a failure that isn't real. The run
-is therefore repeated if the Service changed. A run that found a failure is also repeated if any of
-these changed:
+API objects and node state are read at different times, so a change in between can look like a
+failure. The run is therefore repeated if the Service changed. A run that found a failure is also
+repeated if any of these changed:
 
 - The client pod.
 - A relevant NetworkPolicy, Node or agent pod.
-- An endpoint on a node that drops connections under a Local traffic policy, since the node may have
-  been without a local endpoint only briefly.
+- A node's local endpoints, if that node was dropping connections under a Local traffic policy. It
+  may have been without a local endpoint only briefly.
 
 Other endpoint changes are too frequent to repeat the run for. Instead, ``facts/changes.py``
 discards the transient failures that they cause.

@@ -180,8 +180,8 @@ class PodObject(Struct, frozen=True):
     def declares_ports(self) -> bool:
         """Whether every regular container declares at least one port.
 
-        If so, ``ports`` probably includes the application's ports. Otherwise, it might hold only
-        the ports of a service mesh's injected proxy.
+        If so, ``ports`` probably includes the application's ports. One container isn't enough: a
+        service mesh's injected proxy may declare ports while the application declares none.
         """
         return all(container.ports for container in self.spec.containers or ())
 

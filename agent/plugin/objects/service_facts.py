@@ -171,7 +171,7 @@ class ServiceFacts:
             if not endpoint.conditions or endpoint.conditions.ready is not False:
                 self.ready_addresses.append(ip)
 
-        # Store is the agent's Service cache, so it derives the ports and endpoints that nodes see.
+        # Reuse the agent's Service cache, to get the same ports and endpoints as the nodes do.
         store = Store(node_name="")
         store.replace_services([service])
         store.replace_slices(slices)

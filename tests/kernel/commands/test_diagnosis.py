@@ -190,7 +190,8 @@ def test_explain_ignores_a_missing_route_if_the_next_sync_replaces_the_endpoint(
     """A deleted pod's route can disappear while the proxy's rules still point to the pod.
 
     When a route is missing, ``explain`` therefore waits for a sync and checks again, unless
-    ``--no-wait`` is given. If it ends up blaming the missing route, its result is ``kernel``.
+    ``--no-wait`` is given. The result ``kernel`` means that the rules are fine but the missing
+    route breaks connections.
     """
 
     def sync(_period: float | None) -> None:

@@ -38,8 +38,8 @@ PLACEHOLDERS = {
     "$(kubectl get service web -o jsonpath='{.spec.clusterIP}')": "10.96.0.2",
     "kubectl get svc,endpointslices -Ao json": "cat manifests/all.json",
 }
-#: ``SmallCluster`` waits for a sync by updating a dummy Service and watching for its rules. These
-#: routes (CIDR to gateway) keep ``verify`` from reporting that Service's endpoints as unroutable.
+#: Routes (CIDR to gateway) to the endpoints of a dummy Service, which the test cluster uses to tell
+#: when the agent has synced. Without these routes, ``onenth verify`` reports unroutable endpoints.
 OTHER_NODE_ROUTES = {"10.64.255.0/24": "192.168.0.3", "fd00:10:64:255::/64": "2001:db8::3"}
 COMMAND_LINES = sorted({in_pod(command) for command in COMMANDS if is_run(command)})
 
@@ -125,7 +125,11 @@ def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 @pytest.mark.parametrize("command", one_of_every(12, COMMAND_LINES))
 def test_documented_command_succeeds(node: Node, command: str) -> None:
-    """A long-running command is interrupted with SIGINT once it has printed the expected text."""
+    """Each command exits with status 0.
+
+    Commands in ``LONG_RUNNING`` are stopped with SIGINT once they have printed the expected text,
+    so they may also exit with 130 (128 + SIGINT).
+    """
     process = node.start(command)
     expected = next((text for name, text in LONG_RUNNING.items() if re.match(name, command)), "")
     if expected:
@@ -135,7 +139,7 @@ def test_documented_command_succeeds(node: Node, command: str) -> None:
 
     assert process.wait(60) in ({0, 130} if expected else {0}), node.output()
     if command.startswith("onenth run"):
-        # The command started a second agent, which may have deleted entries from the first agent's
-        # onenth-failover nftables table. Later commands need correct rules, so wait until the first
-        # agent has repaired the table and ``plan`` finds nothing to change.
+        # "onenth run" started a second agent alongside the fixture's, and may have deleted entries
+        # from the onenth-failover nftables table. Later tests need correct rules, so wait for the
+        # fixture's agent to repair the table. "onenth plan" exits with 0 once the rules match.
         until(lambda: node.start("onenth plan").wait(60) == 0, what=node.output)

@@ -146,7 +146,7 @@ def test_nft_dump_without_set_elements_is_rejected(
 
 
 def test_verify_lists_what_a_dump_omits_as_not_checked(namespace: Namespace) -> None:
-    """The dump contains only the nat table, and comes from a node without Services."""
+    """The dump has no filter table and no Services, and ``verify`` must point out both gaps."""
     namespace.run(
         ["iptables-nft-restore"], stdin=dumps.saved(dumps.rules_for(Store(node_name="node-a")))
     )

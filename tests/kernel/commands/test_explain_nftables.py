@@ -130,10 +130,10 @@ def test_explain_shows_masquerading_only_for_external_clients(namespace: Namespa
 def test_trace_evaluates_rules_of_handwritten_firewalls(
     namespace: Namespace, rule: str, expected: dict[str, int]
 ) -> None:
-    """The packet is a TCP SYN that arrives on an interface named ``new``.
+    """Simulate a TCP SYN against one rule. ``expected`` maps each outcome to its probability.
 
-    The route back to the client uses ``eth0``, so a reverse path check fails. ``expected`` maps
-    each outcome to its probability.
+    The SYN arrives on an interface named ``new``, but the route back to the client uses ``eth0``.
+    The SYN therefore fails the reverse path check in the ``fib`` rule.
     """
     commands = f"""table ip t {{
         set clients {{ type ipv4_addr; flags dynamic; }}

@@ -93,7 +93,8 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
         )
         rows = as_json(node, "top", "--once", "--interval=0", "--filter=web")["rows"]
         saved = [node.run(["nft", *flag, "list ruleset"]).stdout for flag in ([], ["-a"], ["-j"])]
-        saved += [saved[0].expandtabs(), saved[0].replace("\t", "  ")]  # copied from a terminal
+        # Also test dumps whose tabs became spaces, as happens when copying from a terminal.
+        saved += [saved[0].expandtabs(), saved[0].replace("\t", "  ")]
         in_kernel = node.call(lambda: read_failover_table(Family.V4))
 
     # The only finding is unrelated to the ejection: ``SmallCluster`` creates a dummy Service for

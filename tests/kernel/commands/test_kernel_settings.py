@@ -150,7 +150,7 @@ def test_explain_checks_forwarding_and_routes_for_an_endpoint_ip(
 ) -> None:
     """``explain`` simulates a packet that another node has DNATed to an endpoint on this node.
 
-    This is how the kubectl plugin calls ``explain``, so the test uses the plugin's output parser.
+    The kubectl plugin requests such simulations, so the test uses the plugin's output parser.
     """
 
     def faults() -> list[str]:

@@ -184,7 +184,8 @@ def test_connection_counts_survive_slot_reassignment(namespace: Namespace) -> No
 def table_using_second_map() -> TableUpdates:
     """Return a table in which ``web`` uses endpoint map 1, although a fresh table would use map 0.
 
-    Another Service fills map 0 before ``web`` is added, and then stops using round robin.
+    When ``web`` is added, map 0 is full of another Service's ports. That Service then stops using
+    round robin, which frees map 0, but ``web`` stays in map 1.
     """
     ports = [port(number + 1, name=f"p{number}") for number in range(PORTS_PER_MAP)]
     other = service("other", "10.96.0.2", ports=ports)

@@ -89,12 +89,13 @@ def test_connections_are_counted_by_endpoint(
 ) -> None:
     """The per-endpoint counters add up to the 30 connections that the test makes.
 
-    ``tested`` is how many connections ``onenth top`` includes in its check for an even distribution
-    when it first reads the counters. It can only compare counters that started at the same time.
+    ``onenth top`` also checks that connections are evenly distributed, but it can only compare
+    counters that started at the same time. ``tested`` is the number of connections that this check
+    covers on the first reading.
 
-    A Service with many IPs has all its counters in one chain, so they started together and
-    ``tested`` is 30. Other Services have counters on map elements, which may have been added at
-    different times, so ``tested`` is 0.
+    With nine external IPs, the Service gets its own chain. The chain's counters start together, so
+    all 30 connections are covered. Without external IPs, the counters are on map elements, which
+    may have been added at different times, so no connections are covered.
     """
     updates, obj = TableUpdates(), service("a", "10.96.0.1")
     obj["spec"]["externalIPs"] = [f"198.51.100.{number}" for number in range(external_ips)]

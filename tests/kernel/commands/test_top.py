@@ -124,9 +124,11 @@ def test_top_flags_an_endpoint_only_if_it_ignores_syns_from_allowed_clients(
 ) -> None:
     """``top`` flags an endpoint as ``NO ANSWER`` if conntrack shows an unanswered SYN to it.
 
-    The endpoint isn't flagged if it has replied in the last 10 s, but only to other clients: a
-    NetworkPolicy probably denies the client that sent the SYN. ``top`` also ignores ESTABLISHED
-    entries without a reply, which are connections that conntrack picked up midstream.
+    There is one exception. If the endpoint has replied in the last 10 s, but only to other clients,
+    then a NetworkPolicy is probably blocking this client, and the endpoint isn't flagged.
+
+    An ESTABLISHED entry without a reply doesn't count as an unanswered SYN. It is a connection that
+    conntrack picked up midstream.
 
     Each conntrack entry is ``(TCP state, last octet of the client IP, seconds until expiry)``.
     TIME_WAIT entries represent connections that got a reply. SYN_SENT and TIME_WAIT both time out

@@ -1,4 +1,4 @@
-"""Tests ``hack/try.sh``, which lets readers of docs/get-started/kind.md do without a cluster.
+"""Tests ``hack/try.sh``, which lets users try onenth without a cluster (docs/get-started/kind.md).
 
 The script creates a network namespace with a fake API server and two web servers.
 """
@@ -170,7 +170,7 @@ def test_second_instance_lists_the_processes_using_the_namespace(script: TryScri
 
 
 def test_killed_script_leaves_no_processes_behind(script: TryScript) -> None:
-    """The servers exit even if SIGKILL hits only the script, which can then be started again."""
+    """Sending SIGKILL to the script alone also stops its servers, and a new run then succeeds."""
     script.start()
     assert script.process is not None
     script.process.kill()

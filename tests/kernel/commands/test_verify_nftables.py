@@ -85,9 +85,10 @@ def rules_of(proxy: str) -> str:
 def test_rules_for_recorded_cluster_states_have_no_findings(
     namespace: Namespace, part: int
 ) -> None:
-    """Check for false positives on a sample of the cases from the kube-proxy parity tests.
+    """Check for false positives on sample cluster states whose kube-proxy rules were recorded.
 
-    Both proxies' rules must pass, whether or not they are compared with the desired Services.
+    Each proxy's rules are verified twice: against the Services that they were generated from, and
+    on their own, for internal consistency.
     """
     cases = sample_for_inspection(load_cases(golden_file()))
     recorded = {case["name"]: case["expected"] for case in load_cases(RECORDED_NFTABLES)}
@@ -192,7 +193,7 @@ def test_a_dormant_table_is_treated_as_missing(node: Namespace) -> None:
 
 
 def test_a_table_owned_by_another_process_is_checked(node: Namespace) -> None:
-    """Since version 2.2, firewalld creates its table with the ``owner`` flag."""
+    """``verify`` must read tables with the ``owner`` flag, which firewalld 2.2 and later sets."""
     chain = "chain c { type filter hook forward priority 0; policy drop; }"
     with node.popen(["nft", "-i"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as owner:
         print(f"table inet owned {{ flags owner; {chain}; }}", file=owner.stdin, flush=True)

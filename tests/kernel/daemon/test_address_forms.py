@@ -117,8 +117,8 @@ def test_audits_find_no_drift(host: Host, backend: str) -> None:
     """The agent's periodic drift checks (audits) must accept the unusual IPv6 addresses.
 
     A false positive would show up as a warning or a recreated IPv6 table. To be sure that audits
-    have run, the test flushes an nftables set in an IPv4 table and waits for the agent to refill
-    it.
+    have run, the test causes real drift in IPv4: it empties the ``node-ips`` set in the agent's
+    ``onenth-failover`` table, and waits for the repair.
     """
     put_objects(host)
     agent = host.agent("--iptables-sync-period", "200ms", *TREE_DISPATCH, backend=backend).start()

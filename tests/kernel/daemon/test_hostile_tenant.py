@@ -210,7 +210,7 @@ def test_extreme_values_affect_no_other_service(cluster: Cluster, batch: int) ->
     extremes = [
         extreme for kind in KINDS for extreme in extreme_objects.extremes(cluster.api, kind)
     ]
-    random.Random(0).shuffle(extremes)  # noqa: S311  the same batches in each run
+    random.Random(0).shuffle(extremes)  # noqa: S311  seeded so that every run has the same batches
     cluster.start_agent(NFTABLES if batch % 2 else "nft")
     accepted = [extreme for extreme in extremes[batch::BATCHES] if cluster.send_extreme(extreme)]
 

@@ -34,7 +34,8 @@ def invalid_values() -> Iterator[tuple[Kind, str, Any, str | None]]:
     - ``QUIET``: log nothing.
     - None: logging is optional.
 
-    Each field gets a case for every ``QUIET`` value, and one case for each of its other reasons.
+    If several values of a field have the same ``reason``, only the first is used, except that all
+    ``QUIET`` values are kept.
     """
     for kind in API_VERSIONS:
         for path, cls in fields(kind).items():

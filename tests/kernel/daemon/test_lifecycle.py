@@ -198,8 +198,8 @@ def test_agent_without_iptables_exits_with_3(host: Host, tmp_path: Path) -> None
 def test_forbidden_first_list_exits_with_4(host: Host) -> None:
     """The error names the RBAC verbs and the resource that the agent needs access to."""
     host.api.fail(Fault(status=403), verb="list", plural="endpointslices", times=None)
-    # Run the agent in a new interpreter, to check that Python can shut down while other threads
-    # are still waiting for API responses.
+    # Tests normally fork the agent. Start a new interpreter instead, to check that Python can shut
+    # down while other threads are still waiting for API responses.
     agent = host.agent(new_interpreter=True)
     status, output = run_until_exit(agent)
 

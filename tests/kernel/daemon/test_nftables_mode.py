@@ -78,9 +78,9 @@ def test_switching_proxy_modes_breaks_no_connection(tmp_path: Path, policy: str)
 
 
 def test_first_sync_deletes_the_kube_proxy_table(host: Host) -> None:
-    """The agent deletes kube-proxy's nftables table at startup, but not a second time.
+    """The agent deletes kube-proxy's nftables table at startup, but leaves it if it reappears.
 
-    If the table reappears, kube-proxy must still be running, so the agent only logs the conflict.
+    A recreated table means that kube-proxy is still running, which the agent reports in its log.
     """
     create = ["nft", "add table ip kube-proxy; add chain ip kube-proxy services"]
     host.namespace.run(create)

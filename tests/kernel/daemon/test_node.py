@@ -343,7 +343,7 @@ def test_overlap_of_ephemeral_ports_and_node_ports_is_logged_once(host: Host) ->
 
 @pytest.mark.parametrize("writable", [True, False], ids=["writable", "read-only"])
 def test_conntrack_timeout_is_written_or_causes_a_warning(host: Host, *, writable: bool) -> None:
-    """If /proc/sys is read-only, the agent keeps the kernel's default of 5 days and still syncs."""
+    """If /proc/sys is read-only, the timeout stays at its 5-day default, but rules still sync."""
     put_node_port_service(host)
     name = "net/netfilter/nf_conntrack_tcp_timeout_established"
     read_only = "mount --bind /proc/sys /proc/sys && mount -o remount,ro,bind /proc/sys && "

@@ -69,7 +69,8 @@ def test_two_rejected_services_are_quarantined_and_all_others_work(
 
     nat = str(agent.tables()["nat"])
     assert [n for n in range(1, HEALTHY_SERVICES + 1) if f"10.0.1.{n}:8080" not in nat] == []
-    # Allow for the initial syncs, plus up to two bisections that each search all Services.
+    # Bisecting takes O(log N) transactions for each of the two rejected Services. N counts the
+    # healthy Services plus bad1, bad2 and "last". The bound also leaves room for ordinary syncs.
     assert transactions <= 2 * 2 * (2 * math.log2(HEALTHY_SERVICES + 3) + 6), transactions
     until(lambda: agent.metric("onenth_quarantined_services", ip_family="IPv4") == 0)
 

@@ -90,7 +90,7 @@ def test_cleanup_hands_the_node_back_to_kube_proxy(host: Host, in_copy: tuple[st
 def test_a_service_is_served_with_failover_until_cleanup(
     backend: str, in_copy: tuple[str, ...]
 ) -> None:
-    """One of two endpoints refuses connections, so failover must retry those on the other one."""
+    """Connections that one endpoint refuses must be retried on the Service's healthy endpoint."""
     with FailoverCluster(backend, "eject", prefix=in_copy) as cluster:
         refusing, healthy = cluster.endpoints(2)
         refusing.refuse()

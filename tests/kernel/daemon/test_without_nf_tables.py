@@ -72,7 +72,10 @@ def test_services_work(node: Node) -> None:
 
 
 def test_only_warning_explains_why_failover_is_unavailable(node: Node) -> None:
-    """Apart from any warnings about nfacct, "failover unavailable" is the only one logged."""
+    """The agent logs exactly one warning, "failover unavailable", which gives the cause.
+
+    Warnings about nfacct counters are ignored, because the test host may not support nfacct.
+    """
     # Wait for the agent's first audit (periodic rule check), which could log warnings too.
     until(lambda: '"lastAudit":""' not in node.agent.get("/statusz", 10249).body.replace(" ", ""))
     warnings = [line for line in node.agent.logs() if line["level"] in {"warning", "error"}]

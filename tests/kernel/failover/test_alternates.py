@@ -201,7 +201,7 @@ def refusal_keeps_its_source_for_routing_and_firewalls(
     """The refusal must still have the endpoint's source IP when it reaches the forward hook.
 
     nftables has no variables, so the rules use the RST's source IP field as scratch space while
-    they search for an alternate.
+    they search for an alternate. They must restore that field whether or not they find one.
     """
     destination = Destination(cluster, KINDS[0])
     if not has_good_alternate:
@@ -247,7 +247,10 @@ def third_refusal_reaches_the_client_and_clears_the_count(cluster: FailoverClust
 
 @pytest.fixture(scope="module")
 def check(request: pytest.FixtureRequest) -> Callable[[str, str], None]:
-    """Return a function that raises a scenario's failure. Its first call runs the scenarios."""
+    """Return a function that re-raises the named scenario's exception if that scenario failed.
+
+    The first call runs all selected scenarios, and later calls use the cached results.
+    """
     return scenarios.results(request)
 
 

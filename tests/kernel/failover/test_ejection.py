@@ -330,8 +330,8 @@ def clients_wait_for_the_last_ready_endpoint_instead_of_a_terminating_one(
 def reply_briefly_exempts_an_endpoint_from_tracking(cluster: FailoverCluster) -> None:
     """An endpoint that replies is briefly added to the nftables set ``just-replied``.
 
-    The failover rules don't record replies from endpoints in that set, which saves a set update on
-    every packet.
+    To detect unresponsive endpoints, the agent's rules record when each endpoint last replied. They
+    skip endpoints in ``just-replied``, so that a busy endpoint doesn't cost a write per packet.
     """
     endpoints = cluster.endpoints(2)
     service = cluster.service(endpoints)

@@ -83,7 +83,10 @@ def test_verify_accepts_the_table_without_timeouts(without_timeouts: FailoverClu
 
 @pytest.mark.parametrize("missing", ["NFT_REJECT", "NET_RAW"])
 def test_ejection_works_without_reset_support(tmp_path: Path, missing: str) -> None:
-    """Resetting connections needs NFT_REJECT and NET_RAW, but avoiding a dead node does not."""
+    """The agent still ejects a dead node, meaning that it stops using the node's endpoints.
+
+    Without NFT_REJECT or CAP_NET_RAW, it can't reset connections to them, and logs a warning.
+    """
     without_net_raw = ["setpriv", "--bounding-set=-net_raw"]
     prefix = without_net_raw if missing == "NET_RAW" else without(tmp_path, "reject")
     with FailoverCluster("nft", "eject", prefix=prefix) as cluster:

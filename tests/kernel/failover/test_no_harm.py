@@ -117,8 +117,8 @@ ENDPOINTS = (
     (*[ACCEPTS] * 6, REFUSES, REFUSES),
     (ACCEPTS, *KINDS),
 )
-#: Each mix of endpoints is tested twice: with ``has_worked`` in one IP family, and without it in
-#: the other. The families swap roles from one mix to the next.
+#: Each entry of ``ENDPOINTS`` is tested once over IPv4 and once over IPv6. ``has_worked`` is set
+#: for IPv6 in the first entry, for IPv4 in the second, and so on.
 CASES = [
     Case(kinds, (V4, V6)[(number + has_worked) % 2], has_worked)
     for number, kinds in enumerate(ENDPOINTS)
@@ -399,12 +399,14 @@ def test_one_refusing_endpoint_costs_no_timeout(connections: list[Connection]) -
 def test_denied_client_sends_no_more_syns_than_with_kube_proxy(
     connections: list[Connection],
 ) -> None:
-    """The limit is the most SYNs that any denied client sent with kube-proxy, in either IP family.
+    """A client rejected by ICMP may send at most as many SYNs as the worst case with kube-proxy.
 
-    Even with kube-proxy, a denied client may send two SYNs, because an ICMP error that arrives
-    during the connect(2) call doesn't abort the handshake. IPv4 clients usually see the error in
-    poll(2) and stop at one SYN. A stricter limit for IPv4 would be flaky, though: if the test
-    process stalls for a second before polling, the kernel sends the second SYN.
+    That worst case can be two SYNs, because an ICMP error that arrives during the connect(2) call
+    doesn't abort the handshake.
+
+    Both IP families share the limit, although IPv4 clients usually see the error in poll(2) and
+    stop at one SYN. A separate IPv4 limit would be flaky: if the test process stalls for a second
+    before polling, the kernel sends the second SYN.
     """
     denied = with_kinds(connections, DENIED)
     most = max(conn.syns for conn in denied if conn.proxy == KUBE_PROXY)

@@ -139,11 +139,12 @@ def sticky_client_always_gets_the_same_alternate(cluster: FailoverCluster, **opt
 
 @scenarios.add()
 def third_syn_follows_a_second_refusal_if_the_address_has_worked(cluster: FailoverCluster) -> None:
-    """A Service accepts a connection, and then all five of its endpoints start refusing.
+    """The rules drop a second refusal only if the Service has accepted a connection before.
 
-    The next connection tries three endpoints: its first refusal becomes a nudge, its second is
-    dropped, and its third reaches the client. Another connection tries the remaining two endpoints.
-    The rules then know that all five refuse, and stop dropping refusals.
+    Here, one connection succeeds, and then all five endpoints start refusing. The next connection
+    tries three endpoints: its first refusal becomes a nudge, its second is dropped, and its third
+    reaches the client. Another connection tries the remaining two endpoints. The rules then know
+    that all five refuse, and stop dropping refusals.
     """
     endpoints = cluster.endpoints(5)
     service = cluster.service(endpoints)

@@ -206,7 +206,9 @@ def masqueraded_entry_survives_a_check_through_another_interface(
     service = cluster.service([dead])
     with cluster.connect(service, 2, "external node-port") as clients:
         clients.wait()
-        for sock in clients.sockets:  # flush delayed ACKs, or they would take the new route
+        # Send delayed ACKs now. After the route changes, they would leave by the new interface and
+        # make the kernel delete the conntrack entries.
+        for sock in clients.sockets:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
         dead.die()
         link = f"uplink{family}"
@@ -251,7 +253,7 @@ def firewall_that_refuses_probes_does_not_prevent_a_reset(cluster: FailoverClust
 def connection_in_another_conntrack_zone_is_left_alone(cluster: FailoverCluster) -> None:
     """The agent must skip connections outside the default conntrack zone.
 
-    Its injected SYNs wouldn't match their conntrack entries, so a live pod could look dead.
+    An injected SYN wouldn't match a conntrack entry in another zone, so a live pod could look dead.
     """
     live, successor = cluster.endpoints(2)
     live.filter("ct state new accept")  # enables conntrack in the endpoint's namespace

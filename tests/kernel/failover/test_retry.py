@@ -146,8 +146,8 @@ def icmp_errors_are_dropped_twice_once_the_address_has_worked(
     assert failures(cluster.outcomes(worked, 1).elements()) == 0
     for endpoint in endpoints:
         break_endpoint(cluster, endpoint, "unreachable")
-    # The rules drop up to two ICMP errors per handshake, so that the client retries. That limit is
-    # lifted for 1.5 s after a successful connection, so wait until it applies again.
+    # The rules normally drop two ICMP errors per handshake, and let the third reach the client.
+    # They drop more if a connection succeeded in the last 1.5 s, so wait for that window to pass.
     time.sleep(1.5)
     assert cluster.passes_first_icmp_error(never_worked, endpoints)
     with cluster.connect(worked, 2) as clients:
@@ -218,9 +218,9 @@ def one_late_reply_marks_the_whole_destination_as_slow(
 ) -> None:
     """All endpoints take 1.3 s to reply, but only the first connection switches endpoints.
 
-    That connection's first attempt expires after a second. With ``has_worked``, its second attempt
-    can expire too. Otherwise, the second attempt succeeds, because the rules give a retry two
-    seconds at a destination with no recent success.
+    That connection's first attempt expires after a second. Its second attempt gets a two-second
+    timeout, and succeeds. However, if the destination recently accepted a connection
+    (``has_worked``), the timeout stays at one second, and a third attempt may be needed.
 
     Later connections stay with their first endpoint, and retransmit once while they wait.
     """
@@ -245,7 +245,11 @@ def one_late_reply_marks_the_whole_destination_as_slow(
 
 @scenarios.add()
 def late_reply_is_dropped_once_the_client_has_retransmitted(cluster: FailoverCluster) -> None:
-    """If a late SYN-ACK got through, the client's RST in response could abort its next attempt."""
+    """The rules must drop a late SYN-ACK so that it can't disrupt the client's next attempt.
+
+    With its conntrack entry gone, the SYN-ACK keeps the endpoint's source IP. The client wouldn't
+    recognize that IP and would reply with an RST, aborting any retry to the same endpoint.
+    """
     endpoints = cluster.endpoints(2)
     for endpoint in endpoints:
         endpoint.slow_down(1.5)
@@ -444,7 +448,11 @@ def finished_handshake_leaves_no_state(cluster: FailoverCluster, end: str) -> No
 
 @scenarios.add()
 def icmp_errors_are_dropped_while_other_connections_succeed(cluster: FailoverCluster) -> None:
-    """Only the error for the sixth and last attempt reaches the client."""
+    """While a destination is accepting connections, only the last attempt's error gets through.
+
+    The test fakes those connections by adding the destination to the nft sets that record
+    successes. Its own connection gets an ICMP error on each of its six attempts.
+    """
     endpoints = cluster.endpoints(2)
     service = cluster.service(endpoints)
     for name in ("known-good", "accepting"):

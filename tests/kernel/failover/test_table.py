@@ -207,8 +207,10 @@ def test_services_stay_reachable_with_full_sets() -> None:
 def test_connections_wait_for_slow_endpoints_even_if_the_slow_set_is_full() -> None:
     """The ``slow`` set lists endpoints that reply slowly, so that the rules don't give up on them.
 
-    Here, replies take 1.3 s. A client that stays with its endpoint retransmits its SYN exactly
-    once, just as it would without failover.
+    If that set is full, the rules treat all endpoints with the same port as slow instead.
+
+    Here, replies take 1.3 s. A client that stays with its endpoint therefore retransmits its SYN
+    exactly once (after 1 s), just as it would without failover.
     """
     with FailoverCluster(NFTABLES, "retry") as cluster:
         endpoints = cluster.endpoints(2)
@@ -261,7 +263,10 @@ def test_status_and_metric_show_a_full_set() -> None:
 
 @pytest.mark.repetition
 def test_full_set_never_causes_an_unmasqueraded_retry() -> None:
-    """Without masquerading, a remote endpoint's reply to the client would bypass this node."""
+    """If a full set keeps the rules from tracking a handshake, its retry must not skip SNAT.
+
+    Otherwise, a remote endpoint would reply directly to the client, bypassing this node.
+    """
     with FailoverCluster(NFTABLES, "retry") as cluster:
         refusing, silent = cluster.endpoints(2), cluster.endpoints(2)
         sticky = cluster.service(refusing, sessionAffinity="ClientIP")
@@ -384,7 +389,10 @@ def test_warning_names_a_user_namespace_as_the_reason(host: Host, tmp_path: Path
 
 
 def test_warning_names_the_owner_of_the_table_as_the_reason(host: Host) -> None:
-    """The warning must not blame a user namespace, where writes fail with the same errno."""
+    """Another process creates the table with ``flags owner``, so the agent can't write to it.
+
+    Writes fail with the same errno in a user namespace, and the warning must tell the causes apart.
+    """
     with host.namespace.popen(["nft", "--interactive"], stdin=subprocess.PIPE) as owner:
         assert owner.stdin
         owner.stdin.write(f"add table {TABLE} {{ flags owner; }}\n")

@@ -93,7 +93,7 @@ def test_a_legacy_hint_counts_in_any_table(namespace: Namespace) -> None:
 
 
 def test_an_nft_hint_counts_only_in_mangle(namespace: Namespace) -> None:
-    """Legacy wins, as nft only has a hint chain in nat and an unrelated chain in mangle."""
+    """The legacy hint wins: nft's hint is in the wrong table, and KUBE-PROXY-CANARY is no hint."""
     new_chain(namespace, Backend.NFT, "iptables", "nat", "KUBE-KUBELET-CANARY")
     new_chain(namespace, Backend.NFT, "iptables", "mangle", "KUBE-PROXY-CANARY")
     new_chain(namespace, Backend.LEGACY, "iptables", "mangle", "KUBE-IPTABLES-HINT")

@@ -110,7 +110,7 @@ def test_built_in_chain_with_a_nonstandard_priority_does_not_hide_other_chains(
 def test_missing_chain_is_not_an_error_in_a_table_with_a_built_in_chain(
     iptables: Iptables, namespace: Namespace
 ) -> None:
-    """iptables-nft 1.8.10 reports a missing chain differently once the table is not empty."""
+    """iptables-nft 1.8.10 misreports such a missing chain as "Incompatible with this kernel"."""
     iptables.restore("*filter\n-A OUTPUT -j ACCEPT\nCOMMIT\n")
 
     assert namespace.call(iptables.chain, "filter", "KUBE-FORWARD") is None

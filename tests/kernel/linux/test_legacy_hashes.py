@@ -126,7 +126,8 @@ def _send_udp_packets() -> None:
 def test_counters_do_not_change_a_hash(namespace: Namespace) -> None:
     """Hashes ignore packet counters, and also the position of jump targets in the table.
 
-    Legacy stores a jump as a byte offset. Adding KUBE-A shifts KUBE-C, which KUBE-B jumps to.
+    iptables-legacy stores a jump target as a byte offset. Here, KUBE-B jumps to KUBE-C. Adding
+    KUBE-A moves KUBE-C to a new offset, but KUBE-B's hash must stay the same.
     """
     # Packets only traverse the nat table if it contains at least one NAT rule.
     dnat_rule = "-p tcp -j DNAT --to-destination 10.0.0.1:80"

@@ -41,7 +41,7 @@ def states_that_differ(namespace: Namespace, backend: Backend, cases: list[Case]
     """Write each case's rules in turn, and return ``"name: actual rules"`` for each mismatch.
 
     The rules read back must match both what onenth wrote and what the case expects. Skips the test
-    if the kernel doesn't support nfacct.
+    if the kernel doesn't support nfacct packet counters, which some of the rules use.
     """
     tool = installed_tool(backend)
     for counter in (COUNTER_INVALID, COUNTER_LOCALHOST):

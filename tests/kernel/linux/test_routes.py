@@ -41,7 +41,7 @@ def test_each_ip_maps_to_its_egress_interface(node: Namespace) -> None:
 
 
 def test_source_ip_is_the_ip_of_the_egress_interface(node: Namespace) -> None:
-    """An unroutable destination has no source IP."""
+    """``source_ip_for`` returns the IP that the node would send from, or None without a route."""
     assert node.call(source_ip_for, "192.0.2.9") == "192.0.2.1"
     assert node.call(source_ip_for, "2001:db8::9") == "2001:db8::1"
     assert node.call(source_ip_for, "203.0.113.9") is None

@@ -41,12 +41,15 @@ SOURCES = [[f"{prefix}{n}" for n in range(1, 61)] for prefix in ("172.30.0.", "2
 
 
 class LocalMarker(Marker):
-    """Waits until the agent has processed all earlier API changes, but faster than ``Marker``.
+    """Waits until the agent has processed all earlier API changes.
 
-    Both classes give a dummy Service and its endpoint new IPs, and poll until the IPs appear in the
-    kernel. ``Marker`` lists all rules, which takes seconds in this cluster. This class reads only
-    two nftables sets: ``cluster-ips`` for the Service's IP, and ``hairpin`` for the endpoint's.
-    ``hairpin`` holds only local endpoints, so the dummy endpoint has to be on the agent's node.
+    It gives a dummy Service and its endpoint new IPs, and polls until they appear in the kernel.
+    The base class polls by listing all rules, which takes seconds in this cluster. For speed, this
+    class reads only two nftables sets:
+
+    - ``cluster-ips``, for the Service's IP.
+    - ``hairpin``, for the endpoint's IP. This set holds only local endpoints, so the dummy endpoint
+      has to be on the agent's node.
     """
 
     node = NODE
@@ -142,8 +145,8 @@ def round_robin_with_session_affinity_applies_only_to_new_clients(cluster: Failo
     service = cluster.service(endpoints, algorithm=ROUND_ROBIN, sessionAffinity="ClientIP")
     first = endpoints_by_source(cluster, service)
     assert collections.Counter(first.values()) == each(endpoints, 15)
-    # 60 clients divide evenly among four endpoints, so a second round would match the first even
-    # without affinity. Advance the round-robin counter by one to rule that out.
+    # Advance the round-robin counter by one before the 60 clients reconnect. Since 60 is a multiple
+    # of four, each client would otherwise get the same endpoint again even without affinity.
     cluster.outcomes(service, 1)
     assert endpoints_by_source(cluster, service) == first
 

@@ -330,9 +330,8 @@ def test_tcp_connections_to_a_removed_endpoint_are_kept(cluster: SmallCluster) -
         udp_ip = ip("cluster", 7, 0)
         add_flows(cluster.testbed.node, (udp_ip, 53), (cluster.testbed.pods[0].ips[0], TARGET), 1)
         cluster.put(objects.endpoint_slice("tcp", pods[1]), udp_slice(cluster, "beside", 0, 2))
-        until(
-            lambda: not conntrack_ids(cluster, udp_ip, 53)
-        )  # proves that conntrack cleanup has run
+        # Once the stale UDP entry is gone, we know that the agent's conntrack cleanup has run.
+        until(lambda: not conntrack_ids(cluster, udp_ip, 53))
         answers = tcp_client.ask().answers
         fresh = cluster.testbed.connect(cluster.testbed.client, address, 80, count=5).answers
 

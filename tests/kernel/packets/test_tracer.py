@@ -159,7 +159,8 @@ def _matches_outcome(observed: str, outcome: Outcome, source: str, names: dict[s
     answered, _, peer = observed.partition(" ")
     if peer:
         ip = outcome.endpoint.rpartition(":")[0].strip("[]")
-        # Masquerading can't be observed if the source already is the node's bridge IP.
+        # Masquerading changes the source to the node's IP on the pod bridge. If the packet was sent
+        # from that IP, there is no visible change, so accept either prediction.
         same = peer == source and source in _GATEWAYS.values()
         translated = outcome.masqueraded if same else peer != source
         return (

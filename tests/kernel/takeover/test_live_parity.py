@@ -118,7 +118,8 @@ def both_proxies(
 def is_comparable(case: Case) -> bool:
     """Return whether both proxies should write identical rules for a recorded state.
 
-    That excludes large states, duplicate endpoints and Services with the headless label. See
+    The proxies are known to differ if a state has more than ``MAX_ENDPOINTS`` endpoints, duplicate
+    endpoints, or a Service labeled ``service.kubernetes.io/headless``. See
     docs/contributing/decisions/004-differences-from-kube-proxy.md.
     """
     addresses = [

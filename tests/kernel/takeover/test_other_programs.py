@@ -72,7 +72,11 @@ def test_calico_marker_exists_after_a_takeover_and_after_a_flush(host: Host) -> 
 def test_the_marker_alone_is_not_mistaken_for_kube_proxy(
     namespace: Namespace, tables: str, proxies: set[Proxy]
 ) -> None:
-    """Proxy detection, the CLI's rule reader and the search for leftovers all ignore the marker."""
+    """A ``kube-proxy`` table that holds only the marker doesn't count as kube-proxy's rules.
+
+    The test covers three code paths: detecting which proxies have rules on the node, reading rules
+    for the CLI, and finding a previous proxy's rules to delete.
+    """
     nft(namespace, tables)
     reader = configured_reader(default_config().with_mode("nftables"), SubprocessRunner())
 

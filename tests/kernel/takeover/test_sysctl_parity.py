@@ -1,8 +1,10 @@
 """kube-proxy and onenth set the same sysctls from the same configuration file.
 
 Each proxy runs with ``--init-only`` in its own network namespace. The conntrack limit and hash size
-are global, so plain files are mounted over them in a private mount namespace. The differences are
-listed in docs/contributing/decisions/004-differences-from-kube-proxy.md.
+aren't namespaced, so to protect the host, each proxy sees plain files mounted over those settings.
+
+The intentional differences between the two proxies are listed in
+docs/contributing/decisions/004-differences-from-kube-proxy.md.
 """
 
 from __future__ import annotations

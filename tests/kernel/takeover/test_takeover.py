@@ -147,7 +147,10 @@ def test_takeover_from_ipvs_mode_breaks_no_connection(tmp_path: Path, backend: s
 @needs_ipvs
 @pytest.mark.parametrize("backend", [*BACKENDS, NFTABLES])
 def test_virtual_servers_without_connections_are_deleted(tmp_path: Path, backend: str) -> None:
-    """The IP sets and kube-ipvs0 are deleted too, but another program's virtual server is kept."""
+    """The agent deletes kube-proxy's IPVS virtual servers, IP sets and kube-ipvs0 interface.
+
+    Another program's virtual server is kept.
+    """
     programs.require("ipvsadm")
     with Testbed(pods=3, remote_pods=1) as testbed, serve_api(testbed.node) as api:
         put_services(api, testbed)
@@ -177,10 +180,10 @@ def test_virtual_servers_without_connections_are_deleted(tmp_path: Path, backend
 def test_rollback_through_nftables_mode_breaks_no_connection(
     tmp_path: Path, backend: str, mode: str
 ) -> None:
-    """onenth switches to its own nftables mode before kube-proxy starts.
+    """Roll back in two steps: switch onenth from iptables to nftables mode, then start kube-proxy.
 
-    When kube-proxy starts in nftables mode, it deletes all iptables Service rules, which would
-    interrupt traffic if onenth still relied on them.
+    The first step is needed because kube-proxy in nftables mode deletes all iptables Service rules
+    at startup. That would interrupt traffic if onenth's rules were still in iptables.
     """
     with Testbed(pods=3, remote_pods=1) as testbed, serve_api(testbed.node) as api:
         testbed.serve(protocols=["tcp", "udp"])

@@ -69,8 +69,8 @@ def no_connection_fails(testbed: Testbed, *targets: Target) -> Iterator[None]:
     streams = [_Stream(target) for target in targets]
     # Bind the long-lived connections to reserve their source ports. Otherwise, a new connection to
     # another target could get the same source port and reach the same pod. Replies on the two
-    # connections would then have identical IPs and ports. IPVS can't tell such replies apart, so
-    # the long-lived connection would break through no fault of onenth's.
+    # connections would then have identical IPs and ports. In tests that migrate from IPVS, that
+    # would break the long-lived connection, because IPVS can't tell such replies apart.
     any_address = "::" if ":" in targets[0][0] else "0.0.0.0"
     with (
         testbed.start_client(

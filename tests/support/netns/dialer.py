@@ -34,7 +34,7 @@ _DROP_SECONDS = 1.2
 #: The timeout for targets that should respond. Only a failing test waits this long.
 _DEADLINE_SECONDS = 20.0
 #: Maximum number of UDP requests in flight, to avoid overflowing a server's receive buffer. Targets
-#: with ``may_be_dropped`` set don't count toward the limit.
+#: with ``may_be_dropped`` set are exempt, so that waiting for their timeouts doesn't delay others.
 _MAX_UDP_IN_FLIGHT = 16
 #: ``IP_RECVERR`` and ``IPV6_RECVERR`` (linux/in.h, linux/in6.h), which the socket module lacks.
 _RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}

@@ -307,7 +307,7 @@ class Clients(contextlib.AbstractContextManager["Clients"]):
     ) -> collections.Counter[str]:
         """Wait up to ``seconds`` for the pending sockets, and count the sockets by outcome.
 
-        Return early once all but ``max_unanswered`` sockets have a response from an endpoint.
+        Return early once no more than ``max_unanswered`` sockets are pending or have failed.
         """
         end = time.monotonic() + seconds
         while self._selector.get_map() and (left := end - time.monotonic()) > 0:

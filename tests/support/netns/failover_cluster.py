@@ -147,7 +147,9 @@ class FailoverCluster(contextlib.ExitStack):
         self._node_numbers = [itertools.count(1) for _ in (V4, V6)]
         self._objects: dict[Service, dict[str, Any]] = {}
         self._changes = itertools.count()
-        self._settled = -1  # ``settle`` calls are numbered, and those up to this one needn't wait
+        # Each ``settle`` call takes a number from ``_changes``. If the number is at most
+        # ``_settled``, the caller's changes have already been applied, so it needn't wait.
+        self._settled = -1
         self._settling = threading.Lock()
 
     def __enter__(self) -> Self:

@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from agent.testbed.testbed import Testbed
 
 VERSIONS = ("small", "large")
-#: ``COMMON`` Services exist in both versions, and ``ADDED`` more exist only in ``large``. That is
-#: enough to make the agent split long iptables chains such as KUBE-SERVICES into a tree of
-#: smaller chains, and spread an update of the live rules over several transactions.
+#: ``COMMON`` Services exist in both versions, and ``ADDED`` more exist only in ``large``. These
+#: counts trigger two large-cluster behaviors in the agent: it splits iptables chains such as
+#: KUBE-SERVICES into a tree of smaller chains, and it applies one update in several transactions.
 COMMON, ADDED = 72, 180
 #: The name of the catch-all server that responds if no rule matches a cluster IP.
 NOWHERE = "nowhere"
@@ -57,8 +57,8 @@ Outcomes = dict[Target, frozenset[str]]
 def _cluster_ips(number: int) -> list[str]:
     """Return the cluster IPs of Service ``number``: IPv4 and, for a few Services, also IPv6.
 
-    A Service without endpoints rejects connections, and over IPv6 a rejected TCP client takes a
-    second to give up. To keep the tests fast, only a few such Services are dual-stack.
+    To keep the tests fast, most Services that have no endpoints in one version are IPv4-only. Such
+    a Service rejects connections, and over IPv6 a rejected TCP client takes a second to give up.
     """
     ips = [f"10.97.{number // 200}.{number % 200 + 1}"]
     both = number % 16 in {0, 4} or number in {8, 12} if number < COMMON else number % 60 == 0

@@ -87,7 +87,8 @@ class Node:
     def state(self) -> str:
         """Dump the iptables rules of both backends and IP families, for before/after comparisons.
 
-        Counters and timestamps are omitted. The names of the legacy IPv4 tables are appended.
+        Counters and timestamps are omitted. The dump ends with the kernel's list of legacy IPv4
+        tables, so that creating even an empty table counts as a change.
         """
         texts = []
         for backend in ("nft", "legacy"):

@@ -22,7 +22,8 @@ _PRIORITIES = {
     "postrouting": (-10, 110),
 }
 #: Always accept ICMP (for neighbor discovery) and established connections. The tracer only
-#: simulates a connection's first packet, so it can't predict failures from dropping other packets.
+#: simulates a connection's first packet. If a random rule dropped any other packet, the real
+#: connection could fail where the tracer predicts success.
 _EXCEPTIONS = "meta l4proto { icmp, ipv6-icmp } accept\nct state established,related accept"
 #: The equivalent for chains that run before conntrack and so can't match on ``ct state``. Only a
 #: TCP SYN is recognizable as a first packet there, so accept everything else.

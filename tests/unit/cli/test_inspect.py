@@ -359,7 +359,10 @@ def test_unknown_target_exits_with_status_1_and_a_suggestion(dump: str) -> None:
 
 
 def test_connect_cannot_be_used_with_a_dump(dump: str) -> None:
-    """A dump may come from another network, where the endpoint IPs belong to different hosts."""
+    """``--connect`` opens real connections, which could reach the wrong hosts.
+
+    A dump may come from another network, so its endpoint IPs may belong to unrelated hosts here.
+    """
     result = onenth("explain", "shop/web", "--from-file", dump, "--connect")
 
     assert result.exit_code == 2

@@ -101,7 +101,7 @@ def test_invalid_document_exits_with_status_1(
 def test_objects_without_rules_are_errors_in_strict_mode(
     tmp_path: Path, obj: dict[str, Any], reason: str
 ) -> None:
-    """With or without ``--strict``, each skipped object is listed with its file and the reason."""
+    """Skipped objects are always listed, but only ``--strict`` makes the command exit with 1."""
     path = write(tmp_path / "all.yaml", obj, WEB)
     lenient, strict = render(path), render(path, strict=True)
 

@@ -158,7 +158,7 @@ def test_probe_exits_with_0_if_healthy_and_1_otherwise(
 
 
 def test_probe_exits_with_1_if_the_agent_is_unreachable() -> None:
-    """Without ``--probe`` the exit code would be 2, but Docker's HEALTHCHECK reserves that code."""
+    """``--probe`` avoids the usual exit code 2, because Docker's HEALTHCHECK reserves it."""
     result = CliRunner().invoke(cli, ["status", "--probe", "livez", "--url", "http://127.0.0.1:9"])
 
     assert result.exit_code == 1

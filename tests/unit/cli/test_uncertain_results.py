@@ -53,11 +53,11 @@ def test_verify_lists_firewalls_that_depend_on_the_interface() -> None:
 
 
 def test_tracing_an_unknown_interface_is_linear_in_the_number_of_pods() -> None:
-    """``trace`` simulates a packet, and raises if that takes over ``budget`` rule evaluations.
+    """Simulating a packet that could come from any pod's interface must stay cheap.
 
-    The 100 pods have 1,400 Calico rules. The packet can reach a rule in up to nine states: DNATed
-    to any of three endpoints, with up to three values of the packet mark. The budget allows one
-    evaluation per rule and state: 1,400 * 9 = 12,600.
+    ``trace`` raises if it needs more than ``budget`` rule evaluations. The budget allows each of
+    the 100 pods' 1,400 Calico rules to be evaluated nine times: once for each combination of three
+    DNAT endpoints and three packet mark values.
     """
     chains = base_chains(read_tables(with_calico(VALID_DUMP, pods=100)))
     packet = Packet(Family.V4, "tcp", "10.64.0.200", "10.96.0.1", 80, interface=None)

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 def _write_atomically(path: Path, text: str) -> Path:
     """Write a file atomically and return its path.
 
-    A plain write truncates the file first. On a busy machine, the file could stay empty for two
-    polls in a row, and ``ManifestSource`` would then read it as if the write had finished.
+    ``ManifestSource`` assumes that a file is complete once it is unchanged between two polls. A
+    plain write truncates the file first, and on a busy machine it could stay empty for that long.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     hidden = path.with_name(".partial")
@@ -346,7 +346,7 @@ def test_stop_ends_the_events_and_the_polling_thread(
 def test_an_exception_in_the_thread_is_reported(tmp_path: Path, logs: list[Any]) -> None:
     """A crash in the polling thread is sent as a ``SourceFailed`` event.
 
-    The event's ``refused`` flag must be False: it is only for an API server that denies access.
+    The event's ``refused`` flag, which means that an API server denied access, must be False.
     """
     failures: queue.Queue[SourceFailed] = queue.Queue()
 

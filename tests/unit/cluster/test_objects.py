@@ -211,8 +211,7 @@ def test_numbers_outside_the_api_limits_are_rejected(spec: dict[str, Any]) -> No
         (Kind.SERVICE, LABEL_PROXY_NAME, False),
         (Kind.SLICE, LABEL_PROXY_NAME, False),
         (Kind.SLICE, LABEL_HEADLESS, False),
-        # The headless label means nothing on a Service: controllers set it on the EndpointSlices
-        # of headless Services, and remove it from all others.
+        # The headless label only has meaning on an EndpointSlice, so it is ignored on a Service.
         (Kind.SERVICE, LABEL_HEADLESS, True),
     ],
 )

@@ -2,9 +2,11 @@
 
 When an endpoint doesn't reply to a client, its node becomes a *suspect*. The detector then *probes*
 the node: it sends packets to see whether the node is alive. If the probe fails, the node is
-*ejected*: its endpoints get no new traffic. Probes also fail if the local node's link is down. So
-if there are more than ten other nodes (*peers*), a failed probe counts only if some other peer (a
-*witness*) replied at about the same time.
+*ejected*: its endpoints get no new traffic.
+
+Probes also fail if the local node's link is down, so a failed probe counts only if another node (a
+*witness*) replied at about the same time. No witness is needed if there are at most ten other nodes
+(*peers*), because so few nodes really can all fail at once.
 
 A node is UNANSWERED, and can't be ejected, until it first replies to a probe and becomes ANSWERING.
 An ejected node that comes back is on PROBATION for up to a minute, during which it is briefly
@@ -460,7 +462,10 @@ def test_node_that_died_after_a_change_of_address_stays_ejected(ejected: Network
 
 
 def test_ejected_node_is_looked_up_four_times(ejected: Network) -> None:
-    """A node may be unreachable because its IP changed, so the detector asks the API server."""
+    """The detector asks the API server whether an unreachable node's IP has changed.
+
+    These lookups are limited to four per outage.
+    """
     ejected.run(900)
     assert ejected.directory.lookups == ["red"] * 4
 

@@ -308,7 +308,10 @@ def test_repair_after_a_failed_sync_does_not_restore_alternates(harness: Harness
 
 
 def test_quarantined_service_has_no_alternates(harness: Harness) -> None:
-    """A quarantined Service has no rules, because the kernel rejected them."""
+    """A Service is *quarantined* (left without rules) when the kernel rejects its rules.
+
+    With no rules to select its endpoints, none of them may be an alternate.
+    """
     harness.destinations.quarantined = frozenset({WEB})
     harness.sync()
     assert harness.alternates() == set()

@@ -93,8 +93,8 @@ def test_only_kube_proxy_virtual_servers_in_the_given_family_are_deleted(
 ) -> None:
     """A virtual server belongs to kube-proxy if it uses a Service IP or a node port.
 
-    The test deletes the IPv4 servers. The return value counts kube-proxy's remaining IPv6 servers,
-    of which there is one: fd00:96::1.
+    ``delete_virtual_servers`` returns how many of kube-proxy's servers remain in the other IP
+    family. The test deletes the IPv4 servers, which leaves one IPv6 server: fd00:96::1.
     """
     monkeypatch.setattr("agent.kernel.ipvs.IPVS", FakeIPVS)
     remaining = delete_virtual_servers(socket.AF_INET, SERVICE_IPS)

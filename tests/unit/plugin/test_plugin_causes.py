@@ -295,7 +295,10 @@ def test_endpoints_node_also_connects_even_if_not_selected(
 def test_diagnosis_of_a_refusal_depends_on_the_result_from_the_endpoints_node(
     cluster: ExecCluster, own_node: RunCommand | None, verdict: str
 ) -> None:
-    """The only endpoint is on node-2. Connections from node-1 are refused in every case."""
+    """node-1's connection to the only endpoint is always refused, but the verdict varies.
+
+    It depends on what happens when the endpoint's own node, node-2, tries to connect.
+    """
     service, endpoint_slice = web_objects()
     del endpoint_slice["endpoints"][:2]
     cluster.reset(nodes(connecting("refused"), own_node), service, endpoint_slice)

@@ -156,9 +156,9 @@ def test_status_lists_every_node_with_the_healthy_ones_last(cluster: ExecCluster
 def test_status_names_ejected_and_unanswered_nodes(cluster: ExecCluster) -> None:
     """Agents probe other nodes, and ``status`` names those that don't reply.
 
-    An *ejected* node is considered dead, so agents avoid its endpoints. An *unanswered* node may
-    just be behind a firewall that drops the probes, so it is listed as a note rather than a
-    problem.
+    An *ejected* node has stopped replying and is considered dead, so agents avoid its endpoints.
+    An *unanswered* node has never replied, or a firewall now drops the probes. Such a node may well
+    be healthy, so ``status`` lists it as a note rather than a problem.
     """
     others = OtherNodes(ejected=("dead",), unanswered=1, unanswered_names=("hidden",))
     status = replace(agent_status(), state=AgentState.DEGRADED, other_nodes=others)
@@ -221,7 +221,7 @@ def test_status_alongside_kube_proxy_is_based_on_verifying_its_rules(cluster: Ex
 
 
 def test_top_sums_each_endpoint_over_the_nodes(cluster: ExecCluster) -> None:
-    """Asked about shop/web, a node also reports shop/web2. The plugin must leave that one out."""
+    """The totals must omit shop/web2, which a node reports because it filters by substring."""
     first = connections(
         endpoint_row("10.64.0.1", 1.0, 10, established=2), endpoint_row("10.64.0.2", 1, 5)
     )

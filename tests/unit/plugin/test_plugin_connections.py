@@ -1,4 +1,4 @@
-"""Test that the plugin can list objects and exec into pods with the same kubeconfigs as kubectl.
+"""Test that the ``kubectl onenth`` plugin connects to a cluster the same way that kubectl does.
 
 This covers CAs, proxies, impersonation and exec credential plugins. Most tests run against both the
 onenth plugin and the real kubectl, which confirms that the expected behavior is kubectl's.

@@ -26,7 +26,7 @@ def healthy_agent(arguments: Sequence[str]) -> CommandOutput:
 
 @pytest.mark.parametrize("command", PLUGIN_COMMANDS)
 def test_documented_command_succeeds(cluster: ExecCluster, command: str) -> None:
-    """The fake cluster has the nodes, Service and client pod that the documentation refers to."""
+    """Each command succeeds on a fake cluster with the nodes, Service and pod named in the docs."""
     nodes = [FakeNode(name, healthy_agent) for name in ("node-1", "node-2", "worker-7")]
     cluster.reset(nodes, *web_objects(), pod("client", "node-1", "10.64.0.77"))
 

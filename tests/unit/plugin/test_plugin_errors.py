@@ -130,7 +130,10 @@ def test_agent_version_mismatch_is_an_error_with_a_suggested_fix(cluster: ExecCl
 
 
 def test_version_is_queried_once_per_image(cluster: ExecCluster) -> None:
-    """Mid-upgrade, four nodes run two images. Only the node with the new image goes unchecked."""
+    """Four nodes run two different images, so the plugin runs ``--version`` only twice.
+
+    Node ``new`` goes unchecked because its version differs from the plugin's.
+    """
     cluster.reset(
         [*healthy_nodes(3), FakeNode("new", with_rules(), version="9.9.9")], *web_objects()
     )
@@ -408,7 +411,10 @@ def test_ctrl_c_while_importing_the_api_client_exits_with_130(
 def test_right_to_left_override_is_escaped_in_json_and_yaml(
     cluster: ExecCluster, output: str
 ) -> None:
-    """A node could use U+202E to reverse the displayed text, and YAML considers it printable."""
+    """A node could send U+202E to reverse the text that the terminal displays.
+
+    YAML allows this character unescaped, but the plugin's output must escape it anyway.
+    """
     cluster.reset([FakeNode("a", printing({"findings": [], "warnings": ["a\u202eb"]}))])
 
     assert "a\\u202eb" in kubectl_onenth(cluster, "verify", "-o", output).stdout.lower()

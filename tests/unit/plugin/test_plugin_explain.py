@@ -251,7 +251,10 @@ def test_a_headless_service_passes_without_rules(cluster: ExecCluster) -> None:
 def test_nodes_that_reject_a_service_without_endpoints_form_one_group(
     cluster: ExecCluster,
 ) -> None:
-    """Node b has one Service fewer, so its REJECT rule for shop/web has a different rule number."""
+    """The nodes are grouped together even though their REJECT rules have different rule numbers.
+
+    The numbers differ because node b has one Service fewer.
+    """
     service, _ = web_objects()
     fewer_rules = with_rules(saved(rules_for(sample_store("empty", endpoints=()))))
     cluster.reset([FakeNode("a", with_endpoints()), FakeNode("b", fewer_rules)], service)

@@ -186,9 +186,10 @@ def test_a_number_whose_sum_could_be_too_long_to_print_is_rejected(
 
 
 def test_probabilities_that_would_be_slow_to_sum_are_rejected(cluster: ExecCluster) -> None:
-    """The plugin sums probabilities as exact fractions, which is slow with huge denominators.
+    """``onenth explain`` gives the probability of each outcome for a packet, such as "1/3".
 
-    Each probability in this response would add about 1,000 digits to the sum's denominator.
+    The plugin sums the probabilities as exact fractions, which is slow with huge denominators. Each
+    fraction in this response would add about 1,000 digits to the sum's denominator.
     """
     (trace,) = json.loads(valid_response(["explain", "--output=json", "shop/web"]).stdout)
     shares = (f"1/{10**999 + number}" for number in range(10))

@@ -221,10 +221,10 @@ def test_a_hostile_policy_neither_controls_nor_floods_the_terminal(cluster: Exec
 def test_a_denied_port_alongside_an_allowed_one_fails_only_if_targeted(
     cluster: ExecCluster, target: str, status: int
 ) -> None:
-    """The policy allows the http port but not the metrics port, which may well be deliberate.
+    """Denying only the metrics port may be deliberate, so only ``explain web:metrics`` fails.
 
-    The fake nodes have no rules for the metrics port. To keep that from causing a failure, the test
-    makes the Service headless.
+    The Service is headless so that it needs no proxy rules. Otherwise, ``explain`` would fail for
+    an unrelated reason: the fake nodes have no rules for the metrics port.
     """
     rule = {"ports": [{"port": 80}]}
     items = web_with(policy("shop", ingress=[rule]), clusterIP="None", clusterIPs=["None"])

@@ -127,9 +127,9 @@ def test_ip_block_that_covers_the_pods_can_also_allow_external_clients(shop: Sho
 def test_ip_block_of_the_other_ip_family_does_not_imply_external_clients(shop: Shop) -> None:
     """A policy that allows only the pod CIDRs blocks external clients, which isn't a failure.
 
-    The plugin guesses that a policy is meant to admit external clients if one of its ipBlocks
-    doesn't contain the endpoint's IP. That guess must ignore the IPv6 pod CIDR, which could never
-    contain this IPv4 endpoint.
+    If an ipBlock doesn't contain the endpoint's IP, the plugin assumes that the block lies outside
+    the pod network and is meant to admit external clients. This heuristic must skip the IPv6 pod
+    CIDR, which could never contain the IPv4 endpoint.
     """
     pod_ranges = allowing("10.64.0.0/16", "fd00:64::/56")
     assert shop.explain("svc/web", *service(**NODE_PORT), pod_ranges)[1] == 0
@@ -172,8 +172,8 @@ def test_verdict_says_if_policies_were_checked_for_only_some_endpoints(shop: Sho
 def test_selector_is_not_blamed_if_pods_differ_only_in_their_zone_label(shop: Shop) -> None:
     """Replicas can have different zone labels and still belong to the same workload.
 
-    If the pod that refuses connections differed in other labels, that would suggest that the
-    Service's selector is too broad.
+    One of the two pods refuses connections. If the pods differed in other labels, the plugin would
+    suspect that the Service's selector also matches an unrelated workload.
     """
 
     def connect(_node: str, endpoint: str) -> Object:

@@ -7,7 +7,7 @@ from agent.serve.agent_status import AgentState, FamilyStatus, summarize
 
 
 def test_other_problems_do_not_hide_rejected_credentials() -> None:
-    """API server failures take priority because they appear nowhere else in the status."""
+    """The summary must show the API server failure, which appears nowhere else in the status."""
     family = FamilyStatus("IPv4", failures=1, contested=True, kernel_problems=("no route",))
     failure = ApiFailure(is_denied=True, seconds=9, error="401")
 

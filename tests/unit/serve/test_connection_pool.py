@@ -91,9 +91,9 @@ def test_one_round_drains_a_long_queue_alongside_short_ones(
 ) -> None:
     """A port with a long queue can use the part of a round's budget that other ports don't need.
 
-    A round accepts up to 120 connections here, and the probe (client 115) waits behind 110 others
-    on its port. If the budget were split evenly (20 per port), reaching the probe would take six
-    rounds.
+    A round accepts up to 120 connections here. Five ports have one client each, and on the sixth,
+    the probe (client 115) waits behind 110 others. If the budget were split evenly (20 per port),
+    reaching the probe would take six rounds.
     """
     monkeypatch.setattr("agent.serve.connection_pool._MAX_PER_ROUND", 120)
     for port in [1, 2, 3, 4, 5] + [0] * 110:

@@ -111,7 +111,7 @@ def test_an_ineligible_node_fails_healthz_but_not_livez(*, eligible: bool) -> No
 def test_healthz_fails_once_api_access_has_been_denied_for_the_timeout(
     failure: ApiFailure | None, code: int
 ) -> None:
-    """Only denied access fails /healthz. An API server outage doesn't, and neither fails /livez."""
+    """/healthz stays healthy if the API server is merely unreachable. /livez ignores API errors."""
     state = HealthState(TIMEOUT, [V4], api_failure=lambda: failure)
 
     assert state.healthz().code == code

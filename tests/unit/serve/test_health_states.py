@@ -134,7 +134,7 @@ def first_ipv6_sync_overdue(agent: Agent) -> None:
 
 
 def hung(agent: Agent) -> None:
-    """Start up, then hang the main loop. No change is overdue, as a hung loop receives none."""
+    """Start up, then hang the main loop while no change is waiting to be synced."""
     agent.run()
     agent.is_hung = True
 

@@ -187,7 +187,7 @@ def test_a_request_that_arrives_in_pieces_is_served() -> None:
 
 
 def test_oversized_headers_close_the_connection() -> None:
-    """The server gives up after reading 16 KB, without waiting for the 60 s deadline."""
+    """The server gives up after reading 16 KB, without waiting for the connection to time out."""
     server = HttpServer("test", ANY_PORT, {"/hello": hello}, limits=Limits(seconds=60))
     with serving(server) as port:
         headers = (b"X: " + b"a" * 1000 + b"\r\n") * 17
@@ -197,7 +197,7 @@ def test_oversized_headers_close_the_connection() -> None:
 def test_a_client_that_half_closes_without_a_request_is_disconnected() -> None:
     """TCP-only health checks connect and then close without sending a request.
 
-    The server must free such a connection at once, rather than hold it until the 60 s deadline.
+    The server must free such a connection at once, rather than hold it until it times out.
     """
     with (
         serving(HttpServer("test", ANY_PORT, {"/hello": hello}, limits=Limits(seconds=60))) as port,

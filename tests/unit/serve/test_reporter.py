@@ -266,7 +266,7 @@ def test_a_blocking_firewall_rule_causes_one_event(harness: ReportingHarness) ->
 def test_a_service_over_a_limit_is_reported_as_oversized_until_it_shrinks(
     harness: ReportingHarness,
 ) -> None:
-    """The limit is 2,000 external IPs. The Service isn't quarantined, and keeps its cluster IP."""
+    """A Service with 2,001 external IPs, one over the limit, is still served on its cluster IP."""
     ips = [f"198.18.{n // 250}.{n % 250}" for n in range(2001)]
     reason = "it has 2001 external IPs, of which 2000 are used"
     harness.list_all(cluster.service(externalIPs=ips), cluster.endpoint_slice("10.0.0.1"))

@@ -4,7 +4,8 @@ Each entry has three lists of the port's endpoints:
 
 - ``serving``: all endpoints that are ready or serving.
 - ``usable``: those that this node would normally send traffic to.
-- ``selected``: those that it uses after *ejecting* (excluding) the endpoints on unreachable nodes.
+- ``selected``: those that this node actually uses, once the endpoints on unreachable nodes have
+  been *ejected* (excluded).
 
 ``A`` to ``D`` are endpoint IPs.
 """

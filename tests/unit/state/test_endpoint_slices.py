@@ -270,7 +270,7 @@ def test_problems_quote_at_most_80_characters_of_a_value() -> None:
 
 
 def test_a_slice_without_ports_keeps_its_endpoints_in_its_state() -> None:
-    """The endpoints get port 0 as a placeholder."""
+    """``SliceState`` stores endpoints with the slice's first port number, or 0 if there is none."""
     state, _ = normalize_slice(endpoint_slice("10.0.0.1", ports=None), NODE)
 
     assert state == SliceState(key(), V4, (), (Endpoint("10.0.0.1", 0),))

@@ -149,8 +149,9 @@ def test_a_slice_reports_both_its_own_problems_and_the_limit() -> None:
 def test_the_endpoint_limit_is_split_between_ip_families() -> None:
     """With a limit of two, a dual-stack Service may have one endpoint per IP family.
 
-    This Service has two IPv6 endpoints and one IPv4 endpoint. Updating the Service reports the IPv6
-    excess, but adding the IPv4 slice reports nothing.
+    This Service has two IPv6 endpoints (one too many) and one IPv4 endpoint. Adding the IPv4 slice
+    reports no problem, because IPv4 is within its share. Updating the Service itself reports the
+    extra IPv6 endpoint.
     """
     dual = service("big", ports=ports(1), ipFamilies=["IPv4", "IPv6"],
                    clusterIPs=["10.96.0.2", "fd00::a"])  # fmt: skip
@@ -313,9 +314,10 @@ def test_a_slice_with_local_endpoints_is_read_however_many_slices_there_are() ->
 
 
 def test_a_load_balancer_ip_with_unparsed_source_ranges_is_not_served() -> None:
-    """Only 5,000 source ranges are parsed, and the only IPv4 range comes after them.
+    """The agent parses only the first 5,000 source ranges, which here are all IPv6.
 
-    Serving the load balancer IP without any range would open it to all clients.
+    It never sees the IPv4 range that should restrict access to the IPv4 load balancer IP. Serving
+    that IP anyway would open it to all clients.
     """
     ranges = [*["fd00::/64"] * 5000, "192.0.2.0/24"]
     state = Store(NODE)

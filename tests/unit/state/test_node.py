@@ -239,7 +239,7 @@ def test_node_ports_on_localhost_need_the_sysctl() -> None:
 
 
 def test_kernel_facts_reach_the_node_config() -> None:
-    """INVALID packets are dropped only if the ``nf_conntrack_tcp_be_liberal`` sysctl is off.
+    """``drop_invalid`` is set only if the ``nf_conntrack_tcp_be_liberal`` sysctl is off.
 
     The flags for ``--random-fully`` support and for the two nfacct counters are copied unchanged.
     """

@@ -32,8 +32,8 @@ def service_cidrs_of(*ranges: str) -> ServiceCidrs:
 def test_overlapping_ranges_are_merged_in_each_family() -> None:
     """The three IPv4 CIDRs overlap or are adjacent, so they merge into one /15.
 
-    They also contain 10.96.0.10/32, an address on one of the node's interfaces. That doesn't count
-    as overlapping a node network, because a /32 may just be a cluster IP.
+    The /15 contains 10.96.0.10/32, an address on one of the node's interfaces. A /32 doesn't count
+    as a node network, because programs such as NodeLocal DNSCache assign cluster IPs to interfaces.
     """
     cidrs = service_cidrs_of("10.96.0.0/24", "fd00:96::/112", "10.96.0.0/16", "10.97.0.0/16")
     assert cidrs.ranges(Family.V4, NETWORKS) == ("10.96.0.0/15",)

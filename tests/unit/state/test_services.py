@@ -563,7 +563,7 @@ def test_addresses_outside_the_allowed_ranges_are_left_out(
 
 
 def test_addresses_that_are_not_allowed_are_reported() -> None:
-    """The Service is IPv4-only, so its IPv6 addresses aren't checked."""
+    """The Service also lists IPv6 addresses, which aren't reported because it is IPv4-only."""
     policy = AddressPolicy(external=("198.51.100.0/24",), load_balancer=())
     _, problems_found = service_ports(SERVICE_WITH_PUBLIC_IPS, policy)
     assert [problem.text for problem in problems_found] == [

@@ -139,7 +139,8 @@ def test_a_deleted_service_stays_until_every_reader_has_seen_it(store: Store) ->
 def test_snapshots_stay_correct_after_the_newest_record_is_forgotten(store: Store) -> None:
     """The store orders records by their last change, and that order must survive ``forget``.
 
-    Deleting a Service counts as a change, so ``forget`` may discard the newest record.
+    Deleting a Service makes its record the newest. The test then has ``forget`` discard that
+    record, and checks that snapshots still find both older records and ones added afterward.
     """
     for number, name in enumerate("abc"):
         store.put_service(service(name, f"10.96.0.{number}"))

@@ -2,11 +2,11 @@
 
 A UDP flow stays pinned to its endpoint for as long as the client keeps sending, so the agent has to
 delete stale entries. ``UdpServices`` tracks the Services and builds a *table* of the valid
-endpoints for each destination (the IP and port before DNAT). For a flow without DNAT, the
-"endpoint" is the destination itself.
+endpoints for each destination (the IP and port before DNAT). Tests represent a flow without DNAT
+by passing its destination as its endpoint.
 
-The table also lists new TCP destinations in ``new_targets``, because a connection attempt made
-before the rules existed leaves a conntrack entry without DNAT.
+The table also lists new TCP destinations in ``new_targets``. A connection attempt made before a
+destination had rules leaves a conntrack entry that bypasses DNAT, which must be deleted too.
 """
 
 from __future__ import annotations
@@ -152,10 +152,11 @@ def test_flows_to_non_service_addresses_are_kept() -> None:
 
 @pytest.mark.parametrize("now", [{"port": 54}, {"protocol": "TCP"}])
 def test_a_flow_to_a_removed_port_is_stale_only_at_the_cluster_ip(now: dict[str, Any]) -> None:
-    """Flows to an external IP or node IP are kept, as another program may have DNATed them.
+    """After a UDP port is removed, DNATed flows to that port on the cluster IP are stale.
 
-    A flow without DNAT is kept even at the cluster IP: the removed port has no DNAT rule, so a new
-    conntrack entry would be no different.
+    Flows to an external IP or node IP are kept, because another program may have DNATed them.
+    Flows without DNAT are also kept: the port no longer has a DNAT rule, so the next packet would
+    just recreate the same conntrack entry.
     """
     spec: dict[str, Any] = {"type": "NodePort", "externalIPs": ["198.51.100.1"]}
     cluster = StoreWithUdpFlows().put("10.0.0.1", ports=[DNS | {"nodePort": 30123}], **spec)
@@ -312,7 +313,11 @@ def test_node_port_flows_to_a_removed_node_ip_are_stale() -> None:
 
 
 def test_flows_to_a_node_address_that_serves_no_node_ports_are_stale() -> None:
-    """A flow is stale only if it was DNATed to one of the node port's endpoints."""
+    """192.0.2.3 belongs to the node, but isn't one of the IPs that serve node ports.
+
+    A flow to that IP is stale if it was DNATed to the Service's endpoint. A flow that another
+    program DNATed (to 172.17.0.2) is kept.
+    """
     flows = StoreWithUdpFlows().put("10.0.0.1", **EXPOSED).flows
     table = flows.table([NODE_IP, "192.0.2.3"], serving=[NODE_IP])
 

@@ -51,7 +51,7 @@ def test_reappearing_leftovers_are_an_immediate_conflict() -> None:
 
 
 def test_controller_reports_the_start_and_end_of_a_conflict() -> None:
-    """Another program flushes a table before each of four audits, and then stops."""
+    """Repeated flushes of the nat table start a conflict, and a run of clean audits ends it."""
     harness = ControllerHarness()
     harness.list_all(cluster.service(), cluster.endpoint_slice("10.0.0.1"))
     for _ in range(4):

@@ -271,10 +271,10 @@ def test_conntrack_cleanup_runs_at_startup_but_not_for_tcp_endpoint_changes() ->
 
 
 def test_new_node_address_causes_a_conntrack_cleanup() -> None:
-    """A new node IP starts serving node ports, so earlier UDP flows to those ports are stale.
+    """When the node gains an IP, existing UDP flows to node ports on that IP become stale.
 
-    Their conntrack entries have no DNAT. The rules stay the same, and the cleanup is requested only
-    once, for the new IP's family alone.
+    The flows' conntrack entries have no DNAT, so they would keep bypassing the Service. Even though
+    no rule changes, the controller must request one cleanup, for the new IP's family only.
     """
     harness = ControllerHarness()
     harness.list_all(udp_service(nodePort=30053), udp_slice("10.0.0.1"))

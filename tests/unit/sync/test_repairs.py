@@ -36,7 +36,10 @@ def seconds_until_repair(harness: ControllerHarness) -> float:
 
 
 def test_the_repair_backoff_doubles_up_to_the_audit_period() -> None:
-    """The backoff starts after three repairs, as one firewall reload may flush rules repeatedly."""
+    """The first three repairs are immediate, and only later ones back off.
+
+    A single firewall reload may flush the rules several times, which shouldn't delay their repair.
+    """
     harness = synced_harness()
 
     delays = [seconds_until_repair(harness) for _ in range(10)]

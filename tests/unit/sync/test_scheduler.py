@@ -162,7 +162,10 @@ def test_configured_minimum_period_ignores_the_cost(period: float, cost: float) 
 
 
 def test_failed_sync_is_followed_by_the_maximum_interval() -> None:
-    """The retry waits for the maximum interval of 1 s, though jitter cuts its backoff to 0.5 s."""
+    """A retry must wait until both its backoff and the interval have passed.
+
+    Jitter cuts the backoff to 0.5 s here, so the 1 s interval determines when the retry runs.
+    """
     manual = ManualScheduler(min_period=None, jitter=1.0)
     manual.fail()
 

@@ -315,9 +315,12 @@ def save_backends(wanted: str, families: Sequence[Family], runner: Runner) -> Sa
 def _backend_in_use(texts: dict[tuple[Backend, Family], str], runner: Runner) -> Backend:
     """Work out from the dumps which backend holds the Service rules.
 
-    Prefer the backend that has a jump to KUBE-SERVICES. On a tie (both or neither), prefer the
-    backend that has the KUBE-SERVICES chain. On another tie, return the kubelet's backend, or the
-    other backend if the kubelet's couldn't be read.
+    In order of preference, return:
+
+    1. The only backend with a jump to KUBE-SERVICES.
+    2. The only backend with a KUBE-SERVICES chain.
+    3. The backend that ``choose("auto")`` picks, if its rules could be read.
+    4. The remaining backend.
     """
     chain = f"\n:{chain_names.SERVICES} "
     with_services = {backend for (backend, _), text in texts.items() if chain in text}

@@ -2,7 +2,7 @@
 
 All rules are written with ``iptables-restore --noflush``, which atomically replaces the chains
 declared in its input and leaves the others alone, so no packet sees a half-applied change. Each
-table is a separate transaction, though: if the second one fails, the first is already in effect.
+table is a separate transaction, though: if one table is rejected, earlier tables stay updated.
 
 On legacy, all writers share the lock ``/run/xtables.lock``, which a container must mount from the
 host. nft needs no lock, because the kernel detects conflicting writes and iptables retries.
@@ -85,7 +85,7 @@ class Iptables:
     ) -> None:
         self.tool = tool
         self.family = family
-        #: Whether to hash chains with python-iptables, which only supports legacy.
+        #: Whether ``hashes`` may use the python-iptables library, which only supports legacy.
         self.has_library = tool.backend is Backend.LEGACY
         self._runner = runner
         self._wait_args = ("-w", str(lock_wait))

@@ -48,7 +48,7 @@ _LEGACY_TABLES = {
 def legacy_tables(family: Family) -> set[str]:
     """Return the names of the existing iptables-legacy tables, or an empty set if unknown.
 
-    Check this before reading a legacy table by name, because doing so creates the table.
+    Reading a missing legacy table by name creates it, so call this first to see if it exists.
     """
     try:
         return set(_LEGACY_TABLES[family].read_text("ascii").split())

@@ -1,9 +1,9 @@
 """Hash individual iptables-legacy chains with python-iptables, in a child process.
 
-The agent periodically checks that its rules are intact. In a large cluster, each check covers only
-a few thousand out of 100,000 rules, but ``iptables-legacy-save`` can only print whole tables, which
-are slow to parse. Hashes let the check skip the dump when the chains still match their last known
-good hashes.
+The agent periodically checks that a sample of its chains is intact. In a large cluster, the sample
+may be a few thousand rules out of 100,000, but ``iptables-legacy-save`` can only dump whole tables,
+which are slow to parse. The agent can skip the dump if every sampled chain still has the hash that
+it had when it was last verified.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Print a hash of each requested chain in an iptables-legacy table.
 
-``legacy_hashes`` runs this script in a child process, because python-iptables needs 50 MB for a
-large table and loads libxtables, which exits the process on some errors. To start quickly, the
-script imports nothing from the agent.
+The agent runs this script in a child process (see ``legacy_hashes.py``) to isolate python-iptables.
+That library needs 50 MB for a large table, and it loads libxtables, which exits the process on some
+errors. To start quickly, the script imports nothing from the agent.
 
 The arguments are the directory that contains the ``iptc`` package (python-iptables), ``IPv4`` or
 ``IPv6``, and the table name. Standard input lists one chain name per line. The output has a ``NAME

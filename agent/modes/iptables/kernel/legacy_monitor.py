@@ -1,9 +1,9 @@
 """Detect other programs' changes to iptables-legacy tables by polling the table sizes.
 
 The legacy backend has no change notifications, but querying a table's size takes only microseconds.
-Each reported change triggers an *audit*, which copies the table out of the kernel to compare it
-with the expected rules, so reports are rate-limited. A change that doesn't affect the size is left
-to the periodic audit.
+Change reports are rate-limited, because each one triggers an expensive *audit*: the agent copies
+the table out of the kernel and compares it with the expected rules. A change that doesn't affect
+the size goes unnoticed until the next periodic audit.
 
 Sizes come from the ``IPT_SO_GET_INFO`` socket option, which returns a ``struct ipt_getinfo`` (see
 ``linux/netfilter_ipv4/ip_tables.h``). IPv6 uses the same option number and struct layout.

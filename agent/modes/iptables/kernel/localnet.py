@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 
 def write_guard(kernel: Kernel) -> None:
-    """Ensure that KUBE-FIREWALL has the DROP rule, and that INPUT and OUTPUT jump to that chain.
+    """Ensure that new connections from other hosts to 127.0.0.0/8 are dropped.
 
-    The kubelet writes the same rules, so only the missing ones are added.
+    This takes a DROP rule in KUBE-FIREWALL, and jumps to that chain from INPUT and OUTPUT. The
+    kubelet writes the same rules, so only the missing ones are added.
 
     Raises:
         ReadError: The filter table can't be read.

@@ -8,7 +8,8 @@ The legacy and nft backends report errors differently (as of iptables 1.8.9 and 
 - If the *kernel* rejects a table, legacy only points to the COMMIT line, whether the cause is a bad
   rule, a concurrent writer or a memory shortage.
 - nft prints one line per kernel error, such as ``line 4: RULE_APPEND failed (Invalid argument):
-  rule in chain FOO``. It exits with status 4, which legacy uses when the xtables lock is held.
+  rule in chain FOO``. It exits with status 4. On legacy, the same status instead means that
+  another process holds the xtables lock.
 - nft reports a jump to a missing chain at the COMMIT line, so we search the input for the jump.
 - nft also reports an oversized transaction at its COMMIT line: ``line 9 failed: Message too long``.
 """
@@ -32,7 +33,8 @@ _BUSY = "Device or resource busy"
 #: privilege would have made iptables fail before it sent any line to the kernel.
 _OWNED = "failed (Operation not permitted)"
 _NO_MODULE = ("Couldn't load match", "missing kernel module", "unknown option", "to initialize")
-#: The kernel returns ENOENT both for an unknown match or target and for a deleted chain.
+#: Matches ENOENT from adding a rule. Either the kernel lacks a match or target that the rule uses,
+#: or the chain has been deleted. The error doesn't say which, so the advice below covers both.
 _NOT_FOUND = re.compile(r"RULE_(APPEND|INSERT) failed \(No such file or directory\)")
 _NO_COMPAT = (
     "unless another program deleted the chain, the kernel is missing nft_compat or a match or"

@@ -41,8 +41,8 @@ _MAX_CHAINS_PER_PROCESS = 1000
 _LISTABLE = re.compile(r"(?![-!])[ -\[\]-~]{1,28}")
 _CHAIN = re.compile(r"^(?=-[NP] )", re.MULTILINE)
 _COUNTERS = re.compile(r"^(-A .*) -c (\d+) (\d+)(?= |$)", re.MULTILINE)
-#: Maps (table, built-in chain, target) to the full text of the jump rule that onenth writes there.
-#: Our netlink code reads only a rule's target, so the rest of the rule is filled in from this map.
+#: The text of onenth's jump rules, keyed by (table, built-in chain, target). Used to reconstruct a
+#: rule that we read over netlink, where we decode only its target.
 _JUMPS = {
     (jump.table, jump.source, text.rpartition(" ")[2]): text
     for jump in (*JUMPS, *KUBELET_JUMPS)

@@ -105,10 +105,9 @@ JUMPS: tuple[BaseJump, ...] = (
     _jump("nat", "PREROUTING", chain_names.SERVICES, _PORTALS),
     _jump("nat", "POSTROUTING", chain_names.POSTROUTING, "kubernetes postrouting rules"),
 )
-#: The jumps to KUBE-FIREWALL, the kubelet's chain that holds the localnet guard. They are added
-#: whenever the guard is needed. Like kube-proxy, onenth never deletes them, because the kubelet
-#: uses the same jumps. Also, the ``route_localnet`` sysctl is never turned back off, so 127.0.0.0/8
-#: would be exposed without the jumps.
+#: The jumps to KUBE-FIREWALL, the kubelet's chain that holds the localnet guard. Like kube-proxy,
+#: onenth adds these jumps when the guard is needed, but never deletes them: the kubelet uses them
+#: too, and the ``route_localnet`` sysctl, which exposes 127.0.0.0/8, is never turned back off.
 KUBELET_JUMPS: tuple[BaseJump, ...] = (
     BaseJump("filter", "INPUT", rule(to=Jump(chain_names.KUBELET_FIREWALL))),
     BaseJump("filter", "OUTPUT", rule(to=Jump(chain_names.KUBELET_FIREWALL))),

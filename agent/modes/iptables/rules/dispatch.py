@@ -77,7 +77,7 @@ class _Chain(NamedTuple):
     Attributes:
         rules: The chain's rules in order, including the jumps to branches.
         targets: The branches that the chain jumps to.
-        bits: The length of the key prefix that leads to this branch, or 0 for a root chain.
+        bits: How many leading key bits the jump to this branch matches on, or 0 for a root chain.
     """
 
     rules: OwnedRules
@@ -213,11 +213,11 @@ class Dispatch:
     def _fill(
         self, chain: _Chain, place: DispatchChain, address_bits: int, start: int, stop: int
     ) -> dict[ChainId, _Chain]:
-        """Add a slice of the dispatch chain ``place``'s sorted rules to ``chain``.
+        """Add the rules in ``self._entries[place][start:stop]`` to ``chain``, a root or a branch.
 
-        If the slice ``[start:stop]`` has too many rules, it is split into branches recursively.
-        Returns the branches that were created or rebuilt. A branch whose rules haven't changed is
-        reused and isn't returned.
+        If there are too many rules, they are split into branches recursively. Returns the branches
+        that were created or rebuilt. A branch whose rules haven't changed is reused and isn't
+        returned.
         """
         entries = self._entries[place]
         outdated = self._outdated[place]

@@ -161,7 +161,7 @@ class RuleSet:
     # Shared chains -----------------------------------------------------------------------
 
     def shared_ids(self) -> Iterable[ChainId]:
-        """Return ``(table, chain)`` for each dispatch chain and each Service-independent chain."""
+        """Return ``(table, chain)`` for each chain that doesn't belong to a single Service."""
         return [*self.dispatch.chains(), *static_chains(self.node)]
 
     def shared(self, chain: ChainId) -> OwnedRules:

@@ -265,7 +265,7 @@ class _Compiler:
 
         Replies must return through this node, so that it can reverse the DNAT. That is only
         guaranteed if the client is a local pod, so all other clients are masqueraded. With
-        ``masquerade_all``, local pods are too.
+        ``masquerade_all``, every client is masqueraded.
         """
         non_local = self._local_match(negated=True)
         if not self.port.cluster_ip or not (self.node.masquerade_all or non_local):

@@ -263,9 +263,10 @@ class Audit:
         }
         hashes = kernel.hashes(table, [*expected, *built_in])
 
-        # If many hashes are unknown, the whole table has to be dumped anyway, so check every chain
-        # and record all the hashes at once. On legacy, some unknown hashes are normal because syncs
-        # don't record any, so "many" there means more than half of ``expected``.
+        # Chains with no known good hash must be read. If there are many, that takes a dump of the
+        # whole table, so use the dump to check every chain and record all the hashes. With
+        # iptables-legacy, newly written chains never have a known hash, so do this only if more
+        # than half of ``expected`` has none.
         max_unknown = len(expected) // 2 if self._foreign_changes is None else _MAX_INDIVIDUAL_READS
         if hashes is not None and len(expected.keys() - known.keys()) > max_unknown:
             expected = self._all_expected()[table]

@@ -1,4 +1,4 @@
-"""The interface through which the syncer reads and writes the kernel's iptables tables.
+"""The interface for reading and writing the kernel's iptables tables during a sync.
 
 ``TableUpdate`` builds iptables-restore input, and an implementation of ``Kernel`` applies it.
 """
@@ -19,7 +19,8 @@ class TableUpdate(msgspec.Struct):
     chains: dict[str, Sequence[str]] = {}
     lines: list[str] = []  # commands to run after ``chains`` is written, such as "-X CHAIN"
     #: ``-A`` commands to run first if this update is too large for one transaction and is split.
-    #: When a rule moves between chains, they add it to the new chain before the old one loses it.
+    #: A rule that moves between chains could otherwise be missing between two transactions, so
+    #: these commands add the rule to its new chain up front.
     before_parts: list[str] = []
 
     def __bool__(self) -> bool:
@@ -38,9 +39,9 @@ class TableUpdate(msgspec.Struct):
     def text(self) -> str:
         """Return the input for ``iptables-restore --noflush``.
 
-        The order is chosen for speed. With either backend, iptables-restore keeps chains in a
-        sorted list that it searches from the head. Chains are therefore declared in descending
-        order of name, which makes each insertion cheap, and then filled in ascending order.
+        Chains are declared in descending order of name for speed. Both the legacy and nft backends
+        keep chains in a sorted list and search it from the head, so this order makes each insertion
+        cheap.
         """
         names = sorted(self.chains)
         parts = [f"*{self.table}", *(f"\n:{chain} - [0:0]" for chain in reversed(names))]

@@ -123,7 +123,7 @@ def read_table(
     except ParseError as error:
         raise ReadError(f"cannot parse table {table}: {error}") from error
 
-    if table not in saved.tables:  # iptables-save -t prints a table even if it doesn't exist yet
+    if table not in saved.tables:  # unexpected: iptables-save -t prints even nonexistent tables
         raise ReadError(f"iptables-save printed no table {table}")
     return {name: rules.get(name, ()) for name in saved.tables[table]}
 

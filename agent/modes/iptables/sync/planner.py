@@ -94,8 +94,9 @@ class Planner:
     ) -> Iterator[TableUpdate]:
         """Yield batches of nat chains to write first, so that ``plan`` has less to write at once.
 
-        These are the static chains and Service chains that are missing or outdated, plus any new
-        branches. If there are at most ``limit`` such chains, nothing is yielded.
+        The batches contain every missing or outdated static chain and Service chain, plus any new
+        branches. If that comes to ``limit`` chains or fewer, nothing is yielded, because ``plan``
+        can write them all at once.
 
         A batch normally holds up to ``limit`` chains. It can be larger, because the static chains
         always go in one batch, as do all the chains of one Service.
@@ -160,7 +161,8 @@ class Planner:
                 updates[table].chains[chain] = rules
 
         for (table, source), existing_jumps in view.jumps.items():
-            # Order matters, so replace all of our jumps from this built-in chain in one update.
+            # The jumps from a built-in chain to onenth's chains must be in a fixed order, so delete
+            # and reinsert all of them in one update.
             jumps = jumps_by_chain(self.rules.node)[table, source]
             updates[table].lines += [f"-D {source} {text}" for text in existing_jumps]
             updates[table].lines += [f"-I {source} {jump.rule.text()}" for jump in jumps]
@@ -178,7 +180,8 @@ class Planner:
         """Record that the ``plan`` for ``services`` was applied successfully."""
         accepted = self.accepted
         accepted.shared |= plan.shared
-        # Clear the record of changed dispatch chains, which a full sync doesn't otherwise consume.
+        # The dispatch chains are now up to date, so stop tracking them as changed. A partial sync
+        # has already done this in ``take_accepted_view``, but a full sync has not.
         self.rules.dispatch.take_changed()
         for chain in accepted.shared.keys() - {*self.rules.shared_ids(), *_CANARIES}:
             del accepted.shared[chain]

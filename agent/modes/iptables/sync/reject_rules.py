@@ -10,8 +10,8 @@ again, so that every packet gets either the old or the new behavior:
 - A new rule is normally added before the nat update, as it can't match while its destination is
   still DNATed. It is added afterward in two cases:
 
-  - This sync starts to DNAT the destination. Until then, the rule would catch too much. For
-    example, the DROP rule for ``loadBalancerSourceRanges`` would also drop the allowed clients.
+  - This sync starts to DNAT the destination. For example, clients that ``loadBalancerSourceRanges``
+    allows avoid the DROP rule only by being DNATed first, so adding the rule early would drop them.
   - An old rule for the destination stays until after the nat update. The new rule would come first
     in the chain and override the old one too early.
 
@@ -93,9 +93,9 @@ class RejectRules:
                 update.chains[chain] = actual = texts
 
         if chain in self.before.chains:
-            # ``before`` puts the ``kept`` rules in the top-level chain, even if they are now in a
-            # branch. If ``before`` is too large and gets split, branches are rewritten first, which
-            # would leave those rules briefly missing. Append them to the top-level chain up front.
+            # ``before`` moves ``kept`` rules from branches to the top-level chain. If that update
+            # is split into several transactions, branches are rewritten first, which would leave
+            # the kept rules briefly missing. Append them to the top-level chain up front.
             self.before.before_parts += [f"-A {chain} {text}" for text in self.kept.get(chain, [])]
 
 
@@ -138,8 +138,8 @@ def targets_and_rules(
 def rules_below(filters: Mapping[str, Sequence[str]], root: str) -> Iterator[str]:
     """Yield the rules in the dispatch chain ``root`` and its branches, except jumps to branches.
 
-    ``filters`` maps each chain in the filter table to its rules. Rules that neither onenth nor
-    kube-proxy could have written are skipped.
+    ``filters`` maps each chain in the filter table to its rules. Rules that must have come from
+    a program other than onenth or kube-proxy, such as those with an unknown match, are skipped.
     """
     seen = {root}
     chains = [root]

@@ -49,7 +49,7 @@ IPVS_CHAINS = {
     ),
 }
 #: IPVS mode's jumps from built-in chains, as ``(table, built-in chain, rule)``. iptables mode also
-#: jumps to KUBE-PROXY-FIREWALL, so it takes the whole rule to tell which mode added a jump.
+#: jumps to KUBE-PROXY-FIREWALL, so the target alone doesn't show which mode added a jump.
 _IPVS_JUMPS = {
     ("filter", source, canonical(rule(Comment(comment), to=Jump(chain))))
     for source, chain, comment in (
@@ -86,7 +86,10 @@ def is_proxy_chain(table: str, chain: str) -> bool:
 
 
 def foreign_jumps(saved: SavedRules) -> dict[ChainId, list[str]]:
-    """Find other programs' jumps to onenth's or kube-proxy's chains, as ``-A`` lines by target."""
+    """Find other programs' jumps to onenth's or kube-proxy's chains.
+
+    The result maps each target's ``(table, chain)`` to the rules that jump to it, as ``-A`` lines.
+    """
     jumps: dict[ChainId, list[str]] = {}
     for table, chains in saved.items():
         for chain, rules in chains.items():
@@ -121,7 +124,7 @@ def cleanup_transactions(saved: SavedRules) -> list[list[TableUpdate]]:
     """
     referenced = foreign_jumps(saved).keys()
     shared_updates: list[TableUpdate] = []
-    # Includes KUBE-MARK-MASQ, which can't be deleted while per-Service chains still jump to it.
+    # KUBE-MARK-MASQ is removed with the per-Service chains, not earlier, because they jump to it.
     service_chains: list[str] = []
     for table, chains in saved.items():
         update = TableUpdate(table)

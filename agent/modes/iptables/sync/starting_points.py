@@ -49,9 +49,9 @@ class StartingPoints:
     def apply(self, updates: Sequence[TableUpdate]) -> list[TableUpdate]:
         """Return ``updates`` with new starting points, without modifying the originals.
 
-        With ``restarts_all``, unchanged round-robin chains are added to the nat updates too.
-        Writing them fails if a jump target is missing, so the caller must ensure that every desired
-        chain is either already in the kernel or in ``updates``.
+        With ``restarts_all``, the result also rewrites round-robin chains that haven't changed.
+        That write fails if an endpoint chain they jump to is missing. The caller must therefore
+        ensure that every desired chain is either already in the kernel or in ``updates``.
         """
         if not self._rules.round_robins:
             return list(updates)

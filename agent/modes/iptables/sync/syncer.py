@@ -6,9 +6,8 @@ changed since we wrote them. A failed sync is always followed by a full one. Bet
 read some of the chains to detect drift.
 
 If the kernel rejects a rule during a full sync, the rule's Service is *quarantined*: it is left
-without rules so that the others can be written. ``rejected_rules`` finds the rule if
-iptables-restore doesn't report it. A partial sync never quarantines a Service, because the real
-cause may be that another program deleted a chain that the rule jumps to.
+without rules so that the other Services can be written. A partial sync never quarantines a Service,
+because the rejected rule may be valid: another program may have deleted the chain that it jumps to.
 """
 
 from __future__ import annotations
@@ -203,7 +202,8 @@ class IptablesSyncer(FamilySyncer):
     ) -> None:
         """Write new and outdated nat chains in batches, to keep the sync's main transaction small.
 
-        The chains are recorded in ``view``, so that the planner treats them as up to date.
+        Each written chain is recorded in ``view``, this sync's model of the kernel's rules, so that
+        the main transaction doesn't write the chain again.
         """
         updates = self.planner.new_chains(services, view, max_chains)
         while (update := next(updates, None)) is not None:

@@ -9,7 +9,8 @@ is a transaction of its own, so the parts are ordered to never expose a half-pro
 - A Service's chains go in the same part if they fit.
 - A chain that is too large for one part is first built under a temporary name. Traffic is diverted
   to that copy while the real chain is refilled.
-- Jumps from built-in chains are updated next, all in one part. Chains are deleted last.
+- Once all chains are written, the jumps from built-in chains are updated in a single part.
+- Chains are deleted last.
 
 If a part fails, the next full sync repairs the chains and deletes any leftover temporary copy.
 """

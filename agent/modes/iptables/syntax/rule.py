@@ -149,8 +149,8 @@ class Statistic(Value, frozen=True):
 class Nth(Value, frozen=True):
     """``-m statistic --mode nth``: matches exactly one out of every ``one_in`` connections.
 
-    ``--packet`` only sets the counter's initial value. This class has no field for it, so rules
-    that differ only in that option compare equal.
+    The match's ``--packet`` option isn't stored, because it only sets the initial value of the
+    match's counter. Rules that differ only in that option therefore compare equal.
     """
 
     one_in: int

@@ -49,8 +49,8 @@ from agent.text import truncate
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-#: The order of matches in a canonical rule. Types from ``Comment`` onward can appear more than once
-#: in a rule, so matches of those types are also sorted by their text.
+#: The order of matches in a canonical rule. ``Comment`` and the types listed after it can appear
+#: more than once in a rule. Such repeated matches are sorted by their text.
 _KINDS: tuple[type[Match], ...] = (
     *(Protocol, Source, Destination, DestinationPort, DestinationPorts, InInterface, Recent),
     *(Comment, AddressType, Mark, ConntrackState, Statistic, Nth, Nfacct, UnknownMatch),
@@ -64,9 +64,9 @@ _GENERIC = {"-s", "-d", "-i", "-p", "-o", "-f", "-4", "-6"}
 _WITHOUT_VALUE = {"-f", "-4", "-6"}
 #: Match extensions that are parsed one option at a time, using ``_OPTIONS``.
 _EXTENSIONS = {"comment", "tcp", "udp", "sctp", "addrtype", "mark", "conntrack", "nfacct"}
-#: Recognized options, each of which takes one argument. The values are prefixes for
-#: ``UnknownMatch`` text, which put back the ``-m NAME`` that the parser skipped. For example, the
-#: unsupported ``--mark 0x1/0xff`` is kept as ``-m mark --mark 0x1/0xff``.
+#: The recognized options, each of which takes one argument. An option with an unsupported argument
+#: becomes an ``UnknownMatch``, whose text starts with the prefix given here. For example, ``--mark
+#: 0x1/0xff`` is kept as ``-m mark --mark 0x1/0xff``.
 _OPTIONS = {
     **dict.fromkeys(("-s", "-d", "-i", "-p", "--comment", "--dport", "--ctstate"), ""),
     **dict.fromkeys(("--src-type", "--dst-type"), "-m addrtype "),
@@ -131,9 +131,9 @@ def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
 
 
 def _is_same_rule(text: str, other: str) -> bool:
-    # If the targets are identical, comparing only the matches usually avoids a slow parse. Most are
-    # either a lone source IP ("-s 10.0.0.1" vs. "-s 10.0.0.1/32"), which a regex can check, or a
-    # string that many rules share, so that ``_is_equivalent`` has the result cached.
+    # Parsing is slow, so if the targets are identical, first compare just the text before "-j".
+    # That text is usually cheap to check. A lone source IP ("-s 10.0.0.1" vs. "-s 10.0.0.1/32")
+    # only needs a regex, and text that many rules share hits the cache of ``_is_equivalent``.
     matches, _, target = text.partition(" -j ")
     other_matches, _, other_target = other.partition(" -j ")
     if target and target == other_target:

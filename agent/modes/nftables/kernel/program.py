@@ -99,11 +99,11 @@ def _probe_commands(node: NodeConfig) -> str:
 
 
 class Nft:
-    """Implements ``NftablesKernel`` for one IP family's ``onenth`` table.
+    """Reads and writes one IP family's ``onenth`` table. Implements ``NftablesKernel``.
 
     Methods that read from the kernel raise ReadError on failure. ``monitor`` watches for changes
-    that other programs make to the table. If it is None, ``foreign_changes`` and ``missed_changes``
-    always return 0.
+    that other programs make to the table. Without a monitor, ``foreign_changes`` and
+    ``missed_changes`` always return 0.
     """
 
     def __init__(

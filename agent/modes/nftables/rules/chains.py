@@ -62,7 +62,8 @@ NODE_PORT_IPS = "node-port-ips"
 HAIRPIN = "hairpin"
 #: Chain that drops packets arriving from the network with a loopback source or destination IP.
 LOOPBACK_GUARD = "loopback-guard"
-#: Table with only the loopback guard, which protects the node while the main table doesn't exist.
+#: Table with only the loopback guard. It protects the node while route_localnet is on but the
+#: ``onenth`` table doesn't exist, such as after ``onenth cleanup``.
 GUARD_TABLE = "onenth-loopback"
 
 #: Chain that drops packets to ServiceCIDR IPs that aren't allocated to any Service.
@@ -314,8 +315,8 @@ def _local_match(node: NodeConfig, *, negated: bool) -> str:
 def _nat_chains(node: NodeConfig) -> dict[str, NftChain]:
     """Return the NAT base chains.
 
-    Their priorities put them just ahead of iptables' nat table, in the same way that iptables mode
-    puts its jumps ahead of other programs' rules. With equal priorities, whichever table was loaded
+    Their priorities put them just ahead of iptables' nat table, so that Service rules take
+    precedence over other programs' rules there. With equal priorities, whichever table was loaded
     last would run first.
     """
     chains = {}
@@ -365,9 +366,10 @@ def _filter_chains(node: NodeConfig) -> dict[str, NftChain]:
     to_node = (f"{_JUMP_IF_NEW} unavailable-on-node", f"{_JUMP_IF_NEW} unavailable")
     unavailable = (f"{_JUMP_IF_NEW} unavailable", f"{_JUMP_IF_NEW} unavailable-cluster-ips")
     forwarded: tuple[str, ...] = unavailable
-    # A packet that conntrack considers invalid, such as one outside the TCP window, bypasses NAT.
-    # Its receiver would reply with an RST that kills the connection (kubernetes/kubernetes#74839).
-    # With nf_conntrack_tcp_be_liberal, out-of-window packets are valid, so the rule is omitted.
+    # Drop packets that conntrack considers invalid, such as those outside the TCP window. They
+    # bypass NAT, so the receiver would reply with an RST that kills the connection
+    # (kubernetes/kubernetes#74839). The rule is omitted with nf_conntrack_tcp_be_liberal, which
+    # makes out-of-window packets valid.
     if node.drop_invalid:
         forwarded = (f'ct state invalid counter name "{COUNTER_INVALID}" drop', *unavailable)
 
@@ -385,7 +387,7 @@ def _cluster_ip_chains(node: NodeConfig) -> dict[str, NftChain]:
 
     Such packets would otherwise follow the default route, and loop if a router sends them back.
     Packets to an unallocated IP are allowed if they were DNATed or the IP is on a local interface,
-    because another proxy may be serving it.
+    because another proxy may be serving that IP.
     """
     ip = node.family.nft_name
     reject = f"{ip} daddr @{CLUSTER_IPS} reject"

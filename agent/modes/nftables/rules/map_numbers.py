@@ -24,7 +24,7 @@ PORTS_PER_MAP = 32
 
 
 class MapNumbers:
-    """Tracks which map each round-robin port is assigned to. Protocols are numbered separately."""
+    """Tracks which map each round-robin port is assigned to. Each protocol has its own maps."""
 
     def __init__(self, existing_chains: Iterable[str] = ()) -> None:
         """Start with the assignments that are encoded in the names of ``existing_chains``.
@@ -44,8 +44,8 @@ class MapNumbers:
     def assign(self, service: str, ports: Collection[str]) -> dict[str, int]:
         """Return a map number for each of a Service's ports, keeping existing assignments.
 
-        ``service`` is ``namespace/name``, and ``ports`` are ``chains.port_id`` strings. Ports that
-        the Service had before but that aren't in ``ports`` are released.
+        ``service`` is ``namespace/name``, and each port is ``namespace/name/protocol/port_name``.
+        Ports that the Service had before but that aren't in ``ports`` are released.
         """
         before = self._by_service.pop(service, {})
         numbers = {port: before.pop(port) for port in ports if port in before}

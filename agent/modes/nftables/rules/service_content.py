@@ -102,8 +102,9 @@ def _slot(endpoint: Endpoint) -> str:
 def _has_own_chains(port: ServicePort) -> bool:
     """Return whether a port gets a rule per endpoint instead of elements in an endpoint map."""
     if port.algorithm is Algorithm.ROUND_ROBIN and port.external_local:
-        # Rules that look up an endpoint map are slow to write. Each of this port's entry chains
-        # would need up to four: for pods, for the node, for external clients, and as a fallback.
+        # Rules that look up an endpoint map are slow to write, and this port would need up to four
+        # such rules per entry chain: one each for traffic from pods, from the node and from
+        # external clients, plus a fallback.
         return True
     return port.algorithm is Algorithm.SOURCE_HASH or has_costly_endpoints(port)
 
@@ -127,7 +128,7 @@ def _rotate_slots(slots: Slots, port: ServicePort, node: NodeConfig, write: int)
 def _port_slots(
     port: ServicePort, selection: Selection, node: NodeConfig, *, before: PortSlots, write: int
 ) -> PortSlots:
-    """Assign a port's endpoints to slots, rotating them if its round-robin counters will reset."""
+    """Assign a port's endpoints to slots. For round robin, also vary which endpoint comes first."""
     cluster = assign_slots(before[0], selection.cluster)
     local = assign_slots(before[1], selection.local)
     if port.algorithm is not Algorithm.ROUND_ROBIN:
@@ -345,9 +346,9 @@ class _PortCompiler:
         """
         algorithm = self.port.algorithm
         seeds = hash_seeds(slots) if algorithm is Algorithm.SOURCE_HASH else {}
-        # Round robin keeps the slot order, which determines the endpoint that it starts with. That
-        # order depends on past endpoint changes, so the other algorithms use a fixed order instead:
-        # the same endpoints then always produce the same rules.
+        # Round robin must follow the slot order, because the first slot holds the endpoint chosen
+        # to go first. The other algorithms ignore the slot order, which depends on past changes, so
+        # that the same endpoints always produce the same rules.
         *first, last = slots if algorithm is Algorithm.ROUND_ROBIN else seeds or sorted(slots)
 
         rules = []

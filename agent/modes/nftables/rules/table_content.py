@@ -244,7 +244,7 @@ class DesiredTable:
         declared = declarations(family) | {name: chains.declaration(family, name) for name in maps}
 
         # "flush table" only removes rules, so sets and maps are flushed one by one. Affinity sets
-        # aren't in ``declared``, and so keep their clients.
+        # are left out, to preserve the client IPs recorded in them.
         commands = Commands(self.node)
         commands.declare_table()
         commands.add(f"flush table {commands.table}")

@@ -1,8 +1,8 @@
 """Split an update of onenth's nftables table into steps, when it is too large for one transaction.
 
-In that table, *verdict maps* send a packet to a chain that picks an endpoint. Most such chains look
-it up by index in an *endpoint map*, but some Services have their own chains with a rule per
-endpoint.
+In that table, *verdict maps* send a packet to a chain that picks an endpoint. Most such chains pick
+an index and look up the endpoint in an *endpoint map*, but some Services have their own chains with
+a rule per endpoint.
 
 Packets can see the table between any two steps, so the order ensures that they never hit a
 half-written Service:
@@ -47,8 +47,8 @@ _VERDICT_MAPS = (
 )
 #: nft prints protocol numbers instead of names if /etc/protocols is missing.
 _PROTOCOL_NAMES = {"6": "tcp", "17": "udp", "132": "sctp"}
-#: Only chains with a rule per endpoint can exceed this many rules. The length thus identifies the
-#: chains that are safe to write backward in parts (see the module docstring).
+#: A chain with more rules than this must be one with a rule per endpoint, as no other kind gets
+#: that long. Such a chain is safe to write backward in parts (see the module docstring).
 _MAX_FIXED_RULES = 16
 
 #: ``(set or map name, key)``
@@ -70,7 +70,7 @@ class Step(NamedTuple):
 
 
 def skeleton(table: DesiredTable) -> str:
-    """Return commands that write the fixed chains, sets and maps, which every table has.
+    """Return commands that write the *fixed* chains, sets and maps, which always exist.
 
     The commands leave the chains and map elements of existing Services alone.
     """
@@ -186,7 +186,11 @@ class StepPlanner:
             yield Step(empty + "".join(rules), service, parts)
 
     def _elements(self, owners: Mapping[Element, Key]) -> Iterator[Step]:
-        """Yield a step per changed destination, and per new hairpin or cluster IP set element."""
+        """Yield the steps that write map and set elements.
+
+        There is one step for each changed destination, and one for each element added to the
+        ``HAIRPIN`` or ``CLUSTER_IPS`` set.
+        """
         destinations: dict[tuple[str, ...], list[Element]] = defaultdict(list)
         for name in (*self._endpoint_maps, *_VERDICT_MAPS):
             old = self._old.elements.get(name, {})

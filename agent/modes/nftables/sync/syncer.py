@@ -2,15 +2,14 @@
 
 A *partial sync* writes what has changed since the last successful sync. A *full sync* replaces the
 table's entire content, and is used at startup, after a failure, and after another program has
-modified the table. Both normally take a single transaction, for which a full sync only needs to
-know the names of the existing chains and sets.
+modified the table. Both normally take a single transaction.
 
 If the kernel rejects a full sync, the offending Services are found by bisection with dry runs. They
 are *quarantined*: left without rules, so that the other Services can sync.
 
-If a transaction is too large for the kernel, the sync is split into *steps* (see ``steps``) and
-spread over several transactions. Flushing the table would then interrupt traffic, so a full sync
-reads the table and writes only the difference.
+If a transaction is too large for the kernel, the sync is split into small updates, called *steps*
+(see ``steps.py``), and spread over several transactions. Flushing the table would then interrupt
+traffic, so a full sync reads the table and writes only the difference.
 """
 
 from __future__ import annotations
@@ -57,14 +56,16 @@ class NftablesSyncer(FamilySyncer):
         super().__init__(clock, measure)
         self.rules = rules
         rules.quarantined = self.quarantine.entries.keys()
-        # ``kernel.foreign_changes()`` as of the start of the last successful full sync, if any.
+        # The counter of other programs' changes to the table, as of the start of the last
+        # successful full sync. None until a full sync has succeeded.
         self._foreign_changes: int | None = None
         self._foreign_changes_at_start = 0  # the same counter at the start of the current sync
         self._kernel = kernel
         self._keeps_marker = keeps_marker
         self._replaced_kube_proxy = False
         self._missed_changes = 0
-        self._checked_misses = 0  # ``kernel.missed_changes()`` as ``audit_changes`` last saw it
+        # How many times netlink change notifications had been lost when ``audit_changes`` checked.
+        self._checked_misses = 0
 
     @property
     def node(self) -> NodeConfig:
@@ -120,8 +121,8 @@ class NftablesSyncer(FamilySyncer):
     def audit(self) -> list[Drift]:
         """Report drift if another program has modified the table since the last full sync.
 
-        If netlink notifications were lost, the table may or may not have been modified. That isn't
-        reported as drift, but it sets ``needs_full``.
+        Changes are detected through netlink notifications. If notifications were lost, a change may
+        have gone unnoticed, so request a full sync (``needs_full``) without reporting drift.
         """
         if self._kernel.foreign_changes() == self._foreign_changes:
             self.needs_full |= self._kernel.missed_changes() != self._missed_changes
@@ -131,8 +132,8 @@ class NftablesSyncer(FamilySyncer):
     def audit_changes(self) -> list[Drift]:
         """Like ``audit``, but don't request a full sync just because notifications were lost.
 
-        A large sync can itself cause lost notifications if another program is writing at the same
-        time. Answering every loss with an immediate full sync could therefore loop forever.
+        The agent stops listening during a large sync, so it loses the notifications for any other
+        program's concurrent writes. A full sync after every loss could therefore loop forever.
         Instead, this method only checks that the table still has active rules, and leaves the full
         sync to the periodic ``audit``.
         """

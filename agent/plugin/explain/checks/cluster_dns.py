@@ -20,13 +20,16 @@ if TYPE_CHECKING:
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:
-    """If the client uses the DNS Service and no endpoint is ready, report the cause."""
+    """If the DNS Service has no ready endpoint, report why.
+
+    The check is skipped if ``--from`` names a client that doesn't use cluster DNS, such as a node.
+    """
     dns = facts.dns
     if dns is None or dns.outage is None or not _uses_cluster_dns(facts.client):
         return
 
-    # Don't report the outage twice. The other checks already cover the DNS Service if the user
-    # asked about it directly, or named a client pod that uses it.
+    # Don't report the outage twice. Other checks report it if the command already traced packets to
+    # the DNS Service, either as the user's target or as the DNS server of the ``--from`` pod.
     name = dns.outage.target.service
     for path in facts.paths():
         if name in path.services and path.ports:

@@ -46,7 +46,7 @@ def _compare_nodes(facts: Facts, attempts: Sequence[Attempt]) -> Iterator[Conclu
         if not attempt.connection.has_failed or may_deny_attempt(facts, attempt):
             continue
         if attempt.shows_no_listener:
-            continue  # Reported by listeners.py.
+            continue  # listeners.py reports endpoints where nothing is listening.
         if attempt.is_from_own_node:
             local_failures.append(attempt)
         elif attempt.endpoint not in own_attempts:
@@ -67,8 +67,8 @@ def _fails_on_own_node(failures: Sequence[Attempt]) -> Conclusion:
     endpoints = _format_endpoints(failures)
     text = f"connections to {endpoints} fail even from {place}: {_format_results(failures)}"
 
-    # If firewall rules explain every failure, report only a note. The test connections came from
-    # the node itself, and the same rules may not block client pods.
+    # If firewall rules explain every failure, report a note rather than a definite problem. Rules
+    # that block connections from the endpoint's own node might still allow those from client pods.
     is_firewalled = all(failure.connection.rule for failure in failures)
     severity = Severity.NOTE if is_firewalled else Severity.FAULT
     return Conclusion(text, tuple(_failure_notes(failures)), severity)

@@ -143,7 +143,10 @@ def _ends_on_node(trace: NodeTrace) -> bool:
 def _check_egress(
     facts: Facts, pod: PodObject, server: str, *, is_on_node: bool
 ) -> Iterator[Conclusion]:
-    """Report NetworkPolicies that deny the pod egress to a DNS server that isn't a pod."""
+    """Report NetworkPolicies that deny the pod egress to a node-local or external DNS server.
+
+    For a DNS server behind a Service, ``_check_path`` checks the policies instead.
+    """
     family = Family.of(server)
     client = as_party(pod.ips[family], pod)
     policies = facts.policies
@@ -180,8 +183,8 @@ def _check_path(facts: Facts, path: Facts, pod: PodObject, run_checks: _Runner) 
     without_dns = dataclasses.replace(facts, dns=None)
     known_texts = {conclusion.text for conclusion in run_checks(without_dns)}
     if is_isolated(facts):
-        # NetworkPolicies are in effect, so an NFQUEUE rule that matches the queries probably just
-        # belongs to the policy engine. Don't report it.
+        # Some CNI plugins enforce NetworkPolicies with NFQUEUE. Since policies are in effect,
+        # assume that this explains any NFQUEUE rule on the path to DNS, and don't report the rule.
         known_texts.update(conclusion.text for conclusion in programs.check(path))
     unreported = [conclusion for conclusion in conclusions if conclusion.text not in known_texts]
     return _prefixed(f"on the path to DNS at {server},", unreported)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:
-    """Yield one note listing the ejected IPs. Only nodes that the client uses are considered."""
+    """Yield one note listing the IPs ejected by the nodes that handle the client's connections."""
     ips: set[str] = set()
     for trace in facts.client_traces():
         ips.update(trace.ejected)

@@ -54,7 +54,7 @@ class _RefusedPort:
     Each ``wrong_*`` or ``only_*`` method tests one explanation, and returns None if it doesn't fit.
 
     Several pods may have refused, so we pick one to examine, called "the pod" below. We prefer a
-    pod whose other ports and IPs were tested too, because the results show where it does listen.
+    pod that also got test connections on its other ports and IPs, which show where it does listen.
     """
 
     def __init__(self, facts: Facts, port: CheckedPort, refusals: Sequence[Attempt]) -> None:

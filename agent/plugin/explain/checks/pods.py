@@ -162,8 +162,8 @@ def _similar_labels(
     values = set(selector.values())
     names_by_labels: dict[frozenset[tuple[str, str]], list[str]] = {}
     for pod in pods:
-        # Keep the labels that share a key or a value with the selector. A typo is unlikely to
-        # affect both.
+        # Keep the labels that share a key or a value with the selector. A label is unlikely to have
+        # a typo in both its key and its value.
         related = [
             (key, value) for key, value in pod.labels.items() if key in selector or value in values
         ]

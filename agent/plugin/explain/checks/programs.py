@@ -27,8 +27,8 @@ def check(facts: Facts) -> Iterator[Conclusion]:
         note = "These connections get no failover and don't appear in 'kubectl onenth top'."
         yield Conclusion(text, (note,), severity=Severity.NOTE)
 
-    # If NetworkPolicies apply, assume that any NFQUEUE rule is there to enforce them. The policies
-    # have their own check.
+    # If NetworkPolicies apply, assume that any NFQUEUE rule is there to enforce them. Blocking by
+    # NetworkPolicies is reported by the ``policies`` package instead.
     if is_isolated(facts):
         return
     for trace in facts.all_traces():

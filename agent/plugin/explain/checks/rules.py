@@ -64,9 +64,9 @@ def _fault_text(facts: Facts, failing: Sequence[DestinationGroups]) -> str:
     if _is_address_without_service(facts):
         return first_group.diagnosis.cause or text
 
-    # Count the nodes for "they also fail on N other nodes". If ``text`` is about a cluster-internal
-    # destination, that claim would be false for nodes where only external destinations (such as
-    # node ports) fail, so leave those nodes out.
+    # Count the other nodes where connections fail. If ``text`` describes an internal destination,
+    # such as a cluster IP, ignore failures of external ones, such as node ports. Counting them
+    # would wrongly suggest that the cluster IP fails on those nodes too.
     failing_nodes: set[str] = set()
     for destination in failing:
         if first.external or not destination.external:

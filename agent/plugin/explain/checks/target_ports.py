@@ -39,8 +39,8 @@ def check(facts: Facts) -> Iterator[Conclusion]:
 def _untried_pods(facts: Facts, port: CheckedPort) -> Iterator[tuple[ServiceEndpoint, PodObject]]:
     """Yield a limited number of the port's endpoints, each with its pod.
 
-    Yields nothing if ``--connect`` has already shown whether any of the endpoints is listening,
-    which is better evidence than a declaration.
+    Yields nothing if any endpoint accepted or refused a test connection (``--connect``). A real
+    connection is better evidence than the ports declared in a pod's spec.
     """
     if facts.connections.accepting(port.endpoints) or facts.connections.refusals(port.endpoints):
         return

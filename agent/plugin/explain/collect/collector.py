@@ -98,7 +98,7 @@ def _pod_client(api: ClusterClient, key: Key) -> ServiceClient:
 
 
 def _other_client(api: ClusterClient, nodes: Sequence[ClusterNode], sender: str) -> ServiceClient:
-    """Return the client for a ``--from`` value that is empty, a keyword or an IP.
+    """Return the client when ``--from`` is empty, ``pod``, ``node``, ``outside`` or an IP.
 
     An IP is considered external unless it belongs to a node or a pod.
     """

@@ -52,8 +52,9 @@ def connect_to_endpoints(agent_runner: AgentRunner, facts: Facts) -> None:
         changed_ips = take_snapshot(agent_runner.client, facts)
         connections.interrupted = {endpoint for endpoint in endpoints if endpoint.ip in changed_ips}
         # A connection to a recently changed pod may fail only briefly, for example because a new
-        # pod isn't listening yet. In the first round, "recently" means since the command started.
-        # In later rounds, it means during that round.
+        # pod isn't listening yet. The first round considers every change since the command started.
+        # Later rounds consider only new changes, so that each change causes at most one extra
+        # round.
         unstable_ips = facts.changed_ips if number == 0 else changed_ips
         if _is_conclusive(facts, unstable_ips):
             return
@@ -71,10 +72,9 @@ def _is_conclusive(facts: Facts, unstable_ips: set[str]) -> bool:
     if not accepting and is_refusal_confirmed:
         return True  # The pods aren't listening; probe_failing_pods() investigates why.
 
-    # Collect the failures that suggest a network problem. Skip those that a NetworkPolicy could
-    # explain. If some endpoints accept connections, also skip endpoints that accept none, because
-    # their pods are the likelier cause. Another round is needed only if every collected failure
-    # involves a recently changed endpoint.
+    # Another round is needed only if there are signs of a network problem, and all of them involve
+    # recently changed endpoints. A failed connection is such a sign unless it has a likelier cause:
+    # a NetworkPolicy, or a broken pod (one that accepts no connections while other pods do).
     failing_ips = set()
     for attempt in attempts:
         if not attempt.connection.has_failed or may_deny_attempt(facts, attempt):
@@ -87,7 +87,7 @@ def _is_conclusive(facts: Facts, unstable_ips: set[str]) -> bool:
 def _can_be_tried(endpoint: ServiceEndpoint) -> bool:
     """Return whether a test connection to the endpoint would be informative.
 
-    UDP endpoints are only tested from their own node, so that node must be known.
+    For UDP, the endpoint's node must be known, because no other node is asked to test it.
     """
     if endpoint.protocol == "udp":
         return bool(endpoint.port and endpoint.node)

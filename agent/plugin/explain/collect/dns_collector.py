@@ -210,8 +210,8 @@ class DnsCollector:
     def _outage(self) -> Facts | None:
         """Return facts about the cluster DNS Service if it is down, or None otherwise.
 
-        It counts as down if it had no ready endpoints when this collector was created, and still
-        has no endpoints when read again.
+        If the Service had no ready endpoints when this collector was created, it is fetched again.
+        It counts as down if UDP port 53 then has no usable endpoint, not even a terminating one.
         """
         if self._dns_service is None or self._dns_service.ready_addresses:
             return None

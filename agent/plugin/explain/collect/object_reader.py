@@ -51,9 +51,8 @@ class ObjectReader:
     def add_pods_and_policies(self, facts: Facts) -> None:
         """Fetch all NetworkPolicies, and the pods in the Services' namespaces.
 
-        All of the cluster's pods are fetched if they are needed to evaluate the policies. If the
-        Service or its pods are missing but matching ones exist in other namespaces, those
-        namespaces are recorded in ``facts.other_namespaces``.
+        All of the cluster's pods are fetched if they are needed to evaluate the policies. Also
+        sets ``facts.other_namespaces``, in case the user has mixed up namespaces.
         """
         try:
             facts.policies = self._list_policies()

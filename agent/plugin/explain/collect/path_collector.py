@@ -1,8 +1,9 @@
 """Collect the facts about the path from a client to one target, such as a Service or DNS server.
 
 This combines API objects, *traces* (each node's simulation of a packet traversing its rules) and,
-optionally, real test connections. Between steps, a *snapshot* of the Service and its pods is taken,
-so that pods starting or stopping during the run aren't mistaken for problems.
+optionally, real test connections. Between steps, a *snapshot* of the Service and its pods is taken.
+Comparing the snapshots shows which pods started or stopped during the run, so that those changes
+aren't mistaken for problems.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ class PathCollector:
             self._read_objects(facts)
             self._trace(facts, self.client_nodes)
         else:
-            # Only the rules show which Services an address belongs to.
+            # The target is an IP or a node port, so trace first to learn which Services own it.
             trace_on_client_nodes(self._agent_runner, facts, self.client_nodes)
             self._objects.add_services_in_rules(facts)
             facts.ports = ports_in_rules(facts)

@@ -66,9 +66,11 @@ def probe_failing_pods(agent_runner: AgentRunner, facts: Facts) -> None:
 def _add_attempt(connections: ConnectFacts, attempt: Attempt) -> None:
     """Update the earlier test results with a new attempt to connect to an endpoint.
 
-    If the endpoint refused earlier but accepts now, its server was still starting. Marking it as
-    ``interrupted`` keeps that refusal from being reported. If the endpoint refuses for the first
-    time, typically because its pod is new, the refusal is added to the results.
+    If the endpoint refused earlier but accepts now, its server was still starting. The endpoint is
+    added to ``connections.interrupted``, so that the earlier refusal isn't reported.
+
+    If the endpoint refuses now and has no refusal on record, the attempt is added to the results.
+    This typically happens with a pod that started after the earlier tests.
     """
     has_refused = bool(connections.refusals([attempt.endpoint]))
     if has_refused and attempt.is_accepted:

@@ -67,8 +67,8 @@ def _client_families(facts: Facts, families: list[Family]) -> list[Family]:
 def ports_in_rules(facts: Facts) -> list[CheckedPort]:
     """Return the Service ports that own the target IP or node port, according to the nodes' rules.
 
-    The list is empty if the traffic bypasses the Service on every checked node, because a local
-    process such as a node-local DNS cache receives it.
+    A local process, such as a node-local DNS cache, can receive the traffic instead of the Service.
+    If that happens on every checked node, the list is empty.
     """
     traces = facts.client_traces()
     if all(trace.has_listener for trace in traces):

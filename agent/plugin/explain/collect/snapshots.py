@@ -53,7 +53,7 @@ def take_snapshot(api: ClusterClient, facts: Facts) -> set[str]:
             pods = api.pods(known.namespace, label_selector=labels_text(known.selector))
             facts.pods.update_selection(known, pods)
 
-    # The snapshot gets only the current endpoints, while facts.ports accumulates all of them.
+    # The snapshot gets only the current endpoints. facts.ports also keeps endpoints that are gone.
     current_ports = []
     for position, port in enumerate(facts.ports):
         endpoints = _current_endpoints(port, services.get(port.service.name))

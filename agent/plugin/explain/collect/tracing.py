@@ -40,8 +40,9 @@ def explain_arguments(sender: str, targets: Iterable[str], *options: str) -> lis
     """Build the ``onenth`` arguments to trace ``targets``. An empty ``sender`` omits ``--from``."""
     if sender:
         options = (f"--from={sender}", *options)
-    # By default, a node that finds a failure waits and checks again, in case a pod was just
-    # deleted. --no-wait skips that, because the plugin rereads the pods after each step anyway.
+    # If an endpoint has no route, ``onenth explain`` normally waits and checks again, in case the
+    # pod was just deleted. Pass --no-wait, because the plugin detects deleted pods itself by
+    # rereading them after tracing.
     return ["explain", JSON, "--no-wait", *options, "--", *targets]
 
 
@@ -199,9 +200,9 @@ def _packets_between_nodes(
     facts: Facts, client_nodes: Sequence[ClusterNode]
 ) -> list[ForwardedPacket]:
     """Return one packet for each endpoint that gets packets from another node."""
-    # Normally, follow packets only to client nodes that responded, so that commands run only on the
-    # nodes selected by --node or -l. The exception is when the client is a pod or the target is a
-    # node's IP. Only one node has been traced then, so follow its packets to any node.
+    # Commands should run only on the nodes selected by --node or -l, so skip an endpoint unless its
+    # node is one of the client nodes that responded. Lift that restriction if the client is a pod
+    # or the target is a node's IP: with only one node traced, every packet would be skipped.
     only_client_nodes = facts.client.pod is None and len(facts.client_responses) == len(
         client_nodes
     )

@@ -1,14 +1,14 @@
 """Discard failures caused by pods that started or stopped during ``kubectl onenth explain``.
 
 API objects, rules and routes are read at different times, so a routine rollout can look like a
-broken Service. The command therefore takes a snapshot of the Service and its pods after each step,
-and records the endpoints that changed in ``Facts.changed_ips``. This module removes the failures
-that those changes explain before the results are analyzed. It keeps the failures that a replacement
-pod would run into too: a firewall, a missing route to another node, or a problem shared by all
-replicas.
+broken Service. The command therefore rereads the Service and its pods several times, saves each
+result as a *snapshot*, and records the endpoints that changed in ``Facts.changed_ips``. Before the
+results are analyzed, this module removes the failures that those changes explain. It keeps the
+failures that a replacement pod would run into too: a firewall, a missing route to another node, or
+a problem shared by all replicas.
 
-Changes to other objects, such as the Service itself, are handled in ``steps.py`` by repeating the
-run. ``agent.diagnostics.checks.stability`` discards transient failures on a single node.
+Changes to other objects, such as the Service itself, are handled by ``agent.plugin.explain.steps``,
+which collects all the facts again.
 
 A *trace* is a node's simulation of a packet, and an *attempt* is a real test connection.
 """
@@ -55,7 +55,7 @@ def discard_transient_failures(facts: Facts) -> None:
 def expected_endpoints(
     facts: Facts, node: str, trace: NodeTrace, destination: ServiceDestination
 ) -> list[Expectation]:
-    """Return the sets of endpoints that ``node``'s rules may have for ``destination``.
+    """Return the acceptable sets of endpoints for ``destination`` in ``node``'s rules.
 
     The rules are correct if they match any one set. If endpoints changed during the run, we don't
     know which changes the node had synced. The result then includes the sets from every snapshot,
@@ -75,8 +75,8 @@ def expected_endpoints(
     if not trace.trace.endpoints:
         return expectations
 
-    # Make each set agree with the rules about the changed endpoints, so that only the unchanged
-    # ones can cause a mismatch.
+    # In each expected set, include a changed endpoint exactly if the rules have it. That way, only
+    # unchanged endpoints can cause a mismatch.
     changed_in_rules = _changed_among(facts, trace.trace.endpoints)
     adjusted = []
     for endpoints, intent in unique(expectations):
@@ -141,7 +141,7 @@ def _stable_trace(trace: NodeTrace, changed_ips: set[str], local_ips: set[str]) 
 
 
 def _discard_from_attempts(facts: Facts) -> None:
-    """Remove all attempts to endpoints that failed because their pod was starting or stopping."""
+    """If an attempt failed due to a pod starting or stopping, drop all attempts to its endpoint."""
     connections = facts.connections
     transient = set()
     for port in facts.ports:
@@ -171,9 +171,9 @@ def _is_transient(
     if endpoint.ip not in facts.changed_ips or not failure.is_from_own_node:
         return False
 
-    # The pod changed before or after the attempt, which can still explain the failure. A new pod
-    # may be marked ready before its server listens, and a server that has exited looks ready until
-    # the kubelet reports the exit.
+    # The pod didn't change during the attempt, but an earlier or later change can still explain the
+    # failure. A new pod may be marked ready before its server listens, and a server that has exited
+    # looks ready until the kubelet reports the exit.
     #
     # If another replica accepted a connection, blame the change. Otherwise, look for evidence that
     # the failure is real: another replica failed too, or the pod listens on the wrong IP or port.

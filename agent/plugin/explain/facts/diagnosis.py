@@ -57,7 +57,7 @@ class Diagnosis(msgspec.Struct, frozen=True):
 
     @property
     def is_fault(self) -> bool:
-        """Whether connections fail or the rules are stale, and no Service setting explains it."""
+        """Whether the node has an unintended problem: failing connections or stale rules."""
         return self.result not in {Reachability.PASSES, Reachability.DEPENDS} and not self.intent
 
     @property
@@ -205,8 +205,8 @@ def _caused_by_service(traced: NodeTrace, expected: Expectation) -> Diagnosis | 
 def diagnose_source_ranges(traced: NodeTrace, ranges: Sequence[str]) -> Diagnosis | None:
     """Diagnose a trace whose source IP is excluded by ``loadBalancerSourceRanges``.
 
-    If the user asked about this specific client, that is a failure. If the node merely picked the
-    IP as an example, the Service is working as intended, provided that other sources get through.
+    If the user specified the client, report a failure. If the source IP is only an example that the
+    node picked, report that the Service works as intended, provided that other sources get through.
 
     Returns None if the CIDRs in ``ranges`` don't explain the trace's result.
     """

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 DNS_SERVICE = "kube-system/kube-dns"
 #: The DNS Service has this label even where it isn't named kube-dns, as in RKE2 and Kubespray.
 DNS_LABEL = "k8s-app=kube-dns"
-#: Pods can reach these Services without DNS, because the kubelet gives them the IPs.
+#: Services that can be reached without DNS, because the kubelet passes their IPs to pods.
 _KNOWN_BY_ADDRESS = ("default/kubernetes", DNS_SERVICE)
 #: A lowercase DNS name that is safe to pass as a command-line argument.
 _VALID_NAME = re.compile(r"(?=.{1,253}$)[a-z0-9_][a-z0-9_-]{0,62}(\.[a-z0-9_-]{1,63})*")

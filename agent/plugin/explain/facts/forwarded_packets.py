@@ -62,8 +62,8 @@ def forwarded_packets(
         if endpoint is None or outcome.end is not PathEnd.PASSED:
             continue
 
-        # Masquerading happens after filtering, so only another node's filter rules see the new
-        # source IP.
+        # A node masquerades a packet after filtering it. The filter rules on the endpoint's node
+        # therefore see the translated source IP only if the packet comes from a different node.
         source = trace.sender.source
         if endpoint.node != node.name:
             source = egress_source_ip(node, trace, outcome)

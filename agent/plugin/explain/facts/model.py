@@ -51,7 +51,7 @@ class CheckedPort(NamedTuple):
 
 
 class FirstHop(NamedTuple):
-    """The traces on the client pod's node when the target is, e.g., ``OTHER_NODE_IP:30080``."""
+    """The traces of a packet leaving the client pod's node, e.g. for another node's node port."""
 
     node: str
     answer: NodeTraces | NoResponse
@@ -63,9 +63,9 @@ class Snapshot(NamedTuple):
     Attributes:
         services: The Services that existed, keyed by ``namespace/name``.
         ports: The same ports as in ``Facts.ports``, with only the endpoints they had at the time.
-        service_states: Opaque values to compare between snapshots, keyed by a display name such as
-            ``Service shop/web``.
-        endpoint_states: Opaque values to compare between snapshots, keyed by endpoint IP.
+        service_states: An opaque fingerprint of each Service, for comparing snapshots. Keyed by a
+            display name such as ``Service shop/web``.
+        endpoint_states: An opaque fingerprint of each endpoint and its pod, keyed by endpoint IP.
     """
 
     services: Mapping[str, ServiceFacts]
@@ -147,8 +147,8 @@ class Facts:
         policies: The NetworkPolicies, or None if they, or the pods needed to evaluate them,
             couldn't be read.
         client_responses: The traces from each client node, keyed by node name. If the target is a
-            node's IP, the only entry is for the node that should DNAT the packet, normally the node
-            with that IP.
+            node's IP, there is one entry: for that node, or for the client pod's node if the packet
+            already matches a Service's rules there.
         first_hop: The traces from the client pod's node, if the target is another node's IP and the
             pod's node has no Service rules for it. Otherwise None.
         endpoint_responses: Packets that a client node forwards to another node, each paired with
@@ -195,7 +195,7 @@ class Facts:
         return self.service is not None and self.service.is_dns_only
 
     def is_unsupported(self, node: str) -> bool:
-        """Return whether the named node exists and is of a type that doesn't run onenth."""
+        """Return whether a node isn't meant to run onenth, as on Windows. False if it's unknown."""
         return node in self.nodes and self.nodes[node].is_unsupported
 
     def paths(self) -> list[Facts]:

@@ -54,7 +54,7 @@ class NodeGroup(msgspec.Struct, frozen=True):
     """Nodes with the same diagnosis.
 
     ``trace`` is one node's trace to show in the report, or None. A trace is generally included if
-    the group fails, differs unexpectedly from other groups, or holds its section's only result.
+    the group fails or differs unexpectedly from other groups, or if there was only one trace.
     """
 
     nodes: list[str]
@@ -99,8 +99,8 @@ def group_by_destination(facts: Facts) -> list[DestinationGroups]:
     destinations = [*_on_first_hop(facts), *_on_client_nodes(facts)]
     for destination in _on_endpoint_nodes(facts):
         is_expected = all(group.diagnosis.is_expected for group in destination.groups)
-        # Show the endpoints' nodes only if the client is a specific pod or something is wrong. For
-        # other clients, the source IPs are usually made up, so a success is of little interest.
+        # Show the endpoints' nodes only if the client is a specific pod or something is wrong.
+        # Without a client pod, the traces usually use example source IPs, so success proves little.
         if facts.client.pod or not is_expected:
             destinations.append(destination)
     return sorted(destinations, key=lambda destination: not destination.faults)
@@ -113,7 +113,7 @@ def nodes_with_outdated_rules(facts: Facts) -> set[str]:
     """
     nodes: set[str] = set()
     if not (facts.ports or facts.client_traces()):
-        return nodes  # The target matches no Service port, so it is correct to have no rules.
+        return nodes  # The user's query matches no Service port, so no rules are expected.
     for destination in _on_client_nodes(facts):
         for group in destination.groups:
             if group.diagnosis.is_outdated:
@@ -122,7 +122,10 @@ def nodes_with_outdated_rules(facts: Facts) -> set[str]:
 
 
 def _on_first_hop(facts: Facts) -> Iterator[DestinationGroups]:
-    """Yield sections for the client pod's node, if the target is another node's IP."""
+    """Yield sections that show a packet leaving the client pod's node before any DNAT.
+
+    This applies only if the pod connects to another node's IP, for example on a node port.
+    """
     if facts.first_hop is None:
         return
     node, response = facts.first_hop
@@ -170,7 +173,7 @@ def _on_client_nodes(facts: Facts) -> Iterator[DestinationGroups]:
 
 
 def _destinations(facts: Facts) -> Sequence[tuple[Family, ServiceDestination]]:
-    """Return the destinations of the Service the user named, falling back to the traced ones."""
+    """Return the destinations of the Service the user named, or else those found in the traces."""
     if facts.destinations is not None:
         return facts.destinations
     traces = facts.client_traces()
@@ -254,7 +257,11 @@ def _note_affected_endpoints(group: NodeGroup, endpoints: Sequence[str]) -> Node
 
 
 def _group_by_diagnosis(results: Sequence[_NodeResult]) -> list[NodeGroup]:
-    """Group nodes by diagnosis: healthy groups first, then failing ones, then the rest."""
+    """Group nodes by diagnosis.
+
+    Healthy groups come first, followed by groups with an unintended failure. All other groups, such
+    as those with intentional drops or inconclusive results, come last.
+    """
     nodes_by_diagnosis = group_nodes((result.node, result.diagnosis) for result in results)
     by_diagnosis = group_by(results, lambda result: result.diagnosis)
     groups = []

@@ -82,8 +82,8 @@ def service_of(destination: ServiceDestination) -> str:
 class NodeTraces(msgspec.Struct, frozen=True):
     """One node's response to ``onenth explain``.
 
-    If ``traces`` is empty, ``message`` says why. Otherwise, it holds any warning that the command
-    printed to stderr.
+    ``message`` holds any warning that the command printed to stderr or, if ``traces`` is empty, the
+    reason why there are no traces.
     """
 
     traces: list[NodeTrace]
@@ -91,7 +91,7 @@ class NodeTraces(msgspec.Struct, frozen=True):
 
 
 def decode_traces(output: CommandOutput) -> NodeTraces:
-    """Decode a node's output. If the node has no rules for the target, the result has no traces.
+    """Decode a node's output. A node with no rules for the Service or address yields no traces.
 
     Raises:
         InvalidResponseError: The command failed or its output is malformed.

@@ -44,7 +44,7 @@ class PodIndex:
     def update_selection(self, service: ServiceFacts, pods: Sequence[PodObject]) -> None:
         """Record that the Service's selector now matches exactly ``pods``.
 
-        Pods that it matched earlier stay in the index, so ``of_endpoint`` still finds them.
+        Pods that no longer match stay in the index, so ``of_endpoint`` still finds them.
         """
         self.add(pods)
         self._by_service[service.name] = [pod for pod in pods if not pod.has_terminated]

@@ -23,8 +23,8 @@ class ExplainRequest(NamedTuple):
         node_names: The values of ``--node``.
         node_selector: The label selector given with ``-l``.
         connect: Whether to also open real connections and send DNS queries.
-        deleted_client: Normally empty. If the client pod goes away during the check, the check is
-            repeated for an arbitrary pod, and this holds the name of the original one.
+        deleted_client: The name of the ``--from`` pod if it went away during the check, and
+            otherwise empty. When set, this request repeats the check with a generic pod as client.
     """
 
     target: ExplainTarget

@@ -80,8 +80,8 @@ def brief_caveats(caveats: Sequence[str], subjects: Collection[str]) -> list[str
     """Condense the caveats to at most two lines, for output without ``-o wide``.
 
     The first line is the most important caveat, shortened to fit. The second lists up to three
-    ``subjects``, which name things that weren't checked, such as "return routes". Without subjects,
-    the second line just points to ``-o wide``, and appears only if a caveat was cut or omitted.
+    ``subjects``, as in "Not checked: return routes; see -o wide." If there are no subjects but a
+    caveat was shortened or omitted, the second line just points to ``-o wide``.
     """
     lines = []
     if caveats:
@@ -140,7 +140,7 @@ def _traffic_policy_caveats(facts: Facts) -> Iterator[str]:
 
 
 def _nfqueue_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> Iterator[str]:
-    """Warn about NFQUEUE rules that the packet hits, unless the report already mentions them."""
+    """Warn about NFQUEUE rules on the simulated packets' paths, unless already reported."""
     reported = {conclusion.queue_rule for conclusion in conclusions}
     traces = (trace.trace for path in facts.paths() for trace in path.all_traces())
     rules = unique(rule for trace in traces for rule in trace.queues if rule not in reported)

@@ -54,7 +54,8 @@ class ConnectReport(msgspec.Struct, frozen=True):
 def connect_report(facts: Facts) -> ConnectReport | None:
     """Build the section, or return None if ``--connect`` wasn't given.
 
-    Also returns None if none of the nodes that handle the client's connections responded.
+    Also returns None if no onenth agent could be queried on the client-side nodes: those whose
+    Service rules handle the connection being explained.
     """
     connections = facts.connections
     if not (connections.is_requested and successful_responses(facts.client_responses)):

@@ -103,7 +103,10 @@ def explain_report(facts: Facts, conclusions: list[Conclusion]) -> ExplainReport
 
 
 def _next_step(facts: Facts) -> str:
-    """Suggest ``kubectl onenth top``, or return "" if there is no Service with a cluster IP."""
+    """Suggest looking for failing endpoints with ``kubectl onenth top``.
+
+    Returns "" if the target has no Service with a cluster IP.
+    """
     service = next(iter(facts.services), None)
     if service is None or facts.is_dns_only:
         return ""

@@ -55,7 +55,10 @@ def test_addresses_and_node_ports_are_mapped_to_their_service() -> None:
 
 
 def web_row(*readings: str, since_written: bool = True) -> Row:
-    """Return shop/web's row after reading the given iptables dumps two seconds apart."""
+    """Return shop/web's row, treating the iptables dumps as readings taken two seconds apart.
+
+    If ``since_written`` is false, totals exclude connections made before the first reading.
+    """
     stats = ConnectionStats("IPv4", since_written=since_written)
     for text in readings:
         stats.update(read_counters(text))
@@ -281,8 +284,8 @@ def row_with_failures(
     [
         ("tcp", "1122", "2", [False, True]),
         ("udp", "11", "122", [False, True]),
-        ("udp", "1122", "2", [False, False]),  # could be just one lost datagram
-        ("udp", "", "1122", [False, False]),  # could be a protocol that never replies
+        ("udp", "1122", "2", [False, False]),  # not flagged: may be just one lost datagram
+        ("udp", "", "1122", [False, False]),  # not flagged: the protocol may be one-way
     ],
 )
 def test_unanswered_connections_mark_an_endpoint_as_unresponsive(

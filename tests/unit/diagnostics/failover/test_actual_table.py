@@ -76,10 +76,10 @@ def kinds(findings: Iterable[Finding]) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("level", list(FailoverLevel)[1:])
 def test_correct_table_reports_its_level_and_has_no_findings(level: FailoverLevel) -> None:
-    """The level can be read back both for the whole table and for a single Service address.
+    """The table's contents reveal its overall failover level, and that of each Service address.
 
-    For a single address, ``full`` reads back as ``eject``, because both levels list their addresses
-    in the same nftables sets.
+    ``level_at`` returns ``eject`` for an address at level ``full``. It can't tell the two levels
+    apart, because both list their addresses in the same nftables sets.
     """
     table = correct_table(level)
 

@@ -137,8 +137,9 @@ def test_refuses_all_note_requires_a_refusal_from_every_endpoint(
 ) -> None:
     """``explain`` says that a Service "refuses all connections" only if every endpoint refused one.
 
-    It isn't enough that the most recent reply was a refusal. An ICMP error for a dead endpoint
-    counts as a refusal, and can arrive seconds after a retry has reached a healthy endpoint.
+    A Service can still work even if the last reply from any of its endpoints was a refusal. For
+    example, the ICMP error for a dead endpoint counts as a refusal, and can arrive seconds after
+    the client's retry has reached a healthy endpoint.
     """
     web = "10.96.0.1", 80
     refusals = Refusals(frozenset({(*web, "10.64.0.1")}), frozenset({web}))

@@ -27,8 +27,9 @@ def test_address_is_refusing_unless_it_accepted_recently_or_after_the_refusal(
     ``refused`` is the age of the recorded refusal in seconds. ``worked`` is the age of the recorded
     success, or None if there is none.
 
-    The rules record at most one success every 1.5 s. In the last test case, the success recorded
-    10 s ago may have been followed by an unrecorded one 8.5 s ago, after the refusal 9 s ago.
+    In the last case, the success (10 s ago) predates the refusal (9 s ago), yet the address doesn't
+    count as refusing. The rules record at most one success every 1.5 s, so another connection may
+    have succeeded, unrecorded, as recently as 8.5 s ago.
     """
     refusals = find_refusals({ENDPOINT: 60 - refused}, {WEB: 600 - worked} if worked else {}, 10)
     assert refusals == Refusals(frozenset({ENDPOINT}), frozenset(destinations))

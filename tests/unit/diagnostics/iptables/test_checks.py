@@ -553,7 +553,10 @@ def test_every_fault_is_reported_with_its_location(name: str) -> None:
 
 
 def test_foreign_rules_that_match_only_some_packets_are_not_findings() -> None:
-    """Docker and firewalls routinely insert such rules before the jumps to the proxy's chains."""
+    """Docker and firewalls routinely insert their own rules before the jumps to the proxy's chains.
+
+    That is not a problem as long as some packets can still reach those jumps.
+    """
     dump = DumpEditor(CORRECT_DUMP)
     for chain in ("USER", "TAKES-SOME", "GIVES-BACK"):
         dump.append(f":{chain} - [0:0]", r"^\*nat")

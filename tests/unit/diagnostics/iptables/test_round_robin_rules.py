@@ -151,12 +151,13 @@ def with_counters(text: str, *, selections: int, translations: int) -> str:
 
 
 def test_top_uses_dnat_counters_on_legacy_unless_they_include_other_connections() -> None:
-    """With iptables-legacy, updating one Service can reset another's round-robin counters.
+    """With iptables-legacy, ``onenth top`` counts round-robin connections at the DNAT rules.
 
-    ``onenth top`` therefore reads the counters of the endpoints' DNAT rules instead, as it does
-    here for shop/web. It keeps using the round-robin counters if connections can also reach the
-    DNAT rules another way: through a Local traffic policy (shop/api) or session affinity
-    (shop/sticky).
+    It avoids the packet counters of the ``--mode nth`` rules, because updating any other Service
+    can reset them. This applies to shop/web.
+
+    For shop/api (Local traffic policy) and shop/sticky (session affinity), ``top`` still has to use
+    the ``nth`` rules' counters, because the DNAT rules also count connections from other rules.
     """
     text = with_counters(ROUND_ROBIN_DUMP, selections=1, translations=7)
 
@@ -168,10 +169,10 @@ def test_top_uses_dnat_counters_on_legacy_unless_they_include_other_connections(
 
 
 def test_switching_to_round_robin_does_not_count_old_connections_as_new() -> None:
-    """With iptables-legacy, ``onenth top`` switches to the DNAT rules' counters for round robin.
+    """A Service changes from random to round robin while ``onenth top`` is running.
 
-    Each of the three endpoints' DNAT rules has already counted 500 connections by then. Only the
-    increase from 500 to 502 is new, for a total of six.
+    With iptables-legacy, this makes ``top`` start reading the counters of the three endpoints' DNAT
+    rules, which are already at 500. Only the increase from 500 to 502 is new, for a total of six.
     """
     stats = ConnectionStats("IPv4", since_written=False)
     for text, translations in (

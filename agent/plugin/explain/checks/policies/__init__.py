@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 def check(facts: Facts) -> list[Conclusion]:
     """Report the connections that NetworkPolicies deny, and anything that couldn't be checked.
 
-    A denial that would count as a failure is reported as a mere note in two cases:
+    A denied connection is downgraded from a failure to a note in two cases:
 
     - Test connections show that the CNI plugin doesn't enforce policies.
-    - Another of the checked Service ports is open, which suggests that this one is blocked on
-      purpose. However, the denial remains a failure if a policy rule mistakenly allows the
+    - The port seems to be blocked on purpose, because the policies allow another of the checked
+      Service ports. This doesn't apply to an evident mistake: a policy rule that allows the
       Service's port instead of its targetPort.
     """
     policies = facts.policies

@@ -122,8 +122,8 @@ class AnyClientCheck:
         Blocking external clients may be deliberate, so by default it is reported as a note. It
         becomes a failure in two cases:
 
-        - The rules block all external clients, and the user either specified an external client or
-          asked about an IP or node port rather than a Service name.
+        - The rules block all external clients, but the query suggests that the user expects
+          external access: it names an external client, or targets an IP or node port.
         - The rules have ipBlocks that are evidently meant to admit external clients, but
           masquerading hides those clients' IPs.
         """

@@ -106,7 +106,7 @@ def wrong_port_denial(
                     f" {'pod' if endpoint.pod else 'endpoint'}"
                 )
                 # An egress rule such as "port 443 to anywhere" may match the Service's port by
-                # coincidence.
+                # coincidence, so don't flag such a rule as a mistake.
                 is_mistake = direction is Direction.INGRESS or not rule.has_all(port.family)
                 return Denial(owners, direction, cause, remedy, is_mistake=is_mistake)
             if allowed.port == endpoint.port:

@@ -114,7 +114,7 @@ def _partial_matches(
             if has_labels:
                 yield f"A podSelector alone, as in {rule.policy}, selects only its own namespace."
         elif not (str(peer.pod_selector) and str(peer.namespace_selector)):
-            continue  # An empty selector matches everything, so "both must match" is no help.
+            continue  # An empty selector matches everything, so matching it isn't a near miss.
         elif has_labels:
             yield f"{both} This pod matches only the podSelector."
         elif peer.namespace_selector.matches(namespace_labels):

@@ -8,9 +8,8 @@ Where CNI plugins differ, we evaluate each address that a policy might see. If t
 the denial is reported as inconclusive, with a note on how the plugins differ.
 
 The packets here are simulated. ``packet.first_node`` is the node that picks the endpoint and DNATs
-the packet, which is usually the client's own node. The exception is a pod that connects to a node
-port on another node. In that case, ``facts.first_hop`` describes how the packet leaves the pod's
-node.
+the packet, usually the client's own node. But if a pod on node A connects to a node port on node B,
+``packet.first_node`` is B, and ``facts.first_hop`` describes how the packet leaves A.
 """
 
 from __future__ import annotations
@@ -147,7 +146,7 @@ class NamedClientCheck(DenialExplainer):
     def _denial_at_own_node_port(self, client: Party, packet: ForwardedPacket) -> Denial:
         """Explain an ingress denial for a pod that connects to a node port on the endpoint's node.
 
-        The packet was masqueraded on its way there, so the policies don't see the pod's IP.
+        The client pod's node masqueraded the packet, so the policies don't see the pod's IP.
         """
         denial = self.explain(Direction.INGRESS, client, packet)
         if packet.is_masqueraded and self._allows(Direction.INGRESS, client, packet.endpoint):

@@ -297,9 +297,9 @@ def test_the_tree_depends_only_on_the_rules(
 ) -> None:
     """After any sequence of additions and removals, the tree equals one built from scratch.
 
-    The test also verifies that every change is reported: it compares its own copy of the tree, in
-    which it refreshes only the chains that ``take_changed`` returns. Each rule must appear once,
-    and exactly one rule must jump to each branch.
+    The test keeps its own copy of the tree, and updates only the chains that ``take_changed``
+    reports. Comparing that copy with a fresh tree therefore also catches unreported changes. Each
+    rule must appear once, and exactly one rule must jump to each branch.
     """
     with mock.patch.multiple(dispatching, MAX_CHAIN_RULES=limit, MAX_INLINE_RULES=inline):
         grown, known = Dispatch(32, tree=True), set[tuple[str, int, str]]()

@@ -117,9 +117,8 @@ def test_initial_layout_is_flat_unless_a_tree_is_configured() -> None:
 def test_quarantined_service_has_no_rules() -> None:
     """A Service is quarantined (left without rules) when the kernel rejects its rules.
 
-    Its endpoints still count toward ``total_endpoints``, because rule comments are omitted when
-    that total exceeds a threshold. Otherwise, quarantining one Service could take the total below
-    the threshold and change the rules of other Services.
+    Its endpoints must still count toward ``total_endpoints``. That total decides whether rules have
+    comments, so lowering it could change the rules of other Services.
     """
     compiled = CompiledStore().put(service("a"), a=3)
     compiled.update()

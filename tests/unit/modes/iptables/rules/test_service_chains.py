@@ -429,7 +429,7 @@ def test_health_check_port_is_open_with_or_without_endpoints(
 
 @pytest.mark.parametrize("local", [True, False])
 def test_dispatch_rules_have_their_chain_address_protocol_and_port(*, local: bool) -> None:
-    """The agent needs these fields to split a long shared chain into subchains by destination."""
+    """Each rule records its destination, so that a long chain can be split up by destination."""
     compiled = build(
         LOCAL_EP if local else REMOTE_EP,
         protocol="udp",

@@ -193,10 +193,12 @@ def test_hashes_of_deleted_chains_are_discarded() -> None:
 
 
 def test_legacy_audits_read_the_nat_table_at_most_once_per_round() -> None:
-    """The first audit reads the nat table to verify the chains and store their hashes.
+    """The nat table is read only if it has chains whose hashes aren't stored yet.
 
-    The chains that a later sync writes need verifying too, so the round's last audit reads nat once
-    more. The filter and mangle tables are small, so every audit reads them instead of using hashes.
+    In round one, the first audit reads nat and stores the hashes. A sync then writes new chains, so
+    round two reads nat again, in its last audit. Round three doesn't read nat at all.
+
+    The filter and mangle tables are small, so every audit reads them instead of using hashes.
     """
     node = HashedNode("legacy")
     filter_and_mangle = 1 + 1

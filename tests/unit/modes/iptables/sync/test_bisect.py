@@ -105,7 +105,7 @@ def test_input_rejected_for_its_size_quarantines_no_service() -> None:
 class RejectingKernel(Kernel):
     """A kernel stub that rejects selected input. It stores no rules, to keep large tests cheap.
 
-    If ``names`` is true, the error gives the number of the line that has a ``rejected`` string.
+    Pass ``names=True`` to include the line number in errors caused by a ``rejected`` string.
 
     Attributes:
         tries: The number of ``restore`` calls so far.

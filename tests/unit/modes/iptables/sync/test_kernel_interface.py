@@ -9,10 +9,10 @@ from tests.support.fakes.kernel import FakeKernel
 def test_chains_are_declared_in_descending_order_and_filled_in_ascending_order() -> None:
     """Chains are ordered by name to speed up iptables-restore.
 
-    iptables-restore keeps chains in a sorted list that it searches from the head, so declaring them
-    in descending order makes each insertion cheap.
+    iptables-restore keeps chains in a sorted list that it searches from the head. In descending
+    order, each chain sorts before those already declared, so the search ends early.
 
-    Tables stay in the given order. Raw commands in ``TableUpdate.lines`` follow the table's rules.
+    Tables aren't reordered, and extra commands such as ``-D`` come after a table's ``-A`` lines.
     """
     mangle = TableUpdate("mangle", {"EMPTY": ()})
     nat = TableUpdate("nat", {"TWO": ["-p tcp -j ONE", "-j ONE"], "ONE": ["-j ACCEPT"], "SIX": ()})

@@ -59,7 +59,7 @@ def wrong_jumps(syncer: IptablesSyncer) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("backend", ["legacy", "nft"])
 def test_a_full_sync_reads_each_table_once(backend: str) -> None:
-    """The mangle table isn't dumped, because the canary is onenth's only chain there."""
+    """nat and filter are dumped. In mangle, listing onenth's only chain (the canary) is enough."""
     kernel = ReadRecorder(FakeKernel(backend=backend))
     syncer, store = syncer_and_store(kernel)
     syncer.sync(store)
@@ -184,7 +184,7 @@ def test_reading_a_table_does_not_copy_the_desired_rules() -> None:
 
 
 def test_rules_of_a_chain_are_collected_from_the_whole_table() -> None:
-    """Chain A has its one desired rule, but also an extra rule that is listed after chain B's."""
+    """``read_table`` finds all of chain A's rules, even with a rule of chain B between them."""
     kernel = FixedDumpKernel(":A - [0:0]", ":B - [0:0]", "-A A -j X", "-A B -j Y", "-A A -j Z")
 
     assert read_table(kernel, "nat", {"A": ("-j X",)}) == {"A": ("-j X", "-j Z"), "B": ("-j Y",)}

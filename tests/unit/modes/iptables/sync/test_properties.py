@@ -218,7 +218,8 @@ class CheckedNode:
     def fresh(self) -> FakeKernel:
         """Return a new kernel after one full sync of the current state."""
         kernel = kernel_with_foreign_rules(self.setup.backend)
-        # The "auto" layout has hysteresis, so a new syncer might choose differently. Pin it.
+        # Reuse the existing syncer's layout. With "auto", the choice between flat and tree depends
+        # on the previous layout, so a new syncer could choose differently for the same Services.
         layout: Layout = "tree" if self.syncer.rules.dispatch.is_tree else "flat"
         self.agent(kernel, layout).sync(self.store)
         return kernel
@@ -288,16 +289,16 @@ class CheckedNode:
         ):
             if outcome in (old, new):
                 continue
-            # Exception 1: after a failed sync, the next sync may add a REJECT or DROP rule early,
-            # or remove it late, and so briefly block a packet. This is still an error if the packet
-            # is DNATed both before and after the sync.
+            # Exception 1: the sync that follows a failed sync may briefly block a packet, by adding
+            # a REJECT or DROP rule early or removing it late. However, it must never block a packet
+            # that reaches an endpoint both before and after the sync.
             refused = set(outcome) <= {REFUSED, DROPPED}
             if self.failed and refused and not (is_dnated(old) and is_dnated(new)):
                 continue
-            # Exception 2: a batched sync rewrites a Service's chains before the rules that jump to
-            # them, so the Service's old address may briefly reach its new endpoints. Accept any
-            # outcome that one of this Service's packets has before or after the sync. That still
-            # catches a half-written set of endpoints.
+            # Exception 2: a Service's old address may briefly reach its new endpoints, because a
+            # batched sync rewrites the Service's chains before the rules that jump to them. So
+            # accept the old or new DNAT outcome of any packet to this Service. A half-written set
+            # of endpoints matches none of those outcomes, and still fails the test.
             service_outcomes = [
                 candidate
                 for outcomes in (self.before, self.after)

@@ -54,8 +54,8 @@ def kernels_with_and_without_proxy(
 ) -> tuple[FakeKernel, FakeKernel]:
     """Return two fake kernels with the same foreign rules. Only the first has onenth's rules too.
 
-    The first has ``services`` Services with an endpoint, and as many without. The second is what
-    the first should look like after cleanup.
+    The first kernel has rules for ``2 * services`` Services, half of which have no endpoints. After
+    cleanup, it should be identical to the second kernel.
     """
     kernel, before = FakeKernel(), FakeKernel()
     for target in (kernel, before):
@@ -205,8 +205,9 @@ def test_kube_forward_is_kept_if_the_firewall_drops_by_default(
     """If FORWARD ends in an unconditional DROP or REJECT, Service traffic needs KUBE-FORWARD.
 
     This holds even after a switch to nftables mode, whose rules can't override a drop in iptables.
-    ``chains`` is the input to the cleanup, so ``exclude_forward_chain`` preserves KUBE-FORWARD and
-    the jump to it by removing both from that dict.
+
+    Cleanup only deletes what it finds in ``chains``. To keep KUBE-FORWARD and the jump to it in the
+    kernel, ``exclude_forward_chain`` removes both from that dict.
     """
     chains = {
         "FORWARD": ["-j KUBE-FORWARD", last],

@@ -133,10 +133,12 @@ def test_full_sync_writes_changed_services(node: RestartableNode) -> None:
 def test_quarantine_removes_the_rule_from_an_unchanged_dispatch_chain(
     node: RestartableNode, names: str
 ) -> None:
-    """Quarantining a Service removes its jump from KUBE-SERVICES, even if that chain was correct.
+    """Quarantining a Service must update KUBE-SERVICES, even if the sync wasn't going to touch it.
 
     The test damages only the KUBE-SVC chain of ``web``, and makes the kernel reject the repair.
-    ``names`` selects whether the error reports the rule's own line or the COMMIT line.
+    ``web`` is then quarantined, so its jump must be removed from KUBE-SERVICES.
+
+    ``names`` selects whether the error reports the rejected rule's line or the COMMIT line.
     """
     node.kernel.tamper("nat", f"-A {SVC} -j ACCEPT")
     node.kernel.refuse("shop/web:http -> ", names=names)

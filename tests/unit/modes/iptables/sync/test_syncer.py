@@ -247,8 +247,8 @@ def test_packets_get_the_old_or_the_new_behavior_after_every_commit(
 def test_a_large_sync_is_written_in_batches() -> None:
     """Jump targets are written first, ``max_chains`` at a time, and KUBE-SERVICES last.
 
-    Five Services with two chains each, plus two chains that don't depend on Services, make three
-    batches of four. The fourth transaction writes everything else.
+    There are 12 jump targets: two chains for each of five Services, plus KUBE-MARK-MASQ and
+    KUBE-POSTROUTING. They fill three transactions, and a fourth writes everything else.
     """
     node = IptablesNode(max_chains=4)
     node.put_services(5)
@@ -669,7 +669,8 @@ def test_unparsable_rule_does_not_stop_syncs_or_audits(text: str, chain: str) ->
             has_extra_rule = lines is not None and (table, name) == ("filter", chain)
             return [*(lines or ()), f"-A {chain} {text}"] if has_extra_rule else lines
 
-    node = IptablesNode(backend="legacy")  # with legacy, the audit has to parse the rules
+    # Use legacy so that the audit parses the filter rules. With nft, it can compare hashes instead.
+    node = IptablesNode(backend="legacy")
     node.put("web", 1, "10.0.0.1")
     node.sync()
     node.syncer = IptablesSyncer(node.syncer.rules, ExtraRuleKernel(node.kernel), time.monotonic)
@@ -688,9 +689,9 @@ def test_unparsable_rule_does_not_stop_syncs_or_audits(text: str, chain: str) ->
 def test_foreign_comment_with_a_newline_is_not_written_back() -> None:
     """Writing back a rule with a newline in its comment would make iptables-restore fail.
 
-    A sync normally copies a stale REJECT rule from the iptables-save output into the rewritten
-    chain, so that packets are rejected until the Service's DNAT rules exist. If the rule contains a
-    newline, the sync must leave it out.
+    When a Service gains its first endpoint, its REJECT rule must stay until its DNAT rules exist.
+    A sync keeps the REJECT rule by copying it from the iptables-save output, but must skip a rule
+    that contains a newline.
     """
     refusal = '-d 10.96.0.1/32 -p tcp -m comment --comment "{}" -m tcp --dport 80 -j REJECT'
 

@@ -56,7 +56,8 @@ def test_a_rule_that_moves_to_its_parent_chain_is_never_missing() -> None:
 def test_size_error_on_small_transactions_is_raised_and_clears_the_limit() -> None:
     """If even small transactions fail as "too large", then size is not the real cause.
 
-    The writer must then discard the transaction size limit that it lowered while retrying.
+    The writer lowers its transaction size limit as it retries. When it gives up, it must remove the
+    limit, or later updates would be split needlessly.
     """
 
     def refuse(_text: str) -> None:

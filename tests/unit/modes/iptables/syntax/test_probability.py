@@ -24,7 +24,7 @@ def test_probability_that_is_not_one_nth_has_no_endpoint_count() -> None:
 
 
 def test_endpoint_count_tolerates_a_rounding_error_of_one_step() -> None:
-    """A probability of 1/2 is 2^30 steps."""
+    """Values within one step of 2^30 (a probability of 1/2) are read as two endpoints."""
     steps = [2**30 + off for off in (-2, -1, 0, 1, 2)]
 
     assert [denominator_from_steps(step) for step in steps] == [0, 2, 2, 2, 0]

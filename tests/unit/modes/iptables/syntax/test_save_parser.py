@@ -72,7 +72,7 @@ def test_malformed_rule_is_an_error_with_its_line_number() -> None:
 
 @pytest.mark.parametrize("cut", range(0, 5000, 97))
 def test_truncated_dump_is_an_error(cut: int) -> None:
-    """Truncation is detected unless the cut falls outside a table, where nothing looks amiss."""
+    """A dump that ends mid-table is an error, but one that ends between tables looks complete."""
     whole = (DUMPS / "iptables-nft.txt").read_text("utf-8")
     part = whole[: len(whole) - len(whole) * cut // 5000 - 80]
     ends_between_tables = part.rstrip().endswith("COMMIT") or "*" not in part

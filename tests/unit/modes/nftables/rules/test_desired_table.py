@@ -166,9 +166,9 @@ def test_statistics_track_added_and_removed_endpoints() -> None:
     table.put(endpoint_slice("a"))
 
     assert (rules.total_endpoints, rules.no_local_internal, rules.no_local_external) == (2, 1, 1)
-    # Service "a" now has 2 map elements, which reject its cluster IP and node port. "b" has 5: two
-    # that drop traffic because it has no local endpoints, one that sends its node port to a chain,
-    # and two that list the endpoints for that chain.
+    # Service "a" now has no endpoints, so its 2 map elements reject its cluster IP and node port.
+    # Service "b" has only remote endpoints, and needs 5 elements: 2 to drop traffic under its Local
+    # policies, 1 to send its node port to a chain, and 1 for each of its two endpoints.
     assert sum(each.size for each in rules.services.values()) == 2 + 5
     assert rules.counts() == {"onenth": rules.content().size}
 

@@ -129,8 +129,8 @@ def test_all_destinations_reject_packets_without_endpoints() -> None:
     ("ranges", "allowed"),
     [
         (["10.0.0.0/9", "10.128.0.0/9", "172.16.0.0/12"], "10.0.0.0/8, 172.16.0.0/12"),
-        # This range contains the node's IP. The node may use the load balancer IP as its source
-        # when it connects to that IP, so the load balancer IP is allowed too.
+        # This range allows the node itself. If the load balancer IP (203.0.113.1) is assigned to
+        # the node, the node's connections to it also come from 203.0.113.1, so that is allowed too.
         (["192.0.2.0/24"], "192.0.2.0/24, 203.0.113.1/32"),
     ],
 )

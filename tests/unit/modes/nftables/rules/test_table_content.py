@@ -87,7 +87,10 @@ def test_a_service_without_endpoints_rejects_connections() -> None:
 
 
 def test_affinity_set_is_flushed_only_when_the_timeout_is_shortened() -> None:
-    """Without a flush, clients already in the set would keep their old, longer timeout."""
+    """With session affinity, each endpoint has a set of client IPs that expire after the timeout.
+
+    Without a flush, clients already in the set would keep their old, longer timeout.
+    """
     table = TableUpdates()
 
     def sticky(seconds: int) -> dict[str, Any]:
@@ -159,8 +162,9 @@ def test_endpoints_keep_their_slots_where_possible() -> None:
 def test_service_with_many_ips_does_not_repeat_its_endpoints_per_ip() -> None:
     """The table grows with the number of IPs plus the number of endpoints, not their product.
 
-    There is one map element for each of the 101 IPs and one rule for each of the 50 endpoints, plus
-    four rules in the Service's entry chains.
+    The ``tcp-endpoints`` map would repeat the endpoints for every IP, so this Service gets its own
+    chains instead. It needs one map element for each of the 101 IPs, one rule for each of the 50
+    endpoints, and four rules in its entry chains.
     """
     table, obj = TableUpdates(), service("a", "10.96.0.1")
     obj["spec"]["externalIPs"] = [f"198.51.100.{number}" for number in range(100)]

@@ -237,9 +237,10 @@ def test_sync_split_into_transactions_quarantines_only_the_rejected_service() ->
 
 
 def test_full_syncs_vary_the_first_round_robin_endpoint() -> None:
-    """A full sync resets the round-robin counter, so a fixed order would favor one endpoint.
+    """Over 20 full syncs, each of the two endpoints must come first at least once.
 
-    The first endpoint is chosen pseudorandomly but deterministically, so the test isn't flaky.
+    A full sync restarts round robin at the first endpoint. If that were always the same endpoint,
+    it would get more than its share of connections.
     """
     node = NftablesNode(1)
     obj, _ = generated_cluster(1, 2)
