@@ -34,6 +34,7 @@ class LocalIPs:
     def read(self) -> frozenset[str]:
         """Return the node's IPs in canonical notation, except loopback and link-local ones.
 
+        Service IPs left on kube-ipvs0 are included, because this node replies to pings for them.
         If netlink fails, returns the last known IPs. Only the first failure in a row is logged.
         """
         try:

@@ -110,8 +110,24 @@ class NodePeers:
         return self.addresses.keys() & names
 
     def ips_on(self, name: str) -> set[str]:
-        """Return a peer's own IPs and those of its endpoints. ``name`` must be in ``addresses``."""
-        return self.endpoints.ips_on(name).union(self.addresses[name])
+        """Return the IPs whose replies prove that a peer is alive: its own, and its pods'.
+
+        A host-network endpoint at a shared address is left out, because another machine may be the
+        one replying. ``name`` must be in ``addresses``.
+        """
+        pods = {ip for ip in self.endpoints.ips_on(name) if not self._ownership.is_in_use(ip)}
+        return pods.union(self.addresses[name])
+
+    def other_node_names(self) -> set[str]:
+        """Return the names of all nodes except this one. Any thread may call this.
+
+        A tenant can put any ``nodeName`` in an EndpointSlice, so those names are used only as a
+        fallback, while the Node objects can't be read.
+        """
+        names = self._listed.keys() - {self._own_name}
+        if self._is_directory_failing or not self._listed:
+            names |= self.unknown_names
+        return names
 
     def address_problems(self) -> dict[str, AddressProblem]:
         """Map each of ``unknown_names`` to the reason why it has no identifying address."""

@@ -252,7 +252,7 @@ class Resetter(Worker):
         # Work out which witnesses and candidates replied during the round.
         replied = {name for t, name in witnesses.items() if results.get(t) is ProbeResult.REPLIED}
         self._last_witness = min(replied, default=self._last_witness)
-        other_nodes = self._peers.other_nodes.keys() | self._peers.unknown_names
+        other_nodes = self._peers.other_node_names()
         failed_probe = [c for c in pods if results.get(pods[c]) is ProbeResult.NO_REPLY]
         unresponsive = _without_traffic([*failed_probe, *challenged], since)
         if self._count_unrecorded_replies() != unrecorded_before:

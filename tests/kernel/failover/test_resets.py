@@ -270,13 +270,13 @@ def connection_in_another_conntrack_zone_is_left_alone(cluster: FailoverCluster)
         assert cluster.logged(RESET_EVENT, service) == []
 
 
-@scenarios.add()
-def each_service_waits_for_its_own_ready_endpoint(cluster: FailoverCluster) -> None:
+@scenarios.add({"family": V4}, {"family": V6})
+def each_service_waits_for_its_own_ready_endpoint(cluster: FailoverCluster, family: int) -> None:
     """Two Services share a dead endpoint, but get a replacement at different times.
 
     The agent must not reset a Service's connections until that Service has a ready endpoint.
     """
-    shared, successor = cluster.endpoints(2)
+    shared, successor = cluster.endpoints(2, family)
     waiting, other = services = [cluster.service([shared]) for _ in range(2)]
     with contextlib.ExitStack() as stack:
         for service in services:
@@ -306,9 +306,10 @@ def test_level_full_resets_connections_to_an_ejected_node(backend: str, family: 
 
 
 @pytest.mark.repetition
-def test_nothing_is_reset_while_no_other_node_replies() -> None:
-    with FailoverCluster(NFTABLES, "eject") as cluster:
-        removed, successor = cluster.endpoints(2)
+@pytest.mark.parametrize(("backend", "family"), [(NFTABLES, V4), ("nft", V6)])
+def test_nothing_is_reset_while_no_other_node_replies(backend: str, family: int) -> None:
+    with FailoverCluster(backend, "eject") as cluster:
+        removed, successor = cluster.endpoints(2, family)
         service = cluster.service([removed])
         with cluster.connect(service, 2) as clients:
             clients.wait()
