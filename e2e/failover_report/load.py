@@ -8,6 +8,7 @@ HTTP/2.
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import time
 from typing import TYPE_CHECKING
@@ -32,6 +33,8 @@ RATE = 24
 USERS = 24
 #: The time limit for a whole request, including the connection attempt.
 TIMEOUT_SECONDS = 2
+#: k6 issues requests on a fixed schedule, so a gap this long means that it was starved of CPU time.
+_STALL_SECONDS = 0.5
 _LOG = "/var/log/requests.jsonl"
 _COMMAND = (
     "k6", "run", "--quiet", "--no-usage-report", "--no-summary", "--no-thresholds",
@@ -92,7 +95,7 @@ class Load:
         The requests are also saved in ``directory``, as one JSON Lines file per proxy.
 
         Raises:
-            MeasurementError: k6 did not sustain its request rate.
+            MeasurementError: k6 stalled, or did not sustain its request rate.
         """
         end = time.time()
         time.sleep(TIMEOUT_SECONDS + 1)  # let requests in flight finish
@@ -107,5 +110,9 @@ class Load:
                 raise MeasurementError(
                     f"k6 sent only {len(requests)} of {expected:.0f} requests through {proxy}"
                 )
+            starts = sorted(request.start for request in requests)
+            gap = max(later - earlier for earlier, later in itertools.pairwise(starts))
+            if gap > _STALL_SECONDS:
+                raise MeasurementError(f"k6 sent no request through {proxy} for {gap:.1f} s")
             by_proxy[proxy] = requests
         return by_proxy
