@@ -201,7 +201,7 @@ def read_service_account(directory: Path, api_server: str) -> Credentials:
     if not (api_server or (host and port)):
         raise SourceError(
             "not in a pod (KUBERNETES_SERVICE_HOST is not set): pass a kubeconfig (--kubeconfig)"
-            " or manifests (--manifests). The KUBECONFIG environment variable is ignored"
+            " or manifests (--manifests). The agent ignores the KUBECONFIG environment variable"
         )
     configuration = _new_configuration()
     if ":" in host:

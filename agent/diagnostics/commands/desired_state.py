@@ -13,7 +13,7 @@ import msgspec
 
 from agent.config.settings import node_settings
 from agent.diagnostics.commands.actual_state import read_actual, rules_in_use
-from agent.diagnostics.commands.objects import has_source, read_objects
+from agent.diagnostics.commands.objects import fallback_kubeconfig, has_source, read_objects
 from agent.state.model import Family
 from agent.state.node import node_config, node_port_ips
 from agent.state.store import DesiredState
@@ -44,7 +44,8 @@ def read_actual_and_desired(
     with ThreadPoolExecutor(1) as pool:
         actual = pool.submit(read_actual, options, config)
         objects = None
-        if has_source(config):
+        # A dump may come from a different cluster than the one that $KUBECONFIG selects.
+        if has_source(config) or (fallback_kubeconfig(config) and not options.file):
             objects = read_objects(config, notify, lambda: _mode_in_use(actual.result(), config))
         return actual.result(), objects
 

@@ -99,6 +99,13 @@ def has_source(config: Config) -> bool:
     return bool(config.manifests or config.client_connection.kubeconfig or config.api_server)
 
 
+def fallback_kubeconfig(config: Config) -> str:
+    """Return ``$KUBECONFIG``, or "" if a source is configured or this process runs in a pod."""
+    if has_source(config) or os.environ.get("KUBERNETES_SERVICE_HOST"):
+        return ""
+    return os.environ.get("KUBECONFIG", "")
+
+
 def read_objects(config: Config, notify: Notify, mode: Callable[[], str] | None = None) -> Objects:
     """Read the objects from the configured manifests, or else from the API server.
 
@@ -228,7 +235,7 @@ def _make_client(config: Config) -> Client:
 
     try:
         return make_client(
-            config.client_connection.kubeconfig,
+            config.client_connection.kubeconfig or fallback_kubeconfig(config),
             api_server=config.api_server,
             tls_server_name=config.tls_server_name,
         )

@@ -12,7 +12,8 @@ from click.testing import CliRunner
 from agent.cli.common import print_notes
 from agent.cli.main import cli
 from agent.config.loader import load
-from agent.diagnostics.commands import objects
+from agent.diagnostics.commands import desired_state, objects
+from agent.diagnostics.commands.actual_state import RuleSource
 from agent.diagnostics.commands.objects import has_source, node_name, read_objects
 from agent.errors import InspectionError
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
@@ -149,3 +150,23 @@ def test_reading_objects_requires_a_kubeconfig_an_api_server_or_manifests() -> N
     assert has_source(dataclasses.replace(config, api_server="https://a"))
     # No node name needs to be configured, because it defaults to the lowercase hostname.
     assert node_name(config) == node_name(config).lower() != ""
+
+
+def test_kubeconfig_variable_is_the_last_resort(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECONFIG", config.client_connection.kubeconfig)
+    monkeypatch.setattr(desired_state, "read_actual", lambda *_: [])
+
+    def reads_objects(dump: str = "") -> bool:
+        _, found = desired_state.read_actual_and_desired(
+            RuleSource(dump), load().config, print_notes
+        )
+        return found is not None
+
+    assert reads_objects()
+    assert not reads_objects("saved.txt")
+    assert not objects.fallback_kubeconfig(load("--api-server=https://a").config)
+
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
+    assert not reads_objects()
