@@ -58,9 +58,9 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         number: The offending rule's 1-based position in its chain, or 0 if not applicable.
         expected: The correct rule or a suggested fix, worded to follow "should be:". Empty if the
             rule should just be removed.
-        endpoints: For a missing route, the affected endpoint IPs. ``text`` must contain the result
-            of ``endpoints_text(endpoints)``. ``onenth verify`` rewrites that substring to leave out
-            any endpoints that changed while it was running.
+        endpoints: For a missing route, the affected endpoint IPs.
+        example_route: If ``endpoints`` match only the default route, a route to other pods that
+            shows what is missing, as ``CIDR via GATEWAY``.
     """
 
     kind: FindingKind
@@ -73,6 +73,26 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     number: int = 0
     expected: str = ""
     endpoints: tuple[str, ...] = ()
+    example_route: str = ""
+
+
+def missing_route(family: Family, endpoints: Sequence[str], example_route: str = "") -> Finding:
+    """Report endpoint IPs with no route or, given ``example_route``, only the default route."""
+    text = f"no route to {endpoints_text(endpoints)}"
+    fix = "a route installed by the CNI plugin"
+    if example_route:
+        text += " except the default route"
+        fix += f", like {example_route}"
+    else:
+        fix += f"; 'ip route get {endpoints[0]}' shows the error"
+    return Finding(
+        kind=FindingKind.ROUTE_MISSING,
+        family=family,
+        text=text,
+        expected=fix,
+        endpoints=tuple(endpoints),
+        example_route=example_route,
+    )
 
 
 def endpoints_text(addresses: Sequence[str], others: str = "other endpoint") -> str:

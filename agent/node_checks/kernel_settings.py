@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.node_checks.findings import Finding, FindingKind, endpoints_text
+from agent.node_checks.findings import Finding, FindingKind, endpoints_text, missing_route
 from agent.state.model import Family, Route
 from agent.text import unique
 
@@ -111,20 +111,8 @@ def check_kernel_settings(
             findings += _check_forwarding(kernel, family, endpoint, outgoing, client.ip)
 
     if unreachable:
-        findings.append(_missing_route(family, unreachable))
+        findings.append(missing_route(family, unreachable))
     return unique(findings)
-
-
-def _missing_route(family: Family, endpoints: list[str]) -> Finding:
-    text = f"no route to {endpoints_text(endpoints)}"
-    fix = f"a route installed by the CNI plugin; 'ip route get {endpoints[0]}' shows the error"
-    return Finding(
-        kind=FindingKind.ROUTE_MISSING,
-        family=family,
-        text=text,
-        expected=fix,
-        endpoints=tuple(endpoints),
-    )
 
 
 def check_cluster_ips(

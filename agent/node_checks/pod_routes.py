@@ -10,7 +10,7 @@ from __future__ import annotations
 import ipaddress
 from typing import TYPE_CHECKING
 
-from agent.node_checks.findings import Finding, FindingKind, endpoints_text
+from agent.node_checks.findings import Finding, endpoints_text, missing_route
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -50,15 +50,7 @@ def check_pod_routes(
     )
 
     if pods and (example := next(routes_to_pods, None)):
-        finding = Finding(
-            kind=FindingKind.ROUTE_MISSING,
-            family=family,
-            text=f"no route to {endpoints_text(pods)} except the default route",
-            expected=f"a route installed by the CNI plugin, like"
-            f" {example.network} via {example.gateway}",
-            endpoints=tuple(pods),
-        )
-        return [finding], ""
+        return [missing_route(family, pods, f"{example.network} via {example.gateway}")], ""
     return [], f"whether the default route leads to {endpoints_text(default_routed)}"
 
 

@@ -12,9 +12,7 @@ import itertools
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
-from msgspec.structs import replace
-
-from agent.node_checks.findings import Finding, FindingKind, endpoints_text
+from agent.node_checks.findings import Finding, FindingKind, missing_route
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -99,11 +97,7 @@ def stable_part(finding: Finding, changed: Collection[str]) -> Finding | None:
     if not finding.endpoints:
         return finding
     endpoints = tuple(ip for ip in finding.endpoints if ip not in changed)
-    if not endpoints:
-        return None
-    text = finding.text.replace(endpoints_text(finding.endpoints), endpoints_text(endpoints), 1)
-    remedy = finding.expected.replace(f"get {finding.endpoints[0]}", f"get {endpoints[0]}", 1)
-    return replace(finding, text=text, expected=remedy, endpoints=endpoints)
+    return missing_route(finding.family, endpoints, finding.example_route) if endpoints else None
 
 
 def persistent_findings(

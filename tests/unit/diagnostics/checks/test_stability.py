@@ -8,8 +8,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from agent.diagnostics.checks.stability import TERMINATING, Observation, persistent_findings
-from agent.node_checks.findings import Finding, FindingKind, endpoints_text
+from agent.diagnostics.checks.stability import (
+    TERMINATING,
+    Observation,
+    persistent_findings,
+    stable_part,
+)
+from agent.node_checks.findings import Finding, FindingKind, endpoints_text, missing_route
 from agent.state.model import Family
 
 
@@ -95,3 +100,12 @@ def test_missing_route_is_reported_only_for_endpoints_present_in_both_checks() -
     checks = without_route("10.64.0.1", "10.64.0.9"), without_route("10.64.0.2", "10.64.0.9")
 
     assert [route.text for route in reported_findings(*checks)] == ["no route to 10.64.0.9"]
+
+
+def test_missing_route_keeps_its_example_when_an_endpoint_changes() -> None:
+    route = missing_route(Family.V4, ["10.64.0.8", "10.64.0.9"], "10.64.1.0/24 via 192.0.2.1")
+    stable = stable_part(route, {"10.64.0.8"})
+
+    assert stable
+    assert stable.text == "no route to 10.64.0.9 except the default route"
+    assert stable.expected.endswith("like 10.64.1.0/24 via 192.0.2.1")

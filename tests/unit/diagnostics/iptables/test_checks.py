@@ -757,6 +757,7 @@ def test_findings_are_plain_values_in_json() -> None:
         "number": 0,
         "expected": '-m comment --comment "kubernetes service portals" -j KUBE-SERVICES',
         "endpoints": (),
+        "example_route": "",
     }
 
 
