@@ -36,7 +36,7 @@ from agent.diagnostics.commands.ip_sets import is_in_ip_set
 from agent.diagnostics.commands.node_facts import pods_of_node
 from agent.diagnostics.failover.effective_level import EffectiveLevel, effective_level, with_notes
 from agent.diagnostics.trace.packet import Packet, ip_of, split_endpoint
-from agent.diagnostics.trace.result import CLIENT_SET, Condition, Effect, Outcome, PathEnd, Trace
+from agent.diagnostics.trace.result import Condition, Effect, Outcome, PathEnd, Trace
 from agent.diagnostics.trace.tracer import TraceLimitError, trace
 from agent.errors import InspectionError, ParseError
 from agent.kernel.listeners import has_listener
@@ -444,7 +444,7 @@ class Explainer:
     def _hint_for_example(self, explanation: Explanation) -> Iterator[str]:
         """Suggest ``--from`` if the result depends on the client IP and we only used an example."""
         is_uncertain = explanation.result is Reachability.DEPENDS and explanation.sender.is_example
-        has_set = self._kernel is not None and CLIENT_SET in explanation.trace.unknowns
+        has_set = self._kernel is not None and explanation.trace.depends_on_client_set
         if is_uncertain and (has_set or explanation.passes_other_sources):
             yield "The result may differ for other clients: use --from to check a specific IP"
 

@@ -16,7 +16,6 @@ from agent.diagnostics.iptables.tables import Tables, target_name
 from agent.diagnostics.iptables.target_effects import NO_OP_TARGETS, apply_target
 from agent.diagnostics.trace.path import BaseChain, Move, Path
 from agent.diagnostics.trace.result import (
-    CLIENT_SET,
     INCOMING_INTERFACE,
     OUTGOING_INTERFACE,
     Condition,
@@ -151,14 +150,15 @@ def _condition(result: MatchResult) -> Condition | None:
     if result.unknown and result.probability != 1:
         parts.append(f"random selection with probability {result.probability}")
     subjects = tuple(map(_subject, result.unknown))
-    return Condition(" and ".join(parts), seconds, subjects) if parts else None
+    uses_client_set = any(map(_SOURCE_SET_MATCH.match, result.unknown))
+    return Condition(" and ".join(parts), seconds, subjects, uses_client_set) if parts else None
 
 
 def _subject(match: str) -> str:
     """Name what a match depends on, for display: ``-i eth0`` gives "the incoming interface"."""
     option, _, rest = match.removeprefix("! ").partition(" ")
     if _SOURCE_SET_MATCH.match(match):
-        return CLIENT_SET
+        return "the clients in an IP set"
     if option == "-m":
         return f"the {rest.partition(' ')[0]} match"
     return {"-i": INCOMING_INTERFACE, "-o": OUTGOING_INTERFACE}.get(option, f"the {option} match")

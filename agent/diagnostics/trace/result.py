@@ -18,8 +18,6 @@ from agent.text import unique
 #: They go in ``Condition.subjects``.
 INCOMING_INTERFACE = "the incoming interface"
 OUTGOING_INTERFACE = "the outgoing interface"
-#: Used when a rule looks up the packet's source IP in an IP set, as NetworkPolicy rules do.
-CLIENT_SET = "the clients in an IP set"
 
 
 class PathEnd(enum.Enum):
@@ -91,11 +89,13 @@ class Condition(msgspec.Struct, frozen=True, tag="condition"):
         text: A description of the match, which is printed after "if".
         affinity_seconds: The affinity timeout if this is a session affinity lookup, otherwise 0.
         subjects: Phrases that name the missing information, such as ``INCOMING_INTERFACE``.
+        uses_client_set: Whether the source IP is looked up in an IP set, as for a NetworkPolicy.
     """
 
     text: str
     affinity_seconds: int = 0
     subjects: tuple[str, ...] = ()
+    uses_client_set: bool = False
 
 
 Steps = tuple[Step | Condition, ...]
@@ -173,6 +173,12 @@ class Trace(msgspec.Struct, frozen=True):
         return list(
             dict.fromkeys(subject for condition in conditions for subject in condition.subjects)
         )
+
+    @property
+    def depends_on_client_set(self) -> bool:
+        """Whether an outcome depends on looking up the source IP in an IP set."""
+        outcomes = self.conditional_outcomes
+        return any(c.uses_client_set for outcome in outcomes for c in outcome.conditions)
 
     def rules_with(self, effect: Effect) -> list[RuleLocation]:
         """Return the distinct rules that have this effect on any path."""

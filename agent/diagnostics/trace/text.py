@@ -82,12 +82,12 @@ def _step_lines(steps: Steps, indent: int) -> Iterator[str]:
         yield from wrap_paragraph(step.summary, indent + 4, indent + 4)
 
 
-def outcome_text(outcome: Outcome) -> str:
-    """Describe an outcome as a verb phrase, such as "is dropped by filter FORWARD rule 3"."""
+def outcome_text(outcome: Outcome, *, with_is: bool = True) -> str:
+    """Describe an outcome as a verb phrase, such as "[is] dropped by filter FORWARD rule 3"."""
     if outcome.end is not PathEnd.PASSED:
         by = f" by {outcome.by}" if outcome.by is not None else ""
         why = f": {outcome.why}" if outcome.why else ""
-        return f"is {outcome.end.value}{by}{why}"
+        return f"{'is ' if with_is else ''}{outcome.end.value}{by}{why}"
     target = f"to {outcome.endpoint}" if outcome.endpoint else "to its original destination"
     if outcome.masqueraded:
         return f"passes {target}, masqueraded"

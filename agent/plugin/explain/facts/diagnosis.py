@@ -18,7 +18,7 @@ import msgspec
 from agent.diagnostics.checks.check_firewalls import is_kubernetes_rule, is_network_policy_rule
 from agent.diagnostics.checks.reachability import Reachability, reachability
 from agent.diagnostics.trace.packet import ip_of
-from agent.diagnostics.trace.result import CLIENT_SET, PathEnd
+from agent.diagnostics.trace.result import PathEnd
 from agent.diagnostics.trace.text import outcome_text
 from agent.state.addresses import contains
 from agent.state.model import Algorithm
@@ -181,7 +181,7 @@ def _depends_on_client(traced: NodeTrace) -> bool:
     """
     if traced.faults:
         return False
-    if traced.result is Reachability.DEPENDS and CLIENT_SET in traced.trace.unknowns:
+    if traced.result is Reachability.DEPENDS and traced.trace.depends_on_client_set:
         return True
     rules = [outcome.by for outcome in traced.trace.outcomes if outcome.by]
     return bool(rules) and all(map(is_network_policy_rule, rules))
@@ -304,7 +304,7 @@ def _format_share(probability: Fraction) -> str:
 
 def _shares_without_endpoint(outcomes: Sequence[Outcome]) -> Iterator[str]:
     """Describe outcomes that reach no endpoint, such as "1/3 dropped by RULE (to ENDPOINT)"."""
-    by_text = group_by(outcomes, lambda outcome: outcome_text(outcome).removeprefix("is "))
+    by_text = group_by(outcomes, lambda outcome: outcome_text(outcome, with_is=False))
     for text, same_outcomes in by_text.items():
         probability = sum((outcome.probability for outcome in same_outcomes), Fraction())
         names = abbreviate_list(sorted({outcome.endpoint for outcome in same_outcomes} - {""}))

@@ -452,3 +452,10 @@ def test_contains_supports_prefixes_and_arbitrary_masks() -> None:
     assert not contains("10.0.0.0/9", "10.255.0.1")
     assert contains("0.0.0.7/0.0.0.255", "192.0.2.7")
     assert contains("fd00::/64", "fd00::9")
+
+
+@pytest.mark.parametrize(("field", "expected"), [("src", True), ("dst", False)])
+def test_only_source_lookups_depend_on_a_client_set(field: str, *, expected: bool) -> None:
+    rules = tables(f"-A FORWARD -m set --match-set a {field} -j DROP")
+
+    assert trace(rules, packet("172.17.0.2"), HOST).depends_on_client_set is expected
