@@ -24,7 +24,7 @@ _CONNTRACK = "net/netfilter/nf_conntrack_"
 _RP_FILTER_STRICT = 1
 _RP_FILTER_LOOSE = 2
 #: The settings that pass bridged packets to netfilter: (global sysctl, per-bridge sysfs option).
-_BRIDGE_SETTINGS = {
+BRIDGE_SETTINGS = {
     Family.V4: ("net/bridge/bridge-nf-call-iptables", "nf_call_iptables"),
     Family.V6: ("net/bridge/bridge-nf-call-ip6tables", "nf_call_ip6tables"),
 }
@@ -143,7 +143,7 @@ def check_bridges(
     Service's, and the client rejects it. Pods with /32 or /128 addresses aren't affected, because
     they route their replies through the node.
     """
-    name, option = _BRIDGE_SETTINGS[family]
+    name, option = BRIDGE_SETTINGS[family]
     if kernel.setting(name):
         return
 
@@ -167,31 +167,6 @@ def check_bridges(
             else:
                 yield _sysctl_finding(family, name, effect)
             return
-
-
-def check_hairpin(
-    kernel: KernelQueries, family: Family, pod: str, bridge: str
-) -> Iterator[Finding]:
-    """Report a bridge port that keeps the pod with IP ``pod`` from reaching itself via a Service.
-
-    With br_netfilter, the DNATed packet stays on the bridge and must leave by the port it arrived
-    on, which requires hairpin mode. Without br_netfilter, the node routes the packet, so hairpin
-    mode doesn't matter.
-
-    A promiscuous bridge needs hairpin mode too. Although such a bridge passes the packet up to the
-    node's IP stack, ``br_nf_local_in`` detaches the conntrack entry that NAT depends on.
-    """
-    name, option = _BRIDGE_SETTINGS[family]
-    if not (kernel.setting(name) or kernel.setting(f"/sys/class/net/{bridge}/bridge/{option}")):
-        return
-
-    if port := kernel.port_without_hairpin(bridge, pod):
-        text = f"hairpin mode is off on port {port} of {bridge}, so {pod} cannot reach itself"
-        fix = (
-            "on, with hairpinMode in the CNI plugin's configuration; to fix only this pod, run"
-            f" 'ip link set {port} type bridge_slave hairpin on' on the node"
-        )
-        yield Finding(kind=FindingKind.KERNEL_SETTING, family=family, text=text, expected=fix)
 
 
 def check_affinity_lists(

@@ -21,6 +21,7 @@ from agent.diagnostics.checks.check_firewalls import (
     from_any_source,
     is_kubernetes_rule,
 )
+from agent.diagnostics.checks.check_hairpin import check_hairpin
 from agent.diagnostics.checks.explain_target import (
     ExplainTarget,
     ServiceDestination,
@@ -41,12 +42,7 @@ from agent.diagnostics.trace.tracer import TraceLimitError, trace
 from agent.errors import InspectionError, ParseError
 from agent.kernel.listeners import has_listener
 from agent.kernel.route_table import has_cilium, list_tunnels
-from agent.node_checks.kernel_settings import (
-    ForwardedClient,
-    check_bridges,
-    check_hairpin,
-    check_kernel_settings,
-)
+from agent.node_checks.kernel_settings import ForwardedClient, check_bridges, check_kernel_settings
 from agent.node_checks.pod_routes import check_pod_routes
 from agent.state.addresses import contains, is_loopback
 from agent.state.model import Algorithm, Family
