@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from tests.support.objects import Object
 
 NODE_PORT, LOCAL_NODE_PORT = 30080, 30090
-_PROTOCOL_PORT = {"tcp": 80, "udp": 53}
 _LB = ("203.0.113.10", "2001:db8:1::10")
 _FAMILIES = ("v4", "v6")
 #: The churned Services that come and go at random. No real pods back their endpoints.
