@@ -13,7 +13,8 @@ and eventually converges with the server. "Version" below means ``resourceVersio
   healthy server can also stay silent while nothing changes.
 - A watch is resumed if it ended normally, if only the connection failed, or if it was throttled
   (429). Any other failure, such as an expired version (410), causes a relist, because resuming from
-  the same version could hit the same error forever.
+  the same version could hit the same error forever. A watch that closes immediately without
+  delivering anything counts as a failure, not a normal end.
 - Restoring etcd from a backup can move the server's version back behind the last one we saw. The
   server would still accept our watch, but send nothing. So before resuming an interrupted watch, we
   check that the server's version hasn't gone backward.

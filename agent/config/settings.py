@@ -1,7 +1,8 @@
 """The declarations of all the agent's settings.
 
-The flags, environment variables, configuration file keys and docs/reference/configuration.md are
-all derived from these dataclasses. A setting that kube-proxy also has keeps kube-proxy's key and
+Each setting's flag, environment variable, configuration file key and entry in
+docs/reference/configuration.md are derived from these dataclasses. Other flags, such as
+``--config``, are declared separately. A setting that kube-proxy also has keeps kube-proxy's key and
 flag (https://kubernetes.io/docs/reference/config-api/kube-proxy-config.v1alpha1/).
 
 Durations are in seconds. IPs and CIDRs are normalized strings. An empty string or tuple means "not

@@ -152,8 +152,9 @@ class ModeReader(Protocol):
     def mode(self) -> ProxyMode:
         """The agent's implementation of this proxy mode.
 
-        With ``iptables.backend: auto``, calling ``read()`` or ``mode.proxies()`` has a side effect:
-        from then on, this object uses the backend (legacy or nft) that holds the Service rules.
+        With ``iptables.backend: auto``, the returned ``ProxyMode`` switches to the backend (legacy
+        or nft) that holds the Service rules once they have been read, either by this reader's
+        ``read`` or by ``ProxyMode.proxies``.
         """
 
     def render(self, desired: DesiredState) -> str:

@@ -8,7 +8,7 @@ Alternates are stored in five *slots*, each an nftables map from destination to 
 a destination's alternates must use the same port, which is stored once, in a separate *port map*.
 In Python, a map element looks like ``("alternate-0", ("10.96.0.1", 80, "10.1.0.2"))``.
 
-An alternate keeps its slot for as long as the Service sends traffic to that endpoint, so most
+An alternate normally keeps its slot while the Service sends traffic to that endpoint, so most
 changes to a large Service don't touch the maps. Retries depend on this too: the rules pick a slot
 when a connection is refused, and expect it to hold the same endpoint when the client retransmits.
 """

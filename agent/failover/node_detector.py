@@ -141,8 +141,9 @@ _RECOVERING = frozenset({NodeState.PROBATION, NodeState.SUSPENDED})
 class _Probe:
     """A probe in flight."""
 
-    #: Whether the probe was started to decide on an ejection. That applies to probes of SUSPENDED
-    #: nodes, and of suspects that are ANSWERING, ON_TRIAL or in PROBATION.
+    #: Whether a failure of this probe can move the node to EJECTED. True for suspects that are
+    #: ANSWERING, ON_TRIAL or in PROBATION. Also true for SUSPENDED nodes, where a failure turns the
+    #: brief suspension into a full ejection.
     is_decisive: bool
     is_witnessed: bool = False
     steps: int = 0

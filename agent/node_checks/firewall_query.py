@@ -69,6 +69,8 @@ def firewall_versions(
 
     Returns None if there is no firewall, meaning no rules that can drop packets. Returns an empty
     tuple for "unknown": the rules couldn't be read, for example because they changed mid-read.
+
+    With iptables-legacy, the nat table and the KUBE-* chains are ignored.
     """
     try:
         versions = tuple(mode.firewall_version(families) for mode in modes)

@@ -1,8 +1,9 @@
 """Eject unreachable nodes, by treating their endpoints as not ready in all Services.
 
 A Service port is exempt from ejection if it would be left with no endpoints, or would have to fall
-back to terminating ones. A port can also become exempt during an ejection: if Kubernetes removes
-its last healthy endpoint, the ejected endpoints are used again.
+back to terminating ones (unless it already uses only terminating endpoints). A port can also become
+exempt during an ejection: if Kubernetes removes its last healthy endpoint, the ejected endpoints
+are used again.
 
 The *failover level* says how much the agent does about failing endpoints. In increasing order, the
 levels are ``NONE``, ``RETRY``, ``EJECT`` and ``FULL``. Ejection requires at least ``EJECT``.

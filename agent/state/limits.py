@@ -1,4 +1,4 @@
-"""Size limits that keep one Service below 50 MB of memory and 1 s of sync time.
+"""Size limits that keep a Service's rules and state below 50 MB, and its sync to a few seconds.
 
 The API doesn't limit the size of a Service, and the number of rules grows with ports * endpoints
 and with ports * addresses. The limits therefore apply to these products, and are enforced before

@@ -293,7 +293,8 @@ def _masquerading_problems(
     """Yield a problem for each traced connection whose masquerading isn't as expected.
 
     ``masquerade`` says whether the connections should be masqueraded. Hairpin connections (from an
-    endpoint to itself) must be masqueraded either way.
+    endpoint to itself) must be masqueraded either way. Connections delivered to the node itself are
+    skipped.
     """
     for outcome in result.default_outcomes:
         if outcome.endpoint and outcome.end is PathEnd.PASSED and not outcome.local:

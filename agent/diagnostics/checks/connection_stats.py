@@ -56,8 +56,10 @@ class ChainCounters(msgspec.Struct, frozen=True):
         new: Connections since the previous reading. Filled in by the ``after`` method.
         total: Connections accumulated across readings. Filled in by ``after``.
         untested: The connections that the chi-square test ignores: the value of ``total`` when the
-            test last started over. None if the kernel always resets the chain's counters together.
-            For independent counters, such as those of map elements, initialize this to ``()``.
+            test last started over. The initial value also tells ``after`` how to handle counter
+            resets. Pass None if the kernel resets the chain's counters together, so that they stay
+            comparable and nothing needs ignoring. Pass ``()`` if each can be reset on its own, as
+            with map elements, in which case a reset restarts the test.
     """
 
     service: str
@@ -110,9 +112,11 @@ class ChainCounters(msgspec.Struct, frozen=True):
             earlier = dict(zip(before.endpoints, counts, strict=False))
             untested = before.untested if before.endpoints == self.endpoints else None
         elif before and self.algorithm is Algorithm.ROUND_ROBIN:
-            # The previous reading came from this chain's own rules, but the current one comes from
-            # the endpoints' KUBE-SEP chains (this happens with iptables-legacy). Those counters may
-            # have been running for a long time, so use their current values as the baseline.
+            # With iptables-legacy, round-robin connections are counted in the endpoints' KUBE-SEP
+            # chains, whose counters are independent too. The previous reading used this chain's own
+            # rules (before a switch to round robin, say), so it isn't comparable. The KUBE-SEP
+            # counters may have been running for a long time, so use their current values as the
+            # baseline.
             present = zip(self.endpoints, self.counters, strict=False)
             earlier = {name: (counter, 0) for name, counter in present if name in before.endpoints}
 

@@ -74,7 +74,10 @@ def _unrouted_ips(result: list[Explanation] | TargetWithoutRules) -> set[str]:
 def explain_packet(
     question: ExplainQuery, options: RuleSource, config: Config, notify: Notify
 ) -> list[Explanation] | TargetWithoutRules:
-    """Return an explanation for each address and port that the targets cover, in each IP family.
+    """Return an explanation for each address and port that the targets cover.
+
+    Each target is explained in the IP families that apply to it and to the sender. If any of a
+    target's results has rules, those without rules are omitted.
 
     If any target can't be resolved to an address and port (for example, a Service that has no
     rules), return only a ``TargetWithoutRules`` for that target. Warnings are passed to ``notify``.

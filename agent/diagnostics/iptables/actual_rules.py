@@ -141,7 +141,9 @@ class IptablesRules:
         """Return ``facts`` with the optional iptables features, such as nfacct counters, filled in.
 
         A feature counts as available if the existing rules use it or the live node supports it.
-        ``--random-fully`` is assumed to work unless a dump has KUBE-POSTROUTING rules without it.
+        The exception is ``--random-fully``, which is always assumed to work on a live node. For a
+        dump, it counts as unavailable only if there are KUBE-POSTROUTING rules and they don't use
+        it.
         """
         inferred = infer_node_config(self._tables, tcp_be_liberal=self._tcp_be_liberal)
         has_rules = bool(self._tables.entries("nat", chain_names.POSTROUTING))

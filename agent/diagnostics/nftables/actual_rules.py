@@ -92,7 +92,7 @@ class NftablesRules:
         rules = sum(map(len, self._table.chains.values()))
 
         # kube-proxy's affinity sets can be recognized by their timeout. onenth's affinity sets
-        # don't declare a timeout, so for onenth's table, list the sets to count explicitly.
+        # don't declare a timeout, so exclude them by counting only onenth's other sets and maps.
         names = [name for name, listed in self._table.sets.items() if not listed.timeout]
         if self.services.proxy is Proxy.ONENTH:
             names = list(declarations(self.family) | endpoint_maps(self._table.sets))

@@ -85,7 +85,8 @@ class Host(msgspec.Struct, frozen=True):
     """The state of the node that rules can depend on: its addresses, routes and IP sets.
 
     Attributes:
-        addresses: The IPs of the node's interfaces, excluding loopback addresses.
+        addresses: The IPs of the node's interfaces. May include loopback addresses, which count as
+            local whether or not they are listed.
         route: A function that maps a destination IP to the outgoing interface (None if unknown).
         source: A function that maps a destination IP to the source IP that the node would use (None
             if there is no route). Only set if the node's routes are available.

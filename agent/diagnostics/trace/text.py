@@ -22,7 +22,7 @@ MAX_SHOWN = 12
 
 
 def trace_text(trace: Trace) -> Iterator[str]:
-    """Yield a section of text, line by line, for each netfilter table that the packet traverses.
+    """Yield a section of text, line by line, for each table and hook where the trace has steps.
 
     A section lists the steps that all paths start with, then the rest of each path (its *branch*).
     """

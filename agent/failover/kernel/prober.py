@@ -61,8 +61,10 @@ class ProbeTarget(NamedTuple):
     """An IP address to probe, and the TCP port to try if it doesn't reply to a ping.
 
     ``refusal_is_reply`` says whether "connection refused" proves that the target is alive. It
-    usually does, but a router's ICMP "port unreachable" causes the same error. With False, a live
-    target may fail the probe, so the caller must confirm a failure with a more reliable check.
+    usually does, but a router's ICMP "port unreachable" causes the same error. Pass False to ignore
+    refusals if mistaking a dead target for a live one is the greater risk. A live target that drops
+    pings and refuses the connection then fails the probe, so a failure alone doesn't prove that it
+    is dead.
     """
 
     ip: str

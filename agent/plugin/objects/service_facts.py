@@ -236,7 +236,8 @@ class ServiceFacts:
 
         Clients of a DNS-only Service connect straight to the endpoints, so they can use any port.
         If such a Service declares no matching port, the result is a synthetic ``PortSpec`` with the
-        requested port number (0 if the user gave no port).
+        requested port number (0 if the user gave no port). A port name or an invalid number gets no
+        synthetic spec.
         """
         specs = matching_ports(target, ((spec.name, spec.port, spec) for spec in self.port_specs))
         specs = [spec for spec in specs if target.protocol in {"", spec.protocol.lower()}]

@@ -171,8 +171,9 @@ def test_the_older_service_wins_a_duplicate_node_port() -> None:
 def test_a_change_among_many_claims_updates_few_services() -> None:
     """If 100 Services claim an IP, a change of winner affects only the old and new winner's rules.
 
-    To bound the work, only the ten strongest claims (``MAX_CONFLICT_UPDATES``) are rechecked. One
-    is the new winner's, so the change reports conflicts for just nine of the 99 losers.
+    The losers' conflict messages name the winner, so they need updating too. To bound that work,
+    only the ten strongest claims (``MAX_CONFLICT_UPDATES``) are rechecked. One is the new winner's,
+    so ``put_service`` returns conflicts for just nine of the 99 losers.
     """
     store = Store(NODE)
     for number in range(100):

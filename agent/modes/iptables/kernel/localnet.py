@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def write_guard(kernel: Kernel) -> None:
-    """Ensure that new connections from other hosts to 127.0.0.0/8 are dropped.
+    """Ensure that new connections from other hosts to 127.0.0.0/8 are dropped, unless DNATed.
 
     This takes a DROP rule in KUBE-FIREWALL, and jumps to that chain from INPUT and OUTPUT. The
     kubelet writes the same rules, so only the missing ones are added.

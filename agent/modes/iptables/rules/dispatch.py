@@ -183,8 +183,8 @@ class Dispatch:
             entries = self._entries[place]
             root = _Chain([], [])
             built = {place.value: root}
-            # Node port rules have no IP to branch on, so split them separately from the other
-            # rules. Both groups are added to the same root chain.
+            # Node port rules have no IP to branch on, so build two subtrees under the same root
+            # chain: one for the rules that match an IP, and one for the node port rules.
             first_node_port = bisect_left(
                 entries, _NO_ADDRESS << _DIGIT_BITS + _PORT_BITS, key=_KEY
             )

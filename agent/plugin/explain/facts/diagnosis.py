@@ -40,9 +40,9 @@ class Diagnosis(msgspec.Struct, frozen=True):
         intent: The Service setting that deliberately restricts the node's endpoints or clients,
             such as "internalTrafficPolicy is Local". Empty if there is none.
         notes: Further details and suggested fixes.
-        endpoints: The endpoints (``ip:port``) that the trace leads to. Left empty if they are meant
-            to vary by node, as with a Local traffic policy. Listing them would make the nodes'
-            diagnoses differ, which would prevent grouping.
+        endpoints: The endpoints (``ip:port``) that the trace leads to. Omitted only if ``intent``
+            explains the result, as it can with a Local traffic policy. Listing them would then make
+            the nodes' diagnoses differ, which would prevent grouping.
         is_outdated: Whether the rules disagree with the Service or its EndpointSlices.
         cause: The main reason why connections may fail. If it is empty, callers use ``text``.
     """

@@ -122,8 +122,9 @@ class AnyClientCheck:
         Blocking external clients may be deliberate, so by default it is reported as a note. It
         becomes a failure in two cases:
 
-        - The rules block all external clients, but the query suggests that the user expects
-          external access: it names an external client, or targets an IP or node port.
+        - The query suggests that the user expects external access (it names an external client, or
+          targets an IP or node port), but the rules block all external clients or masquerading
+          hides the client's IP.
         - The rules have ipBlocks that are evidently meant to admit external clients, but
           masquerading hides those clients' IPs.
         """
