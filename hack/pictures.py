@@ -99,6 +99,7 @@ def run_in_new_netns(command: str, *, check: bool) -> subprocess.CompletedProces
         **os.environ,
         "PATH": f"{ROOT / '.venv/bin'}:{os.environ['PATH']}",
         "FORCE_COLOR": "1",
+        "KUBECONFIG": "",  # no API server is reachable from the new namespace
     }
     return subprocess.run(
         ["/usr/bin/unshare", "--net", "sh", "-c", command],
