@@ -1,4 +1,4 @@
-"""Tests that the notes printed by ``helm install`` list the chart values that have no effect."""
+"""Tests for the warnings and hints in the notes that ``helm install`` prints."""
 
 from __future__ import annotations
 
@@ -46,3 +46,13 @@ def test_values_that_agree_are_not_listed() -> None:
         settings: {ONENTH_FAILOVER: full, ONENTH_CONNTRACK_MIN: 2000000, ONENTH_VERBOSITY: 0}
         extraEnv: [{name: ONENTH_CONNTRACK_MIN, value: "2000000"}]
     """)
+
+
+def test_the_release_label_hint_is_omitted_without_prometheus_operator_objects() -> None:
+    values = """
+        monitoring: {enabled: true, podMonitor: {enabled: false}, prometheusRule: {enabled: false}}
+    """
+
+    out = helm.output("install", "onenth", helm.CHART, "--dry-run=client", "-f", "-", stdin=values)
+
+    assert "monitoring.labels.release" not in out
