@@ -57,7 +57,7 @@ KIND_SCENARIOS = {
         restart_container
         host * logs $POD --previous => synced
         host * logs $POD --tail=5
-        search * logs $POD | grep -v *
+        search * logs $POD | grep -v * => ^(?!.*"info")
         search * logs $POD | grep address
         shell kubectl delete -k deploy/overlays/kind
         agents 0
@@ -75,6 +75,8 @@ KIND_SCENARIOS = {
         host helm upgrade * image.tag=0.2.0
         agents 3 => :0.2.0
         check_service
+        host helm rollback *
+        agents 3 => ^(?!.*:0.2.0)
     """,
     "Prometheus": """
         prepare_monitoring
