@@ -22,8 +22,10 @@ from agent.diagnostics.failover.actual_table import (
     table_finding,
 )
 from agent.diagnostics.failover.reader import read_table
+from agent.failover.sets import NODE_IPS
 from agent.kernel.agent_socket import agent_is_running
 from agent.kernel.local_http import LocalHttpError, fetch, local_url
+from agent.state.addresses import is_loopback
 from agent.state.destinations import Destinations
 from agent.state.model import FAILOVER_TABLE, FailoverLevel
 from agent.state.node import node_port_ips
@@ -58,12 +60,12 @@ class FailoverCheck(NamedTuple):
 
     Attributes:
         findings: Problems that make ``verify`` fail.
-        warning: A possible problem, or an empty string.
+        warnings: Possible problems, which don't make it fail.
         not_checked: What could not be checked, or an empty string.
     """
 
     findings: tuple[Finding, ...] = ()
-    warning: str = ""
+    warnings: tuple[str, ...] = ()
     not_checked: str = ""
 
 
@@ -121,17 +123,36 @@ def check_table(
             table's node IPs aren't checked.
     """
     findings = list(compare_rules(table))
+    warnings = []
     if destinations is not None:
         node_ips = destinations.node_ips if knows_node_ips else None
+        if node_ips and (pending := _pending_node_ips(table, node_ips)):
+            warnings.append(
+                f"the node's addresses differ from the failover table's ({', '.join(pending)});"
+                " the agent updates the table at its next audit"
+            )
+            node_ips = None
         findings += compare_elements(table, destinations, node_ips)
 
-    warning = ""
     if given_level not in {None, table.level}:
-        warning = (
+        warnings.append(
             f"failover differs: the {table.family.value} rules have {table.level}. If the proxy"
             " runs with that value, pass the same settings to this command"
         )
-    return FailoverCheck(tuple(findings), warning)
+    return FailoverCheck(tuple(findings), tuple(warnings))
+
+
+def _pending_node_ips(table: ActualTable, node_ips: frozenset[str]) -> list[str]:
+    """Return the added or removed node IPs that a running agent may not have noticed yet.
+
+    The agent rereads the node's addresses once per ``syncPeriod``, so the table can briefly lag
+    behind, as when the CNI plugin adds a gateway IP for the node's first pod. Returns an empty list
+    if that can't explain a difference: no agent is running, or none of the IPs is in the table.
+    """
+    in_table = {str(key[0]) for name, key in table.elements if name == NODE_IPS}
+    if not table.has_agent or in_table.isdisjoint(node_ips):
+        return []
+    return sorted(ip for ip in in_table ^ node_ips if not is_loopback(ip))
 
 
 def check_missing_table(
@@ -150,7 +171,7 @@ def check_missing_table(
         matching = (entry for entry in status.families if entry.family == family.value)
         agent = next(matching, _AgentFamily(family.value))
         if error := agent.failover_error:
-            return FailoverCheck(warning=f"{family.value} failover is unavailable: {error}")
+            return FailoverCheck(warnings=(f"{family.value} failover is unavailable: {error}",))
         level = agent.failover
     elif is_running and given_level is None:
         return FailoverCheck(

@@ -151,9 +151,9 @@ def plan_changes(options: RuleSource, config: Config, notify: Notify) -> Plans:
         elif level is FailoverLevel.NONE:
             plan = _without_failover(plan, table, "failover is none")
         elif not options.file:
-            failure = "" if table else check_missing_table(actual.family, config, level).warning
-            if failure:
-                warnings.append(failure)
+            failures = () if table else check_missing_table(actual.family, config, level).warnings
+            if failures:
+                warnings += failures
             else:
                 plan = _with_failover(plan, table, level, destinations_of(desired, node.facts))
         plans.append(plan)

@@ -351,7 +351,7 @@ def _check_failover(
         # inferred from Service rules that serve node ports on no IP at all.
         knows_node_ips = node.kernel is not None and rules.services.node_port_ips != ()
         result = check_table(table, destinations, level, knows_node_ips=knows_node_ips)
-    notes.warnings.append(result.warning)
+    notes.warnings += result.warnings
     notes.not_checked.append(result.not_checked)
     return result.findings
 

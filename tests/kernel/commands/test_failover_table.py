@@ -119,6 +119,35 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
         assert parse_table(text, Family.V4) == replace(in_kernel, has_agent=False)
 
 
+@pytest.mark.parametrize(
+    ("change", "is_running", "findings", "warnings"),
+    [
+        ("ip address add 10.64.9.1/32 dev lo", True, 0, 1),
+        ("ip address delete 10.64.8.1/32 dev lo", True, 0, 1),
+        ("ip address add 10.64.9.1/32 dev lo", False, 1, 0),
+    ],
+)
+def test_a_changed_node_ip_is_only_a_warning_while_an_agent_can_catch_up(
+    host: Host, tmp_path: Path, *, change: str, is_running: bool, findings: int, warnings: int
+) -> None:
+    """Many CNI plugins add a gateway IP to a node when its first pod starts."""
+    node = host.namespace
+    for address in ("10.64.7.1/32", "10.64.8.1/32"):
+        node.run(["ip", "address", "add", address, "dev", "lo"])
+    host.api.put(SERVICE, endpoint_slice("web", "10.64.0.1", "10.64.0.2"))
+    agent = host.agent("--iptables-sync-period", "1h").start()
+    until(lambda: "10.64.8.1" in node.run(["nft", "list ruleset"]).stdout)
+    if not is_running:
+        agent.stop()
+    kubeconfig = write_kubeconfig(tmp_path / "kubeconfig", host.api)
+
+    node.run(change.split())
+    report = as_json(node, "verify", "--kubeconfig", str(kubeconfig), "--node-name", NODE)
+
+    assert sum(finding["chain"] == "node-ips" for finding in report["findings"]) == findings
+    assert sum("next audit" in warning for warning in report["warnings"]) == warnings
+
+
 def test_verify_finds_drift_and_cleanup_removes_only_an_unused_table(host: Host) -> None:
     node = host.namespace
     host.api.put(SERVICE, endpoint_slice("web", "10.64.0.1", "10.64.0.2"))

@@ -41,27 +41,27 @@ def _config(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize(
-    ("config", "findings", "warning"),
+    ("config", "findings", "warnings"),
     [
         (
             FamilyStatus("IPv4", failover="eject"),
             ["the table is missing, but failover is eject"],
-            "",
+            [],
         ),
-        (FamilyStatus("IPv4", failover="none"), [], ""),
-        (FamilyStatus("IPv6", failover="retry"), [], ""),
+        (FamilyStatus("IPv4", failover="none"), [], []),
+        (FamilyStatus("IPv6", failover="retry"), [], []),
         (
             FamilyStatus("IPv4", failover="retry", failover_error="no nft"),
             [],
-            "IPv4 failover is unavailable: no nft",
+            ["IPv4 failover is unavailable: no nft"],
         ),
     ],
     indirect=["config"],
 )
 def test_agent_status_overrides_the_configured_failover_level(
-    config: Config, findings: list[str], warning: str
+    config: Config, findings: list[str], warnings: list[str]
 ) -> None:
     result = check_missing_table(Family.V4, config, FailoverLevel.RETRY)
 
     assert [finding.text for finding in result.findings] == findings
-    assert result.warning == warning
+    assert list(result.warnings) == warnings
