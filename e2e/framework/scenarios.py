@@ -49,7 +49,8 @@ KIND_SCENARIOS = {
         host * get events * reason=NodeEjected
         host * exec $POD -- onenth status
         host * exec $POD -- onenth verify
-        host uv tool install . => kubectl-onenth
+        host uv tool install .
+        shell uv tool list => kubectl-onenth
         host * apply -f deploy/plugin-rbac.yaml
         shell kubectl onenth explain svc/web => pass on all 3 nodes
         host kubectl get svc,endpointslices * => default/web
