@@ -66,7 +66,9 @@ def node_whose_only_ip_moves_to_this_node_is_unprotected(
         groups = cluster.status()["otherNodes"]["unprotected"]
         return [group["advice"] for group in groups if node.name in group["names"]]
 
-    assert "--node-ip" in until(advice, min_pause=0.2)[0]
+    # The status lags behind the probes, so it may still show the advice for a Node that the agent
+    # hasn't read yet.
+    until(lambda: any("--node-ip" in text for text in advice()), min_pause=0.2)
 
 
 @pytest.fixture(scope="module")
