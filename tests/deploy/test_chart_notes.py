@@ -7,7 +7,7 @@ from tests.support import helm
 
 def ignored_values(values: str) -> list[str]:
     """Dry-run an install with YAML ``values``, and return the lines of the "no effect" warning."""
-    out = helm.output("install", "onenth", helm.CHART, "--dry-run=client", "-f", "-", stdin=values)
+    out = helm.dry_run_install(values)
     warning = out.partition("These values have no effect:")[2]
     return [line.strip() for line in warning.splitlines() if line]
 
@@ -53,6 +53,6 @@ def test_the_release_label_hint_is_omitted_without_prometheus_operator_objects()
         monitoring: {enabled: true, podMonitor: {enabled: false}, prometheusRule: {enabled: false}}
     """
 
-    out = helm.output("install", "onenth", helm.CHART, "--dry-run=client", "-f", "-", stdin=values)
+    out = helm.dry_run_install(values)
 
     assert "monitoring.labels.release" not in out

@@ -167,6 +167,6 @@ def test_custom_keys_are_mounted_where_the_agent_reads_them(
     ],
 )
 def test_the_notes_warn_only_if_nothing_locates_the_api_server(values: str, *, warns: bool) -> None:
-    out = helm.output("install", "onenth", helm.CHART, "--dry-run=client", "-f", "-", stdin=values)
+    out = helm.dry_run_install(values)
 
     assert ("WARNING" in out.partition("NOTES:")[2]) is warns

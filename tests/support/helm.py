@@ -32,6 +32,11 @@ def output(*arguments: str | Path, stdin: str = "") -> str:
     return done.stdout
 
 
+def dry_run_install(values: str) -> str:
+    """Dry-run an install with YAML ``values``, and return the manifests followed by the notes."""
+    return output("install", "onenth", CHART, "--dry-run=client", "-f", "-", stdin=values)
+
+
 def package(directory: Path, version: str) -> Path:
     """Package the chart as ``version`` into ``directory``, and return the archive's path."""
     output("package", CHART, "--version", version, "--destination", directory)
