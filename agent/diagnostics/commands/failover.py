@@ -22,6 +22,7 @@ from agent.diagnostics.failover.actual_table import (
     table_finding,
 )
 from agent.diagnostics.failover.reader import read_table
+from agent.failover.elements import element_text
 from agent.failover.sets import NODE_IPS
 from agent.kernel.agent_socket import agent_is_running
 from agent.kernel.local_http import LocalHttpError, fetch, local_url
@@ -149,7 +150,7 @@ def _pending_node_ips(table: ActualTable, node_ips: frozenset[str]) -> list[str]
     behind, as when the CNI plugin adds a gateway IP for the node's first pod. Returns an empty list
     if that can't explain a difference: no agent is running, or none of the IPs is in the table.
     """
-    in_table = {str(key[0]) for name, key in table.elements if name == NODE_IPS}
+    in_table = {element_text((name, key)) for name, key in table.elements if name == NODE_IPS}
     if not table.has_agent or in_table.isdisjoint(node_ips):
         return []
     return sorted(ip for ip in in_table ^ node_ips if not is_loopback(ip))
