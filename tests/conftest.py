@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import gc
 import signal
+import threading
+import time
+from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -12,8 +15,14 @@ from agent import logs
 from tests.support import user_env
 from tests.support.paths import ROOT
 
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
 #: Every test in these directories is marked ``slow``. Most of them run an agent, helm or kubectl.
 SLOW_DIRECTORIES = (ROOT / "tests/kernel", ROOT / "tests/deploy")
+#: Name prefixes of the agent's threads that nothing joins, so they can outlive a test.
+DETACHED_THREADS = ("watch-", "manifests", "nodes", "event", "failover-table")
+THREAD_EXIT_SECONDS = 2.0
 
 # Disable Hypothesis's timing checks, so that property tests don't fail on a slow machine.
 SUPPRESSED_CHECKS = [HealthCheck.too_slow]
@@ -61,3 +70,18 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     # Keep full garbage collections from rescanning all imported modules and collected tests.
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _join_detached_threads() -> Iterator[None]:
+    """Wait for the agent threads that a test started, so that they can't log into the next test.
+
+    The wait is bounded because a stopped watch stays blocked for as long as a shared API server
+    keeps its connection open. Such a thread logs nothing when it wakes up.
+    """
+    existing = set(threading.enumerate())
+    yield
+    deadline = time.monotonic() + THREAD_EXIT_SECONDS
+    for thread in set(threading.enumerate()) - existing:
+        if thread.name.startswith(DETACHED_THREADS) and thread.is_alive():
+            thread.join(deadline - time.monotonic())
