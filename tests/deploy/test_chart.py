@@ -115,11 +115,20 @@ def pod_template(objects: Objects) -> dict[str, Any]:
                 "base",
                 ("migration", "kube-proxy-config"),
             ),
+            (
+                (
+                    "observe=true",
+                    "monitoring.enabled=true",
+                    "kubeProxyConfig.configMap=onenth-kube-proxy",
+                ),
+                "overlays/side-by-side",
+                ("monitoring", "kube-proxy-config"),
+            ),
         ],
     ),
     ids=[
         "base", "kind", "minikube", "observe", "no-sysctls", "label", "monitoring", "both",
-        "file", "file-then-no-sysctls", "no-sysctls-then-file", "migration",
+        "file", "file-then-no-sysctls", "no-sysctls-then-file", "migration", "observe-components",
     ],
 )  # fmt: skip
 def test_the_chart_renders_the_same_objects_as_kustomize(
@@ -127,9 +136,9 @@ def test_the_chart_renders_the_same_objects_as_kustomize(
 ) -> None:
     expected = sort_objects(render(directory, *components))
     for obj in expected:
-        # Ignore an annotation that only kustomize needs. The no-sysctls component sets it to tell
-        # the kube-proxy-config component that there is no init container to patch.
-        if obj["metadata"].get("annotations") == {"onenth.dev/sysctls": "disabled"}:
+        # Ignore the annotations that only tell kustomize components which patches to skip.
+        annotations = obj["metadata"].get("annotations")
+        if annotations and annotations.keys() <= {"onenth.dev/sysctls", "onenth.dev/observe"}:
             del obj["metadata"]["annotations"]
 
     assert without_chart_only_fields(template(*values)) == expected

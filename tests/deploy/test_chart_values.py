@@ -113,7 +113,14 @@ def test_container_ports_match_the_bind_addresses(
     """)["spec"]["containers"]
 
     assert [port["containerPort"] for port in agent["ports"]] == ports
-    assert agent["env"][1:] == [{"name": "ONENTH_METRICS_BIND_ADDRESS", "value": metrics}]
+
+
+@pytest.mark.parametrize("values", ["monitoring: {enabled: true}", "observe: true"])
+@pytest.mark.parametrize("name", ["ONENTH_HEALTHZ_BIND_ADDRESS", "ONENTH_METRICS_BIND_ADDRESS"])
+def test_settings_override_the_charts_bind_addresses(values: str, name: str) -> None:
+    objects = helm.objects(f"{values}\nsettings: {{{name}: '[::]:9102'}}")
+
+    assert helm.environment(objects)[name] == "[::]:9102"
 
 
 def test_all_objects_have_the_common_labels_and_annotations() -> None:

@@ -191,6 +191,16 @@ def test_systemd_never_stops_restarting_the_agent() -> None:
     assert "\nStartLimitIntervalSec=0\n" in (DEPLOY / "systemd/onenth.service").read_text("utf-8")
 
 
+@pytest.mark.parametrize("directory", ["base", "overlays/side-by-side"])
+def test_no_container_variable_shadows_the_configmap(directory: str) -> None:
+    """``env`` wins over ``envFrom``, so the agent would never see the operator's value."""
+    objects = render(directory, "monitoring", "kube-proxy-config", "kube-proxy-label")
+    pod = only_object(objects, "DaemonSet")["spec"]["template"]["spec"]
+
+    for container in pod.get("initContainers", []) + pod["containers"]:
+        assert [variable["name"] for variable in container["env"]] == ["NODE_NAME"]
+
+
 def test_side_by_side_shares_no_port_with_kube_proxy() -> None:
     """kube-proxy already listens on 10256 for health checks and on 10249 for metrics."""
     config = load_config(environment("overlays/side-by-side"))

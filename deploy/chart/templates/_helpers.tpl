@@ -80,10 +80,6 @@ the restriction. An empty term matches no node and has to stay empty.
 {{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
-{{- define "onenth.defaultHealthzAddress" -}}
-{{ ternary "0.0.0.0:10266" "0.0.0.0:10256" .Values.observe }}
-{{- end }}
-
 {{- /*
 Extract the port from an address such as 0.0.0.0:80 or [::]:80. Empty if there is none.
 */ -}}
@@ -181,8 +177,6 @@ top-level values such as apiServer.
 {{- with .Values.kubeProxyConfig.kubeconfigKey }}
 {{- $_ := set $settings "ONENTH_KUBECONFIG" (print "/var/lib/kube-proxy/" .) }}
 {{- end }}
-{{- /* Override kube-proxy's healthzBindAddress, so that it matches the pod's probes. */}}
-{{- $_ := set $settings "ONENTH_HEALTHZ_BIND_ADDRESS" (include "onenth.defaultHealthzAddress" .) }}
 {{- else }}
 {{- /*
 Environment variables would override kube-proxy's configuration file, so only set this default when
@@ -205,6 +199,16 @@ Use toJson because Helm parses numbers in a values file as floats, and toString 
 million as 1e+06.
 */}}
 {{- $_ := set $settings $name (kindIs "string" $value | ternary $value (toJson $value)) }}
+{{- end }}
+{{- /*
+Default to bind addresses that the probes and Prometheus can reach, overriding kube-proxy's
+configuration file. Observe mode uses other ports, because kube-proxy still holds the usual ones.
+*/}}
+{{- if and (or .Values.observe (include "onenth.kubeProxyConfigMap" .)) (not $settings.ONENTH_HEALTHZ_BIND_ADDRESS) }}
+{{- $_ := set $settings "ONENTH_HEALTHZ_BIND_ADDRESS" (ternary "0.0.0.0:10266" "0.0.0.0:10256" .Values.observe) }}
+{{- end }}
+{{- if and (or .Values.observe .Values.monitoring.enabled) (not $settings.ONENTH_METRICS_BIND_ADDRESS) }}
+{{- $_ := set $settings "ONENTH_METRICS_BIND_ADDRESS" (ternary "0.0.0.0:10269" "0.0.0.0:10249" .Values.observe) }}
 {{- end }}
 {{- /*
 The chart can't see a proxy mode that is set in a configuration file. In that case, leave it to the

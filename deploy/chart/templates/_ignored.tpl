@@ -21,7 +21,7 @@ values never reach the agent, so it can't warn about them itself.
 {{- if hasKey $explicit $name }}
 {{- if ne $value (dig $name $value $extraEnv) }}
   settings.{{ $name }}: overridden by extraEnv
-{{- else if not $value }}
+{{- else if eq "" (get $explicit $name | toString) }}
   settings.{{ $name }}: an empty value is treated as unset
 {{- end }}
 {{- end }}

@@ -1,7 +1,7 @@
 {{- include "onenth.validateKubeProxyConfig" . }}
 {{- $settings := include "onenth.settings" . | fromYaml }}
 {{- /*
-Omit the chart's own env entry for any variable that is also in extraEnv, because server-side apply
+Omit the chart's own NODE_NAME entry if it is also in extraEnv, because server-side apply
 rejects duplicate names.
 */}}
 {{- $extraEnv := dict }}
@@ -10,8 +10,8 @@ rejects duplicate names.
 {{- if not (hasKey $extraEnv "NODE_NAME") }}
 {{- $env = prepend $env (fromYaml "{name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}") }}
 {{- end }}
-{{- $healthz := $extraEnv.ONENTH_HEALTHZ_BIND_ADDRESS | default $settings.ONENTH_HEALTHZ_BIND_ADDRESS | default (include "onenth.defaultHealthzAddress" .) }}
-{{- $metrics := $extraEnv.ONENTH_METRICS_BIND_ADDRESS | default $settings.ONENTH_METRICS_BIND_ADDRESS | default (ternary "0.0.0.0:10269" "0.0.0.0:10249" .Values.observe) }}
+{{- $healthz := $extraEnv.ONENTH_HEALTHZ_BIND_ADDRESS | default $settings.ONENTH_HEALTHZ_BIND_ADDRESS | default "" }}
+{{- $metrics := $extraEnv.ONENTH_METRICS_BIND_ADDRESS | default $settings.ONENTH_METRICS_BIND_ADDRESS | default "" }}
 {{- $healthzPort := include "onenth.port" $healthz | default 10256 }}
 {{- $metricsPort := include "onenth.port" $metrics | default 10249 }}
 {{- $isScraped := or .Values.observe .Values.monitoring.enabled }}
@@ -92,15 +92,6 @@ spec:
           {{- include "onenth.container" . | nindent 10 }}
           env:
             {{- toYaml $env | nindent 12 }}
-            {{- if and .Values.observe (not (hasKey $extraEnv "ONENTH_HEALTHZ_BIND_ADDRESS")) }}
-            - name: ONENTH_HEALTHZ_BIND_ADDRESS
-              value: {{ quote $healthz }}
-            {{- end }}
-            {{- if and $isScraped (not (hasKey $extraEnv "ONENTH_METRICS_BIND_ADDRESS")) }}
-            # By default /metrics listens on 127.0.0.1 only, which Prometheus cannot reach.
-            - name: ONENTH_METRICS_BIND_ADDRESS
-              value: {{ quote $metrics }}
-            {{- end }}
           ports:
             - name: healthz
               containerPort: {{ $healthzPort }}

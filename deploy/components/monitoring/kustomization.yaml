@@ -16,21 +16,33 @@ configMapGenerator:
         app.kubernetes.io/name: onenth
         grafana_dashboard: "1"
 patches:
-  # By default /metrics listens on 127.0.0.1 only, which Prometheus cannot reach.
-  - patch: |
+  # By default /metrics listens on 127.0.0.1 only, which Prometheus cannot reach. The selectors skip
+  # the side-by-side overlay, which already exposes it on another port.
+  - target:
+      kind: ConfigMap
+      name: onenth
+      annotationSelector: onenth.dev/observe!=enabled
+    patch: |
+      apiVersion: v1
+      kind: ConfigMap
+      metadata:
+        name: onenth
+      data:
+        ONENTH_METRICS_BIND_ADDRESS: 0.0.0.0:10249
+  - target:
+      kind: DaemonSet
+      name: onenth
+      annotationSelector: onenth.dev/observe!=enabled
+    patch: |
       apiVersion: apps/v1
       kind: DaemonSet
       metadata:
         name: onenth
-        namespace: kube-system
       spec:
         template:
           spec:
             containers:
               - name: onenth
-                env:
-                  - name: ONENTH_METRICS_BIND_ADDRESS
-                    value: 0.0.0.0:10249
                 ports:
                   - name: metrics
                     containerPort: 10249

@@ -8,23 +8,32 @@ resources:
 components:
   - ../../components/no-sysctls
 patches:
+  # The onenth.dev/observe annotations tell components to leave these addresses and ports alone.
+  - patch: |
+      apiVersion: v1
+      kind: ConfigMap
+      metadata:
+        name: onenth
+        namespace: kube-system
+        annotations:
+          onenth.dev/observe: enabled
+      data:
+        ONENTH_HEALTHZ_BIND_ADDRESS: 0.0.0.0:10266
+        ONENTH_METRICS_BIND_ADDRESS: 0.0.0.0:10269
   - patch: |
       apiVersion: apps/v1
       kind: DaemonSet
       metadata:
         name: onenth
         namespace: kube-system
+        annotations:
+          onenth.dev/observe: enabled
       spec:
         template:
           spec:
             containers:
               - name: onenth
                 args: [verify, --watch]
-                env:
-                  - name: ONENTH_HEALTHZ_BIND_ADDRESS
-                    value: 0.0.0.0:10266
-                  - name: ONENTH_METRICS_BIND_ADDRESS
-                    value: 0.0.0.0:10269
                 ports:
                   - containerPort: 10256
                     protocol: TCP
