@@ -146,8 +146,8 @@ def test_hung_exec_plugin_is_killed(
     sink.wait_listed()
     monkeypatch.setattr(exec_plugin, "PLUGIN_TIMEOUT_SECONDS", 0.5)
     child = tmp_path / "child"
-    user["exec"] |= {"command": "sh", "args": ["-c", f"sleep 60 & echo $! >> {child}; wait"]}
-    _write_kubeconfig(tmp_path, server, user)
+    hung = {"command": "sh", "args": ["-c", f"sleep 60 & echo $! >> {child}; wait"]}
+    _write_kubeconfig(tmp_path, server, user | {"exec": user["exec"] | hung})
     server.user = "two"
     server.put(service("late", "10.96.0.1"))
     server.cut()
@@ -155,6 +155,8 @@ def test_hung_exec_plugin_is_killed(
     server.user = "one"
     sink.wait(lambda: sink.names() == {"late"})
     source.stop()
+    # Other watches may still be waiting to reload the credentials. Don't let them hang too.
+    _write_kubeconfig(tmp_path, server, user)
 
     (warning, *_) = [entry for entry in logs if "exec plugin" in entry.get("error", "")]
     assert warning["event"] == "cannot read credentials, using the old ones"
