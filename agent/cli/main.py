@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import sys
 from importlib import import_module
 from typing import Any
@@ -34,6 +35,8 @@ COMMANDS = {
     "version": "Print the versions of onenth, Python, tools and libraries.",
 }
 COMMAND_ALIASES = {"diff": "plan"}
+_OPTION_WITHOUT_VALUE = re.compile(r"-A|--all-namespaces|-h|--help|-\w.+|--.*=.*")
+_SHORT_OPTION_WITH_EQUALS = re.compile(r"-[nlo]=")
 
 
 def load_command(name: str) -> click.Command:
@@ -42,7 +45,28 @@ def load_command(name: str) -> click.Command:
     return command
 
 
-class Commands(click.Group):
+class KubectlGroup(click.Group):
+    """A command group that, like kubectl, accepts a subcommand's options before its name."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Rewrite kubectl-style arguments into a form that Click understands, and parse them."""
+        # Split "-n=shop" in two, or Click would take the value to be "=shop".
+        args = [
+            word
+            for arg in args
+            for word in (arg.split("=", 1) if _SHORT_OPTION_WITH_EQUALS.match(arg) else [arg])
+        ]
+
+        # Skip any leading options and their values, and move the subcommand to the front.
+        position = 0
+        while position < len(args) and args[position].startswith("-"):
+            position += 1 if _OPTION_WITHOUT_VALUE.fullmatch(args[position]) else 2
+        if position < len(args):
+            args = [args[position], *args[:position], *args[position + 1 :]]
+        return super().parse_args(ctx, args)
+
+
+class Commands(KubectlGroup):
     """A lazy Click group that can list and tab-complete subcommands without importing them."""
 
     def list_commands(self, _: click.Context) -> list[str]:

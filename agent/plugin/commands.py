@@ -10,6 +10,7 @@ import click
 
 from agent import __version__
 from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds
+from agent.cli.main import KubectlGroup
 from agent.cluster.objects import Key
 from agent.diagnostics.checks.connections import MAX_ENDPOINTS
 from agent.diagnostics.checks.explain_target import PROTOCOLS, TargetError, parse_target
@@ -28,33 +29,10 @@ if TYPE_CHECKING:
     from agent.plugin.reports.cluster_report import ClusterReport
 
 _POD = re.compile(r"(?:po|pods?)/(?:(?P<namespace>[a-z0-9-]+)/)?(?P<name>[a-z0-9][a-z0-9.-]*)")
-_OPTION_WITHOUT_VALUE = re.compile(r"-A|--all-namespaces|-h|--help|-\w.+|--.*=.*")
-_SHORT_OPTION_WITH_EQUALS = re.compile(r"-[nlo]=")
-
-
-class _KubectlGroup(click.Group):
-    """A command group that, like kubectl, accepts a subcommand's options before its name."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Rewrite kubectl-style arguments into a form that Click understands, and parse them."""
-        # Split "-n=shop" in two, or Click would take the value to be "=shop".
-        args = [
-            word
-            for arg in args
-            for word in (arg.split("=", 1) if _SHORT_OPTION_WITH_EQUALS.match(arg) else [arg])
-        ]
-
-        # Skip any leading options and their values, and move the subcommand to the front.
-        position = 0
-        while position < len(args) and args[position].startswith("-"):
-            position += 1 if _OPTION_WITHOUT_VALUE.fullmatch(args[position]) else 2
-        if position < len(args):
-            args = [args[position], *args[:position], *args[position + 1 :]]
-        return super().parse_args(ctx, args)
 
 
 @click.group(
-    cls=_KubectlGroup,
+    cls=KubectlGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
 )
 @click.version_option(__version__, prog_name="kubectl onenth")
