@@ -112,10 +112,6 @@ def make_client(
     Raises:
         SourceError: The credentials can't be loaded, or the server or proxy URL is invalid.
     """
-    if api_server:
-        api_server = _validate_server_url(api_server)
-        if urlsplit(api_server).scheme == "http":
-            log.warning("sending credentials to the API server unencrypted", api_server=api_server)
     if kubeconfig:
         load = functools.partial(read_kubeconfig, Path(kubeconfig))
     else:
@@ -136,6 +132,11 @@ class Client:
     def __init__(
         self, load: Callable[[], Credentials], api_server: str, tls_server_name: str
     ) -> None:
+        if api_server:
+            api_server = _validate_server_url(api_server)
+        if urlsplit(api_server).scheme == "http":
+            log.warning("sending credentials to the API server unencrypted", api_server=api_server)
+
         #: Receives the status and latency of every request. The default observer ignores them.
         self.observer: WatchObserver = WatchObserver()
         self._load = load

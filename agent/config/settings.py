@@ -91,8 +91,8 @@ class ClientConnection:
 
     kubeconfig: str = setting(
         "--kubeconfig",
-        "Path to the kubeconfig file for connecting to the API server. Default: use the pod's "
-        "service account.",
+        "Path to the kubeconfig file for connecting to the API server. By default, the agent "
+        "uses the pod's service account.",
     )
 
 

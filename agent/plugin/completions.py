@@ -86,8 +86,8 @@ def _list_names(
     """
     # Imported lazily: the Kubernetes client takes a second to load, and completing an option name
     # doesn't need it.
+    from agent.diagnostics.kubeconfig import load_context
     from agent.plugin.api.cluster_client import ClusterClient
-    from agent.plugin.api.kubeconfig import load_context
 
     given = {name: value for name, value in ctx.params.items() if isinstance(value, str)}
     try:

@@ -6,6 +6,7 @@ and facts about the node such as its IPs.
 
 from __future__ import annotations
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
@@ -13,7 +14,7 @@ import msgspec
 
 from agent.config.settings import node_settings
 from agent.diagnostics.commands.actual_state import read_actual, rules_in_use
-from agent.diagnostics.commands.objects import fallback_kubeconfig, has_source, read_objects
+from agent.diagnostics.commands.objects import has_source, read_objects
 from agent.state.model import Family
 from agent.state.node import node_config, node_port_ips
 from agent.state.store import DesiredState
@@ -35,7 +36,8 @@ def read_actual_and_desired(
 ) -> tuple[list[FamilyRules], Objects | None]:
     """Read the node's rules and the Kubernetes objects concurrently.
 
-    The objects are None if neither manifests nor an API server are configured.
+    The objects are None unless ``config`` names a source or, for the kernel's rules, the
+    environment does: ``$KUBECONFIG`` is set, or this process runs in a pod.
 
     Raises:
         InspectionError: The rules or the objects can't be read.
@@ -44,8 +46,9 @@ def read_actual_and_desired(
     with ThreadPoolExecutor(1) as pool:
         actual = pool.submit(read_actual, options, config)
         objects = None
-        # A dump may come from a different cluster than the one that $KUBECONFIG selects.
-        if has_source(config) or (fallback_kubeconfig(config) and not options.file):
+        has_cluster = os.environ.get("KUBECONFIG") or os.environ.get("KUBERNETES_SERVICE_HOST")
+        # A dump may come from a different cluster than the one that the environment selects.
+        if has_source(config) or (has_cluster and not options.file):
             objects = read_objects(config, notify, lambda: _mode_in_use(actual.result(), config))
         return actual.result(), objects
 

@@ -95,15 +95,8 @@ class Objects(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def has_source(config: Config) -> bool:
-    """Return whether manifests or an API server are configured to read objects from."""
+    """Return whether manifests, a kubeconfig or an API server URL are explicitly configured."""
     return bool(config.manifests or config.client_connection.kubeconfig or config.api_server)
-
-
-def fallback_kubeconfig(config: Config) -> str:
-    """Return ``$KUBECONFIG``, or "" if a source is configured or this process runs in a pod."""
-    if has_source(config) or os.environ.get("KUBERNETES_SERVICE_HOST"):
-        return ""
-    return os.environ.get("KUBECONFIG", "")
 
 
 def read_objects(config: Config, notify: Notify, mode: Callable[[], str] | None = None) -> Objects:
@@ -231,14 +224,16 @@ class _LastError(WatchObserver):
 
 
 def _make_client(config: Config) -> Client:
-    from agent.cluster.client import make_client  # noqa: PLC0415  saves 20 MB if unused
+    """Load a configured kubeconfig as the agent would, or else find credentials as kubectl does."""
+    from agent.cluster.client import Client, make_client  # noqa: PLC0415  saves 20 MB if unused
+    from agent.diagnostics.kubeconfig import load_context  # noqa: PLC0415
 
+    url = config.api_server
     try:
-        return make_client(
-            config.client_connection.kubeconfig or fallback_kubeconfig(config),
-            api_server=config.api_server,
-            tls_server_name=config.tls_server_name,
-        )
+        if path := config.client_connection.kubeconfig:
+            return make_client(path, api_server=url, tls_server_name=config.tls_server_name)
+        context = load_context("", "")
+        return Client(lambda: context.log_in(url), url, config.tls_server_name)
     except SourceError as error:
         raise InspectionError(str(error)) from error
 

@@ -31,7 +31,7 @@ from agent.plugin.reports.responses import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.plugin.api.kubeconfig import KubeContext
+    from agent.diagnostics.kubeconfig import KubeContext
     from agent.plugin.objects.nodes import ClusterNode
 
 T = TypeVar("T")

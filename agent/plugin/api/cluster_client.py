@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from kubernetes.client import ApiClient
 
-    from agent.plugin.api.kubeconfig import KubeContext
+    from agent.diagnostics.kubeconfig import KubeContext
 
 T = TypeVar("T")
 

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.diagnostics.kubeconfig import load_context
 from agent.plugin.api.cluster_client import ClusterClient
-from agent.plugin.api.kubeconfig import load_context
 from agent.testbed.namespaces import Namespace, owned_name
 from tests.support import extreme_objects, programs
 from tests.support.extreme_objects import TENANT, Extreme, ordinary

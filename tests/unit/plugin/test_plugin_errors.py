@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent import __version__
+from agent.diagnostics.kubeconfig import load_context
 from agent.plugin.api import agent_runner, pod_exec
-from agent.plugin.api.kubeconfig import load_context
 from agent.plugin.objects.nodes import NodeCommand
 from agent.plugin.reports.responses import CommandOutput
 from tests.support.fakes.exec_cluster import FakeNode, pod

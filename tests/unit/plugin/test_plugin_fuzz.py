@@ -17,10 +17,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.diagnostics.checks.connection_stats import EndpointRow
+from agent.diagnostics.kubeconfig import load_context
 from agent.node_checks.findings import Finding, FindingKind
 from agent.plugin.api import agent_runner
 from agent.plugin.api.cluster_client import ClusterClient
-from agent.plugin.api.kubeconfig import load_context
 from agent.plugin.api.pod_exec import PodExec
 from agent.plugin.reports.responses import CommandOutput
 from agent.state.model import Family

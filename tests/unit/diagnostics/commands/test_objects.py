@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import secrets
+import shutil
 from typing import TYPE_CHECKING
 
 import pytest
@@ -11,14 +13,17 @@ from click.testing import CliRunner
 
 from agent.cli.common import print_notes
 from agent.cli.main import cli
+from agent.cluster import credentials
 from agent.config.loader import load
 from agent.diagnostics.commands import desired_state, objects
 from agent.diagnostics.commands.actual_state import RuleSource
 from agent.diagnostics.commands.objects import has_source, node_name, read_objects
+from agent.diagnostics.kubeconfig import load_context
 from agent.errors import InspectionError
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.fakes.dumps import rules_for, sample_store, saved
 from tests.support.objects import named_node, service
+from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -152,7 +157,7 @@ def test_reading_objects_requires_a_kubeconfig_an_api_server_or_manifests() -> N
     assert node_name(config) == node_name(config).lower() != ""
 
 
-def test_kubeconfig_variable_is_the_last_resort(
+def test_kubeconfig_variable_alone_is_ignored_for_a_dump(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KUBECONFIG", config.client_connection.kubeconfig)
@@ -166,7 +171,95 @@ def test_kubeconfig_variable_is_the_last_resort(
 
     assert reads_objects()
     assert not reads_objects("saved.txt")
-    assert not objects.fallback_kubeconfig(load("--api-server=https://a").config)
 
-    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.96.0.1")
-    assert not reads_objects()
+
+def test_kubeconfig_variable_can_list_several_files(
+    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As in kubectl, missing files are skipped and the first current context wins."""
+    last = tmp_path / "last"
+    last.write_text("current-context: another", "utf-8")
+    paths = f"{tmp_path}/missing:{config.client_connection.kubeconfig}:{last}"
+    monkeypatch.setenv("KUBECONFIG", paths)
+
+    assert read_objects(load().config, print_notes).has_services
+
+
+def test_kubeconfig_defaults_to_the_one_in_the_home_directory(
+    server: FakeAPIServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / ".kube").mkdir()
+    write_kubeconfig(tmp_path / ".kube/config", server)
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+    assert read_objects(load().config, print_notes).has_services
+
+
+def test_kubeconfig_flag_overrides_the_variable(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECONFIG", "missing")
+
+    assert read_objects(config, print_notes).has_services
+
+
+def test_kubeconfig_variable_overrides_the_service_account(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECONFIG", config.client_connection.kubeconfig)
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "1")
+
+    assert read_objects(load().config, print_notes).has_services
+
+
+def test_api_server_flag_overrides_the_server_in_the_default_kubeconfig(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECONFIG", config.client_connection.kubeconfig)
+
+    with FakeAPIServer() as other:
+        other.put(service("three", "10.96.0.3"))
+        result = read_objects(load(f"--api-server={other.url}").config, print_notes)
+
+    assert [record.key.name for record in result.store] == ["three"]
+
+
+def test_default_credentials_are_not_sent_to_an_http_api_server(
+    server: FakeAPIServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = write_kubeconfig(tmp_path / "config", server, token=secrets.token_hex())
+    path.write_text(path.read_text("utf-8").replace("http://", "https://"), "utf-8")
+    monkeypatch.setenv("KUBECONFIG", str(path))
+
+    assert load_context("", "").log_in(server.url).configuration.api_key == {}
+
+
+@pytest.mark.parametrize("kubeconfig", ["", "missing", "/dev/null"])
+def test_in_a_pod_the_rules_are_compared_with_the_cluster_by_default(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kubeconfig: str
+) -> None:
+    """Observe mode depends on this, because it doesn't set ``apiServer``."""
+    tls = ROOT / "tests/api/tls"
+    shutil.copy(tls / "ca.pem", tmp_path / "ca.crt")
+    (tmp_path / "token").write_text("pod", "utf-8")
+    monkeypatch.setattr(credentials, "SERVICE_ACCOUNT", tmp_path)
+    monkeypatch.setattr(desired_state, "read_actual", lambda *_: [])
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("KUBECONFIG", kubeconfig)
+    config = load("--tls-server-name=kubernetes.default.svc").config
+
+    with FakeAPIServer(tls=(tls / "server.pem", tls / "server.key")) as server:
+        server.put(service("one", "10.96.0.1"))
+        monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+        monkeypatch.setenv("KUBERNETES_SERVICE_PORT", server.url.rpartition(":")[2])
+        _, found = desired_state.read_actual_and_desired(RuleSource(""), config, print_notes)
+
+    assert found is not None
+    assert found.has_services
+
+
+def test_kubeconfig_flag_can_precede_the_subcommand() -> None:
+    result = CliRunner().invoke(cli, ["--kubeconfig", "/etc/staging.conf", "config"])
+
+    assert "/etc/staging.conf" in result.stdout

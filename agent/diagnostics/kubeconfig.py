@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import yaml
 
-from agent.cluster.credentials import Credentials, load_credentials, parse_kubeconfig
+from agent.cluster import credentials
 from agent.cluster.exec_plugin import ExecPluginError
 from agent.errors import InspectionError
 
@@ -38,6 +38,7 @@ class KubeContext(NamedTuple):
 
     Attributes:
         paths: The kubeconfig files, highest precedence first.
+        name: The context's name, or empty to use the pod's service account.
         can_prompt: Whether an exec credential plugin may prompt the user.
     """
 
@@ -46,48 +47,63 @@ class KubeContext(NamedTuple):
     namespace: str
     can_prompt: bool
 
-    def log_in(self) -> Credentials:
+    def log_in(self, api_server: str = "") -> credentials.Credentials:
         """Reread the kubeconfig and load the credentials, running the exec plugin if there is one.
 
         Raises:
             InspectionError: The kubeconfig is missing or invalid, or the exec plugin failed.
+            SourceError: The service account's files can't be read.
         """
+        if not self.name:
+            return credentials.read_service_account(credentials.SERVICE_ACCOUNT, api_server)
         with _translate_errors(self.paths):
             content = _merge(self.paths) | {"current-context": self.name}
-            _omit_credentials_without_tls(content)
-            return load_credentials(content, Path(), can_prompt=self.can_prompt)
+            _apply_server(content, api_server)
+            return credentials.load_credentials(content, Path(), can_prompt=self.can_prompt)
 
 
 def load_context(kubeconfig: str, context: str, *, can_prompt: bool = True) -> KubeContext:
     """Return the context selected by the values of ``--kubeconfig`` and ``--context``.
 
     An empty ``kubeconfig`` falls back to ``$KUBECONFIG`` and then ``~/.kube/config``. An empty
-    ``context`` means the current context.
+    ``context`` means the current context or, in a pod that has none, the service account.
 
     Raises:
         InspectionError: The kubeconfig is missing or invalid, or has no such context.
     """
-    search_path = os.environ.get("KUBECONFIG") or _DEFAULT_PATH
+    search_path = os.environ.get("KUBECONFIG") or os.path.expanduser(_DEFAULT_PATH)  # noqa: PTH111  Path.expanduser() raises without a home directory
     paths = [kubeconfig] if kubeconfig else search_path.split(os.pathsep)
+    in_pod = os.environ.get("KUBERNETES_SERVICE_HOST")
     with _translate_errors(paths):
+        if (kubeconfig or not in_pod) and not any(map(os.path.exists, paths)):
+            raise ValueError(
+                "it does not exist. Select another one with --kubeconfig or KUBECONFIG"
+            )
         content = _merge(paths)
         name = context or content["current-context"]
+        if in_pod and not name:
+            file = credentials.SERVICE_ACCOUNT / "namespace"
+            namespace = file.read_text("utf-8").strip() if file.exists() else "default"
+            return KubeContext(paths, "", os.environ.get("POD_NAMESPACE") or namespace, can_prompt)
+
         known = {entry["name"]: entry["context"] for entry in content["contexts"]}
         if name not in known:
             problem = f"it has no context {name!r}" if name else "it has no current context"
-            raise ValueError(f"{problem}. Select one with --context: {', '.join(known) or 'none'}")
+            remedy = "--context" if context else "kubectl config use-context"
+            raise ValueError(f"{problem}. Select one with {remedy}: {', '.join(known) or 'none'}")
         return KubeContext(paths, name, str(known[name].get("namespace") or "default"), can_prompt)
 
 
-def _omit_credentials_without_tls(content: dict[str, Any]) -> None:
-    """Strip the users' credentials in place if the server URL is ``http://``, as kubectl does.
+def _apply_server(content: dict[str, Any], override: str) -> None:
+    """Override the server URL in place, and like kubectl, strip credentials if it is ``http://``.
 
     Only the impersonation fields (``as``, ``as-groups`` and so on) are kept.
     """
     contexts = {entry["name"]: entry["context"] for entry in content["contexts"]}
     clusters = {entry["name"]: entry["cluster"] for entry in content["clusters"]}
     cluster = clusters.get(contexts[content["current-context"]].get("cluster"), {})
-    if str(cluster.get("server")).lower().startswith("http://"):
+    cluster["server"] = override or cluster.get("server")
+    if str(cluster["server"]).lower().startswith("http://"):
         for entry in content["users"]:
             entry["user"] = {k: v for k, v in entry["user"].items() if k.partition("-")[0] == "as"}
 
@@ -110,11 +126,8 @@ def _merge(paths: Sequence[str]) -> dict[str, Any]:
 
     The first file to set ``current-context``, or to define a given cluster, user or context, wins.
     """
-    candidates = (Path(os.path.expanduser(path)).absolute() for path in paths if path)  # noqa: PTH111  Path.expanduser() raises for an unknown ~user
-    files = {p: parse_kubeconfig(p) or {} for p in candidates if p.exists()}
-    if not files:
-        raise ValueError("it does not exist. Select another one with --kubeconfig or KUBECONFIG")
-
+    candidates = (Path(path).absolute() for path in paths if path)
+    files = {p: credentials.parse_kubeconfig(p) or {} for p in candidates if p.exists()}
     current = next(filter(None, (file.get("current-context") for file in files.values())), "")
     merged: dict[str, Any] = {"current-context": current}
     for kind in _PATH_FIELDS:
