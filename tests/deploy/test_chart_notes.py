@@ -56,3 +56,8 @@ def test_the_release_label_hint_is_omitted_without_prometheus_operator_objects()
     out = helm.dry_run_install(values)
 
     assert "monitoring.labels.release" not in out
+
+
+def test_observe_mode_is_checked_with_verify() -> None:
+    """``onenth status`` would fail, because no proxy is running."""
+    assert "-- onenth verify" in helm.dry_run_install("observe: true")
