@@ -122,9 +122,9 @@ def verify(
 ) -> None:
     """Check onenth's or kube-proxy's rules in the kernel.
 
-    In a pod, or with $KUBECONFIG, --kubeconfig, --api-server or --manifests, the rules are also
-    compared with the Services. The output lists anything that could not be checked. The exit status
-    is 0 if no problems are found, 1 if any are, and 2 if the rules cannot be read.
+    With --kubeconfig, --api-server or --manifests, the rules are also compared with the Services.
+    Without --from-file, running in a pod or setting $KUBECONFIG is enough. Skipped checks are
+    listed. Exits with 0 if no problems are found, 1 if any are, and 2 if the rules cannot be read.
 
     With --watch, the command keeps running, and reports its findings in logs and metrics. You can
     use this to monitor kube-proxy, for example.

@@ -95,7 +95,7 @@ def load_context(kubeconfig: str, context: str, *, can_prompt: bool = True) -> K
 
 
 def _apply_server(content: dict[str, Any], override: str) -> None:
-    """Override the server URL in place, and like kubectl, strip credentials if it is ``http://``.
+    """Apply any server URL override in place. Like kubectl, strip credentials for ``http://``.
 
     Only the impersonation fields (``as``, ``as-groups`` and so on) are kept.
     """
