@@ -51,13 +51,11 @@ def template(*values: str, namespace: str = "kube-system") -> Objects:
 def sort_objects(objects: Objects) -> Objects:
     """Return the objects sorted by kind and name, so that two renderings can be compared.
 
-    Also sorts the containers' ``env`` and ``ports`` in place, because kustomize puts patched
-    entries first.
+    Also sorts the containers' ``ports`` in place, because kustomize puts patched entries first.
     """
     for obj in objects:
         if obj["kind"] == "DaemonSet":
             for container in obj["spec"]["template"]["spec"]["containers"]:
-                container.get("env", []).sort(key=itemgetter("name"))
                 container.get("ports", []).sort(key=itemgetter("name"))
     return sorted(objects, key=lambda obj: (obj["kind"], obj["metadata"]["name"]))
 
@@ -137,8 +135,9 @@ def test_the_chart_renders_the_same_objects_as_kustomize(
     expected = sort_objects(render(directory, *components))
     for obj in expected:
         # Ignore the annotations that only tell kustomize components which patches to skip.
+        markers = {"onenth.dev/sysctls": "disabled", "onenth.dev/observe": "enabled"}
         annotations = obj["metadata"].get("annotations")
-        if annotations and annotations.keys() <= {"onenth.dev/sysctls", "onenth.dev/observe"}:
+        if annotations and annotations.items() <= markers.items():
             del obj["metadata"]["annotations"]
 
     assert without_chart_only_fields(template(*values)) == expected

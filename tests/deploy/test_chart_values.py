@@ -117,10 +117,11 @@ def test_container_ports_match_the_bind_addresses(
 
 @pytest.mark.parametrize("values", ["monitoring: {enabled: true}", "observe: true"])
 @pytest.mark.parametrize("name", ["ONENTH_HEALTHZ_BIND_ADDRESS", "ONENTH_METRICS_BIND_ADDRESS"])
-def test_settings_override_the_charts_bind_addresses(values: str, name: str) -> None:
-    objects = helm.objects(f"{values}\nsettings: {{{name}: '[::]:9102'}}")
+@pytest.mark.parametrize("address", ["0.0.0.0:9102", "[::]:9102", "::0"])
+def test_settings_override_the_charts_bind_addresses(values: str, name: str, address: str) -> None:
+    objects = helm.objects(f"{values}\nsettings: {{{name}: '{address}'}}")
 
-    assert helm.environment(objects)[name] == "[::]:9102"
+    assert helm.environment(objects)[name] == address
 
 
 def test_all_objects_have_the_common_labels_and_annotations() -> None:
