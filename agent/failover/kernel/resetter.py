@@ -255,9 +255,9 @@ class Resetter(Worker):
         other_nodes = self._peers.other_node_names()
         failed_probe = [c for c in pods if results.get(pods[c]) is ProbeResult.NO_REPLY]
         unresponsive = _without_traffic([*failed_probe, *challenged], since)
-        if self._count_unrecorded_replies() != unrecorded_before:
-            # The failover table failed to record a reply. Any candidate could have sent that reply,
-            # so none of them counts as unresponsive in this round.
+        if unrecorded_before is None or self._count_unrecorded_replies() != unrecorded_before:
+            # The failover table is missing, or failed to record a reply. Any candidate could have
+            # replied unnoticed, so none of them counts as unresponsive in this round.
             unresponsive.clear()
 
         for candidate, departure in due.items():

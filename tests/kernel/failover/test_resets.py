@@ -19,15 +19,18 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.failover.sets import LAST_REPLY
+from tests.support import objects
 from tests.support.netns.endpoints import RESET
 from tests.support.netns.failover_cluster import TABLE, V4, V6, FailoverCluster, Scenarios
 from tests.support.netns.running import NFTABLES
+from tests.support.netns.shim import Shim
 from tests.support.objects import TARGET
 from tests.support.repetitions import repetition
 from tests.support.wait import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from tests.support.netns.endpoints import Endpoint
 
@@ -342,6 +345,31 @@ def test_nothing_is_reset_while_replies_cannot_be_recorded() -> None:
             # A check sends four pings, so a fifth means that the agent has begun a second check.
             until(lambda: live.pings > 4 or cluster.logged(RESET_EVENT, service), min_pause=0.3)
             assert cluster.logged(RESET_EVENT, service) == []
+
+
+@pytest.mark.repetition
+def test_nothing_is_reset_while_the_failover_table_is_missing(tmp_path: Path) -> None:
+    """A firewall reload deletes the table while the main loop is busy and can't notice."""
+    shim = Shim(tmp_path)
+    with FailoverCluster("nft", "eject", prefix=shim.prefix) as cluster:
+        live, successor = cluster.endpoints(2)
+        live.filter("ct state new accept")  # enables conntrack in the endpoint's namespace
+        service = cluster.service([live])
+        with cluster.connect(service, 2) as clients:
+            clients.wait()
+            live.filter(*OBSTACLES["stateful-firewall"])
+            cluster.set_endpoints(service, [successor])
+            shim.hold("slow-sync")
+            cluster.api.put(objects.service("slow-sync", "10.96.9.9"))
+            until(lambda: any("slow-sync" in text for text in shim.inputs()))
+            cluster.nft(f"delete table {TABLE}")
+
+            # A check sends four pings. Let any check in progress end, and then a whole new one.
+            pings = live.pings
+            expected = [live.ip] * 2
+            until(lambda: live.pings > pings + 8 or clients.peers() != expected, min_pause=0.3)
+            shim.hold(None)
+            assert clients.peers() == expected
 
 
 @pytest.fixture(scope="module")
