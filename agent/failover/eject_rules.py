@@ -47,8 +47,11 @@ def add_ejection_chains(
     # ignore that RST, require a confirmed conntrack entry. The kernel only confirms an entry once
     # the connection's first packet has passed the firewall.
     is_reply = f"meta l4proto != {icmp} {ENDPOINT} != @just-replied ct status confirmed"
+    # Adding an IP to ``just-replied`` hides its next replies, so update ``last-reply`` as well.
+    # Otherwise, a tenant could make a live pod look dead by provoking ICMP errors from it.
     clear_unresponsive = (
-        "ip saddr @unresponsive delete @unresponsive { ip saddr } add @just-replied { ip saddr }"
+        "ip saddr @unresponsive delete @unresponsive { ip saddr }"
+        " update @last-reply { ip saddr } add @just-replied { ip saddr }"
     )
     first_rules = {
         "reply": (commented(f"{is_reply} jump record-reply", "reply from an endpoint"),),

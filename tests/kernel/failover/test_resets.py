@@ -14,11 +14,14 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import time
 from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.failover.kernel.table import ReplyReader
 from agent.failover.sets import LAST_REPLY
+from agent.kernel.netlink import NetlinkSocket
 from tests.support import objects
 from tests.support.netns.endpoints import RESET
 from tests.support.netns.failover_cluster import TABLE, V4, V6, FailoverCluster, Scenarios
@@ -152,6 +155,29 @@ def default_deny_policy_does_not_prevent_a_reset(cluster: FailoverCluster, famil
         clients.expect(clients.sockets, ask=False)
         cluster.set_endpoints(service, [successor])
         assert clients.wait() == {RESET: 2}
+
+
+def has_replied(cluster: FailoverCluster, endpoint: Endpoint, since: float) -> bool:
+    """Return whether the failover table recorded a reply after the monotonic time ``since``."""
+    with cluster.node.call(NetlinkSocket) as sock:
+        return ReplyReader(sock).has_replied([endpoint.ip], since)
+
+
+@scenarios.add({"family": V4}, {"family": V6}, everywhere=True)
+def icmp_error_from_an_endpoint_is_recorded_as_a_reply(
+    cluster: FailoverCluster, family: int
+) -> None:
+    """An ICMP error pauses the recording of an endpoint's replies, so it has to count as one.
+
+    Otherwise, a tenant could make another tenant's pod look dead by provoking a stream of errors.
+    """
+    rejecting, _ = endpoints = cluster.endpoints(2, family)
+    # Linux only sends ICMPv6 errors from addresses that are assigned to an interface.
+    rejecting.namespace.run(["ip", "address", "add", rejecting.ip, "dev", "lo"])
+    rejecting.filter("reject")
+    service = cluster.service(endpoints, algorithm="round-robin")
+    cluster.outcomes(service, 2)
+    assert has_replied(cluster, rejecting, since=0)
 
 
 @scenarios.add()
