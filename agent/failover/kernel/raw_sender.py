@@ -64,19 +64,29 @@ class RawSender:
             )
 
     def send(
-        self, source: tuple[str, int], destination: tuple[str, int], *, flags: int, sequence: int
+        self,
+        source: tuple[str, int],
+        destination: tuple[str, int],
+        *,
+        flags: int,
+        sequence: int,
+        route_to: str | None = None,
     ) -> bool:
         """Send a TCP segment with no payload from one ``(IP, port)`` to another.
+
+        The kernel looks up a route before it applies NAT, and a node may have no route to a cluster
+        IP. If the destination will be translated, pass the translated IP as ``route_to``.
 
         Returns False if sending fails, for example because there is no route or a local firewall
         rule drops the packet.
         """
         packet = tcp_segment(source, destination, flags=flags, sequence=sequence)
+        ip = route_to or destination[0]
         try:
-            self._send_packet(packet, destination[0])
+            self._send_packet(packet, ip)
         except OSError as error:
             self._failures += 1
-            self._last_error = f"{destination[0]}: {error.strerror}"
+            self._last_error = f"{ip}: {error.strerror}"
             return False
         return True
 

@@ -301,7 +301,13 @@ class Resetter(Worker):
     def _send_syn(self, sender: RawSender, entry: conntrack.ConntrackEntry) -> bool:
         source = conntrack.translated_client_of(self._family, entry)
         if source == conntrack.client_of(self._family, entry):
-            return sender.send(source, entry.destination, flags=SYN, sequence=secrets.randbits(32))
+            return sender.send(
+                source,
+                entry.destination,
+                flags=SYN,
+                sequence=secrets.randbits(32),
+                route_to=entry.endpoint[0],
+            )
 
         # This connection is masqueraded, so the kernel deletes its conntrack entry if a packet
         # leaves through a different interface than before (nf_nat_oif_changed). That could happen

@@ -265,6 +265,20 @@ def unroutable_endpoint_is_reset(cluster: FailoverCluster, family: int, kind: st
         assert clients.wait() == {RESET: 2}
 
 
+@scenarios.add({"family": V4}, {"family": V6}, everywhere=True)
+def node_needs_no_route_to_the_cluster_ip(cluster: FailoverCluster, family: int) -> None:
+    """Pods can use Services on a node without a default route, because DNAT precedes routing."""
+    dead, successor = cluster.endpoints(2, family)
+    service = cluster.service([dead])
+    cluster.node.run(["ip", "route", "add", "unreachable", service.address()[0]])
+    with cluster.connect(service, 2) as clients:
+        clients.wait()
+        dead.die()
+        clients.expect(clients.sockets, ask=False)
+        cluster.set_endpoints(service, [successor])
+        assert clients.wait() == {RESET: 2}
+
+
 @scenarios.add()
 def firewall_that_refuses_probes_does_not_prevent_a_reset(cluster: FailoverCluster) -> None:
     dead, successor = cluster.endpoints(2)
