@@ -18,7 +18,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.failover.probe_rules import probe_chains
-from agent.failover.sets import ENDPOINT, SERVICE, destination_rules, overflow_check_rule
+from agent.failover.sets import (
+    CLIENT,
+    CONNECTION,
+    ENDPOINT,
+    SERVICE,
+    destination_rules,
+    overflow_check_rule,
+)
 from agent.nft.chain import NftChain, commented
 from agent.state.model import Family
 
@@ -32,6 +39,10 @@ RESET_TRIGGER_SEQUENCE = 0x6F6E656E
 #: Tracking the SYN could break the connection: the SYN may leave through a different interface, and
 #: the kernel deletes a masqueraded connection's conntrack entry when its output interface changes.
 UNTRACKED_SEQUENCE = 0x6F6E6575
+
+#: Like ``CONNECTION``, but with the endpoint in place of the Service. This key tells a connection
+#: that is being reset from its successor, if the client reconnects from the same port.
+_ENDPOINT_CONNECTION = f"{CLIENT} . ct original proto-src . {ENDPOINT} . ct reply proto-src"
 
 
 def add_ejection_chains(
@@ -97,6 +108,10 @@ def _reply_tracking_chains() -> dict[str, NftChain]:
     expect = commented(f"add @unresponsive {{ {ENDPOINT} }}", "awaiting a reply")
     # Handles a packet from an endpoint to a client, at most once per endpoint every 0.2 s.
     record_reply = (
+        commented(
+            f"meta l4proto tcp {_ENDPOINT_CONNECTION} @resetting accept",
+            "the packets of a reset are not replies",
+        ),
         commented(f"delete @unresponsive {{ {ENDPOINT} }}", "no longer awaiting a reply"),
         commented(f"update @last-reply {{ {ENDPOINT} }}", "record the time of the reply"),
         overflow_check_rule("last-reply", ENDPOINT),
@@ -130,40 +145,47 @@ def _untracked_syn_chain() -> NftChain:
 def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
     """Return the chains that reset a client's connection to a dead endpoint.
 
-    The agent doesn't know which sequence number the client would accept in an RST. So it deletes
-    the conntrack entry and starts a three-packet exchange:
+    The agent doesn't know which sequence number the client would accept in an RST, so it starts a
+    three-packet exchange:
 
-    1. The agent sends a forged SYN-ACK, which adds the connection to the ``resetting`` set.
+    1. The agent forges a SYN-ACK from the endpoint, which adds the connection to the ``resetting``
+       set. The SYN-ACK matches the conntrack entry, so it passes the client's NetworkPolicy.
     2. The client replies with a challenge ACK, which carries the sequence number that it expects.
     3. A rule rejects that ACK, which makes the kernel send a valid RST.
 
-    None of these packets belongs to a tracked connection, so a firewall would drop them as invalid.
-    These chains therefore run before the firewall, between conntrack and DNAT.
+    The agent deletes the conntrack entry right after step 1. A local client has normally replied by
+    then, but a remote client's ACK arrives later, when a firewall would drop it as invalid. The
+    chains handle both cases, and run between conntrack and DNAT, ahead of any firewall.
     """
     source = "ip saddr . tcp sport"
     destination = "ip daddr . tcp dport"
     # If the kernel has no ``reject``, the agent never starts a reset, so the rule never matches.
     verdict = "reject with tcp reset" if has_reject else "drop"
-    reject = commented(
-        f"tcp flags == ack {source} . {destination} @resetting {verdict}",
-        "reset a connection to a dead endpoint",
-    )
+    # ``doff 5`` means no TCP options, which rules out a real server with the same sequence number.
     trigger = commented(
-        f"tcp flags == syn | ack tcp sequence {RESET_TRIGGER_SEQUENCE}"
-        f" notrack update @resetting {{ {destination} . {source} }}",
+        f"tcp sequence {RESET_TRIGGER_SEQUENCE} tcp flags == syn | ack tcp doff 5"
+        f" update @resetting {{ {_ENDPOINT_CONNECTION} }} update @resetting {{ {CONNECTION} }}",
         "forged SYN-ACK that triggers a reset",
+    )
+    reject = (
+        commented(
+            f"tcp flags == ack ct direction original {_ENDPOINT_CONNECTION} @resetting {verdict}",
+            "reset a connection that is still tracked",
+        ),
+        commented("ct state established accept", "skip established connections"),
+        commented(
+            f"tcp flags == ack {source} . {destination} @resetting {verdict}",
+            "reset a connection whose conntrack entry is gone",
+        ),
     )
     reset = commented(
         f"tcp flags & rst == rst {destination} . {source} @resetting notrack", "RST to the client"
     )
-    tracked = commented("ct state established accept", "skip established connections")
     return {
         # Rejects the challenge ACK of a client in a pod or on another machine.
-        "reset-prerouting": NftChain(
-            (tracked, reject), hook="type filter hook prerouting priority -199"
-        ),
+        "reset-prerouting": NftChain(reject, hook="type filter hook prerouting priority -199"),
         # Handles the forged SYN-ACK, the challenge ACK of a host-network client, and the RST.
         "reset-output": NftChain(
-            (tracked, trigger, reject, reset), hook="type filter hook output priority -199"
+            (trigger, *reject, reset), hook="type filter hook output priority -199"
         ),
     }

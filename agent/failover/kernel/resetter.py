@@ -11,7 +11,7 @@ failure of this node's own link. A candidate that fails every round is dead. See
 ``agent.failover.reset_policy`` for details.
 
 A client only accepts an RST with the right sequence number, which conntrack doesn't expose. So the
-thread deletes the conntrack entry and sends the client a SYN-ACK from the Service's address. The
+thread forges a SYN-ACK from the endpoint to the client, and then deletes the conntrack entry. The
 client replies with a challenge ACK, which carries that number. A rule in the failover table
 (``onenth-failover`` in nftables) rejects the ACK, which makes the kernel send a valid RST.
 """
@@ -355,12 +355,17 @@ class Resetter(Worker):
         with RawSender(self._family) as sender:
             for first in range(0, len(entries), _DELETE_BATCH_SIZE):
                 batch = entries[first : first + _DELETE_BATCH_SIZE]
-                conntrack.delete(self._family, batch)
+                # Send before deleting. A NetworkPolicy only admits the SYN-ACK while it matches a
+                # conntrack entry, which also translates its addresses for the client.
                 for entry in batch:
-                    client = conntrack.client_of(self._family, entry)
                     sender.send(
-                        entry.destination, client, flags=SYN | ACK, sequence=RESET_TRIGGER_SEQUENCE
+                        entry.endpoint,
+                        conntrack.translated_client_of(self._family, entry),
+                        flags=SYN | ACK,
+                        sequence=RESET_TRIGGER_SEQUENCE,
+                        route_to=conntrack.client_of(self._family, entry)[0],
                     )
+                conntrack.delete(self._family, batch)
 
 
 def _without_traffic(candidates: Iterable[ResetCandidate], since: float) -> set[ResetCandidate]:

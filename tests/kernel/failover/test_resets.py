@@ -157,6 +157,31 @@ def default_deny_policy_does_not_prevent_a_reset(cluster: FailoverCluster, famil
         assert clients.wait() == {RESET: 2}
 
 
+@scenarios.add({"family": V4}, {"family": V6}, everywhere=True)
+def default_deny_policy_on_the_client_does_not_prevent_a_reset(
+    cluster: FailoverCluster, family: int
+) -> None:
+    """kube-router, which k3s embeds, also applies a pod's policy to packets that the node sends."""
+    dead, successor = cluster.endpoints(2, family)
+    service = cluster.service([dead])
+    ip = "ip6" if family == V6 else "ip"
+    policy = (
+        "ct state established,related accept;"
+        f" {ip} saddr {{ {service.address()[0]}, {dead.ip} }} drop;"
+    )
+    chains = "".join(
+        f"chain {hook} {{ type filter hook {hook} priority 0; {policy} }}\n"
+        for hook in ("forward", "output")
+    )
+    cluster.nft(f"table {ip} policy-{service.name} {{\n{chains}}}")
+    with cluster.connect(service, 2) as clients:
+        clients.wait()
+        dead.die()
+        clients.expect(clients.sockets, ask=False)
+        cluster.set_endpoints(service, [successor])
+        assert clients.wait() == {RESET: 2}
+
+
 def has_replied(cluster: FailoverCluster, endpoint: Endpoint, since: float) -> bool:
     """Return whether the failover table recorded a reply after the monotonic time ``since``."""
     with cluster.node.call(NetlinkSocket) as sock:
@@ -178,6 +203,21 @@ def icmp_error_from_an_endpoint_is_recorded_as_a_reply(
     service = cluster.service(endpoints, algorithm="round-robin")
     cluster.outcomes(service, 2)
     assert has_replied(cluster, rejecting, since=0)
+
+
+@scenarios.add(*({"path": path} for path in PATHS), everywhere=True)
+def reset_is_not_recorded_as_a_reply(cluster: FailoverCluster, path: str) -> None:
+    """The packets of a reset appear to come from the endpoint, but must not end an ejection."""
+    dead, successor = cluster.endpoints(2)
+    service = cluster.service([dead])
+    with cluster.connect(service, 1, path) as clients:
+        clients.wait()
+        dead.die()
+        clients.expect(clients.sockets, ask=False)
+        cluster.set_endpoints(service, [successor])
+        removed_at = time.monotonic()
+        assert clients.wait() == {RESET: 1}
+    assert not has_replied(cluster, dead, removed_at)
 
 
 @scenarios.add()
