@@ -156,6 +156,7 @@ class _Node:
     name: str
     addresses: tuple[str, ...] = ()
     ip: str = ""  # the address being probed
+    is_ip_confirmed: bool = False  # whether the node has replied at that address
     state: NodeState = NodeState.UNANSWERED
     entered_at: float = -math.inf  # when the current state began
     ejected_at: float = -math.inf
@@ -191,6 +192,11 @@ class _Node:
                 return min(self.entered_at + _SUSPENSION_SECONDS, probation_end)
             case _:
                 return math.inf
+
+    def try_next_address(self) -> None:
+        """Probe the node's next address from now on, wrapping around after the last."""
+        self.ip = self.addresses[(self.addresses.index(self.ip) + 1) % len(self.addresses)]
+        self.is_ip_confirmed = False
 
     def handle(self, event: _Event, now: float) -> None:
         """Apply ``_TRANSITIONS``, recording when the node is ejected or comes back to life."""
@@ -302,6 +308,7 @@ class NodeDetector:
             node.addresses = addresses
             if node.ip not in addresses:
                 node.ip = addresses[0]
+                node.is_ip_confirmed = False
                 node.probe = None
                 node.probed_at = -math.inf
                 self._active.add(name)
@@ -339,17 +346,21 @@ class NodeDetector:
         probe, node.probe = node.probe, None
         if result is ProbeResult.REPLIED:
             self._last_replied = node.name
+            node.is_ip_confirmed = True
             node.failures = node.lost_probes = node.lookups = 0
             node.next_lookup_at = min(node.next_lookup_at, now + _LOOKUP_BACKOFF_SECONDS)
             node.handle(self._classify_reply(node, unresponsive), now)
         elif node.state is NodeState.UNANSWERED:
             # Some of the node's addresses might be unreachable from here, so try each in turn.
             node.failures += 1
-            node.ip = node.addresses[node.failures % len(node.addresses)]
+            node.try_next_address()
         elif result is ProbeResult.NO_REPLY:
             event = self._judge_failure(node, probe, is_suspect=node.name in suspects)
             if event:
                 node.handle(event, now)
+            # After a change of address, we don't know yet which of the addresses is reachable.
+            if not node.is_ip_confirmed:
+                node.try_next_address()
 
     def _classify_reply(self, node: _Node, unresponsive: Mapping[str, float]) -> _Event:
         if node.state not in _RECOVERING:

@@ -455,6 +455,20 @@ def test_node_with_a_new_address_is_looked_up_instead_of_ejected(network: Networ
     assert network.run(10) == {NodeState.ANSWERING}
 
 
+def test_all_addresses_are_tried_after_a_change_of_address(ejected: Network) -> None:
+    """The Node's first address is unreachable from here, as a private IP at another site is."""
+    private = "10.8.0.2"
+    ejected.unreachable.add(private)
+    ejected.directory.addresses = {"red": (private, NEW)}
+    assert NodeState.PROBATION in ejected.run(2)
+
+
+def test_dead_node_is_only_probed_at_the_address_that_used_to_reply(ejected: Network) -> None:
+    """Its second address may be a virtual IP that another machine has taken over."""
+    ejected.directory.addresses = {"red": (RED, NEW)}
+    assert ejected.run(10) == {NodeState.EJECTED}
+
+
 def test_node_that_died_after_a_change_of_address_stays_ejected(ejected: Network) -> None:
     ejected.unreachable.add(NEW)
     ejected.directory.addresses = {"red": (NEW,)}
