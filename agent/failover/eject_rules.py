@@ -40,8 +40,8 @@ RESET_TRIGGER_SEQUENCE = 0x6F6E656E
 #: the kernel deletes a masqueraded connection's conntrack entry when its output interface changes.
 UNTRACKED_SEQUENCE = 0x6F6E6575
 
-#: Like ``CONNECTION``, but with the endpoint in place of the Service. This key tells a connection
-#: that is being reset from its successor, if the client reconnects from the same port.
+#: Like ``CONNECTION``, but with the endpoint in place of the Service. If the client reconnects from
+#: the same port and gets another endpoint, the new connection doesn't match this key.
 _ENDPOINT_CONNECTION = f"{CLIENT} . ct original proto-src . {ENDPOINT} . ct reply proto-src"
 
 
@@ -58,7 +58,7 @@ def add_ejection_chains(
     # ignore that RST, require a confirmed conntrack entry. The kernel only confirms an entry once
     # the connection's first packet has passed the firewall.
     is_reply = f"meta l4proto != {icmp} {ENDPOINT} != @just-replied ct status confirmed"
-    # Adding an IP to ``just-replied`` hides its next replies, so update ``last-reply`` as well.
+    # Replies aren't recorded while an IP is in ``just-replied``, so update ``last-reply`` as well.
     # Otherwise, a tenant could make a live pod look dead by provoking ICMP errors from it.
     clear_unresponsive = (
         "ip saddr @unresponsive delete @unresponsive { ip saddr }"
@@ -159,7 +159,7 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
     """
     source = "ip saddr . tcp sport"
     destination = "ip daddr . tcp dport"
-    # If the kernel has no ``reject``, the agent never starts a reset, so the rule never matches.
+    # If the kernel has no ``reject``, the agent never starts a reset, so these rules never match.
     verdict = "reject with tcp reset" if has_reject else "drop"
     # ``doff 5`` means no TCP options, which rules out a real server with the same sequence number.
     trigger = commented(

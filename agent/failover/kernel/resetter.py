@@ -355,8 +355,8 @@ class Resetter(Worker):
         with RawSender(self._family) as sender:
             for first in range(0, len(entries), _DELETE_BATCH_SIZE):
                 batch = entries[first : first + _DELETE_BATCH_SIZE]
-                # Send before deleting. A NetworkPolicy only admits the SYN-ACK while it matches a
-                # conntrack entry, which also translates its addresses for the client.
+                # Send before deleting. The SYN-ACK needs the conntrack entry to pass the client's
+                # NetworkPolicy, and to have its source translated to the Service's address.
                 for entry in batch:
                     sender.send(
                         entry.endpoint,

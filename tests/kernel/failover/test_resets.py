@@ -192,7 +192,7 @@ def has_replied(cluster: FailoverCluster, endpoint: Endpoint, since: float) -> b
 def icmp_error_from_an_endpoint_is_recorded_as_a_reply(
     cluster: FailoverCluster, family: int
 ) -> None:
-    """An ICMP error pauses the recording of an endpoint's replies, so it has to count as one.
+    """An ICMP error pauses reply tracking for its sender, so it must itself count as a reply.
 
     Otherwise, a tenant could make another tenant's pod look dead by provoking a stream of errors.
     """
@@ -444,7 +444,7 @@ def test_nothing_is_reset_while_the_failover_table_is_missing(tmp_path: Path) ->
             until(lambda: any("slow-sync" in text for text in shim.inputs()))
             cluster.nft(f"delete table {TABLE}")
 
-            # A check sends four pings. Let any check in progress end, and then a whole new one.
+            # A check sends four pings. Wait out any check in progress, plus one complete check.
             pings = live.pings
             expected = [live.ip] * 2
             until(lambda: live.pings > pings + 8 or clients.peers() != expected, min_pause=0.3)

@@ -456,7 +456,7 @@ def test_node_with_a_new_address_is_looked_up_instead_of_ejected(network: Networ
 
 
 def test_all_addresses_are_tried_after_a_change_of_address(ejected: Network) -> None:
-    """The Node's first address is unreachable from here, as a private IP at another site is."""
+    """The Node's first address is unreachable from here, like a private IP at another site."""
     private = "10.8.0.2"
     ejected.unreachable.add(private)
     ejected.directory.addresses = {"red": (private, NEW)}
