@@ -162,11 +162,15 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
     # If the kernel has no ``reject``, the agent never starts a reset, so these rules never match.
     verdict = "reject with tcp reset" if has_reject else "drop"
     # ``doff 5`` means no TCP options, which rules out a real server with the same sequence number.
+    is_trigger = f"tcp sequence {RESET_TRIGGER_SEQUENCE} tcp flags == syn | ack tcp doff 5"
     trigger = commented(
-        f"tcp sequence {RESET_TRIGGER_SEQUENCE} tcp flags == syn | ack tcp doff 5"
-        f" update @resetting {{ {_ENDPOINT_CONNECTION} }} update @resetting {{ {CONNECTION} }}",
+        f"{is_trigger} update @resetting {{ {_ENDPOINT_CONNECTION} }}"
+        f" update @resetting {{ {CONNECTION} }}",
         "forged SYN-ACK that triggers a reset",
     )
+    # The conntrack entry may have disappeared since the agent read it. If the SYN-ACK stayed
+    # invalid, the ``late`` chain would take it for a reply from the dead endpoint.
+    stray_trigger = commented(f"{is_trigger} notrack", "forged SYN-ACK without a conntrack entry")
     reject = (
         commented(
             f"tcp flags == ack ct direction original {_ENDPOINT_CONNECTION} @resetting {verdict}",
@@ -186,6 +190,6 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
         "reset-prerouting": NftChain(reject, hook="type filter hook prerouting priority -199"),
         # Handles the forged SYN-ACK, the challenge ACK of a host-network client, and the RST.
         "reset-output": NftChain(
-            (trigger, *reject, reset), hook="type filter hook output priority -199"
+            (trigger, *reject, stray_trigger, reset), hook="type filter hook output priority -199"
         ),
     }

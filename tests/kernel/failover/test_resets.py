@@ -19,9 +19,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.failover.eject_rules import RESET_TRIGGER_SEQUENCE
+from agent.failover.kernel.raw_sender import RawSender
 from agent.failover.kernel.table import ReplyReader
+from agent.failover.packets import ACK, SYN
 from agent.failover.sets import LAST_REPLY
 from agent.kernel.netlink import NetlinkSocket
+from agent.state.model import Family
 from tests.support import objects
 from tests.support.netns.endpoints import RESET
 from tests.support.netns.failover_cluster import TABLE, V4, V6, FailoverCluster, Scenarios
@@ -218,6 +222,21 @@ def reset_is_not_recorded_as_a_reply(cluster: FailoverCluster, path: str) -> Non
         removed_at = time.monotonic()
         assert clients.wait() == {RESET: 1}
     assert not has_replied(cluster, dead, removed_at)
+
+
+@scenarios.add({"family": V4}, {"family": V6})
+def reset_of_a_vanished_connection_is_not_recorded_as_a_reply(
+    cluster: FailoverCluster, family: int
+) -> None:
+    """Without its conntrack entry, the forged SYN-ACK resembles a slow endpoint's late reply."""
+    dead, _ = endpoints = cluster.endpoints(2, family)
+    dead.die()
+    # Late replies are only recognized from endpoints that were recently sent a SYN.
+    cluster.outcomes(cluster.service(endpoints, algorithm="round-robin"), 2)
+    client = cluster.testbed.pods[1].ips[family], 9
+    with cluster.node.call(RawSender, Family.of(dead.ip)) as sender:
+        sender.send((dead.ip, TARGET), client, flags=SYN | ACK, sequence=RESET_TRIGGER_SEQUENCE)
+    assert not has_replied(cluster, dead, since=0)
 
 
 @scenarios.add()
