@@ -340,10 +340,12 @@ class Resetter(Worker):
         if not dead:
             return
 
-        # Include FIN_WAIT entries, left by clients that gave up and closed their connections. Such
-        # an entry would send a new connection from the same source port to the dead endpoint.
+        # Include the entries of clients that gave up and closed their connections. Such an entry
+        # would send a new connection from the same source port to the dead endpoint. Its state is
+        # FIN_WAIT at first, and LAST_ACK once the client has retransmitted its FIN.
+        states = {"established", "fin_wait", "last_ack"}
         ips = {candidate.ip for candidate in dead.values()}
-        found = self._find_connections(ips, states={"established", "fin_wait"}, limit=_MAX_RESETS)
+        found = self._find_connections(ips, states=states, limit=_MAX_RESETS)
         for key, candidate in dead.items():
             if entries := found.get(key):
                 self._reset(entries)

@@ -105,6 +105,19 @@ def client_can_connect_again_from_the_same_port(cluster: FailoverCluster, path: 
     assert cluster.outcomes(service, 1, path, source_port=port) == {successor.ip: 1}
 
 
+@scenarios.add({"family": V4}, {"family": V6})
+def client_with_an_unacknowledged_fin_is_reset_too(cluster: FailoverCluster, family: int) -> None:
+    dead, successor = cluster.endpoints(2, family)
+    service = cluster.service([dead])
+    with cluster.connect(service, 2) as clients:
+        clients.wait()
+        dead.die()
+        clients.sockets[0].shutdown(socket.SHUT_WR)
+        clients.expect(clients.sockets, ask=False)
+        cluster.set_endpoints(service, [successor])
+        assert clients.wait() == {RESET: 2}
+
+
 #: Firewall rules that could make a live endpoint look dead. They are added after clients connect.
 OBSTACLES = {
     "none": (),
