@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING
 
 from agent.failover.probe_rules import probe_chains
 from agent.failover.sets import (
-    CLIENT,
     CONNECTION,
     ENDPOINT,
     SERVICE,
@@ -39,10 +38,9 @@ RESET_TRIGGER_SEQUENCE = 0x6F6E656E
 #: Tracking the SYN could break the connection: the SYN may leave through a different interface, and
 #: the kernel deletes a masqueraded connection's conntrack entry when its output interface changes.
 UNTRACKED_SEQUENCE = 0x6F6E6575
-
-#: Like ``CONNECTION``, but with the endpoint in place of the Service. If the client reconnects from
-#: the same port and gets another endpoint, the new connection doesn't match this key.
-_ENDPOINT_CONNECTION = f"{CLIENT} . ct original proto-src . {ENDPOINT} . ct reply proto-src"
+#: The conntrack mark of a connection that is being reset. Overwriting another program's mark is
+#: harmless, because the agent is about to delete the entry.
+_RESET_MARK = 0x6F6E0000
 
 
 def add_ejection_chains(
@@ -108,10 +106,7 @@ def _reply_tracking_chains() -> dict[str, NftChain]:
     expect = commented(f"add @unresponsive {{ {ENDPOINT} }}", "awaiting a reply")
     # Handles a packet from an endpoint to a client, at most once per endpoint every 0.2 s.
     record_reply = (
-        commented(
-            f"meta l4proto tcp {_ENDPOINT_CONNECTION} @resetting accept",
-            "the packets of a reset are not replies",
-        ),
+        commented(f"ct mark {_RESET_MARK} accept", "the packets of a reset are not replies"),
         commented(f"delete @unresponsive {{ {ENDPOINT} }}", "no longer awaiting a reply"),
         commented(f"update @last-reply {{ {ENDPOINT} }}", "record the time of the reply"),
         overflow_check_rule("last-reply", ENDPOINT),
@@ -148,8 +143,9 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
     The agent doesn't know which sequence number the client would accept in an RST, so it starts a
     three-packet exchange:
 
-    1. The agent forges a SYN-ACK from the endpoint, which adds the connection to the ``resetting``
-       set. The SYN-ACK matches the conntrack entry, so it passes the client's NetworkPolicy.
+    1. The agent forges a SYN-ACK from the endpoint, which marks the conntrack entry and adds the
+       connection to the ``resetting`` set. Because the SYN-ACK belongs to an established
+       connection, it passes the client's NetworkPolicy.
     2. The client replies with a challenge ACK, which carries the sequence number that it expects.
     3. A rule rejects that ACK, which makes the kernel send a valid RST.
 
@@ -164,8 +160,7 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
     # ``doff 5`` means no TCP options, which rules out a real server with the same sequence number.
     is_trigger = f"tcp sequence {RESET_TRIGGER_SEQUENCE} tcp flags == syn | ack tcp doff 5"
     trigger = commented(
-        f"{is_trigger} update @resetting {{ {_ENDPOINT_CONNECTION} }}"
-        f" update @resetting {{ {CONNECTION} }}",
+        f"{is_trigger} ct mark set {_RESET_MARK} update @resetting {{ {CONNECTION} }}",
         "forged SYN-ACK that triggers a reset",
     )
     # The conntrack entry may have disappeared since the agent read it. If the SYN-ACK stayed
@@ -173,13 +168,13 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
     stray_trigger = commented(f"{is_trigger} notrack", "forged SYN-ACK without a conntrack entry")
     reject = (
         commented(
-            f"tcp flags == ack ct direction original {_ENDPOINT_CONNECTION} @resetting {verdict}",
+            f"ct mark {_RESET_MARK} tcp flags == ack {verdict}",
             "reset a connection that is still tracked",
         ),
         commented("ct state established accept", "skip established connections"),
         commented(
             f"tcp flags == ack {source} . {destination} @resetting {verdict}",
-            "reset a connection whose conntrack entry is gone",
+            "reset a connection whose conntrack entry was deleted",
         ),
     )
     reset = commented(

@@ -312,10 +312,7 @@ _STEERING_SETS = (
 #: recorded reply.
 UNRESPONSIVE = DynamicSet("unresponsive", _ADDRESS, 5, "The endpoint has yet to reply to a client.")
 LAST_REPLY = DynamicSet("last-reply", _ADDRESS, 600, "The endpoint has replied to a client.")
-#: Holds two elements per connection: one with the Service's address, and one with the endpoint's.
-RESETTING = DynamicSet(
-    "resetting", _CONNECTION, 3, "The client's next packet gets an RST.", size=1 << 17
-)
+RESETTING = DynamicSet("resetting", _CONNECTION, 3, "The client's next packet gets an RST.")
 
 #: While one of these sets is full, some connections get no failover. Each set has an overflow
 #: counter so that the agent can report this.
