@@ -129,8 +129,9 @@ def test_invalid_objects_affect_no_other_service(host: Host, backend: str) -> No
     unspecified = {f"default/{name}" for name, _, reason in bad if reason is None}
     partly_ignored = objects_logged("invalid part of object ignored")
     assert partly_ignored - unspecified == partly
+    # Keep the EndpointSlice. Its deletion could arrive first and end the wait below while the
+    # Service still has a REJECT rule.
     host.api.delete("Service", "last")
-    host.api.delete("EndpointSlice", "last-1")
     agent.wait_rules("10.0.1.99:8080", gone=True)
 
     assert len(bad) > 100
