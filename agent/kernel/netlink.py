@@ -16,7 +16,7 @@ import struct
 import sys
 from typing import TYPE_CHECKING, Self
 
-from agent.errors import DumpInterruptedError, NetlinkError, UnsupportedError, error_from_errno
+from agent.errors import DumpInterruptedError, NetlinkError, error_from_errno
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -41,9 +41,7 @@ _NFNL_MSG_BATCH_END = 0x11
 #: ``struct nlmsghdr``: length, type, flags, sequence number and port ID.
 _HEADER = struct.Struct("=IHHII")
 HEADER_SIZE = _HEADER.size
-#: The size and leading bytes of the NLMSG_DONE message that ends a dump.
-_DONE_SIZE = HEADER_SIZE + 4
-_DONE_HEADER = struct.pack("=IH", _DONE_SIZE, _NLMSG_DONE)
+_LENGTH = struct.Struct("=I")
 #: Offset of the low byte of ``nlmsg_flags`` within a header.
 _FLAGS_OFFSET = 6 if sys.byteorder == "little" else 7
 #: Offset of the low byte of the request's flags within an ACK or error message, which consists of
@@ -81,11 +79,8 @@ class NetlinkSocket:
                 socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol
             )
         except OSError as error:
-            raise UnsupportedError(
-                f"cannot open a netlink socket for protocol {protocol}: {error.strerror};"
-                " netfilter sockets require CONFIG_NETFILTER_NETLINK",
-                error.errno or 0,
-            ) from error
+            action = f"opening a netlink socket for protocol {protocol}"
+            raise error_from_errno(action, error.errno or errno.EIO) from error
 
         # Avoid settimeout(), which adds a poll() system call to every send and receive.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEOUT)
@@ -176,24 +171,21 @@ class NetlinkSocket:
         """
         self._send(action, _message(family, kind, _NLM_F_REQUEST | _NLM_F_DUMP, body))
         interrupted = 0
-        end = b""
-        while not end:
+        while True:
             data = self._read(action)
-            _, message_type, flags, _, _ = _HEADER.unpack_from(data)
-            if message_type in {_NLMSG_DONE, _NLMSG_ERROR}:
-                end = data
-            elif data.startswith(_DONE_HEADER, -_DONE_SIZE):
-                # NLMSG_DONE arrived in the same datagram as the last entries.
-                end = data[-_DONE_SIZE:]
-                flags |= _HEADER.unpack_from(end)[2]
-                yield data[:-_DONE_SIZE]
-            else:
-                yield data
+            # The message that ends the dump may share a datagram with the last entries.
+            last = _last_message_offset(data)
+            _, last_type, last_flags, _, _ = _HEADER.unpack_from(data, last)
             # After a concurrent change, the kernel sets NLM_F_DUMP_INTR on the first message of the
-            # next chunk, so there is no need to check every message.
-            interrupted |= flags & _NLM_F_DUMP_INTR
+            # next chunk or on NLMSG_DONE, so there is no need to check every message.
+            interrupted |= (_HEADER.unpack_from(data)[2] | last_flags) & _NLM_F_DUMP_INTR
+            if last_type in {_NLMSG_DONE, _NLMSG_ERROR}:
+                break
+            yield data
 
-        _raise_on_error(action, end)
+        if last:
+            yield data[:last]
+        _raise_on_error(action, data[last:])
         if interrupted:
             text = f"{action}: the table changed while it was being read; try again"
             raise DumpInterruptedError(text, errno.EINTR)
@@ -248,6 +240,14 @@ def messages(data: bytes) -> Iterator[bytes]:
         end = start + ((length + 3) & ~3)
         yield data[start:end]
         start = end
+
+
+def _last_message_offset(data: bytes) -> int:
+    """Return where the last of several concatenated netlink messages starts."""
+    start = 0
+    while (end := start + ((_LENGTH.unpack_from(data, start)[0] + 3) & ~3)) < len(data):
+        start = end
+    return start
 
 
 def attribute(kind: int, *parts: bytes, nested: bool = False) -> bytes:

@@ -6,6 +6,7 @@ import errno
 import socket
 import struct
 from typing import TYPE_CHECKING, Any, Self
+from unittest.mock import Mock
 
 import pytest
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple, nfct_msg
@@ -16,7 +17,7 @@ from agent.errors import (
     PrivilegeError,
     UnsupportedError,
 )
-from agent.kernel import conntrack
+from agent.kernel import conntrack, nftables_netlink
 from agent.kernel.netlink import NetlinkSocket, messages
 from agent.state.model import Family
 
@@ -86,6 +87,26 @@ def test_a_dump_is_read_until_the_done_message() -> None:
     )
 
     assert answers == [b"one.", b"2...", b"three..."]
+
+
+def test_a_payload_that_looks_like_the_done_message_does_not_end_a_dump() -> None:
+    """An IPv6 address in a set element can start with these bytes."""
+    lookalike = message(DONE, status(0))
+
+    answers = dump(message(ENTRY, lookalike), message(ENTRY, b"2...") + message(DONE, status(0)))
+
+    assert answers == [lookalike, b"2..."]
+
+
+@pytest.mark.parametrize(
+    ("number", "is_missing"), [(errno.EMFILE, False), (errno.EPROTONOSUPPORT, True)]
+)
+def test_a_socket_error_means_no_nftables_only_if_the_protocol_is_unsupported(
+    monkeypatch: pytest.MonkeyPatch, number: int, *, is_missing: bool
+) -> None:
+    monkeypatch.setattr(socket, "socket", Mock(side_effect=OSError(number, "failed")))
+
+    assert nftables_netlink.is_missing() is is_missing
 
 
 def test_a_dump_is_read_lazily() -> None:
