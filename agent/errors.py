@@ -48,6 +48,10 @@ class ToolTimeoutError(KernelError):
     """A subprocess didn't exit in time and was killed."""
 
 
+class CpuTimeoutError(ToolTimeoutError):
+    """A subprocess timed out after spending most of that time on the CPU, rather than waiting."""
+
+
 class NetlinkError(KernelError):
     """A netlink request failed. ``number`` is the errno, or 0 if there is none."""
 
@@ -70,8 +74,9 @@ class RestoreErrorKind(enum.Enum):
     INPUT = "input"  # the tool or the kernel rejected a line; the same input would fail again
     LOCKED = "locked"  # the xtables lock is held by another process
     BUSY = "busy"  # a concurrent write or a temporary resource shortage; a retry may succeed
-    BROKEN = "broken"  # the tool is missing, was killed or did not exit in time
+    BROKEN = "broken"  # the tool is missing, was killed, or timed out while mostly waiting
     TOO_LARGE = "too large"  # exceeds the netlink socket buffer; smaller transactions may succeed
+    TOO_SLOW = "too slow"  # timed out while mostly on the CPU; smaller transactions may succeed
 
 
 class RestoreError(Exception):
@@ -97,6 +102,14 @@ class RestoreError(Exception):
 
 class ReadError(Exception):
     """The kernel's rules could not be read."""
+
+
+class DumpTimeoutError(ReadError):
+    """A table's dump timed out, and won't be tried again before the monotonic time ``retry_at``."""
+
+    def __init__(self, message: str, retry_at: float) -> None:
+        super().__init__(message)
+        self.retry_at = retry_at
 
 
 class UnsupportedFamilyError(ReadError):
@@ -129,6 +142,17 @@ def error_from_errno(action: str, number: int) -> KernelError:
     if number in _UNSUPPORTED_ERRNOS:
         return UnsupportedError(f"{text}; this kernel does not support it", number)
     return NetlinkError(text, number)
+
+
+@contextlib.contextmanager
+def as_restore_error() -> Iterator[None]:
+    """Re-raise the ``KernelError`` of a tool that timed out or didn't start as ``RestoreError``."""
+    try:
+        yield
+    except KernelError as error:
+        is_too_slow = isinstance(error, CpuTimeoutError)
+        kind = RestoreErrorKind.TOO_SLOW if is_too_slow else RestoreErrorKind.BROKEN
+        raise RestoreError(str(error), kind, line=None, stderr="") from error
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.daemon.preflight import has_net_admin
 from agent.errors import KernelError
-from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.kernel.subprocess_runner import SubprocessRunner, is_transient
 from agent.modes.registry import configured_mode
 
 if TYPE_CHECKING:
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 def choose_mode(loaded: LoadedConfig) -> LoadedConfig:
     """Switch a ``mode: ipvs`` configuration to iptables mode if nftables doesn't work here.
 
-    The result carries a warning if the mode was switched, or if this process doesn't have the
-    privileges to test nftables. A configuration for any other mode is returned unchanged.
+    The result carries a warning if the mode was switched, or if a missing privilege or a transient
+    error prevents the test. A configuration for any other mode is returned unchanged.
 
     Raises:
         click.UsageError: The fallback is needed, but a setting isn't supported in iptables mode.
@@ -43,6 +43,12 @@ def choose_mode(loaded: LoadedConfig) -> LoadedConfig:
         with logs.silenced():
             mode.probe()
     except KernelError as error:
+        if is_transient(error):
+            return _with_warning(
+                loaded,
+                f"cannot check whether this node supports {mode.name} mode, which replaces ipvs"
+                f" mode; assuming that it does: {error}",
+            )
         fallback = loaded.fallback()
         return _with_warning(
             fallback,

@@ -15,7 +15,7 @@ from agent.state.node import KernelFacts
 
 
 class FactsReader:
-    """Reads ``KernelFacts``, remembering the node's addresses in case a later read fails.
+    """Reads ``KernelFacts``, remembering them in case a later read fails.
 
     Args:
         localnet: False if the agent failed to enable the ``route_localnet`` sysctl, which node
@@ -24,21 +24,24 @@ class FactsReader:
 
     def __init__(self, *, localnet: bool) -> None:
         self._localnet = localnet
-        self._addresses: tuple[str, ...] = ()
+        self._last = self._read_sysctls(addresses=())
 
     def read(self) -> KernelFacts:
         """Return the current facts.
 
-        If the node's addresses can't be listed, logs a warning and uses the last known ones, if
-        any.
+        If the node's addresses can't be listed, logs a warning and returns the last known facts.
+        The usual cause is a lack of file descriptors, which would make every sysctl look unset.
         """
         try:
-            self._addresses = list_node_addresses()
+            self._last = self._read_sysctls(addresses=list_node_addresses())
         except NetlinkError as error:
             logs.get().warning("cannot read node addresses", error=str(error))
+        return self._last
+
+    def _read_sysctls(self, *, addresses: tuple[str, ...]) -> KernelFacts:
         return KernelFacts(
             tcp_liberal=bool(read_int(TCP_BE_LIBERAL)),
             localnet=self._localnet,
             route_localnet=routes_localnet(),
-            addresses=self._addresses,
+            addresses=addresses,
         )

@@ -17,7 +17,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from agent.errors import KernelError, ToolMissingError, ToolTimeoutError
+from agent.errors import CpuTimeoutError, KernelError, ToolMissingError, ToolTimeoutError
+from agent.kernel.tool_failures import describes_shortage
 from agent.text import truncate
 
 if TYPE_CHECKING:
@@ -66,7 +67,8 @@ class Runner(Protocol):
 
         Raises:
             ToolMissingError: The binary is missing or can't be executed.
-            ToolTimeoutError: The process timed out and was killed.
+            ToolTimeoutError: The process timed out and was killed. This is a ``CpuTimeoutError`` if
+                it spent most of that time on the CPU.
             KernelError: The process couldn't start because of a file, memory or process limit.
         """
 
@@ -102,10 +104,20 @@ class SubprocessRunner:
             except BaseException as error:
                 os.killpg(process.pid, signal.SIGKILL)  # also kills its children
                 if isinstance(error, subprocess.TimeoutExpired):
-                    text = f"{' '.join(argv)} did not exit within {timeout:g} s and was killed"
-                    raise ToolTimeoutError(text) from error
+                    raise _timeout_error(argv, process.pid, timeout) from error
                 raise
         return ToolResult(process.returncode, out, err)
+
+
+def _timeout_error(argv: Sequence[str], pid: int, timeout: float) -> ToolTimeoutError:
+    """Reap a process that was killed after ``timeout`` seconds, and return the error to raise."""
+    _, _, usage = os.wait4(pid, 0)
+    cpu_seconds = usage.ru_utime + usage.ru_stime
+    error_type = CpuTimeoutError if cpu_seconds > timeout / 2 else ToolTimeoutError
+    return error_type(
+        f"{' '.join(argv)} did not exit within {timeout:g} s and was killed,"
+        f" after using {cpu_seconds:.1f} s of CPU time"
+    )
 
 
 def _start_error(program: str, error: OSError) -> KernelError:
@@ -118,12 +130,20 @@ def _start_error(program: str, error: OSError) -> KernelError:
 def is_transient(error: BaseException | None) -> bool:
     """Return whether an error, or any in its ``__cause__`` chain, may go away on a retry.
 
-    That covers timeouts, xtables lock contention and ``TRANSIENT_ERRORS``.
+    That covers timeouts, xtables lock contention, and running out of memory, file descriptors or
+    processes. Such an error says nothing about which features the node has.
     """
     if error is None:
         return False
-    is_busy = any(phrase in str(error) for phrase in (*TRANSIENT_ERRORS, *LOCKED))
-    return is_busy or isinstance(error, ToolTimeoutError) or is_transient(error.__cause__)
+    message = str(error)
+    is_busy = any(phrase in message for phrase in (*TRANSIENT_ERRORS, *LOCKED))
+    is_shortage = describes_shortage(message)
+    return is_busy or is_shortage or is_timeout(error) or is_transient(error.__cause__)
+
+
+def is_timeout(error: BaseException) -> bool:
+    """Return whether an error is a ``ToolTimeoutError``, or was directly caused by one."""
+    return isinstance(error, ToolTimeoutError) or isinstance(error.__cause__, ToolTimeoutError)
 
 
 def cpu_seconds_with_children() -> float:

@@ -68,6 +68,8 @@ _CAUSES = {
     "Message too large": _TOO_LARGE,  # EMSGSIZE in musl
     "No buffer space available": _TOO_LARGE,  # ENOBUFS: the kernel's replies do not fit
     "Too many open files": _NO_FILES,
+    "shared object file: Error 23": _NO_FILES,  # the linker prints ENFILE and EMFILE as numbers
+    "shared object file: Error 24": _NO_FILES,
     "annot allocate memory": _NO_MEMORY,  # strerror says "Cannot", the linker "cannot"
     "Out of memory": _NO_MEMORY,
     "Memory allocation": _NO_MEMORY,
@@ -79,6 +81,11 @@ _CAUSES = {
     "error while loading shared libraries": _NO_LIBRARY,
     "Could not resolve protocol name": _NO_PROTOCOLS,
 }
+
+
+def describes_shortage(message: str) -> bool:
+    """Return whether an error message says that memory or file descriptors ran out."""
+    return find_cause(0, message) in {_NO_FILES, _NO_MEMORY} or _KILLED.advice in message
 
 
 def find_cause(status: int, stderr: str) -> Cause | None:

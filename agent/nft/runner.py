@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 from agent.errors import (
     PRIVILEGE_REMEDY,
-    KernelError,
     ReadError,
     RestoreError,
     RestoreErrorKind,
     ToolMissingError,
+    as_restore_error,
 )
 from agent.kernel import nftables_netlink
 from agent.kernel.subprocess_runner import TRANSIENT_ERRORS, find, stderr_excerpt
@@ -92,14 +92,13 @@ class NftRunner:
 
         Raises:
             RestoreError: nft failed. The kind is INPUT if a command was rejected, TOO_LARGE if the
-                transaction doesn't fit in a netlink message, and BUSY if a retry may succeed. It is
-                BROKEN for other failures, including a timeout or a failure to start nft.
+                transaction doesn't fit in a netlink message, TOO_SLOW if nft timed out on the CPU,
+                and BUSY if a retry may succeed. It is BROKEN for other failures, including other
+                timeouts and a failure to start nft.
         """
         arguments = ("--check", "--file", "-") if check else ("--file", "-")
-        try:
+        with as_restore_error():
             finished = self.run(*arguments, stdin=commands)
-        except KernelError as error:
-            raise RestoreError(str(error), RestoreErrorKind.BROKEN, line=None, stderr="") from error
         if finished.status == 0:
             return
 

@@ -7,10 +7,11 @@ import os
 import subprocess
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from agent.errors import ToolMissingError, ToolTimeoutError
+from agent.errors import CpuTimeoutError, ToolMissingError, ToolTimeoutError
 from agent.kernel import subprocess_runner
 from agent.kernel.subprocess_runner import PYTHON_MODULE, SubprocessRunner, python_environment
 from tests.support.wait import until
@@ -72,6 +73,19 @@ def test_a_program_that_hangs_is_killed_with_its_children(tmp_path: Path) -> Non
         SubprocessRunner().run([tool], timeout=0.5)
 
     until(lambda: not _any_cmdline_contains(tool))
+
+
+@pytest.mark.parametrize(("cpu_seconds", "is_cpu_bound"), [(0.06, True), (0.04, False)])
+def test_a_timeout_tells_whether_most_of_it_was_spent_on_the_cpu(
+    monkeypatch: pytest.MonkeyPatch, cpu_seconds: float, *, is_cpu_bound: bool
+) -> None:
+    """The CPU time is faked, because a busy machine may not give a real process half of a core."""
+    usage = Mock(ru_utime=cpu_seconds / 2, ru_stime=cpu_seconds / 2)
+    monkeypatch.setattr(os, "wait4", lambda pid, options: (*os.waitpid(pid, options), usage))
+    with pytest.raises(ToolTimeoutError) as caught:
+        SubprocessRunner().run(["sleep", "60"], timeout=0.1)
+
+    assert isinstance(caught.value, CpuTimeoutError) is is_cpu_bound
 
 
 def _any_cmdline_contains(text: str) -> bool:

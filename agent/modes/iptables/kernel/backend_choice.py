@@ -10,8 +10,8 @@ kube-proxy images ship. It picks the first backend that has a hint chain, in thi
 3. legacy, any IPv4 table
 4. legacy, any IPv6 table
 
-Read errors are ignored, and nft is the default if no hint is found. On a kernel without nf_tables,
-``auto`` always picks legacy.
+Read errors are ignored unless they are transient, and nft is the default if no hint is found. On a
+kernel without nf_tables, ``auto`` always picks legacy.
 
 On legacy, reading a table by name creates it, and its hooks then slow down every packet. Detection
 therefore dumps whichever legacy tables already exist instead of naming one.
@@ -40,7 +40,8 @@ from agent.errors import (
     as_read_error,
 )
 from agent.kernel import nftables_netlink
-from agent.kernel.subprocess_runner import Runner, find
+from agent.kernel.subprocess_runner import Runner, ToolResult, find, is_timeout, is_transient
+from agent.kernel.tool_failures import find_cause
 from agent.modes.iptables.kernel.save_by_chain import is_incompatible, save_by_chain
 from agent.modes.iptables.rules import chain_names
 from agent.state.model import Family
@@ -135,9 +136,7 @@ class Tool:
         if result.status == 0:
             return result.out
 
-        reason = " ".join(result.err.split())[:400] or "no error message"
-        command = f"{' '.join(argv[1:])} ({self.backend.value})"
-        text = f"{command} failed with exit status {result.status}: {reason}"
+        text = _failure_message(argv, self.backend, result)
         if any(phrase in result.err for phrase in PRIVILEGE_ERRORS):
             raise PrivilegeError(f"{text}; {PRIVILEGE_REMEDY}")
         if self.backend is Backend.NFT and nftables_netlink.is_missing():
@@ -145,6 +144,14 @@ class Tool:
         if any(phrase in result.err for phrase in _UNSUPPORTED_ERRORS):
             raise UnsupportedFamilyError(text)
         raise ReadError(text)
+
+
+def _failure_message(argv: Sequence[str], backend: Backend, result: ToolResult) -> str:
+    reason = " ".join(result.err.split())[:400] or "no error message"
+    if cause := find_cause(result.status, result.err):
+        reason += f"; {cause.advice}"
+    command = f"{' '.join(argv[1:])} ({backend.value})"
+    return f"{command} failed with exit status {result.status}: {reason}"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -197,6 +204,7 @@ def choose(wanted: str, runner: Runner) -> BackendChoice:
 
     Raises:
         ToolMissingError: Neither backend is installed.
+        KernelError: A transient error prevented the detection.
     """
     tools = installed(runner)
     if wanted != "auto":
@@ -237,7 +245,7 @@ def has_service_chains(
     """Return whether the dump of a backend's nat table matches the ``chains`` pattern.
 
     The default pattern looks for KUBE-SERVICES. Returns False if ``tool`` is None (not installed)
-    or the table can't be read.
+    or the table can't be read, but raises KernelError if the reason is transient.
     """
     nat = _NAT.search(_try_save(tool=tool, family=family, table="nat", runner=runner))
     return nat is not None and chains.search(nat["body"]) is not None
@@ -256,15 +264,28 @@ def _try_save(tool: Tool | None, family: Family, table: str, runner: Runner) -> 
     """Return a best-effort dump that includes ``table``, or "" if nothing can be read.
 
     On legacy, this dumps all existing tables, and keeps the partial output of a failed command.
+
+    Raises:
+        KernelError: The dump failed for a transient reason other than a timeout, so the table may
+            well have rules.
     """
     if tool is None:
         return ""
     try:
         if tool.backend is Backend.NFT:
             return tool.save(family, runner, table=table)
-        return runner.run(tool.command(family, "-save"), timeout=_SAVE_TIMEOUT_SECONDS).out
-    except (KernelError, ReadError):
+        argv = tool.command(family, "-save")
+        result = runner.run(argv, timeout=_SAVE_TIMEOUT_SECONDS)
+    except (KernelError, ReadError) as error:
+        # On a busy node, dumps can time out for good, which must not keep the agent from starting.
+        if is_transient(error) and not is_timeout(error):
+            raise KernelError(str(error)) from error
         return ""
+
+    failure = KernelError(_failure_message(argv, tool.backend, result))
+    if result.status != 0 and is_transient(failure):
+        raise failure
+    return result.out
 
 
 class SavedBackends(NamedTuple):
