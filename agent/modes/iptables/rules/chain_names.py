@@ -58,8 +58,9 @@ def tree_chain(root: str, path: str) -> str:
     """Return the name of a branch chain, which is the same on every node.
 
     ``root`` is the table and chain at the top of the tree, such as ``nat/KUBE-SERVICES``. ``path``
-    identifies the destinations that the branch covers, as a prefix in hex and its length in bits.
-    For example, 10.96.0.0/16 is ``address a60/16``, because the bytes 10 and 96 are 0x0a60.
+    identifies the destinations that the branch covers, as a prefix in hex and its length in bits,
+    and the branch's depth. For example, 10.96.0.0/16 directly below the root is
+    ``address a60/16 depth 1``, because the bytes 10 and 96 are 0x0a60.
     """
     return TREE + service_hash(root, path)[:_TREE_HASH_CHARS]
 

@@ -9,6 +9,9 @@ bits). If a chain has too many rules, they are grouped by the first hex digit in
 differ. Each group moves to a *branch* chain, which the original chain jumps to. A packet then
 traverses only a few rules in each of a few chains, and changing a rule only rewrites chains on the
 path from the root to that rule.
+
+The tree's depth is limited, and a branch's name includes its depth. A chain therefore only ever
+jumps one level down, even while the kernel holds a mix of old and new branches during an update.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from agent.modes.iptables.syntax.rule import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, KeysView
+    from collections.abc import Iterator, KeysView
 
 #: The Service port that a rule belongs to: (Service, port name, protocol).
 Owner = tuple[Key, str, str]
@@ -47,6 +50,10 @@ OwnedRules = list[OwnedRule]
 MAX_CHAIN_RULES = 32
 #: When a chain is split, a group of up to this many rules stays in it instead of getting a branch.
 MAX_INLINE_RULES = 2
+#: Branches at this depth aren't split any further. nf_tables allows 15 nested jumps. The jump to
+#: KUBE-SERVICES is one, and a Service's chains need up to five (FW, EXT, SVC, SEP and MARK-MASQ),
+#: which leaves three for other programs that jump to our chains.
+MAX_DEPTH = 6
 #: The bits in one hex digit of a key. The protocol takes up exactly one digit.
 _DIGIT_BITS = 4
 _PROTOCOLS = ("tcp", "udp", "sctp")
@@ -77,12 +84,12 @@ class _Chain(NamedTuple):
     Attributes:
         rules: The chain's rules in order, including the jumps to branches.
         targets: The branches that the chain jumps to.
-        bits: How many leading key bits the jump to this branch matches on, or 0 for a root chain.
+        depth: The number of jumps from the root chain to this one.
     """
 
     rules: OwnedRules
     targets: list[ChainId]
-    bits: int = 0
+    depth: int = 0
 
 
 class Dispatch:
@@ -154,15 +161,6 @@ class Dispatch:
         """Return a chain's rules as ``(owner, text)``. The owner of a jump to a branch is None."""
         return list(self._build()[chain].rules)
 
-    def branches(self, table: str, among: Iterable[ChainId]) -> list[str]:
-        """Filter ``among`` down to the branch chains of ``table``, and return their names.
-
-        Children come before their parents, so the chains can be created in this order.
-        """
-        chains = self._build()
-        by_depth = sorted((-chains[chain].bits, chain) for chain in chains.keys() & among)
-        return [name for bits, (chain_table, name) in by_depth if bits and chain_table == table]
-
     def count(self, table: str) -> int:
         """Return the number of dispatch rules in a table, including the jumps to branches."""
         return sum(
@@ -224,7 +222,7 @@ class Dispatch:
         built: dict[ChainId, _Chain] = {}
 
         differing_bits = 0  # bits in which the first and the last key differ
-        if stop - start > MAX_CHAIN_RULES:
+        if stop - start > MAX_CHAIN_RULES and chain.depth < MAX_DEPTH:
             differing_bits = entries[start].key ^ entries[stop - 1].key
         if not differing_bits:
             chain.rules.extend([entry.rule for entry in entries[start:stop]])
@@ -233,6 +231,7 @@ class Dispatch:
         # Group the rules by key prefix, up to and including the first hex digit that differs.
         shift = (differing_bits.bit_length() - 1) // _DIGIT_BITS * _DIGIT_BITS
         bits = address_bits + _DIGIT_BITS + _PORT_BITS - shift
+        depth = chain.depth + 1
         while start < stop:
             prefix = entries[start].key >> shift
             low = prefix << shift
@@ -241,26 +240,29 @@ class Dispatch:
             if end - start <= MAX_INLINE_RULES:
                 chain.rules.extend([entry.rule for entry in entries[start:end]])
             else:
-                target, jump = _jump(place, address_bits, bits, prefix % (1 << bits))
+                target, jump = _jump(place, address_bits, bits, prefix % (1 << bits), depth)
                 chain.rules.append((None, jump))
                 chain.targets.append(target)
                 has_changed = bisect_left(outdated, low) < bisect_left(outdated, high)
                 if has_changed or target not in self._chains:
-                    built[target] = _Chain([], [], bits)
+                    built[target] = _Chain([], [], depth)
                     built |= self._fill(built[target], place, address_bits, start, end)
             start = end
         return built
 
 
 @functools.lru_cache(maxsize=8192)
-def _jump(place: DispatchChain, address_bits: int, bits: int, value: int) -> tuple[ChainId, str]:
+def _jump(
+    place: DispatchChain, address_bits: int, bits: int, value: int, depth: int
+) -> tuple[ChainId, str]:
     """Return the ID of the branch for a key prefix, and the text of the rule that jumps to it.
 
     The prefix is ``bits`` long and equal to ``value``. ``address_bits`` is 0 for node port rules,
     which don't match on an IP.
     """
     kind = "address" if address_bits else "port"
-    name = chain_names.tree_chain(f"{place.table}/{place.chain}", f"{kind} {value:x}/{bits}")
+    path = f"{kind} {value:x}/{bits} depth {depth}"
+    name = chain_names.tree_chain(f"{place.table}/{place.chain}", path)
 
     # Decode the prefix into matches. A partial IP becomes a CIDR, and a partial port a port range.
     port_bits = max(bits - address_bits - _DIGIT_BITS, 0)

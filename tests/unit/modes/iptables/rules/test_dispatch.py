@@ -11,6 +11,7 @@ A rule's *owner* is the Service port that it belongs to, or None for a jump to a
 
 from __future__ import annotations
 
+import ipaddress
 from typing import TYPE_CHECKING
 from unittest import mock
 
@@ -30,13 +31,13 @@ ROOT_CHAINS = {place.value for place in DispatchChain}
 NAT, FIREWALL = ("nat", "KUBE-SERVICES"), ("filter", "KUBE-PROXY-FIREWALL")
 NODE_PORTS = ("filter", "KUBE-NODEPORTS")
 #: The branches for 10.96.7.0/28 and 10.96.7.16/28. The hashes in the names were computed
-#: independently. LOW uses base32(sha256("nat/KUBE-SERVICES" + "address a60070/28")), where 0xa60070
-#: is the first 28 bits of 10.96.7.0.
-LOW, HIGH = ("nat", "KUBE-SVC-TREE-D6XBBQ5DZIVXEP"), ("nat", "KUBE-SVC-TREE-LYOLBBIUQPXH6T")
+#: independently. LOW uses base32(sha256("nat/KUBE-SERVICES" + "address a60070/28 depth 1")), where
+#: 0xa60070 is the first 28 bits of 10.96.7.0.
+LOW, HIGH = ("nat", "KUBE-SVC-TREE-DHLME33IJJ5VXE"), ("nat", "KUBE-SVC-TREE-FDSGZBNNMZUEHX")
 #: The branches for the node ports 30000-30015 and 30016-30031.
 PORTS_LOW, PORTS_HIGH = (
-    ("filter", "KUBE-SVC-TREE-HCWDSJTJ2DZR7Z"),
-    ("filter", "KUBE-SVC-TREE-VSMVW5M4JZUFI5"),
+    ("filter", "KUBE-SVC-TREE-Y4UXTONLR4WHZN"),
+    ("filter", "KUBE-SVC-TREE-OR2USJCV6UDNWH"),
 )
 
 
@@ -67,7 +68,6 @@ def test_all_dispatch_chains_are_initially_reported_as_changed(dispatch: Dispatc
     assert set(dispatch.chains()) == ROOT_CHAINS
     assert [dispatch.rules(chain) for chain in ROOT_CHAINS] == [[]] * 6
     assert (dispatch.count("nat"), dispatch.count("filter")) == (0, 0)
-    assert dispatch.branches("nat", ROOT_CHAINS) == []
 
 
 def test_put_replaces_the_rules_of_an_owner(dispatch: Dispatch) -> None:
@@ -150,8 +150,6 @@ def test_tree_splits_rules_by_address() -> None:
     ]
     assert dispatch.rules(HIGH) == [(owner(f"s{n}"), f"rule {n}") for n in range(16, 32)]
     assert (dispatch.count("nat"), dispatch.count("filter")) == (35, 0)
-    assert dispatch.branches("filter", dispatch.chains()) == []
-    assert set(dispatch.branches("nat", dispatch.chains())) == {LOW[1], HIGH[1]}
 
 
 def test_removed_and_recreated_branches_are_reported_once() -> None:
@@ -323,4 +321,32 @@ def test_the_tree_depends_only_on_the_rules(
             assert seen == {chain: fresh.rules(chain) for chain in fresh.chains()}
             assert sorted(text for of, text in every if of) == sorted(map(str, rules))
             jumps = [text.rpartition(" ")[2] for of, text in every if not of]
-            assert sorted(jumps) == sorted(grown.branches("nat", present))
+            assert sorted(jumps) == sorted(name for _, name in present - ROOT_CHAINS)
+
+
+def depths(dispatch: Dispatch, chain: ChainId = NAT, depth: int = 0) -> dict[ChainId, int]:
+    """Map ``chain`` and each branch below it to its number of jumps from the root."""
+    found = {chain: depth}
+    for of, text in dispatch.rules(chain):
+        if of is None:
+            found |= depths(dispatch, (chain[0], text.rpartition(" ")[2]), depth + 1)
+    return found
+
+
+#: 40 ports of one IP, and an IP that differs from it for each of its eight hex digits.
+DEEP = [
+    *(("17.17.17.17", port) for port in range(1, 41)),
+    *((str(ipaddress.ip_address(0x11111111 ^ 2 << 4 * digit)), 80) for digit in range(8)),
+]
+
+
+def test_tree_has_at_most_six_levels_of_branches() -> None:
+    assert max(depths(tree(DispatchChain.NAT_SERVICES, *DEEP)).values()) == 6
+
+
+def test_a_branch_never_changes_its_depth() -> None:
+    """Otherwise, old and new branches could add up to a deeper tree in the middle of an update."""
+    before = depths(tree(DispatchChain.NAT_SERVICES, *DEEP[:-1]))
+    after = depths(tree(DispatchChain.NAT_SERVICES, *DEEP))
+
+    assert all(before[chain] == after[chain] for chain in before.keys() & after)

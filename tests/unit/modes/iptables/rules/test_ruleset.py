@@ -355,29 +355,6 @@ def test_service_has_the_chains_of_all_its_ports() -> None:
     assert sorted(chain[:9] for chain in chains) == ["KUBE-SEP-"] * 2 + ["KUBE-SVC-"] * 2
 
 
-def test_branches_are_listed_after_their_children() -> None:
-    """A chain must be written before the chains that jump to it."""
-    with mock.patch.multiple(dispatch, MAX_CHAIN_RULES=4, MAX_INLINE_RULES=1):
-        compiled = CompiledStore("tree").put(
-            *(service(f"s{n}", f"10.{96 + n % 2}.{n % 5}.{n}") for n in range(60))
-        )
-        compiled.put(**{f"s{n}": 1 for n in range(40)}).update()
-        for table in ("nat", "filter"):
-            branches = compiled.rules.dispatch.branches(table, compiled.rules.shared_ids())
-            chains = [chain for of, chain in compiled.rules.shared_ids() if of == table]
-            assert len(branches) > 2
-            assert sorted(branches) == sorted(filter(is_tree_chain, chains))
-            nested = False
-            for position, branch in enumerate(branches):
-                texts = [text for _, text in compiled.rules.shared((table, branch))]
-                below = {text.rpartition(" -j ")[2] for text in texts if " -j KUBE-SVC-T" in text}
-                assert below <= set(branches[:position])
-                nested = nested or bool(below)
-            assert nested
-
-    assert CompiledStore("flat").rules.dispatch.branches("nat", compiled.rules.shared_ids()) == []
-
-
 @pytest.mark.parametrize("layout", ["flat", "tree"])
 def test_rules_do_not_depend_on_the_order_of_services(layout: Any) -> None:
     objects = [service(f"s{n}", f"10.96.0.{n + 1}") for n in range(45)]
