@@ -30,7 +30,7 @@ _PLACEHOLDERS = {
 #: tests have so few Services that N is always 0.
 _ENDPOINT_DELETIONS = {
     Algorithm.RANDOM: "delete element {table} tcp-endpoints {{ {web} . 80 . 0 }}",
-    Algorithm.ROUND_ROBIN: "flush map {table} round-robin-0-tcp-endpoints",
+    Algorithm.ROUND_ROBIN: "flush map {table} map-0-tcp-endpoints",
     Algorithm.SOURCE_HASH: "flush chain {table} everywhere-default/web/tcp/",
 }
 

@@ -149,8 +149,8 @@ class NftablesRules:
 def _desired_table(desired: DesiredState, actual: Listing) -> DesiredTable:
     """Build the desired table for comparison with ``actual``.
 
-    The agent can store a round-robin Service port's endpoints in any of several numbered maps. Use
-    the same map as ``actual`` does, so that the choice doesn't show up as a difference.
+    The agent can store some Service ports' endpoints in any of several numbered maps. Use the
+    same map as ``actual`` does, so that the choice doesn't show up as a difference.
     """
     table = DesiredTable(desired.node, MapNumbers(actual.chains))
     table.update(desired.store)

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from agent.state.model import Family
 
 #: Captures ``namespace/name`` from the name of a chain that belongs to one Service.
-_SERVICE_CHAIN = re.compile(r"(?:source-ranges|[a-z]+)-([^/]+/[^/]+)/")
+_SERVICE_CHAIN = re.compile(r"(?:source-ranges|[a-z]+)-([^/]+/[^/]+)")
 _ON_THIS_NODE = " on this node"
 #: Matches a round-robin rule. Group 1 is everything up to and including ``counter``. Group 2 is the
 #: rest, which names the endpoint.

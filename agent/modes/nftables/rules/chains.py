@@ -10,9 +10,10 @@ A new connection to a Service takes two map lookups:
    element also counts its connections, for ``onenth top``.
 
 An entry chain doesn't mention any Service, so Services with the same number of endpoints can share
-one. Round robin is the exception, because it takes the slot number from a counter that is part of
-the rule. Each round-robin Service port therefore has its own entry chains. A map that many chains
-use is slow to write, so round-robin ports are spread over several maps (see ``map_numbers``).
+one. Round robin is an exception, because it takes the slot number from a counter that is part of
+the rule. A map that many chains use is slow to write, so ports with many endpoints, which could
+need any number of different chains, are another. Each of these ports has its own entry chains, and
+they are spread over several *numbered maps* (see ``map_numbers``).
 
 TCP, UDP and SCTP need separate endpoint maps. A map declares its port field with a protocol, as in
 ``tcp dport``, and nft then restricts every rule that DNATs with that map to that protocol.
@@ -73,9 +74,9 @@ REJECT = "goto reject-connection"
 
 _LOOPBACK = {Family.V4: "127.0.0.0/8", Family.V6: "::1"}
 _JUMP_IF_NEW = "ct state new jump"
-_ENDPOINT_MAP = re.compile(r"(?:round-robin-\d+-)?(tcp|udp|sctp)-(node-port-)?endpoints")
-_ROUND_ROBIN_CHAIN = re.compile(
-    r"(?:tcp|udp|sctp)-[-a-z\d]+?-map-(\d+)-(([^/]+/[^/]+)/[a-z]+/[^/]*)/round-robin"
+_ENDPOINT_MAP = re.compile(r"(?:map-\d+-)?(tcp|udp|sctp)-(node-port-)?endpoints")
+_OWN_ENTRY_CHAIN = re.compile(
+    r"(?:tcp|udp|sctp)-[-a-z\d]+?-map-(\d+)-(([^/]+/[^/]+)/[a-z]+/[^/]*)(?:/round-robin)?"
 )
 _CHAIN_WITH_ALGORITHM = re.compile(rf"(?:[^/]*/){{4}}({'|'.join(Algorithm)})")
 
@@ -160,11 +161,10 @@ def declaration(family: Family, name: str) -> str:
 def endpoint_map(protocol: str, *, node_port: bool, number: int | None = None) -> str:
     """Return the name of an endpoint map, such as ``tcp-endpoints``.
 
-    Only round-robin maps have a ``number``, as in ``round-robin-0-tcp-endpoints``. Unlike the
-    others, they exist only while a Service uses them.
+    A map with a ``number``, as in ``map-0-tcp-endpoints``, exists only while a Service uses it.
     """
     name = f"{protocol}-node-port-endpoints" if node_port else f"{protocol}-endpoints"
-    return name if number is None else f"round-robin-{number}-{name}"
+    return name if number is None else f"map-{number}-{name}"
 
 
 def endpoint_maps(names: Iterable[str]) -> dict[str, str]:
@@ -183,8 +183,9 @@ class EntryChain(NamedTuple):
         endpoints: The number of cluster-wide endpoints to choose from. It is 0 for a cluster IP
             with ``internalTrafficPolicy: Local``.
         local_endpoints: The number of endpoints on this node, or 0 if no Local policy applies.
-        owner: For round robin, the ``port_id`` of the one Service port that uses the chain.
-        map_number: For round robin, the number in the endpoint map's name.
+        owner: If the chain isn't shared, the ``port_id`` of the Service port that uses it.
+        map_number: If the chain isn't shared, the number in the endpoint map's name.
+        algorithm: Random or, if the chain isn't shared, round robin.
     """
 
     kind: str
@@ -194,6 +195,7 @@ class EntryChain(NamedTuple):
     local_endpoints: int = 0
     owner: str = ""
     map_number: int | None = None
+    algorithm: Algorithm = Algorithm.RANDOM
 
     @property
     def name(self) -> str:
@@ -203,7 +205,7 @@ class EntryChain(NamedTuple):
         name = f"{self.protocol}-{prefix}{self.kind}-{self.endpoints}{local}"
         if not self.owner:
             return name
-        return with_algorithm(f"{name}-map-{self.map_number}-{self.owner}", Algorithm.ROUND_ROBIN)
+        return with_algorithm(f"{name}-map-{self.map_number}-{self.owner}", self.algorithm)
 
     @property
     def map_name(self) -> str:
@@ -236,25 +238,25 @@ class EntryChain(NamedTuple):
             return ""
         ip = node.family.nft_name
         address = "" if self.node_port else f"{ip} daddr . "
-        algorithm = Algorithm.ROUND_ROBIN if self.owner and endpoints > 1 else Algorithm.RANDOM
+        algorithm = self.algorithm if endpoints > 1 else Algorithm.RANDOM
         number = number_expression(algorithm, endpoints)
         if first:
             number += f" offset {first}"
         return f"dnat {ip} to {address}{self.protocol} dport . {number} map @{self.map_name}"
 
 
-class RoundRobinChain(NamedTuple):
-    """The fields encoded in a round-robin ``EntryChain``'s name. ``port`` is a ``port_id``."""
+class OwnEntryChain(NamedTuple):
+    """The fields encoded in an unshared ``EntryChain``'s name. ``port`` is a ``port_id``."""
 
     service: str
     port: str
     map_number: int
 
 
-def parse_entry_chain(name: str) -> RoundRobinChain | None:
-    """Parse the name of a round-robin ``EntryChain``. Return None for any other chain."""
-    match = _ROUND_ROBIN_CHAIN.fullmatch(name)
-    return RoundRobinChain(match[3], match[2], int(match[1])) if match else None
+def parse_entry_chain(name: str) -> OwnEntryChain | None:
+    """Parse the name of an unshared ``EntryChain``. Return None for any other chain."""
+    match = _OWN_ENTRY_CHAIN.fullmatch(name)
+    return OwnEntryChain(match[3], match[2], int(match[1])) if match else None
 
 
 def masquerade_internal(node: NodeConfig) -> tuple[str, ...]:

@@ -1,8 +1,8 @@
-"""Spread round-robin Service ports over several numbered nftables maps of endpoints.
+"""Spread the Service ports that have their own entry chains over numbered nftables endpoint maps.
 
-Each round-robin port has its own chains, which look up its endpoints in a map. The kernel validates
-all of a map's elements for every chain that uses it (``nf_tables_bind_set``), so the time to write
-a map is quadratic in the number of ports that share it.
+These are the ports with round robin or with many endpoints. The kernel validates all of a map's
+elements for every chain that uses it (``nf_tables_bind_set``), so the time to write a map is
+quadratic in the number of such ports that share it.
 
 Choosing the map by hashing the port's name would let a tenant craft names that all land in one map.
 Instead, a port is assigned to any map that isn't full, and stays there.
@@ -24,7 +24,7 @@ PORTS_PER_MAP = 32
 
 
 class MapNumbers:
-    """Tracks which map each round-robin port is assigned to. Each protocol has its own maps."""
+    """Tracks which map each port is assigned to. Each protocol has its own maps."""
 
     def __init__(self, existing_chains: Iterable[str] = ()) -> None:
         """Start with the assignments that are encoded in the names of ``existing_chains``.

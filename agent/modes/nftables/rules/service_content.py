@@ -12,7 +12,7 @@ A Service port gets its *own chains* instead, with a rule per endpoint, if it ha
 - The source-hash algorithm (see ``source_hash``).
 - Round robin combined with ``externalTrafficPolicy: Local``.
 
-A port with ``loadBalancerSourceRanges`` also gets a chain that drops all other sources.
+A Service with ``loadBalancerSourceRanges`` also gets a chain that drops all other sources.
 """
 
 from __future__ import annotations
@@ -42,9 +42,14 @@ Slots = tuple[str, ...]
 #: A Service port's endpoints under the Cluster and the Local traffic policy, in that order.
 PortSlots = tuple[Slots, Slots]
 _NO_SLOTS: PortSlots = ((), ())
-#: An object that several Services may need: an entry chain, the name of a round-robin endpoint map,
+#: An object that several Services may need: an entry chain, the name of a numbered endpoint map,
 #: or a set element as ``(set name, element)``.
 Shared = EntryChain | str | tuple[str, str]
+
+#: Only ports with at most this many endpoints, and local endpoints under a Local policy, share
+#: their entry chains. That limits the chains that use a common endpoint map to about 300.
+MAX_SHARED_ENDPOINTS = 64
+MAX_SHARED_LOCAL_ENDPOINTS = 2
 
 
 class ServiceContent(msgspec.Struct, gc=False):
@@ -109,13 +114,21 @@ def _has_own_chains(port: ServicePort) -> bool:
     return port.algorithm is Algorithm.SOURCE_HASH or has_costly_endpoints(port)
 
 
-def round_robin_ports(ports: Iterable[ServicePort]) -> list[str]:
-    """Return the ``port_id`` of each port that needs a round-robin endpoint map."""
+def numbered_map_ports(ports: Iterable[tuple[ServicePort, Selection]]) -> list[str]:
+    """Return the ``port_id`` of each port that gets its own entry chains and a numbered map."""
     return [
         chains.port_id(port)
-        for port in ports
-        if port.algorithm is Algorithm.ROUND_ROBIN and not _has_own_chains(port)
+        for port, selection in ports
+        if not _has_own_chains(port) and not _shares_entry_chains(port, selection)
     ]
+
+
+def _shares_entry_chains(port: ServicePort, selection: Selection) -> bool:
+    return (
+        port.algorithm is Algorithm.RANDOM
+        and len(selection.cluster) <= MAX_SHARED_ENDPOINTS
+        and len(selection.local) <= MAX_SHARED_LOCAL_ENDPOINTS
+    )
 
 
 def _rotate_slots(slots: Slots, port: ServicePort, node: NodeConfig, write: int) -> Slots:
@@ -162,7 +175,7 @@ def compile_service(
         node: This node's configuration.
         before: The Service's previous content, so that endpoints can keep their slots. With None,
             slots are assigned from scratch.
-        map_numbers: Which round-robin endpoint map to use for each of the ``round_robin_ports``.
+        map_numbers: Which endpoint map to use for each of the ``numbered_map_ports``.
         write: A seed for choosing the endpoint at which round robin starts. It should differ each
             time the Service's rules are rewritten.
     """
@@ -174,7 +187,32 @@ def compile_service(
         content.slots[name] = slots
         number = map_numbers.get(chains.port_id(port))
         _PortCompiler(port, selection, node, content=content, slots=slots, map_number=number).run()
+
+    if restricted := [port for port, _ in ports if port.load_balancer_ips and port.source_ranges]:
+        content.chains[_source_ranges_chain(restricted[0])] = (
+            _source_ranges_rule(restricted, node),
+        )
     return content
+
+
+def _source_ranges_chain(port: ServicePort) -> str:
+    """Name the chain after the Service. One per port would need too many slow anonymous sets."""
+    return f"source-ranges-{port.service}"
+
+
+def _source_ranges_rule(ports: Sequence[ServicePort], node: NodeConfig) -> str:
+    """Return the rule that drops traffic unless it comes from ``loadBalancerSourceRanges``.
+
+    If this node is within the ranges, the load balancer IPs are allowed as sources too. When such
+    an IP is assigned to a local interface, the node's connections to it never leave the node and
+    use that same IP as their source.
+    """
+    allowed = set(ports[0].source_ranges)  # the same for all of a Service's ports
+    if node.ip and any(contains(cidr, node.ip) for cidr in allowed):
+        allowed.update(ip for port in ports for ip in port.load_balancer_ips)
+
+    ranges = ipaddress.collapse_addresses(map(ipaddress.ip_network, allowed))  # type: ignore[type-var]
+    return f"{node.family.nft_name} saddr != {{ {', '.join(map(str, ranges))} }} drop"
 
 
 class _PortCompiler:
@@ -220,7 +258,9 @@ class _PortCompiler:
         if port.node_port:
             self._add_external("")
         if port.load_balancer_ips and port.source_ranges:
-            self._add_source_ranges()
+            keys = map(self._key, port.load_balancer_ips)
+            restricted = content.elements.setdefault(chains.RESTRICTED, {})
+            restricted |= dict.fromkeys(keys, f"goto {_source_ranges_chain(port)}")
 
         for endpoint in self.selection.reachable:
             if endpoint.local:
@@ -278,6 +318,7 @@ class _PortCompiler:
             local_endpoints=len(here),
             owner="" if self.map_number is None else self.id,
             map_number=self.map_number,
+            algorithm=port.algorithm,
         )
         self.content.shared.add(chain)
         if chain.owner:
@@ -290,25 +331,6 @@ class _PortCompiler:
             elements[f"{destination} . {number}"] = endpoint
         for number, endpoint in enumerate(here, chains.FIRST_LOCAL_SLOT):
             elements[f"{destination} . {number}"] = endpoint
-
-    def _add_source_ranges(self) -> None:
-        """Drop traffic to the load balancer IPs unless it comes from ``loadBalancerSourceRanges``.
-
-        If this node is within the ranges, the load balancer IPs are allowed as sources too. When
-        such an IP is assigned to a local interface, the node's connections to it never leave the
-        node and use that same IP as their source.
-        """
-        allowed = list(self.port.source_ranges)
-        if self.node.ip and any(contains(cidr, self.node.ip) for cidr in allowed):
-            allowed += self.port.load_balancer_ips
-
-        ranges = ipaddress.collapse_addresses(map(ipaddress.ip_network, allowed))  # type: ignore[type-var]
-        sources = ", ".join(map(str, ranges))
-        chain = f"source-ranges-{self.id}"
-        rule = f"{self.node.family.nft_name} saddr != {{ {sources} }} drop"
-        self.content.chains[chain] = (rule,)
-        for address in self.port.load_balancer_ips:
-            self._put(chains.RESTRICTED, self._key(address), f"goto {chain}")
 
     # Ports with their own chains
 

@@ -27,7 +27,7 @@ from agent.modes.nftables.rules.service_content import (
     ServiceContent,
     Shared,
     compile_service,
-    round_robin_ports,
+    numbered_map_ports,
 )
 from agent.nft.chain import NftChain
 from agent.state.addresses import is_loopback
@@ -52,7 +52,7 @@ class TableContent:
         elements: ``{set or map name: {key: value}}``, in nft syntax. In a set, the values are "".
         chains: The chains by name. Jump targets come before their users.
         sets: The names of the sets and maps that exist only while a Service uses them: session
-            affinity sets and round-robin endpoint maps.
+            affinity sets and numbered endpoint maps.
     """
 
     def __init__(self, sets: Iterable[str] = ()) -> None:
@@ -139,15 +139,14 @@ class DesiredTable:
             self._endpoints[key] = total
 
         before = self.services.pop(key, None)
-        map_numbers = self._map_numbers.assign(str(key), round_robin_ports(ports))
+        selected = [
+            (port, select(port, port_endpoints, self.node.name, self.node.zone))
+            for port, port_endpoints in by_port
+            if key not in self.quarantined
+        ]
+        map_numbers = self._map_numbers.assign(str(key), numbered_map_ports(selected))
         content = None
-        if ports and key not in self.quarantined:
-            name = self.node.name
-            zone = self.node.zone
-            selected = [
-                (port, select(port=port, endpoints=port_endpoints, node_name=name, zone=zone))
-                for port, port_endpoints in by_port
-            ]
+        if selected:
             content = compile_service(
                 selected,
                 self.node,
@@ -243,11 +242,13 @@ class DesiredTable:
         maps = chains.endpoint_maps(sorted(content.sets))
         declared = declarations(family) | {name: chains.declaration(family, name) for name in maps}
 
-        # "flush table" only removes rules, so sets and maps are flushed one by one. Affinity sets
-        # are left out, to preserve the client IPs recorded in them.
+        # "flush table" only removes rules, so sets and maps are emptied one by one. Affinity sets
+        # are left out, to preserve the client IPs recorded in them. Endpoint maps are recreated,
+        # because the kernel would walk their flushed elements for every chain that uses them.
         commands = Commands(self.node)
         commands.declare_table()
         commands.add(f"flush table {commands.table}")
+        commands.delete_sets(chains.endpoint_maps(existing_sets & declared.keys()))
         for name, declaration in declared.items():
             commands.declare(declaration)
             commands.add(f"flush {declaration.split(' ')[0]} {commands.table} {name}")

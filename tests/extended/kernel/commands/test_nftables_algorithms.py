@@ -177,7 +177,7 @@ def test_connection_counts_survive_slot_reassignment(namespace: Namespace) -> No
 
     (after,) = read_table(listing(namespace), moved).chains.values()
 
-    assert "delete element ip onenth round-robin-0-tcp-endpoints" in "".join(commands)
+    assert "delete element ip onenth map-0-tcp-endpoints" in "".join(commands)
     assert after.counters[:9] == (10, 10, 10, 0, 0, 0, 0, 0, 0)
 
 
@@ -206,7 +206,7 @@ def test_commands_accept_the_map_that_the_agent_chose(namespace: Namespace) -> N
 
     (row,) = read_table(listing(namespace)).chains.values()
 
-    assert "round-robin-1-tcp-endpoints" in listing(namespace).elements
+    assert "map-1-tcp-endpoints" in listing(namespace).elements
     assert row.counters[:3] == (2, 2, 2)
     assert namespace.call(rules.verify, desired) == []
     assert namespace.call(rules.plan, desired).groups == ()
@@ -215,7 +215,7 @@ def test_commands_accept_the_map_that_the_agent_chose(namespace: Namespace) -> N
 
 def test_diff_attributes_a_missing_round_robin_element_to_its_service(namespace: Namespace) -> None:
     updates = table_using_second_map()
-    deletion = "delete element ip onenth round-robin-1-tcp-endpoints { 10.96.0.1 . 80 . 0 }"
+    deletion = "delete element ip onenth map-1-tcp-endpoints { 10.96.0.1 . 80 . 0 }"
     load(namespace, Family.V4, updates.rules.full_sync_commands())
     namespace.run(["nft", deletion])
 

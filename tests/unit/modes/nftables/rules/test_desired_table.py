@@ -8,8 +8,10 @@ With session affinity, each endpoint has an *affinity set*, which holds its clie
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from agent.cluster.objects import Key
@@ -197,3 +199,30 @@ def test_a_service_of_the_other_ip_family_causes_no_pending_change() -> None:
     table.rules.update(table.store)
 
     assert not table.rules.pending
+
+
+def test_a_full_sync_recreates_the_endpoint_maps_before_any_rule_uses_them() -> None:
+    """The kernel would walk a flushed map's old elements once for every chain that uses it."""
+    table = TableUpdates()
+    table.put(service("a", "10.96.0.1"), endpoint_slice("a", "10.64.1.1"))
+
+    commands = table.rules.full_sync_commands(existing_sets={"tcp-endpoints"})
+
+    steps = ("delete set ip onenth tcp-endpoints", "add map ip onenth tcp-endpoints", "add rule")
+    assert sorted(steps, key=commands.index) == list(steps)
+
+
+@pytest.mark.parametrize("policy", ["Cluster", "Local"])
+def test_the_chains_that_use_one_endpoint_map_are_bounded(policy: str) -> None:
+    """Service n has n endpoints, all on this node, so no two Services can share a chain."""
+    table = TableUpdates()
+    for n in range(1, 101):
+        pods = [endpoint(f"10.64.1.{last}", NODE.name) for last in range(1, n + 1)]
+        spec = service(f"s{n}", f"10.96.0.{n}", internalTrafficPolicy=policy)
+        table.put(spec, endpoint_slice(f"s{n}", *pods))
+
+    last_rules = [chain.rules[-1] for chain in table.rules.content().chains.values()]
+    users = Counter(rule.rpartition("@")[2] for rule in last_rules if rule.startswith("dnat"))
+
+    assert users.pop("tcp-endpoints") == (64 if policy == "Cluster" else 2)
+    assert max(users.values()) == 32

@@ -137,8 +137,10 @@ def test_all_destinations_reject_packets_without_endpoints() -> None:
 def test_source_ranges_drop_all_other_sources(ranges: list[str], allowed: str) -> None:
     content = load_balancer(LOCAL, loadBalancerSourceRanges=ranges)
 
-    assert content.chains == {f"source-ranges-{ID}": (f"ip saddr != {{ {allowed} }} drop",)}
-    assert content.elements["restricted-services"] == {LOAD_BALANCER: f"goto source-ranges-{ID}"}
+    assert content.chains == {"source-ranges-default/a": (f"ip saddr != {{ {allowed} }} drop",)}
+    assert content.elements["restricted-services"] == {
+        LOAD_BALANCER: "goto source-ranges-default/a"
+    }
 
 
 def test_session_affinity_has_chains_for_each_endpoint_and_policy() -> None:
@@ -264,5 +266,5 @@ def test_round_robin_has_rules_instead_of_maps_under_a_local_policy(
 
     content = compile_objects(web, endpoint_slice("a", REMOTE, LOCAL))
 
-    assert ("round-robin-0-tcp-node-port-endpoints" in content.elements) is has_maps
+    assert ("map-0-tcp-node-port-endpoints" in content.elements) is has_maps
     assert (f"everywhere-{ID}" in content.chains) is not has_maps
