@@ -325,7 +325,8 @@ class Reporter:
     def _report_rejections(self, family: Family, outcome: SyncResult) -> None:
         """Report what the kernel rejected in an otherwise successful sync.
 
-        It may have rejected some Services' rules, or the deletion of unused chains.
+        It may have rejected some Services' rules, the tree layout, or the deletion of unused
+        chains, or a dump may have timed out.
         """
         for key, entry in outcome.quarantined.items():
             if entry.rejections > 1:
@@ -333,10 +334,13 @@ class Reporter:
             fields = {"table": entry.table, "rule": entry.rule, "reason": entry.reason}
             text = "Service quarantined, the kernel rejected its rules"
             self._alert("ServiceQuarantined", text, key, family=family.value, **fields)
-        if outcome.deletion_error is not None:
-            error = str(outcome.deletion_error)
-            text = "cannot delete unused chains, retrying"
-            self._record(log.warning, text, family=family.value, error=error)
+        for text, error in (
+            ("dispatch tree rejected, using the flat layout", outcome.tree_error),
+            ("cannot read the rules, rewrote all of them", outcome.dump_error),
+            ("cannot delete unused chains, retrying", outcome.deletion_error),
+        ):
+            if error is not None:
+                self._record(log.warning, text, family=family.value, error=str(error))
 
     @_report.register
     def _sync_failed(self, event: events.SyncFailed) -> None:

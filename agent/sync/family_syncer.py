@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.cluster.objects import Key
-from agent.errors import RestoreError
+from agent.errors import DumpTimeoutError, RestoreError
 from agent.sync.quarantine import Quarantine, QuarantineEntry
 from agent.sync.size_limit import SizeLimit
 
@@ -39,7 +39,12 @@ class SyncResult(msgspec.Struct):
     deleted: int = 0  # number of deleted chains
     #: The error from deleting unused chains, if that failed. The deletion is retried later.
     deletion_error: RestoreError | None = None
-    quarantined: dict[Key, QuarantineEntry] = {}  # Services that were quarantined in this sync
+    #: Why a table was rewritten without being read, which leaves its unused chains for later.
+    dump_error: DumpTimeoutError | None = None
+    #: The error that made this sync fall back from the tree layout to the flat one.
+    tree_error: RestoreError | None = None
+    #: The Services that were quarantined in this sync, or in failed ones that preceded it.
+    quarantined: dict[Key, QuarantineEntry] = {}
     #: What this sync deleted of a previous proxy's state, such as kube-proxy's nftables table.
     leftovers: tuple[str, ...] = ()
 

@@ -32,6 +32,33 @@ def retry_delay(failures: int) -> float:
     return backoff_delay(failures - 1, initial=INITIAL_BACKOFF_SECONDS, maximum=MAX_BACKOFF_SECONDS)
 
 
+class RetryTimer:
+    """Schedules the retry of an operation, with the same backoff as for a quarantined Service.
+
+    ``due_at`` is the ``clock`` time of the retry, or infinity unless the last attempt failed.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.due_at = math.inf
+        self._clock = clock
+        self._failures = 0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the last attempt failed, and it is too early for the next."""
+        return self._failures > 0 and self._clock() < self.due_at
+
+    def record_failure(self) -> None:
+        """Schedule a retry, with a longer delay than the last time."""
+        self._failures += 1
+        self.due_at = self._clock() + retry_delay(self._failures)
+
+    def reset(self) -> None:
+        """Cancel the retry, and start the backoff over."""
+        self._failures = 0
+        self.due_at = math.inf
+
+
 class QuarantineEntry(msgspec.Struct, frozen=True):
     """Why a Service is quarantined, and until when."""
 
@@ -50,6 +77,7 @@ class Quarantine:
         self._clock = clock
         #: Rejection counts outlive the entries, so that the backoff grows if a retry fails.
         self._rejections: dict[Key, int] = {}
+        self._added: set[Key] = set()
         self._generation = 0
 
     def add(self, key: Key, reason: str, table: str = "", rule: str = "") -> QuarantineEntry:
@@ -59,7 +87,14 @@ class Quarantine:
         self.entries[key] = QuarantineEntry(
             reason=reason, rejections=rejections, until=until, table=table, rule=rule
         )
+        self._added.add(key)
         return self.entries[key]
+
+    def take_added(self) -> dict[Key, QuarantineEntry]:
+        """Return the entries that were added since the last call, and haven't been released."""
+        added = {key: self.entries[key] for key in sorted(self._added)}
+        self._added.clear()
+        return added
 
     def release(self, changed: AbstractSet[Key] = frozenset()) -> set[Key]:
         """Release the Services that are in ``changed`` or due for a retry, and return their keys.
@@ -72,6 +107,7 @@ class Quarantine:
         due = {key for key, entry in self.entries.items() if key in changed or entry.until <= now}
         for key in due:
             del self.entries[key]
+        self._added -= due
         return due
 
     def take_changed(self, store: Store) -> list[ServiceRecord]:

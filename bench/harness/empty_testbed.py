@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.table_monitor import TableMonitor
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool, installed
-from agent.modes.iptables.kernel.iptables import Iptables, table_monitor
-from agent.modes.iptables.mode import MAX_CHAINS
+from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables, table_monitor
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.modes.nftables.kernel.program import Nft
@@ -142,7 +141,7 @@ def store(services: int, endpoints: int, protocol: str = "TCP") -> Store:
 def syncer(kernel: Kernel, backend: Backend, layout: Layout = "auto") -> IptablesSyncer:
     """Return an iptables syncer that is configured as in the daemon."""
     rules = RuleSet(VIEW, layout)
-    return IptablesSyncer(rules, kernel, time.monotonic, max_chains=MAX_CHAINS[backend])
+    return IptablesSyncer(rules, kernel, time.monotonic, batch_characters=BATCH_SIZES[backend])
 
 
 def nftables_syncer(testbed: EmptyTestbed) -> tuple[NftablesSyncer, list[str]]:

@@ -15,17 +15,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import logs
-from agent.errors import (
-    HostError,
-    InspectionError,
-    NetlinkError,
-    PrivilegeError,
-)
+from agent.errors import HostError, InspectionError, KernelError
 from agent.kernel import ipvs, nfacct, nftables_netlink
+from agent.kernel.subprocess_runner import is_transient
 from agent.modes.interface import Capabilities, InstalledServices
 from agent.modes.iptables.kernel import backend_choice, leftovers
 from agent.modes.iptables.kernel.backend_choice import SERVICES_JUMP, Backend, Tool
-from agent.modes.iptables.kernel.iptables import Iptables, probe, table_monitor
+from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables, probe, table_monitor
 from agent.modes.iptables.kernel.localnet import write_guard
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.ruleset import RuleSet
@@ -43,11 +39,6 @@ if TYPE_CHECKING:
     from agent.state.node import KernelFacts
     from agent.sync.family_syncer import Measure
 
-#: Maximum chains per transaction. On nft, large transactions are slow because iptables-restore's
-#: run time is cubic in the number of chains. Many small ones are slow too, because every commit
-#: makes the kernel revalidate all other chains. On legacy, every commit copies the whole table, so
-#: a single transaction is fastest.
-MAX_CHAINS = {Backend.NFT: 1000, Backend.LEGACY: None}
 #: Matches a rule outside the KUBE-* chains, or a built-in chain's policy (without its counters).
 _FOREIGN_LINE = re.compile(r"^-A (?!KUBE-).*|^:[A-Z]+ [A-Z]+", re.MULTILINE)
 _DROPS = re.compile(r" (DROP|REJECT)\b")
@@ -169,7 +160,13 @@ class IptablesMode:
         The kernel rejects any rule that references a missing counter. Node port rules reference a
         counter, so without this check, deleting it would break every Service that has a node port.
         """
-        return (family, counter) in self._counters and not _create_counter(counter)
+        if (family, counter) not in self._counters:
+            return False
+        try:
+            nfacct.ensure(counter)
+        except KernelError as error:
+            return is_transient(error)  # if so, the counter most likely still exists
+        return True
 
     def syncer(self, node: NodeConfig, runner: Runner, measure: Measure) -> IptablesSyncer:
         """Create the syncer that programs the chains for ``node.family`` in the chosen backend."""
@@ -180,7 +177,7 @@ class IptablesMode:
             rules,
             kernel,
             time.monotonic,
-            max_chains=MAX_CHAINS[tool.backend],
+            batch_characters=BATCH_SIZES[tool.backend],
             measure=measure,
             take_touched=kernel.take_touched,
         )
@@ -278,18 +275,13 @@ def _create_counters() -> list[str]:
     """Create any missing nfacct counters, and return the names of those now available."""
     existing = []
     for name in (COUNTER_INVALID, COUNTER_LOCALHOST):
-        if reason := _create_counter(name):
+        try:
+            nfacct.ensure(name)
+        except KernelError as error:
+            if is_transient(error):
+                raise
             text = "nfacct counter unavailable, omitting its metric"
-            logs.get().warning(text, counter=name, reason=reason)
+            logs.get().warning(text, counter=name, reason=str(error))
         else:
             existing.append(name)
     return existing
-
-
-def _create_counter(name: str) -> str:
-    """Ensure that an nfacct counter exists. Return the error message, or "" on success."""
-    try:
-        nfacct.ensure(name)
-    except (NetlinkError, PrivilegeError) as error:
-        return str(error)
-    return ""

@@ -119,6 +119,7 @@ class RejectingKernel(Kernel):
         self.failing: RestoreErrorKind | None = None
         self.together: tuple[str, ...] = ()
         self._names = names
+        self._chains: set[str] = set()
 
     def restore(self, text: str) -> None:
         self.tries += 1
@@ -131,12 +132,13 @@ class RejectingKernel(Kernel):
             if separator:
                 line = before.count("\n") + 1 if self._names else None
                 raise RestoreError("refused", RestoreErrorKind.INPUT, line=line, stderr="injected")
+        self._chains.update(line[1:].split()[0] for line in text.splitlines() if line[0] == ":")
 
     def save(self, table: str) -> str:
         return f"*{table}\nCOMMIT\n"
 
     def chains(self, table: str) -> set[str]:  # noqa: ARG002
-        return set()
+        return self._chains
 
     def chain(self, table: str, chain: str) -> list[str] | None:  # noqa: ARG002
         return []
@@ -165,10 +167,10 @@ def store() -> Store:
     return store
 
 
-def sync(store: Store, kernel: RejectingKernel, max_chains: int | None) -> SyncResult:
-    """Run a new syncer's first sync, in batches of ``max_chains`` chains (None for no limit)."""
+def sync(store: Store, kernel: RejectingKernel, batch: float) -> SyncResult:
+    """Run a new syncer's first sync, in batches of ``batch`` characters."""
     syncer = IptablesSyncer(
-        RuleSet(NodeConfig(Family.V4, NODE)), kernel, lambda: 0.0, max_chains=max_chains
+        RuleSet(NodeConfig(Family.V4, NODE)), kernel, lambda: 0.0, batch_characters=batch
     )
     return syncer.sync(store)
 
@@ -180,35 +182,35 @@ REJECTED = key("s4998")
 
 
 @pytest.mark.parametrize(
-    ("max_chains", "where", "names"),
+    ("batch", "where", "names"),
     [
-        pytest.param(None, IN_OWN_CHAIN, True, id="legacy-own-line"),
-        pytest.param(None, IN_SHARED_CHAIN, False, id="legacy-shared-no line"),
-        pytest.param(100, IN_OWN_CHAIN, False, id="nft-own-no line"),
-        pytest.param(100, IN_SHARED_CHAIN, True, id="nft-shared-line"),
+        pytest.param(math.inf, IN_OWN_CHAIN, True, id="legacy-own-line"),
+        pytest.param(math.inf, IN_SHARED_CHAIN, False, id="legacy-shared-no line"),
+        pytest.param(25_000, IN_OWN_CHAIN, False, id="nft-own-no line"),
+        pytest.param(25_000, IN_SHARED_CHAIN, True, id="nft-shared-line"),
     ],
 )
 def test_sync_finds_one_rejected_service_of_five_thousand_in_few_restores(
-    store: Store, max_chains: int | None, where: str, *, names: bool
+    store: Store, batch: float, where: str, *, names: bool
 ) -> None:
     """If the error has a line number, finding the Service takes one extra iptables-restore run.
 
-    Otherwise, bisecting n Services takes about 2 * log2(n) extra runs.
+    Deleting its chains takes another, and the stub forgets the jumps, which costs a third. Without
+    a line number, bisecting n Services takes about 2 * log2(n) extra runs.
     """
     kernel = RejectingKernel((where,), names=names)
-    outcome = sync(store, kernel, max_chains)
+    outcome = sync(store, kernel, batch)
 
     assert outcome.quarantined.keys() == {REJECTED}
-    # Subtract the restores that a sync needs anyway. That is 1 without batching, and otherwise 102:
-    # 101 batches for just over 10,000 chains, plus the transaction that adds the jumps to them.
-    extra_restores = kernel.tries - (1 if max_chains is None else 102)
-    assert extra_restores <= (1 if names else 2 * math.log2(SERVICE_COUNT) + 6), extra_restores
+    unhindered = sync(store, RejectingKernel((), names=names), batch).transactions
+    extra_restores = kernel.tries - unhindered
+    assert extra_restores <= (3 if names else 2 * math.log2(SERVICE_COUNT) + 7), extra_restores
 
 
 def test_sync_finds_two_rejected_services(store: Store) -> None:
     """Bisection finds both a bad rule in an endpoint chain and one in KUBE-SERVICES."""
     kernel = RejectingKernel((IN_OWN_CHAIN, " -d 10.96.3.7 "), names=False)
-    outcome = sync(store, kernel, None)
+    outcome = sync(store, kernel, math.inf)
 
     assert outcome.quarantined.keys() == {REJECTED, key("s756")}
     assert kernel.tries <= 2 * (2 * math.log2(SERVICE_COUNT) + 6)
@@ -217,7 +219,7 @@ def test_sync_finds_two_rejected_services(store: Store) -> None:
 def test_one_of_two_services_that_are_rejected_together_is_quarantined(store: Store) -> None:
     kernel = RejectingKernel((), names=False)
     kernel.together = (IN_SHARED_CHAIN, " -d 10.96.3.7 ")
-    outcome = sync(store, kernel, None)
+    outcome = sync(store, kernel, math.inf)
 
     assert len(outcome.quarantined) == 1
     assert outcome.quarantined.keys() <= {REJECTED, key("s756")}
@@ -225,17 +227,21 @@ def test_one_of_two_services_that_are_rejected_together_is_quarantined(store: St
 
 
 @pytest.mark.parametrize(
-    ("max_chains", "refusal"),
-    [(100, RestoreErrorKind.BUSY), (None, RestoreErrorKind.LOCKED), (100, RestoreErrorKind.BROKEN)],
+    ("batch", "refusal"),
+    [
+        (25_000, RestoreErrorKind.BUSY),
+        (math.inf, RestoreErrorKind.LOCKED),
+        (25_000, RestoreErrorKind.BROKEN),
+    ],
 )
 def test_transient_error_quarantines_no_service(
-    store: Store, max_chains: int | None, refusal: RestoreErrorKind
+    store: Store, batch: float, refusal: RestoreErrorKind
 ) -> None:
     """An error that the rules didn't cause fails the sync immediately, without any bisection."""
     kernel = RejectingKernel((), names=False)
     kernel.failing = refusal
     rules = RuleSet(NodeConfig(Family.V4, NODE))
-    syncer = IptablesSyncer(rules, kernel, lambda: 0.0, max_chains=max_chains)
+    syncer = IptablesSyncer(rules, kernel, lambda: 0.0, batch_characters=batch)
     with pytest.raises(RestoreError):
         syncer.sync(store)
 

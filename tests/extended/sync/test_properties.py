@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
@@ -171,12 +172,12 @@ class Setup:
     """The syncer configuration for one generated example.
 
     Attributes:
-        max_chains: The batch size for writing Service chains, or None to write them all at once.
+        batch: The batch size in characters, or infinity to write everything at once.
         layout: Whether chains such as KUBE-SERVICES are flat lists or search trees.
         large: The number of endpoints above which per-endpoint rule comments are omitted.
     """
 
-    max_chains: int | None
+    batch: float
     backend: str
     layout: Layout
     large: int
@@ -212,7 +213,7 @@ class CheckedNode:
 
     def agent(self, kernel: FakeKernel, layout: Layout) -> IptablesSyncer:
         rules = RuleSet(self.node, layout)
-        return IptablesSyncer(rules, kernel, self.clock, max_chains=self.setup.max_chains)
+        return IptablesSyncer(rules, kernel, self.clock, batch_characters=self.setup.batch)
 
     def fresh(self) -> FakeKernel:
         """Return a new kernel after one full sync of the current state."""
@@ -304,7 +305,7 @@ class CheckedNode:
                 for (owner, _), candidate in zip(PACKETS, outcomes, strict=True)
                 if owner == name
             ]
-            assert self.setup.max_chains is not None, (packet, old, outcome, new)
+            assert self.setup.batch < math.inf, (packet, old, outcome, new)
             assert outcome in service_outcomes, (packet, old, outcome, new)
             assert is_dnated(outcome), (packet, old, outcome, new)
 
@@ -362,7 +363,7 @@ def comparable_rules(kernel: FakeKernel) -> dict[str, dict[str, list[str]]]:
 
 SETUPS = st.builds(
     Setup,
-    max_chains=st.sampled_from([None, 1, 2, 50]),
+    batch=st.sampled_from([math.inf, 1, 1000, 10_000]),
     backend=st.sampled_from(["nft", "legacy"]),
     layout=st.sampled_from(["flat", "tree", "auto"]),
     large=st.sampled_from([3, 1000]),

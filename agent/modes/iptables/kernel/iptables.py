@@ -13,21 +13,25 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import math
 import time
+from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.errors import (
+    DumpTimeoutError,
     HostError,
     KernelError,
     ReadError,
     RestoreError,
     RestoreErrorKind,
     as_read_error,
+    as_restore_error,
 )
 from agent.kernel import nftables_netlink
 from agent.kernel.nftables_netlink import HOOKS
-from agent.kernel.subprocess_runner import is_transient, stderr_excerpt
+from agent.kernel.subprocess_runner import is_timeout, is_transient, stderr_excerpt
 from agent.kernel.table_monitor import TableMonitor
 from agent.modes.iptables.kernel import legacy_hashes, restore_errors
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool
@@ -35,6 +39,8 @@ from agent.modes.iptables.kernel.legacy_monitor import LegacyMonitor, read_size
 from agent.modes.iptables.kernel.save_by_chain import is_incompatible, read_incompatible_chain
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.state.model import Family
+from agent.sync.quarantine import RetryTimer
+from agent.sync.size_limit import BATCH_CHARS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -44,6 +50,14 @@ if TYPE_CHECKING:
 #: Timeout for one iptables command in seconds, including the wait for the xtables lock. A
 #: transaction normally takes about two seconds.
 TIMEOUT = 120.0
+#: A dump gets a shorter timeout, because a sync can do without it and a repair may be waiting. It
+#: is 1.5 times the duration of the table's previous dump, between this many seconds and TIMEOUT.
+MIN_DUMP_TIMEOUT = 30.0
+#: Characters per transaction. On nft, iptables-restore searches a list of all the chains in its
+#: input for every rule, so large transactions are slow. Many small ones are slow too, because every
+#: commit makes the kernel revalidate all other chains. On legacy, every commit copies the whole
+#: table, so a single transaction is fastest.
+BATCH_SIZES = {Backend.NFT: BATCH_CHARS, Backend.LEGACY: math.inf}
 _NO_CHAIN = "No chain/target/match by that name"
 #: What iptables prints when it fails with errno 0. The message can be misleading: iptables-nft
 #: 1.8.10 sometimes prints it when the requested chain simply doesn't exist.
@@ -90,6 +104,8 @@ class Iptables:
         self._runner = runner
         self._wait_args = ("-w", str(lock_wait))
         self._timeout = timeout
+        self._dump_retries = defaultdict[str, RetryTimer](lambda: RetryTimer(time.monotonic))
+        self._dump_seconds = defaultdict[str, float](float)  # duration of each table's last dump
         self._monitor = monitor if tool.backend is Backend.NFT else None
         self._legacy_monitor: LegacyMonitor | None = None
         if monitor and tool.backend is Backend.LEGACY:
@@ -127,9 +143,37 @@ class Iptables:
         raise RestoreError(message, kind, line=line, stderr=stderr_excerpt(result.err))
 
     @as_read_error()
-    def save(self, table: str = "") -> str:
-        """Return the ``iptables-save`` output for ``table``, or by default all existing tables."""
-        return self.tool.save(self.family, self._runner, table=table, timeout=self._timeout)
+    def save(self, table: str) -> str:
+        """Return the ``iptables-save`` output for ``table``.
+
+        iptables-nft-save starts over whenever another program commits a change, so on a busy node
+        it may never finish. Waiting for it blocks all syncs, so timeouts are followed by a backoff.
+
+        Raises:
+            DumpTimeoutError: This dump timed out, or the backoff after an earlier one isn't over.
+        """
+        retry = self._dump_retries[table]
+        if retry.is_waiting:
+            raise DumpTimeoutError(f"the last dump of table {table} timed out", retry.due_at)
+
+        timeout = min(max(1.5 * self._dump_seconds[table], MIN_DUMP_TIMEOUT), self._timeout)
+        started = time.monotonic()
+        try:
+            text = self.tool.save(self.family, self._runner, table=table, timeout=timeout)
+        except ReadError as error:
+            if not is_timeout(error):
+                raise
+            retry.record_failure()
+            raise DumpTimeoutError(str(error), retry.due_at) from error
+        finally:
+            self._dump_seconds[table] = time.monotonic() - started
+        retry.reset()
+        return text
+
+    @as_read_error()
+    def save_all(self) -> str:
+        """Return the ``iptables-save`` output for all existing tables."""
+        return self.tool.save(self.family, self._runner, timeout=self._timeout)
 
     @as_read_error()
     def chains(self, table: str) -> set[str]:
@@ -238,10 +282,8 @@ class Iptables:
             "--counters",
             *self._wait_args,
         ]
-        try:
+        with as_restore_error():
             return self._runner.run(argv, stdin=text, timeout=self._timeout)
-        except KernelError as error:
-            raise RestoreError(str(error), RestoreErrorKind.BROKEN, line=None, stderr="") from error
 
     def _failure_message(self, action: str, result: ToolResult) -> str:
         name = f"{self.tool.command(self.family)[1]} ({self.tool.backend.value})"
@@ -302,5 +344,7 @@ def _counter_error(iptables: Iptables, counter: str) -> str:
             f"*filter\n-F {PROBE_CHAIN}\n-X {PROBE_CHAIN}\nCOMMIT\n"
         )
     except RestoreError as error:
+        if is_transient(error):
+            raise ReadError(str(error)) from error
         return str(error)
     return ""

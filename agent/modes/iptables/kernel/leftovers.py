@@ -11,7 +11,7 @@ from agent import logs
 from agent.errors import ParseError, ReadError, RestoreError, UnsupportedFamilyError
 from agent.kernel import nftables_netlink
 from agent.modes.iptables.kernel.backend_choice import Backend, has_service_chains
-from agent.modes.iptables.kernel.iptables import Iptables
+from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.sync.kernel_interface import restore_input
 from agent.modes.iptables.sync.removal import (
@@ -59,7 +59,8 @@ def legacy_tables(family: Family) -> set[str]:
 def has_rules(tool: Tool, family: Family, runner: Runner) -> bool:
     """Return whether a backend's nat table contains KUBE-SERVICES or any per-Service chain.
 
-    If the table can't be read, this raises KernelError on nft and returns False on legacy.
+    If the table can't be read, this raises KernelError. On legacy, it does so only for a transient
+    error, and returns False otherwise.
     """
     if tool.backend is Backend.NFT:
         if not nftables_netlink.has_table(family, "nat"):
@@ -83,7 +84,7 @@ def remove_replaced_rules(iptables: Iptables) -> None:
         ParseError: The rules can't be parsed.
         RestoreError: A transaction failed.
     """
-    text = iptables.save()
+    text = iptables.save_all()
     saved = parse_save(text)
 
     # The ``exclude_*`` functions remove chains from ``saved``, so that the cleanup skips them.
@@ -109,7 +110,8 @@ def remove_replaced_rules(iptables: Iptables) -> None:
 
 
 def _writer(iptables: Iptables) -> UpdateWriter:
-    return UpdateWriter(iptables.restore, iptables.chains, SizeLimit())
+    limit = SizeLimit(BATCH_SIZES[iptables.tool.backend])
+    return UpdateWriter(iptables.restore, iptables.chains, limit)
 
 
 def remove_ipvs_chains(iptables: Iptables) -> None:
@@ -118,7 +120,7 @@ def remove_ipvs_chains(iptables: Iptables) -> None:
     Raises the same exceptions as ``remove_replaced_rules``.
     """
     try:
-        saved = parse_save(iptables.save())
+        saved = parse_save(iptables.save_all())
     except UnsupportedFamilyError:
         return
     if transaction := ipvs_removal(saved):

@@ -48,6 +48,7 @@ class RuleSet:
     Attributes:
         round_robins: The rules of each nat chain that uses round robin, by chain name.
         quarantined: Services whose rules the kernel rejected. They are left out of the rule set.
+        is_tree_allowed: False while ``allow_tree`` forces the flat layout.
         comments: Whether per-endpoint rules currently include comments.
         total_endpoints: The number of endpoints, ready or not, summed over all Service ports.
         own_count: The total number of per-Service chains, including endpoint chains.
@@ -62,12 +63,14 @@ class RuleSet:
         self.dispatch = Dispatch(node.family.host_bits, tree=layout == "tree")
         self.round_robins: dict[str, tuple[str, ...]] = {}
         self.quarantined: AbstractSet[Key] = set()
+        self.is_tree_allowed = True
         self.comments = True
         self.total_endpoints = 0
         self.own_count = 0
         self.no_local_internal = self.no_local_external = 0
         self._service_rule_count = 0
         self._layout = layout
+        self._wants_tree = layout == "tree"
         self._endpoint_counts: dict[Key, int] = {}
 
     def update(
@@ -93,11 +96,21 @@ class RuleSet:
             self.comments = comments
             touched = self.recompile(everything)
 
-        if self._layout == "auto":
-            tree = self.dispatch.size > (FLAT_BELOW if self.dispatch.is_tree else TREE_ABOVE)
-            if tree != self.dispatch.is_tree:
-                self.dispatch.use_tree(tree=tree)
+        self._choose_layout()
         return touched
+
+    def allow_tree(self, *, allowed: bool) -> None:
+        """Force the flat layout, or go back to the configured one."""
+        self.is_tree_allowed = allowed
+        self._choose_layout()
+
+    def _choose_layout(self) -> None:
+        if self._layout == "auto":
+            threshold = FLAT_BELOW if self._wants_tree else TREE_ABOVE
+            self._wants_tree = self.dispatch.size > threshold
+        tree = self._wants_tree and self.is_tree_allowed
+        if tree != self.dispatch.is_tree:
+            self.dispatch.use_tree(tree=tree)
 
     def recompile(
         self, everything: Iterable[ServiceRecord], node: NodeConfig | None = None

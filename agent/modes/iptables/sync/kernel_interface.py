@@ -36,6 +36,13 @@ class TableUpdate(msgspec.Struct):
         """The number of rules and other commands, not counting chain declarations."""
         return len(self.lines) + sum(map(len, self.chains.values()))
 
+    @property
+    def characters(self) -> int:
+        """The length of ``text()``, computed without building it."""
+        chains = sum(chain_characters(name, rules) for name, rules in self.chains.items())
+        lines = sum(map(len, self.lines)) + len(self.lines)
+        return len(f"*{self.table}\nCOMMIT\n") + chains + lines
+
     def text(self) -> str:
         """Return the input for ``iptables-restore --noflush``.
 
@@ -54,6 +61,11 @@ class TableUpdate(msgspec.Struct):
         return "".join([*parts, "\nCOMMIT\n"])
 
 
+def chain_characters(chain: str, rules: Sequence[str]) -> int:
+    """Return how many characters a chain's declaration and rules add to an update's text."""
+    return len(f"\n:{chain} - [0:0]") + len(rules) * len(f"\n-A {chain} ") + sum(map(len, rules))
+
+
 def restore_input(updates: Sequence[TableUpdate]) -> str:
     """Concatenate updates into one iptables-restore input, with a separate COMMIT for each."""
     return "".join(update.text() for update in updates)
@@ -70,7 +82,11 @@ class Kernel(Protocol):
         """
 
     def save(self, table: str) -> str:
-        """Return the table's chains and rules as ``iptables-save -t TABLE`` prints them."""
+        """Return the table's chains and rules as ``iptables-save -t TABLE`` prints them.
+
+        Raises:
+            DumpTimeoutError: This dump or a recent one timed out.
+        """
 
     def chains(self, table: str) -> set[str]:
         """Return the names of the table's chains."""

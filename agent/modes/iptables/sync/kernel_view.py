@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.errors import ParseError, ReadError
+from agent.errors import DumpTimeoutError, ParseError, ReadError
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import base_jumps, misplaced_jumps
 from agent.modes.iptables.rules.dispatch import ChainId
@@ -59,13 +59,22 @@ class KernelView(msgspec.Struct):
     #: deleted. If a destination is removed, its conntrack entries become stale. The IP is "" for a
     #: node port.
     udp_destinations: set[tuple[str, int]] = set()
+    #: Set if a table couldn't be dumped. All of our chains in that table then count as missing.
+    dump_error: DumpTimeoutError | None = None
 
 
 def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     """Build the view for a full sync by reading the kernel and comparing it with ``rules``."""
     desired = rules.tables()
-    tables = {table: read_table(kernel, table, desired[table]) for table in ("filter", "nat")}
     view = KernelView({}, {}, {})
+    tables: dict[str, dict[str, tuple[str, ...]]] = {}
+    for table in ("filter", "nat"):
+        try:
+            tables[table] = read_table(kernel, table, desired[table])
+        except DumpTimeoutError as error:
+            view.dump_error = error
+            tables[table] = _read_built_in_chains(kernel, table, rules.node)
+
     for table, chains in tables.items():
         desired[table][chain_names.CANARY] = ()
         for name, texts in chains.items():
@@ -91,11 +100,33 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
             known.get(parse_canonical(text), text) for text in rules_below(tables["filter"], root)
         }
 
-    for (table, source), jumps in jumps_by_chain(rules.node).items():
+    view.jumps = _outdated_jumps(tables, rules.node)
+    return view
+
+
+def read_outdated_jumps(kernel: Kernel, node: NodeConfig) -> dict[ChainId, list[str]]:
+    """Return an up-to-date value for ``KernelView.jumps``, without dumping a table."""
+    tables = {table: _read_built_in_chains(kernel, table, node) for table in ("filter", "nat")}
+    return _outdated_jumps(tables, node)
+
+
+def _outdated_jumps(
+    tables: Mapping[str, Mapping[str, Sequence[str]]], node: NodeConfig
+) -> dict[ChainId, list[str]]:
+    outdated = {}
+    for (table, source), jumps in jumps_by_chain(node).items():
         problem, present = check_jumps(jumps, tables[table].get(source, ()))
         if problem:
-            view.jumps[table, source] = present
-    return view
+            outdated[table, source] = present
+    return outdated
+
+
+def _read_built_in_chains(
+    kernel: Kernel, table: str, node: NodeConfig
+) -> dict[str, tuple[str, ...]]:
+    """Read the built-in chains of ``table`` that we add jumps to, one at a time."""
+    sources = [source for jump_table, source in jumps_by_chain(node) if jump_table == table]
+    return {source: tuple(read_chain(kernel, table, source) or ()) for source in sources}
 
 
 def _is_dispatch_chain(name: str) -> bool:

@@ -17,7 +17,7 @@ Updates are ordered so that a packet never sees a half-programmed Service:
 - The filter table is updated both before and after the nat table (see ``reject_rules``), so that no
   packet slips through in between without being either DNATed or rejected.
 
-If the kernel rejects an update as too large, ``update_writer`` splits it.
+``update_writer`` splits large updates into several transactions.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ import msgspec
 
 from agent.cluster.objects import Key
 from agent.modes.iptables.rules import chain_names
-from agent.modes.iptables.rules.base_chains import CANARY_TABLES, static_chains
+from agent.modes.iptables.rules.base_chains import CANARY_TABLES
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.modes.iptables.rules.dispatch import ChainId
 from agent.modes.iptables.rules.ruleset import ServiceChains, iter_chains
@@ -38,7 +38,7 @@ from agent.modes.iptables.sync.reject_rules import RejectRules, targets_and_rule
 from agent.modes.iptables.sync.starting_points import StartingPoints
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Collection, Iterable
 
     from agent.modes.iptables.rules.ruleset import RuleSet
 
@@ -88,49 +88,6 @@ class Planner:
             jumps={},
             changed=changed,
         )
-
-    def new_chains(
-        self, services: Iterable[Key], view: KernelView, limit: int
-    ) -> Iterator[TableUpdate]:
-        """Yield batches of nat chains to write first, so that ``plan`` has less to write at once.
-
-        The batches contain every missing or outdated static chain and Service chain, plus any new
-        branches. If that comes to ``limit`` chains or fewer, nothing is yielded, because ``plan``
-        can write them all at once.
-
-        A batch normally holds up to ``limit`` chains. It can be larger, because the static chains
-        always go in one batch, as do all the chains of one Service.
-        """
-        to_diff = self._shared_chains_to_diff(view)
-        static = {
-            chain_id: self._shared_rules(chain_id)
-            for chain_id in to_diff & static_chains(self.rules.node).keys()
-            if chain_id[0] == "nat"
-        }
-
-        # Each group is written atomically, after the groups that it jumps to.
-        groups = [
-            {
-                chain_id[1]: rules
-                for chain_id, rules in static.items()
-                if view.chains.get(chain_id) != rules
-            }
-        ]
-        groups += [self._outdated_chains(key, view) for key in services]
-        groups += [
-            {branch: self._shared_rules(("nat", branch))}
-            for branch in self.rules.dispatch.branches("nat", to_diff)
-            if ("nat", branch) not in view.chains
-        ]
-        if sum(map(len, groups)) <= limit:
-            return
-        update = TableUpdate("nat")
-        for group in groups:
-            if update and len(update.chains) + len(group) > limit:
-                yield update
-                update = TableUpdate("nat")
-            update.chains |= group
-        yield update
 
     def plan(self, services: Collection[Key], view: KernelView) -> Plan:
         """Plan the transaction that takes the kernel from ``view`` to the desired rules.
@@ -191,12 +148,12 @@ class Planner:
             else:
                 accepted.services.pop(key, None)
 
-    def owners(self) -> dict[ChainId, Key]:
-        """Map each desired chain, other than the shared ones, to the Service that owns it."""
+    def owners(self, services: Iterable[Key]) -> dict[ChainId, Key]:
+        """Map each desired chain of ``services`` to the Service that owns it."""
         return {
             ("nat", chain): key
-            for key, compiled in self.rules.services.items()
-            for chain, _ in iter_chains(compiled)
+            for key in services
+            for chain, _ in iter_chains(self.rules.services.get(key, {}))
         }
 
     def rules_by_service(self, update: TableUpdate) -> dict[Key | None, list[str]]:
@@ -204,7 +161,7 @@ class Planner:
 
         Lines that don't belong to any Service are listed under None.
         """
-        owners = self.owners()
+        owners = self.owners(self.rules.services)
         shared = set(self.rules.shared_ids())
         lines: dict[Key | None, list[str]] = {}
         for chain in sorted(update.chains):

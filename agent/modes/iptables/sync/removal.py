@@ -1,10 +1,9 @@
 """Plan the removal of onenth's or kube-proxy's iptables rules, leaving all other rules intact.
 
-The order ensures that a packet never sees a half-removed Service. First, one atomic update per
-table removes the jumps from built-in chains, along with shared chains such as KUBE-SERVICES. That
-makes the per-Service chains unreachable. These are then flushed in batches, and only afterward
-deleted, because a chain can't be deleted while anything jumps to it. Individual rules are deleted
-by passing their iptables-save text to ``-D``.
+The order ensures that a packet never sees a half-removed Service. The jumps from built-in chains
+are removed first, along with shared chains such as KUBE-SERVICES. That makes the per-Service chains
+unreachable, and they are removed next. Individual rules are deleted by passing their iptables-save
+text to ``-D``.
 
 A chain that another program jumps to can't be deleted, so it is only flushed, which turns the jump
 into a no-op. ``exclude_referenced_chains`` can prevent the flush for chains that still work without
@@ -29,12 +28,8 @@ from agent.modes.iptables.syntax.rule import Comment, Jump, rule
 from agent.modes.iptables.syntax.rule_parser import canonical, parse_canonical
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
     from agent.modes.iptables.rules.dispatch import ChainId
 
-#: Maximum number of per-Service chains to flush or delete in one iptables-restore run.
-CHAINS_PER_TRANSACTION = 1000
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"')
 _TARGET = re.compile(r"(?:^| )-[jg] (\S+)")
 
@@ -120,38 +115,29 @@ def _is_proxy_jump(table: str, chain: str, text: str) -> bool:
 def cleanup_transactions(saved: SavedRules) -> list[list[TableUpdate]]:
     """Plan the removal of all onenth and kube-proxy rules in ``saved``.
 
-    Each inner list holds the updates for one iptables-restore run. Apply them in order.
+    Pass each inner list to ``UpdateWriter.write``, in order.
     """
     referenced = foreign_jumps(saved).keys()
     shared_updates: list[TableUpdate] = []
-    # KUBE-MARK-MASQ is removed with the per-Service chains, not earlier, because they jump to it.
-    service_chains: list[str] = []
+    services = TableUpdate("nat")
     for table, chains in saved.items():
-        update = TableUpdate(table)
+        shared = TableUpdate(table)
         for chain, rules in chains.items():
             jumps = [text for text in rules if _is_proxy_jump(table, chain, text)]
-            update.lines += [f"-D {chain} {text}" for text in jumps]
-        for chain in chains:
-            if table == "nat" and (
-                chain_names.is_service_chain(chain) or chain == chain_names.MARK_MASQ
-            ):
-                service_chains.append(chain)
-            elif (table, chain) in referenced:
+            shared.lines += [f"-D {chain} {text}" for text in jumps]
+        for chain in sorted(chains):
+            # KUBE-MARK-MASQ is removed with the per-Service chains, because they jump to it.
+            is_late = chain_names.is_service_chain(chain) or chain == chain_names.MARK_MASQ
+            update = services if table == "nat" and is_late else shared
+            if (table, chain) in referenced:
                 update.chains[chain] = ()
             elif is_proxy_chain(table, chain):
                 update.delete(chain)
-        if update:
-            shared_updates.append(update)
+        if shared:
+            shared_updates.append(shared)
 
-    service_chains.sort()
-    unreferenced = [chain for chain in service_chains if ("nat", chain) not in referenced]
-    detaching = [shared_updates] if shared_updates else []
-    emptying = [
-        [TableUpdate("nat", chains=dict.fromkeys(batch, ()))] for batch in _batches(service_chains)
-    ]
-    deletions = [f"-X {chain}" for chain in unreferenced]
-    deleting = [[TableUpdate("nat", lines=list(batch))] for batch in _batches(deletions)]
-    return detaching + emptying + deleting
+    service_updates = [services] if services else []
+    return [updates for updates in (shared_updates, service_updates) if updates]
 
 
 def exclude_referenced_chains(
@@ -242,10 +228,3 @@ def ipvs_removal(saved: SavedRules) -> list[TableUpdate]:
                 update.chains[chain] = ()
         updates.append(update)
     return [update for update in updates if update]
-
-
-def _batches(chains: Sequence[str]) -> Iterator[Sequence[str]]:
-    return (
-        chains[start : start + CHAINS_PER_TRANSACTION]
-        for start in range(0, len(chains), CHAINS_PER_TRANSACTION)
-    )

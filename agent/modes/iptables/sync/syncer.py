@@ -8,6 +8,10 @@ read some of the chains to detect drift.
 If the kernel rejects a rule during a full sync, the rule's Service is *quarantined*: it is left
 without rules so that the other Services can be written. A partial sync never quarantines a Service,
 because the rejected rule may be valid: another program may have deleted the chain that it jumps to.
+A Service is also quarantined if its rules alone make iptables-restore time out on the CPU.
+
+If the rejected rule belongs to no Service, such as a jump within the dispatch tree, the sync falls
+back to the flat layout. If a table can't be dumped in time, all of our chains in it are rewritten.
 """
 
 from __future__ import annotations
@@ -16,17 +20,20 @@ import contextlib
 import math
 from typing import TYPE_CHECKING
 
-from agent.errors import RestoreError, RestoreErrorKind
+from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS
+from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.modes.iptables.rules.dispatch import port_name
 from agent.modes.iptables.sync.audit import Audit
-from agent.modes.iptables.sync.kernel_view import KernelView, read_view
+from agent.modes.iptables.sync.kernel_interface import TableUpdate
+from agent.modes.iptables.sync.kernel_view import KernelView, read_outdated_jumps, read_view
 from agent.modes.iptables.sync.planner import Planner, delete_chains
 from agent.modes.iptables.sync.rejected_rules import rejected_rules
 from agent.modes.iptables.sync.starting_points import StartingPoints
 from agent.modes.iptables.sync.update_writer import UpdateWriter
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, RuleStatistics, SyncResult
-from agent.sync.quarantine import retry_delay
+from agent.sync.quarantine import RetryTimer
+from agent.sync.size_limit import BATCH_CHARS, SizeLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -34,9 +41,12 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.modes.iptables.rules.dispatch import ChainId
     from agent.modes.iptables.rules.ruleset import RuleSet
-    from agent.modes.iptables.sync.kernel_interface import Kernel, TableUpdate
+    from agent.modes.iptables.sync.kernel_interface import Kernel
     from agent.state.model import NodeConfig
     from agent.state.store import Store
+
+#: EMLINK, the error for too many nested jumps. The kernel may blame any of them, even a Service's.
+_TOO_DEEP = "Too many links"
 
 
 class IptablesSyncer(FamilySyncer):
@@ -46,8 +56,8 @@ class IptablesSyncer(FamilySyncer):
         rules: The desired rules, which the syncer recompiles as Services change.
         kernel: Reads and writes the tables.
         clock: Returns monotonic time in seconds.
-        max_chains: The batch size for writing many chains. None disables batching, and is meant for
-            iptables-legacy, where every transaction copies the whole table.
+        batch_characters: The size of the batches in which large updates are written. Infinity is
+            meant for iptables-legacy, where every transaction copies the whole table.
         measure: Given the input of an iptables-restore run, returns a context manager to time it.
         take_touched: Returns the chains that other programs have modified since the last call.
     """
@@ -58,23 +68,23 @@ class IptablesSyncer(FamilySyncer):
         kernel: Kernel,
         clock: Callable[[], float],
         *,
-        max_chains: int | None = None,
+        batch_characters: float = math.inf,
         measure: Measure = contextlib.nullcontext,
         take_touched: Callable[[], set[ChainId]] = set,
     ) -> None:
         super().__init__(clock, measure)
+        self.size_limit = SizeLimit(batch_characters)
         self.rules = rules
         rules.quarantined = self.quarantine.entries.keys()
         self.kernel = kernel
         self.planner = Planner(rules)
-        self._clock = clock
         self._take_touched = take_touched
-        self._max_chains = max_chains
         self._pending: set[Key] = set()
         self._written: dict[str, set[str]] = {}  # chains written by this partial sync, by table
-        self._deletion_failures = 0  # consecutive full syncs that failed to delete an unused chain
-        self._retry_deletion_at = math.inf
-        self._starting_points = StartingPoints(rules, restarts_all=max_chains is None)
+        self._deletion_retry = RetryTimer(clock)
+        self._tree_retry = RetryTimer(clock)
+        self._retry_dump_at = math.inf
+        self._starting_points = StartingPoints(rules, restarts_all=math.isinf(batch_characters))
         self._audit = Audit(kernel, self.planner)
 
     @property
@@ -121,16 +131,21 @@ class IptablesSyncer(FamilySyncer):
         foreign_changes = self.kernel.foreign_changes()
         if outcome.full:
             self._take_touched()  # discard: a full sync checks every chain anyway
+            self.rules.allow_tree(allowed=not self._tree_retry.is_waiting)
         self.prepare(store)
 
         self._written = {}
         self.needs_full = True  # stays set if this sync raises
         outcome.services = len(self._pending)
-        self._write(outcome)
         if outcome.full:
+            self._write_everything(outcome)
             for table in filter(self.kernel.is_dormant, BASE_CHAINS):
                 self.kernel.wake(table)
+        else:
+            self._write_changes(outcome)
 
+        outcome.quarantined = self.quarantine.take_added()
+        self.size_limit.sync_succeeded()
         self._pending.clear()
         self.needs_full = False
         self._audit.learn(None if outcome.full else self._written, foreign_changes)
@@ -146,11 +161,12 @@ class IptablesSyncer(FamilySyncer):
         return self._audit.run_on(touched) if touched else []
 
     def due_at(self) -> float:
-        """Return the ``clock`` time at which to retry a quarantined Service or a chain deletion.
+        """Return the ``clock`` time at which to retry whatever the last full sync had to skip.
 
         Returns infinity if there is nothing to retry.
         """
-        return min(self.quarantine.next_due(), self._retry_deletion_at)
+        timers = self._deletion_retry.due_at, self._tree_retry.due_at, self._retry_dump_at
+        return min(self.quarantine.next_due(), *timers)
 
     def prepare(self, store: Store) -> None:
         """Compile the Services that changed, without writing them. ``sync`` also calls this."""
@@ -158,100 +174,143 @@ class IptablesSyncer(FamilySyncer):
 
     # Writing -----------------------------------------------------------------------------
 
-    def _write(self, outcome: SyncResult) -> None:
-        """Write the outdated chains and delete the unused ones, recording it all in ``outcome``."""
+    def _write_changes(self, outcome: SyncResult) -> None:
+        """Write the pending Services and delete their unused chains, in a partial sync."""
         services = sorted(self._pending)
-        if outcome.full:
-            known = self.rules.services.keys() | self.planner.accepted.services.keys()
-            services = sorted(known | self._pending)
-        view = self._view(services, outcome)
-        if self._max_chains is not None:
-            self._write_new_chains(
-                services=services, view=view, max_chains=self._max_chains, outcome=outcome
-            )
+        plan = self.planner.plan(services, self.planner.take_accepted_view(services))
+        delete_chains(plan.updates, plan.unused)
+        self._restore(self._writer(services, outcome), plan.updates, outcome)
+        self.planner.accept(services, plan)
+        outcome.deleted = len(plan.unused)
 
-        # Each failure either quarantines at least one more Service or raises, so this terminates.
+    def _write_everything(self, outcome: SyncResult) -> None:
+        """Read the kernel's rules, write the outdated chains, and delete the unused ones."""
+        known = self.rules.services.keys() | self.planner.accepted.services.keys()
+        services = sorted(known | self._pending)
+        view = read_view(self.kernel, self.rules)
+        if not self.planner.accepted.shared:  # no sync has succeeded yet
+            self.inherited_udp |= view.udp_destinations
+
+        # Each failure quarantines another Service, gives up the tree or raises, so this terminates.
         while True:
             plan = self.planner.plan(services, view)
-            if not outcome.full:
-                delete_chains(plan.updates, plan.unused)
+            writer = self._writer(services, outcome)
             try:
-                self._restore(self._starting_points.apply(plan.updates), outcome)
+                self._restore(writer, plan.updates, outcome)
             except RestoreError as error:
-                self._quarantine(plan.updates, error, outcome)
-                view = self._view(services, outcome)
+                if error.kind not in {RestoreErrorKind.INPUT, RestoreErrorKind.TOO_SLOW}:
+                    raise
+                self._update_view(view, writer)
+                if error.kind is RestoreErrorKind.TOO_SLOW:
+                    self._handle_timeout(writer.attempted, error, outcome)
+                else:
+                    self._handle_rejection(writer.attempted, error, outcome)
             else:
                 break
 
         self.planner.accept(services, plan)
-        if outcome.full:
-            self._delete(plan.unused, outcome)
-        else:
-            outcome.deleted = len(plan.unused)
+        self._delete(plan.unused, outcome)
+        if self.rules.is_tree_allowed:
+            self._tree_retry.reset()
+        outcome.dump_error = view.dump_error
+        self._retry_dump_at = view.dump_error.retry_at if view.dump_error else math.inf
 
-    def _view(self, services: Sequence[Key], outcome: SyncResult) -> KernelView:
-        if not outcome.full:
-            return self.planner.take_accepted_view(services)
-        view = read_view(self.kernel, self.rules)
-        if not self.planner.accepted.shared:  # no sync has succeeded yet
-            self.inherited_udp |= view.udp_destinations
-        return view
+    def _update_view(self, view: KernelView, writer: UpdateWriter) -> None:
+        """Bring ``view`` up to date after a failed write, which is much faster than another dump.
 
-    def _write_new_chains(
-        self, services: Sequence[Key], view: KernelView, max_chains: int, outcome: SyncResult
-    ) -> None:
-        """Write new and outdated nat chains in batches, to keep the sync's main transaction small.
-
-        Each written chain is recorded in ``view``, this sync's model of the kernel's rules, so that
-        the main transaction doesn't write the chain again.
+        Raises:
+            ReadError: Another program deleted our chains in the meantime. That makes the kernel
+                reject valid rules, so no Service must be blamed.
         """
-        updates = self.planner.new_chains(services, view, max_chains)
-        while (update := next(updates, None)) is not None:
-            try:
-                self._restore(self._starting_points.apply([update]), outcome)
-            except RestoreError as error:
-                self._quarantine([update], error, outcome)
-                updates = self.planner.new_chains(services, view, max_chains)
-            else:
-                for name, rules in update.chains.items():
-                    view.chains["nat", name] = tuple(rules)
+        for update in writer.committed:
+            view.chains |= {
+                (update.table, name): tuple(rules) for name, rules in update.chains.items()
+            }
+        for update in writer.attempted:  # any of these tables may or may not have been committed
+            view.chains |= {(update.table, name): None for name in update.chains}
+        if view.jumps:
+            view.jumps = read_outdated_jumps(self.kernel, self.node)
 
-    def _quarantine(
+        for table in {update.table for update in writer.attempted}:
+            existing = self.kernel.chains(table)
+            for (chain_table, name), rules in view.chains.items():
+                if chain_table == table and rules and name not in existing:
+                    raise ReadError(f"another program deleted {table} chain {name} during the sync")
+
+    def _handle_timeout(
         self, updates: Sequence[TableUpdate], error: RestoreError, outcome: SyncResult
     ) -> None:
-        """Quarantine the Services whose rules the kernel rejected.
+        """Quarantine a Service if ``updates``, which timed out on the CPU, hold only its rules.
 
-        Re-raises ``error`` in a partial sync, or if no additional Service can be quarantined.
+        Otherwise, re-raise ``error``. The next sync then writes smaller transactions.
         """
-        if error.kind is not RestoreErrorKind.INPUT or not outcome.full:
-            raise error
+        owners = {key for update in updates for key in self.planner.rules_by_service(update)}
+        if len(owners) == 1 and (key := owners.pop()):
+            # If even a no-op times out, the node is to blame.
+            no_op = TableUpdate(updates[0].table)
+            no_op.delete(PROBE_CHAIN)
+            self._run(no_op.text(), outcome)
+            self._quarantine(key, error, "")
+            self.size_limit.reset_batches()
+            return
 
-        # If the error doesn't identify the rule, find it by bisection.
-        rejected = {error.service: error.rule} if error.rule else {}
-        for update in updates:
-            if update and not rejected and error.table in {"", update.table}:
-                rejected = rejected_rules(
-                    update=update,
-                    rules=self.planner.rules_by_service(update),
-                    existing=self.kernel.chains(update.table),
-                    restore=lambda attempt: self._restore([attempt], outcome),
-                )
-                if rejected:
-                    error.table = update.table
-        error.rule = next(iter(rejected.values()), "")
+        # Smaller batches don't help with a single long dispatch chain, but the hard limit does.
+        characters = sum(update.characters for update in updates)
+        if sum(len(update.chains) for update in updates) == 1 and characters > BATCH_CHARS:
+            self.size_limit.lower(characters, error)
+        raise error
 
+    def _handle_rejection(
+        self, updates: Sequence[TableUpdate], error: RestoreError, outcome: SyncResult
+    ) -> None:
+        """Quarantine the Services whose rules the kernel rejected, or else give up the tree.
+
+        Re-raises ``error`` if neither is possible.
+        """
+        is_tree = self.rules.dispatch.is_tree
+        is_tree_too_deep = is_tree and _TOO_DEEP in error.stderr
+        rejected = {} if is_tree_too_deep else self._rejected_rules(updates, error, outcome)
         quarantined = self.quarantine.entries
-        services = {key: rule for key, rule in rejected.items() if key not in quarantined}
-        if not services.keys() - {None}:
+        services = {key: rule for key, rule in rejected.items() if key and key not in quarantined}
+        for key, rule in services.items():
+            self._quarantine(key, error, rule)
+        if services:
+            return
+        if not is_tree:
             raise error
 
+        self._tree_retry.record_failure()
+        self.rules.allow_tree(allowed=False)
+        outcome.tree_error = error
+
+    def _rejected_rules(
+        self, updates: Sequence[TableUpdate], error: RestoreError, outcome: SyncResult
+    ) -> dict[Key | None, str]:
+        """Map each Service to its rejected rule, using None for a rule that has no owner.
+
+        If ``error`` doesn't identify the rule, it is found by bisection and added to ``error``.
+        """
+        if error.rule:
+            return {error.service: error.rule}
+        writer = self._writer((), outcome)
+        for update in updates:
+            if error.table not in {"", update.table}:
+                continue
+            if rejected := rejected_rules(
+                update=update,
+                rules=self.planner.rules_by_service(update),
+                existing=self.kernel.chains(update.table),
+                restore=lambda attempt: writer.write([attempt]),
+            ):
+                error.table = update.table
+                error.rule = next(iter(rejected.values()))
+                return rejected
+        return {}
+
+    def _quarantine(self, key: Key, error: RestoreError, rule: str) -> None:
         reason = error.stderr.strip() or str(error)
-        for key, rule in services.items():
-            if key is not None:
-                outcome.quarantined[key] = self.quarantine.add(
-                    key, reason, table=error.table, rule=rule
-                )
-                self.rules.put(key, {})
+        self.quarantine.add(key, reason, table=error.table, rule=rule)
+        self.rules.put(key, {})
 
     def _delete(self, chains: set[ChainId], outcome: SyncResult) -> None:
         """Delete unused chains, and schedule a retry with backoff for any that can't be deleted.
@@ -259,39 +318,45 @@ class IptablesSyncer(FamilySyncer):
         Deletion typically fails because another program's rule still jumps to the chain.
         """
         undeletable = self.planner.accepted.undeletable = set()
-        while chains:
+        while remaining := chains - undeletable:
             updates: list[TableUpdate] = []
-            delete_chains(updates, chains)
+            delete_chains(updates, remaining)
             try:
-                self._restore(self._starting_points.apply(updates), outcome)
+                self._restore(self._writer((), outcome), updates, outcome)
             except RestoreError as error:
+                if error.kind is RestoreErrorKind.TOO_SLOW:
+                    raise  # the next sync deletes them in smaller batches
                 outcome.deletion_error = error
                 # Retry without the chain that failed. If the error doesn't say which one that was,
                 # treat all remaining chains as undeletable.
                 verb, _, chain = error.rule.partition(" ")
-                failed = {(error.table, chain)} if verb == "-X" else chains
-                undeletable |= failed
-                chains = chains - failed
+                failed = {(error.table, chain)} & remaining if verb == "-X" else set()
+                undeletable |= failed or remaining
             else:
-                outcome.deleted = len(chains)
+                outcome.deleted = len(remaining)
                 break
 
-        self._deletion_failures = self._deletion_failures + 1 if undeletable else 0
-        self._retry_deletion_at = math.inf
         if undeletable:
-            self._retry_deletion_at = self._clock() + retry_delay(self._deletion_failures)
+            self._deletion_retry.record_failure()
+        else:
+            self._deletion_retry.reset()
 
-    def _restore(self, updates: Sequence[TableUpdate], outcome: SyncResult) -> None:
-        updates = [update for update in updates if update]
-        if not updates:
-            return
-
-        writer = UpdateWriter(
+    def _writer(self, services: Sequence[Key], outcome: SyncResult) -> UpdateWriter:
+        """Return a writer that keeps the chains of each of ``services`` in one transaction."""
+        return UpdateWriter(
             restore=lambda text: self._run(text, outcome),
             existing=self.kernel.chains,
             limit=self.size_limit,
-            owners=self.planner.owners,
+            owners=lambda: self.planner.owners(services),
         )
+
+    def _restore(
+        self, writer: UpdateWriter, updates: Sequence[TableUpdate], outcome: SyncResult
+    ) -> None:
+        updates = self._starting_points.apply([update for update in updates if update])
+        if not updates:
+            return
+
         try:
             writer.write(updates)
         except RestoreError as error:

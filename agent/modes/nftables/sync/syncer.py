@@ -7,9 +7,10 @@ modified the table. Both normally take a single transaction.
 If the kernel rejects a full sync, the offending Services are found by bisection with dry runs. They
 are *quarantined*: left without rules, so that the other Services can sync.
 
-If a transaction is too large for the kernel, the sync is split into small updates, called *steps*
-(see ``steps.py``), and spread over several transactions. Flushing the table would then interrupt
-traffic, so a full sync reads the table and writes only the difference.
+If a transaction is too large for the kernel, or times out on the CPU, the sync is split into small
+updates, called *steps* (see ``steps.py``), and spread over several transactions. Flushing the table
+would then interrupt traffic, so a full sync reads the table and writes only the difference. A
+Service whose steps time out on their own is quarantined.
 """
 
 from __future__ import annotations
@@ -114,6 +115,8 @@ class NftablesSyncer(FamilySyncer):
         elif commands := self.rules.changes():
             self._write_changes(commands, outcome)
 
+        outcome.quarantined = self.quarantine.take_added()
+        self.size_limit.sync_succeeded()
         self.rules.accept()
         self.needs_full = False
         return outcome
@@ -151,13 +154,18 @@ class NftablesSyncer(FamilySyncer):
 
     def _apply(self, commands: str, outcome: SyncResult) -> None:
         outcome.transactions += 1
-        with self._measure(commands):
-            self._kernel.apply(commands)
+        try:
+            with self._measure(commands):
+                self._kernel.apply(commands)
+        except RestoreError as error:
+            if error.kind is RestoreErrorKind.TOO_SLOW:
+                self.size_limit.shrink_batches(len(commands), error)
+            raise
         outcome.lines[TABLE] = outcome.lines.get(TABLE, 0) + commands.count("\n")
 
     def _apply_if_small(self, commands: str, outcome: SyncResult) -> bool:
         """Apply commands in one transaction, or return False if they are too large for one."""
-        if len(commands) > self.size_limit.characters:
+        if not self.size_limit.fits(len(commands)):
             return False
         try:
             self._apply(commands, outcome)
@@ -184,10 +192,10 @@ class NftablesSyncer(FamilySyncer):
         try:
             is_replaced = self._replace_atomically(store, takeover, outcome)
         except RestoreError as error:
-            if error.kind is not RestoreErrorKind.TOO_LARGE:
+            if error.kind not in {RestoreErrorKind.TOO_LARGE, RestoreErrorKind.TOO_SLOW}:
                 raise
-            # The kernel rejected the sync, and a dry run to find the offending Services was too
-            # large for one transaction. Fall back to writing in steps.
+            # The sync timed out, or the kernel rejected it and a dry run to find the offending
+            # Services was too large or too slow. Fall back to writing in steps.
             is_replaced = False
         if not is_replaced:
             self._replace_in_steps(store, outcome)
@@ -215,7 +223,7 @@ class NftablesSyncer(FamilySyncer):
                 if error.kind is not RestoreErrorKind.INPUT:
                     raise
                 if commands.startswith(self._delete_commands(TABLE)):
-                    self._quarantine_rejected(store, error, outcome)
+                    self._quarantine_rejected(store, error)
                     commands = self.rules.full_sync_commands(existing.chains, existing.sets)
                 else:
                     # Another program or onenth version may have left a set whose declaration
@@ -247,7 +255,7 @@ class NftablesSyncer(FamilySyncer):
                 self._write_steps(planner.deletions(), outcome)
                 return
             for key, reason in rejected.items():
-                self._quarantine(store, key, reason, outcome)
+                self._quarantine(store, key, reason)
 
     def _write_steps(
         self, steps: Iterable[Step], outcome: SyncResult, rejected: dict[Key, str] | None = None
@@ -265,6 +273,9 @@ class NftablesSyncer(FamilySyncer):
             try:
                 smaller = self._write_batch(batch, outcome)
             except RestoreError as error:
+                if rejected is not None and error.kind is RestoreErrorKind.TOO_SLOW:
+                    rejected |= self._blame_timeout(batch, error)
+                    continue
                 if rejected is None or error.kind not in _SERVICE_ERROR_KINDS:
                     raise
                 if len(batch) == 1:
@@ -293,6 +304,18 @@ class NftablesSyncer(FamilySyncer):
         if self._apply_if_small(commands, outcome):
             return ()
         return batch if len(batch) > 1 else batch[0].parts
+
+    def _blame_timeout(self, batch: Sequence[Step], error: RestoreError) -> dict[Key, str]:
+        """Return ``{service: reason}`` if a batch that timed out holds only one Service's steps.
+
+        Otherwise, re-raise ``error``. The next sync then writes smaller batches.
+        """
+        service, *others = {step.service for step in batch}
+        if service is None or others:
+            raise error
+        self._kernel.check(skeleton(self.rules))  # if even this times out, the node is to blame
+        self.size_limit.reset_batches()
+        return {service: str(error)}
 
     def _blame_service(self, step: Step, error: RestoreError) -> dict[Key, str]:
         """Return ``{service: reason}`` if a step's failure can be blamed on its Service.
@@ -343,7 +366,7 @@ class NftablesSyncer(FamilySyncer):
     def _qualified_name(self, table: str) -> str:
         return f"{self.rules.node.family.nft_name} {table}"
 
-    def _quarantine_rejected(self, store: Store, error: RestoreError, outcome: SyncResult) -> None:
+    def _quarantine_rejected(self, store: Store, error: RestoreError) -> None:
         """Bisect the Services with dry runs, and quarantine those that the kernel rejects.
 
         Re-raises ``error`` if no Service is to blame.
@@ -368,9 +391,9 @@ class NftablesSyncer(FamilySyncer):
         if not rejected:
             raise error
         for key in rejected:
-            self._quarantine(store, key, reasons.get(key) or error.stderr.strip(), outcome)
+            self._quarantine(store, key, reasons.get(key) or error.stderr.strip())
 
-    def _quarantine(self, store: Store, key: Key, reason: str, outcome: SyncResult) -> None:
-        outcome.quarantined[key] = self.quarantine.add(key, reason, TABLE)
+    def _quarantine(self, store: Store, key: Key, reason: str) -> None:
+        self.quarantine.add(key, reason, TABLE)
         if record := store.get(key):
             self.rules.update([record])

@@ -66,7 +66,7 @@ def test_clean_removes_and_counts_service_chains_and_jumps(
     (removed,) = namespace.call(clean, backend.value, dry_run=False)
     assert before == [removed]
     assert removed.items == ("8 chains and 3 jumps",)
-    left = namespace.call(iptables.save)
+    left = namespace.call(iptables.save_all)
     chains = {line.split()[0] for line in left.splitlines() if line.startswith((":KUBE", ":OTH"))}
     assert chains == {":OTHERS", ":KUBE-IPTABLES-HINT"}
     rules = [line for line in left.splitlines() if line.startswith("-A")]

@@ -125,9 +125,9 @@ def test_restore_keeps_chains_that_it_does_not_declare(iptables: Iptables) -> No
 
 def test_saving_all_tables_does_not_create_any(iptables: Iptables) -> None:
     """Legacy creates any table that is read by name, so ``save`` must only read existing tables."""
-    before = iptables.save()
+    before = iptables.save_all()
     iptables.restore("*filter\n:ONE - [0:0]\nCOMMIT\n")
-    after = iptables.save()
+    after = iptables.save_all()
 
     assert ":ONE" not in before
     assert ":ONE - [0:0]" in after

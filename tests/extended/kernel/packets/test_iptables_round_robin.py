@@ -16,8 +16,7 @@ import pytest
 from agent.diagnostics.iptables.checks import verify
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel.backend_choice import Backend, installed
-from agent.modes.iptables.kernel.iptables import Iptables
-from agent.modes.iptables.mode import MAX_CHAINS
+from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.state.algorithms import AlgorithmPolicy
@@ -56,7 +55,9 @@ class Node:
 
     def new_syncer(self) -> IptablesSyncer:
         rules = RuleSet(NodeConfig(Family.V4, NODE))
-        return IptablesSyncer(rules, self.kernel, lambda: 0.0, max_chains=MAX_CHAINS[self.backend])
+        return IptablesSyncer(
+            rules, self.kernel, lambda: 0.0, batch_characters=BATCH_SIZES[self.backend]
+        )
 
     def set_endpoints(self, name: str, *ips: str) -> None:
         self.store.put_slice(endpoint_slice(*ips, service=name))
@@ -123,7 +124,7 @@ def test_starting_point_is_ignored_when_comparing_rules(node: Node) -> None:
     node.connect()
     assert call(node.syncer.audit) == []
     node.connect()
-    text = call(node.kernel.save)
+    text = call(node.kernel.save_all)
     assert text.count("--packet 0 ") < 19
 
     assert call(node.syncer.audit) == []

@@ -7,11 +7,15 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
 from agent.errors import (
+    CpuTimeoutError,
+    DumpTimeoutError,
     HostError,
+    KernelError,
     ReadError,
     RestoreError,
     RestoreErrorKind,
@@ -25,6 +29,7 @@ from agent.modes.iptables.kernel.backend_choice import Backend, BackendChoice, T
 from agent.modes.iptables.kernel.iptables import Iptables, probe
 from agent.modes.iptables.kernel.restore_errors import parse, rejected_table
 from agent.state.model import Family
+from tests.support.clock import Clock
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -330,11 +335,71 @@ def test_counter_is_not_used_if_its_probe_fails() -> None:
 
     Here, the check fails for IPv4 but succeeds for IPv6.
     """
-    locked = ToolResult(4, "", "Another app is currently holding the xtables lock.\n")
-    capabilities = probe(LEGACY, runner=FakeRunner(LISTED, locked, LISTED, SUCCESS), counters=["c"])
+    no_match = ToolResult(2, "", "Couldn't load match `nfacct'\n")
+    runner = FakeRunner(LISTED, no_match, LISTED, SUCCESS)
+    capabilities = probe(LEGACY, runner=runner, counters=["c"])
 
     assert capabilities.counters == {(Family.V6, "c")}
-    assert "xtables lock" in capabilities.uncounted[Family.V4, "c"]
+    assert "nfacct" in capabilities.uncounted[Family.V4, "c"]
+
+
+SHORTAGES = pytest.mark.parametrize(
+    "shortage",
+    [
+        ToolResult(1, "", "iptables: Failed to initialize nft: Too many open files\n"),
+        ToolResult(127, "", "libmnl.so.0: cannot open shared object file: Error 24\n"),
+        ToolResult(1, "", "libc.so.6: failed to map segment from shared object\n"),
+        ToolResult(-9, "", ""),
+        KernelError("iptables cannot be started: Too many open files in system"),
+    ],
+    ids=["open files", "open files in the linker", "memory", "OOM killer", "spawn"],
+)
+
+
+@SHORTAGES
+@pytest.mark.parametrize("before", [(), (LISTED,)], ids=["IP family", "counter"])
+def test_a_shortage_is_not_mistaken_for_a_missing_feature(
+    before: tuple[ToolResult, ...], shortage: ToolResult | Exception
+) -> None:
+    with pytest.raises(ReadError) as caught:
+        probe(LEGACY, runner=FakeRunner(*before, shortage), counters=["c"])
+
+    assert subprocess_runner.is_transient(caught.value)
+
+
+@SHORTAGES
+@pytest.mark.parametrize("tool", [NFT, LEGACY], ids=["nft", "legacy"])
+def test_a_shortage_is_not_mistaken_for_an_empty_backend(
+    tool: Tool, shortage: ToolResult | Exception
+) -> None:
+    with pytest.raises(KernelError):
+        backend_choice.has_service_chains(tool, Family.V4, FakeRunner(shortage))
+
+
+@pytest.mark.parametrize(
+    ("timeout", "kind"),
+    [(CpuTimeoutError, RestoreErrorKind.TOO_SLOW), (ToolTimeoutError, RestoreErrorKind.BROKEN)],
+)
+def test_only_a_timeout_on_the_cpu_blames_the_transaction(
+    timeout: type[Exception], kind: RestoreErrorKind
+) -> None:
+    assert restore_error(NFT, RESTORE_INPUT, timeout("killed")).kind is kind
+
+
+def test_a_dump_that_timed_out_is_not_retried_until_its_backoff_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = Clock()
+    monkeypatch.setattr("agent.modes.iptables.kernel.iptables.time", Mock(monotonic=clock))
+    runner = FakeRunner(ToolTimeoutError("hung"), ToolResult(0, "*nat\nCOMMIT\n", ""))
+    iptables = Iptables(NFT, Family.V4, runner=runner)
+    for _ in range(2):
+        with pytest.raises(DumpTimeoutError) as caught:
+            iptables.save("nat")
+    assert caught.value.retry_at == clock.now + 30
+
+    clock.now += 30
+    assert iptables.save("nat") == "*nat\nCOMMIT\n"
 
 
 def test_missing_backend_is_an_error_with_advice() -> None:

@@ -13,7 +13,6 @@ import pytest
 from agent.modes.iptables.rules import dispatch
 from agent.modes.iptables.rules.chain_names import is_tree_chain
 from agent.modes.iptables.rules.ruleset import RuleSet
-from agent.modes.iptables.sync import removal
 from agent.modes.iptables.sync.kernel_interface import restore_input
 from agent.modes.iptables.sync.removal import (
     cleanup_transactions,
@@ -22,9 +21,11 @@ from agent.modes.iptables.sync.removal import (
     is_proxy_chain,
 )
 from agent.modes.iptables.sync.syncer import IptablesSyncer
+from agent.modes.iptables.sync.update_writer import UpdateWriter
 from agent.modes.iptables.syntax.save_parser import parse_save
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
+from agent.sync.size_limit import SizeLimit
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.fakes.kernel import FakeKernel
 from tests.support.fakes.walk import UNTRANSLATED, Packet, outcome_probabilities
@@ -102,19 +103,14 @@ def test_cleanup_never_leaves_a_partial_service() -> None:
     assert seen[-1] == {UNTRANSLATED: 1}
 
 
-def test_many_chains_are_removed_in_batches() -> None:
-    """With a batch size of 4, a transaction has at most four lines plus ``*nat`` and ``COMMIT``.
+def test_cleanup_in_batches_removes_everything() -> None:
+    with mock.patch.multiple(dispatch, MAX_CHAIN_RULES=1, MAX_INLINE_RULES=0):
+        kernel, before = kernels_with_and_without_proxy("tree", services=10)
+    writer = UpdateWriter(kernel.restore, kernel.chains, SizeLimit(batch_characters=200))
+    for transaction in cleanup_transactions(saved_rules(kernel)):
+        writer.write(transaction)
 
-    The first transaction may be longer, because it removes all shared chains, such as
-    KUBE-SERVICES, at once.
-    """
-    kernel, before = kernels_with_and_without_proxy(services=10)
-    with mock.patch.object(removal, "CHAINS_PER_TRANSACTION", 4):
-        transactions = cleanup_transactions(saved_rules(kernel))
-    assert max(len(restore_input(t).splitlines()) for t in transactions[1:]) <= 4 + 2
-    for transaction in transactions:
-        kernel.restore(restore_input(transaction))
-
+    assert max(len(update.chains) for update in writer.committed) <= 5
     assert saved_rules(kernel) == saved_rules(before)
 
 

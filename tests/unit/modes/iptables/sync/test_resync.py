@@ -58,7 +58,7 @@ class RestartableNode:
     def new_syncer(self, layout: Layout = "flat") -> IptablesSyncer:
         """Return a new syncer that knows nothing of earlier syncs, as after an agent restart."""
         rules = RuleSet(NodeConfig(Family.V4, NODE), layout)
-        return IptablesSyncer(rules, self.kernel, lambda: 0.0, max_chains=5)
+        return IptablesSyncer(rules, self.kernel, lambda: 0.0, batch_characters=1500)
 
     def tables(self) -> dict[str, dict[str, list[str]]]:
         return {table: self.kernel.texts(table) for table in TABLES}
@@ -168,7 +168,7 @@ def tree_node() -> Iterator[RestartableNode]:
 
 
 def test_branches_are_written_in_batches_before_the_switch(tree_node: RestartableNode) -> None:
-    """Each branch is written once, and is unreachable until the switch fills KUBE-SERVICES."""
+    """Each branch is written once, and is unreachable until the built-in chains get their jumps."""
     _, sent = tree_node.full_sync()
     branches = {
         chain for chain in tree_node.kernel.texts("nat") if chain.startswith(chain_names.TREE)
@@ -177,7 +177,7 @@ def test_branches_are_written_in_batches_before_the_switch(tree_node: Restartabl
 
     assert len(branches) == 6
     assert sum(f":{chain_names.TREE}" in part for part in parts) > 1
-    assert "-A KUBE-SERVICES" not in "".join(parts)
+    assert "-I PREROUTING" not in "".join(parts)
     assert f":{chain_names.TREE}" not in switch
     assert all(sent.count(f":{branch} ") == 1 for branch in branches)
     assert outcome_probabilities(tree_node.kernel, Packet("10.96.0.100", 80)) == {

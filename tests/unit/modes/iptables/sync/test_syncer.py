@@ -11,6 +11,7 @@ reports: the rule's line (``own``), the table's COMMIT line (``commit``) or ``no
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from typing import TYPE_CHECKING, Any
@@ -55,13 +56,13 @@ class IptablesNode:
     """A syncer with an empty object store, a fake kernel, and a clock set through ``now``."""
 
     def __init__(
-        self, *, max_chains: int | None = None, backend: str = "nft", node: NodeConfig | None = None
+        self, *, batch: float = math.inf, backend: str = "nft", node: NodeConfig | None = None
     ) -> None:
         self.now = 0.0
         self.store = Store(NODE)
         self.kernel = FakeKernel(backend=backend)
         rules = RuleSet(node or NodeConfig(Family.V4, NODE))
-        self.syncer = IptablesSyncer(rules, self.kernel, lambda: self.now, max_chains=max_chains)
+        self.syncer = IptablesSyncer(rules, self.kernel, lambda: self.now, batch_characters=batch)
 
     def put(self, name: str = "web", number: int = 1, *ips: str, **spec: Any) -> None:
         """Store a Service at ``10.96.0.{number}``, and replace its endpoints if given ``ips``."""
@@ -243,25 +244,6 @@ def test_packets_get_the_old_or_the_new_behavior_after_every_commit(
                 assert now in (was, will), (seen[0], instant, seen[-1])
 
 
-def test_a_large_sync_is_written_in_batches() -> None:
-    """Jump targets are written first, ``max_chains`` at a time, and KUBE-SERVICES last.
-
-    There are 12 jump targets: two chains for each of five Services, plus KUBE-MARK-MASQ and
-    KUBE-POSTROUTING. They fill three transactions, and a fourth writes everything else.
-    """
-    node = IptablesNode(max_chains=4)
-    node.put_services(5)
-    outcome = node.sync()
-    inputs = node.kernel.inputs
-    tables = [[line for line in text.splitlines() if line.startswith("*")] for text in inputs]
-
-    assert outcome.transactions == 4
-    assert tables == [["*nat"]] * 3 + [["*mangle", "*filter", "*nat"]]
-    assert [text.count("\n:") for text in inputs[:3]] == [4, 4, 4]
-    assert "KUBE-SERVICES" not in "".join(inputs[:3])
-    assert node.matches_full_sync()
-
-
 def test_localnet_guard_is_written_only_with_localhost_node_ports() -> None:
     """The guard is the KUBE-FIREWALL rule that keeps other hosts from reaching 127.0.0.0/8."""
     node = IptablesNode(node=NodeConfig(Family.V4, NODE, localhost_node_ports=True))
@@ -382,11 +364,11 @@ def test_endpoint_changes_during_failed_syncs_are_not_lost(node: IptablesNode) -
     assert SEP not in node.kernel.texts("nat")
 
 
-@pytest.mark.parametrize("max_chains", [None, 1])
+@pytest.mark.parametrize("batch", [math.inf, 1])
 def test_externally_deleted_chains_cause_a_full_sync_and_no_quarantine(
-    max_chains: int | None,
+    batch: float,
 ) -> None:
-    node = IptablesNode(max_chains=max_chains)
+    node = IptablesNode(batch=batch)
     node.put_services(3)
     node.sync()
     node.kernel.wipe("nat")
@@ -425,15 +407,15 @@ REJECTED = {
 
 @pytest.mark.parametrize("names", ["own", "commit", "none"])
 @pytest.mark.parametrize("where", REJECTED)
-@pytest.mark.parametrize("max_chains", [None, 1, 2, 100])
+@pytest.mark.parametrize("batch", [math.inf, 1, 1000, 25_000])
 def test_rejected_service_does_not_affect_other_services(
-    where: str, names: str, max_chains: int | None
+    where: str, names: str, batch: float
 ) -> None:
     """The rejected Service is quarantined, and all other Services are programmed.
 
     This holds for a rule in any chain, whether or not iptables-restore reports its line.
     """
-    node = IptablesNode(max_chains=max_chains)
+    node = IptablesNode(batch=batch)
     node.put_services(5)
     if where == "its REJECT rule":
         node.store.put_slice(endpoint_slice(service="s2"))
@@ -487,7 +469,7 @@ def test_rejected_shared_rule_is_reported_without_a_service() -> None:
 def test_several_rejected_services_are_all_quarantined() -> None:
     """One sync finds every rejected Service, though iptables-restore stops at the first error."""
     for names in ("own", "commit"):
-        node = IptablesNode(max_chains=3)
+        node = IptablesNode(batch=1000)
         node.put_services(9)
         node.kernel.refuse(r"-s 10\.0\.0\.[258] -j", names=names)
         outcome = node.sync()

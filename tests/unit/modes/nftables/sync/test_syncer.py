@@ -7,7 +7,9 @@ retried later.
 
 from __future__ import annotations
 
+import contextlib
 import re
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -20,6 +22,9 @@ from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from agent.sync.quarantine import INITIAL_BACKOFF_SECONDS
 from tests.support.objects import convert, generated_cluster
+
+if TYPE_CHECKING:
+    from agent.sync.family_syncer import SyncResult
 
 #: Substrings that identify two Services in an nft script. Some tests make the kernel reject BAD.
 BAD, GOOD = "10.96.0.2 . tcp", "10.96.0.3 . tcp"
@@ -42,6 +47,7 @@ class FakeNft:
         self.kube_proxy = False
         self.is_flushed = False
         self.max_size = 1_000_000  # maximum transaction size, in characters
+        self.oversized = RestoreErrorKind.TOO_LARGE  # the error for exceeding ``max_size``
 
     def apply(self, commands: str) -> None:
         self._raise_if_rejected(commands)
@@ -53,7 +59,7 @@ class FakeNft:
 
     def _raise_if_rejected(self, commands: str) -> None:
         if len(commands) > self.max_size:
-            raise RestoreError("too long", RestoreErrorKind.TOO_LARGE, line=None, stderr="")
+            raise RestoreError("too long", self.oversized, line=None, stderr="")
         if self.rejected and self.rejected in commands:
             raise RestoreError("rejected", self.kind, line=None, stderr="Error: Numerical result")
 
@@ -253,3 +259,39 @@ def test_full_syncs_vary_the_first_round_robin_endpoint() -> None:
 
     firsts = re.findall(r"10\.96\.0\.1 \. 80 \. 0 : (\S+)", "".join(node.kernel.applied))
     assert set(firsts) == {"10.128.0.1", "10.128.0.2"}
+
+
+def sync_with_retries(node: NftablesNode, attempts: int) -> SyncResult:
+    for _ in range(attempts - 1):
+        with contextlib.suppress(RestoreError):
+            return node.syncer.sync(node.store)
+    return node.syncer.sync(node.store)
+
+
+def test_a_transaction_that_times_out_on_the_cpu_is_split() -> None:
+    node = NftablesNode(300)
+    node.kernel.max_size = 50_000
+    node.kernel.oversized = RestoreErrorKind.TOO_SLOW
+
+    assert sync_with_retries(node, 3).quarantined == {}
+    assert "".join(node.kernel.applied).count(": goto tcp-cluster-2") == 300
+
+
+def test_a_service_that_times_out_on_its_own_is_quarantined() -> None:
+    node = NftablesNode()
+    node.kernel.rejected = BAD
+    node.kernel.kind = RestoreErrorKind.TOO_SLOW
+
+    assert sync_with_retries(node, 10).quarantined.keys() == {Key("default", "svc-00001")}
+    assert GOOD in "".join(node.kernel.applied)
+
+
+def test_no_service_is_blamed_for_a_timeout_that_was_spent_waiting() -> None:
+    node = NftablesNode()
+    node.kernel.rejected = BAD
+    node.kernel.kind = RestoreErrorKind.BROKEN
+    with pytest.raises(RestoreError):
+        sync_with_retries(node, 10)
+
+    assert node.syncer.quarantine.entries == {}
+    assert node.kernel.applied == []
