@@ -151,9 +151,10 @@ vm: ## run IPVS, SCTP and failover tests on Debian 12's kernel in QEMU (VM_TESTS
 	@hack/setup.sh vm
 	@hack/vm.sh $(VM_TESTS) $(PYTEST_ARGS)
 
-fuzz: ## fuzz the decoders with atheris, then send extreme objects through kube-apiserver (TIME=60 seconds; needs root)
+fuzz: ## fuzz the decoders, load generated Services into the kernel, then send extreme objects through kube-apiserver (TIME=60 seconds; needs root)
 	@hack/setup.sh fuzz
 	@$(BIN)/python -m tests.extended.grammar.fuzz -max_total_time=$(TIME) $(FUZZ_ARGS)
+	@$(BIN)/python -m tests.isolation --seconds $(TIME) $(SEED:%=--seed %) $(BACKEND:%=--backend %)
 	@ALL_EXTREMES=1 $(BIN)/python -m pytest tests/extended/kernel/daemon/test_hostile_tenant.py $(PYTEST_ARGS)
 
 mutants: ## run mutation tests on the state, rule generation and rule parsing code (MUTANTS="agent.modes.nftables.*")

@@ -1,0 +1,1 @@
+"""Check that no valid Service, however large or odd, holds up the other Services."""
