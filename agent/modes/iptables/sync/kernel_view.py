@@ -92,16 +92,31 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     if read_chain(kernel, "mangle", chain_names.CANARY) == []:
         view.chains["mangle", chain_names.CANARY] = ()
 
-    # iptables-save formats rules differently than we do. Convert each rule that is equivalent to a
-    # desired one back to our format, so that the planner can compare plain strings.
-    known = {parse_canonical(text): text for texts in desired["filter"].values() for text in texts}
-    for root in DISPATCH_CHAINS:
-        view.rejects[root] = {
-            known.get(parse_canonical(text), text) for text in rules_below(tables["filter"], root)
-        }
-
+    view.rejects = _rejects(tables["filter"], desired["filter"])
     view.jumps = _outdated_jumps(tables, rules.node)
     return view
+
+
+def _rejects(
+    actual: Mapping[str, Sequence[str]], desired: Mapping[str, Sequence[str]]
+) -> dict[str, set[str]]:
+    """Return the value for ``KernelView.rejects``, given the filter table's rules by chain.
+
+    iptables-save formats rules differently than we do. Each rule that is equivalent to a desired
+    one is converted back to our format, so that the planner can compare plain strings. Parsing is
+    slow, so it is skipped for the rules of correct chains, which ``read_table`` has converted.
+    """
+    ours = {text for texts in desired.values() for text in texts}
+    rejects = {root: set(rules_below(actual, root, ours)) for root in DISPATCH_CHAINS}
+    if all(texts <= ours for texts in rejects.values()):
+        return rejects
+
+    outdated = (texts for name, texts in desired.items() if actual.get(name) != tuple(texts))
+    known = {parse_canonical(text): text for texts in outdated for text in texts}
+    return {
+        root: {text if text in ours else known.get(parse_canonical(text), text) for text in texts}
+        for root, texts in rejects.items()
+    }
 
 
 def read_outdated_jumps(kernel: Kernel, node: NodeConfig) -> dict[ChainId, list[str]]:

@@ -37,7 +37,7 @@ from agent.modes.iptables.syntax.rule import (
 from agent.modes.iptables.syntax.rule_parser import parse_canonical, parse_rule
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
     from agent.modes.iptables.rules.ruleset import ServiceChains
     from agent.state.model import SocketAddress
@@ -135,25 +135,34 @@ def targets_and_rules(
     return translated, rules
 
 
-def rules_below(filters: Mapping[str, Sequence[str]], root: str) -> Iterator[str]:
+def rules_below(
+    filters: Mapping[str, Sequence[str]], root: str, ours: Container[str]
+) -> Iterator[str]:
     """Yield the rules in the dispatch chain ``root`` and its branches, except jumps to branches.
 
     ``filters`` maps each chain in the filter table to its rules. Rules that must have come from
     a program other than onenth or kube-proxy, such as those with an unknown match, are skipped.
+    Those in ``ours``, which onenth compiled, need no such check.
     """
     seen = {root}
     chains = [root]
     while chains:
         for text in filters.get(chains.pop(), ()):
-            rule = parse_canonical(text)
-            if rule is None or any(isinstance(match, UnknownMatch) for match in rule.matches):
+            if text not in ours and not _may_be_from_a_proxy(text):
                 continue
-            if not text.isprintable():
-                continue  # a newline in the rule's comment would corrupt iptables-restore input
-            match rule.target:
-                case Jump(target) if chain_names.is_tree_chain(target):
-                    if target not in seen:
-                        seen.add(target)
-                        chains.append(target)
-                case Jump():
-                    yield text
+            target = text.rpartition(" ")[2]  # a jump's target comes last
+            if not chain_names.is_tree_chain(target):
+                yield text
+            elif target not in seen:
+                seen.add(target)
+                chains.append(target)
+
+
+def _may_be_from_a_proxy(text: str) -> bool:
+    rule = parse_canonical(text)
+    return (
+        rule is not None
+        and isinstance(rule.target, Jump)
+        and not any(isinstance(match, UnknownMatch) for match in rule.matches)
+        and text.isprintable()  # a newline in a comment would corrupt iptables-restore input
+    )
