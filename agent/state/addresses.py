@@ -44,7 +44,6 @@ _MAPPED_PREFIX_BITS = 96
 _FAMILIES = {4: Family.V4, 6: Family.V6}
 
 
-@functools.lru_cache(maxsize=4096)  # large enough for all IPs of an EndpointSlice
 def parse_ip(text: str) -> tuple[Family, str] | None:
     """Return an IP's family and canonical form, or None if it is invalid.
 
@@ -52,7 +51,13 @@ def parse_ip(text: str) -> tuple[Family, str] | None:
     """
     if _CANONICAL_V4.fullmatch(text):  # fast path for the common case
         return Family.V4, text
-    address = _parse_lenient(text.strip())
+    text = text.strip()
+    return _parse_short_ip(text) if len(text) <= _MAX_IP_CHARS and text.isascii() else None
+
+
+@functools.lru_cache(maxsize=4096)  # enough for several EndpointSlices, and at most 2 MB
+def _parse_short_ip(text: str) -> tuple[Family, str] | None:
+    address = _parse_lenient(text)
     if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
         address = address.ipv4_mapped
     return None if address is None else (_FAMILIES[address.version], str(address))
@@ -72,7 +77,6 @@ def _parse_lenient(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address |
     return None
 
 
-@functools.lru_cache(maxsize=4096)
 def parse_cidr(text: str) -> tuple[Family, str] | None:
     """Return a CIDR's family and canonical form, or None if it is invalid or a bare IP.
 
@@ -127,7 +131,7 @@ def can_be_endpoint(ip: str) -> bool:
     return _FORBIDDEN_ENDPOINT.match(ip) is None
 
 
-@functools.lru_cache(maxsize=65536)
+@functools.lru_cache(maxsize=256)  # a trace compares the same few IPs with every rule
 def _ip_to_int(address: str) -> int:
     return int(ipaddress.ip_address(address))
 

@@ -41,7 +41,8 @@ _EndpointSource = tuple[tuple[Endpoint, ...], int]
 #: Maximum number of timestamps that ``PendingTriggerTimes`` buffers between successful syncs. A
 #: full buffer keeps the earliest changes, so that the latency metric includes the longest delays.
 MAX_TRIGGER_TIMES = 1000
-_NODE_NAME = re.compile(r"[\w.-]{1,253}", re.ASCII)
+_NODE_NAME = re.compile(r"[\w.-]+", re.ASCII)
+_MAX_NODE_NAME_CHARS = 253
 
 
 class SliceState(msgspec.Struct, frozen=True, gc=False):
@@ -139,11 +140,12 @@ def _make_endpoint(entry: SliceEndpoint, ip: str, port: int, *, local: bool) -> 
     zones, nodes = (
         (_hint_names(hints.for_zones), _hint_names(hints.for_nodes)) if hints else ((), ())
     )
-    node = _intern_node_name(entry.node_name or "")
+    name = entry.node_name or ""
+    node = _intern_node_name(name) if len(name) <= _MAX_NODE_NAME_CHARS and name.isascii() else ""
     return Endpoint(ip, port, local, ready, serving, terminating, zones, nodes, node)
 
 
-@functools.lru_cache(maxsize=8192)
+@functools.lru_cache(maxsize=8192)  # at most 3 MB, as the caller limits the length
 def _intern_node_name(text: str) -> str:
     """Return the node name, or "" if it is invalid.
 
