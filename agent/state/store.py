@@ -46,7 +46,7 @@ from agent.state.services import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
     from agent.cluster.objects import EndpointSlice, Service
     from agent.state.model import Endpoint
@@ -68,6 +68,8 @@ class ServiceRecord:
         self.key = key
         #: The generation of the last change, or 0 if this record has never affected any rules.
         self.stamp = 0
+        #: The generation of the last change to each IP family's rules.
+        self.family_stamps: dict[Family, int] = {}
         #: The ports to program: ``declared``, minus the addresses lost in conflicts.
         self.ports: FamilyPorts = {}
         #: The ports as the Service object declares them, before address conflicts are resolved.
@@ -213,14 +215,18 @@ class Store:
         newer = itertools.takewhile(lambda record: record.stamp > since, self)
         return Snapshot(self.generation, tuple(newer))
 
-    def forget(self, until: int) -> None:
-        """Discard the records that have no ports or slices, unless they changed after ``until``.
+    def forget(self, synced: Mapping[Family, int]) -> None:
+        """Discard the records that have no ports or slices, once their deletion has been synced.
 
-        Pass the latest generation that all readers have processed, so that none misses a deletion.
+        ``synced`` maps each IP family in use to the last generation that its readers processed. A
+        record waits only for the families that it had rules in, as the others may never sync.
         """
-        for key in [key for key in self._maybe_empty if self._records[key].stamp <= until]:
+        for key in list(self._maybe_empty):
+            record = self._records[key]
+            if any(record.family_stamps.get(family, 0) > synced[family] for family in synced):
+                continue
             self._maybe_empty.remove(key)
-            if not self._records[key].slices and not self._records[key].declared:
+            if not record.slices and not record.declared:
                 del self._records[key]
 
     # Services --------------------------------------------------------------------------
@@ -403,6 +409,7 @@ class Store:
         if families:
             self.generation += 1
             record.stamp = self.generation
+            record.family_stamps |= dict.fromkeys(families, self.generation)
             self._records.move_to_end(record.key)
 
 

@@ -401,8 +401,7 @@ class Controller:
             if family.scheduler.sync_at() <= self.clock():
                 self._sync(family)
 
-        # Discard deleted Services once every IP family has synced the deletion.
-        self.store.forget(min((family.generation for family in self.families), default=0))
+        self.store.forget({family.name: family.generation for family in self.families})
 
     def _audit(self, family: FamilySync) -> None:
         """Run the periodic audit: refresh the node config, and look for drift and other proxies."""

@@ -5,7 +5,7 @@ the IP families whose rules it affects, and any *problems* (such as invalid fiel
 An update that affects rules also advances a counter, the *generation*.
 
 A *reader*, such as the code that syncs one IP family, calls ``snapshot(since)`` to get the records
-that changed after the last generation it processed. ``forget(until)`` discards the records that
+that changed after the last generation it processed. ``forget(synced)`` discards the records that
 deletions have left empty, once all readers have seen them.
 """
 
@@ -129,11 +129,23 @@ def test_a_deleted_service_stays_until_every_reader_has_seen_it(store: Store) ->
     assert record is not None
     assert record.service_ports(V4) == ()
 
-    store.forget(since)
+    store.forget(dict.fromkeys(Family, since))
     assert store.get(key("a")) is record
-    store.forget(store.generation)
+    store.forget(dict.fromkeys(Family, store.generation))
     assert store.get(key("a")) is None
     assert changed_names(store, 0) == ["b"]
+
+
+@pytest.mark.parametrize(("ips", "is_kept"), [([], False), (["10.96.0.1", "fd00:96::1"], True)])
+def test_a_deleted_service_waits_only_for_the_ip_families_that_it_had(
+    store: Store, ips: list[str], *, is_kept: bool
+) -> None:
+    """IPv6 has never been synced, which only matters to a dual-stack Service."""
+    store.put_service(service(clusterIPs=ips))
+    store.delete_service(key())
+    store.forget({Family.V4: store.generation, Family.V6: 0})
+
+    assert (store.get(key()) is not None) is is_kept
 
 
 def test_snapshots_stay_correct_after_the_newest_record_is_forgotten(store: Store) -> None:
@@ -146,14 +158,14 @@ def test_snapshots_stay_correct_after_the_newest_record_is_forgotten(store: Stor
         store.put_service(service(name, f"10.96.0.{number}"))
     store.delete_service(key("a"))
     store.delete_service(key("b"))
-    store.forget(store.generation)
+    store.forget(dict.fromkeys(Family, store.generation))
 
     assert changed_names(store, 0) == ["c"]
     store.put_service(service("d"))
     assert changed_names(store, 3) == ["d"]
     store.delete_service(key("c"))
     store.delete_service(key("d"))
-    store.forget(store.generation)
+    store.forget(dict.fromkeys(Family, store.generation))
     assert changed_names(store, 0) == []
 
 
@@ -166,7 +178,7 @@ def test_forget_keeps_recreated_services(store: Store) -> None:
         store.delete_service(key(name))
     for name in names[::2]:
         store.put_service(service(name))
-    store.forget(store.generation)
+    store.forget(dict.fromkeys(Family, store.generation))
 
     assert [record.key.name for record in store] == names[::2][::-1]
 
@@ -179,7 +191,7 @@ def test_forget_drops_the_record_of_a_deleted_slice_without_a_service(store: Sto
     store.put_service(service())
     store.put_slice(endpoint_slice("10.0.0.1", service="never", name="s"))
     store.delete_slice(key("s"))
-    store.forget(store.generation)
+    store.forget(dict.fromkeys(Family, store.generation))
 
     assert store.get(key("never")) is None
     assert changed_names(store, 0) == ["web"]
@@ -190,7 +202,7 @@ def test_forget_keeps_slices_without_a_service(store: Store) -> None:
     store.put_service(service())
     store.put_slice(endpoint_slice("10.0.0.1"))
     store.delete_service(key())
-    store.forget(store.generation)
+    store.forget(dict.fromkeys(Family, store.generation))
     store.put_service(service())
 
     assert endpoint_ips(store) == ["10.0.0.1"]
@@ -462,7 +474,7 @@ def test_incremental_snapshots_add_up_to_a_fresh_store(
             seen = {at: known for at, known in seen.items() if at[0] not in keys}
             seen |= view_of(store, keys)
             mark = snapshot.generation
-            store.forget(mark)
+            store.forget(dict.fromkeys(Family, mark))
 
             assert seen == model.view()
         else:
