@@ -9,37 +9,50 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from typing import Any
 
 from agent.cluster.objects import Key, Kind, key_of
 from agent.cluster.source import Deleted, ListReplaced, ObjectRejected, Upserted
 
+#: Wakes a consumer that is blocked on the general queue when a change arrives.
+_CHANGE_ADDED = object()
+
 
 class EventQueue:
     """A multi-producer, single-consumer queue that is fair across namespaces.
 
-    A ``ListReplaced`` event holds a full listing of one resource kind, which can be as large as the
-    agent's entire state. To bound memory use, only one can be queued at a time.
+    Producers replace superseded events themselves, so the queue stays bounded while the consumer is
+    busy with a long sync. A ``ListReplaced`` event holds a full listing of one resource kind, which
+    can be as large as the agent's entire state, so only one can be queued at a time.
     """
 
     def __init__(self) -> None:
-        self._incoming: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._list_slot = threading.Semaphore()
         #: Events that aren't about a single API object. These take priority over ``_changes``.
-        self._general: deque[Any] = deque()
+        self._general: queue.SimpleQueue[Any] = queue.SimpleQueue()
         #: The latest event for each object, grouped by namespace. The namespaces are in
         #: round-robin order, starting with the next one to serve.
         self._changes: OrderedDict[str, OrderedDict[tuple[Kind, Key], Any]] = OrderedDict()
+        self._changes_lock = threading.Lock()
 
     def put(self, event: object) -> None:
-        """Add an event. Safe to call from a signal handler.
+        """Add an event. A signal handler may add any event that isn't about API objects.
 
         Adding a ``ListReplaced`` event blocks until the previous one has been consumed.
         """
-        if isinstance(event, ListReplaced):
-            self._list_slot.acquire()
-        self._incoming.put(event)
+        match event:
+            case Upserted(kind, obj):
+                self._put_change(kind, key_of(obj), event)
+            case Deleted(kind, key) | ObjectRejected(kind, Key() as key):
+                self._put_change(kind, key, event)
+            case ListReplaced(kind):
+                self._list_slot.acquire()
+                with self._changes_lock:
+                    self._drop_changes(kind)  # the full listing supersedes earlier events
+                    self._general.put(event)
+            case _:
+                self._general.put(event)
 
     def get(self, timeout: float) -> Any:
         """Remove and return the next event.
@@ -49,14 +62,13 @@ class EventQueue:
         Raises:
             queue.Empty: No event arrived within ``timeout`` seconds.
         """
-        if not self._general and not self._changes:
-            self._enqueue(self._incoming.get(timeout=timeout))
-        for _ in range(self._incoming.qsize()):
-            self._enqueue(self._incoming.get())
+        event: object = _CHANGE_ADDED
+        while event is _CHANGE_ADDED:
+            with self._changes_lock:
+                if self._changes and self._general.empty():
+                    return self._next_change()
+            event = self._general.get(timeout=timeout)
 
-        if not self._general:
-            return self._next_change()
-        event = self._general.popleft()
         if isinstance(event, ListReplaced):
             self._list_slot.release()
         return event
@@ -65,17 +77,11 @@ class EventQueue:
         """Unblock any producers that are waiting in ``put``, so that their threads can exit."""
         self._list_slot.release(1000)
 
-    def _enqueue(self, event: object) -> None:
-        match event:
-            case Upserted(kind, obj):
-                self._add_change(kind, key_of(obj), event)
-            case Deleted(kind, key) | ObjectRejected(kind, Key() as key):
-                self._add_change(kind, key, event)
-            case ListReplaced(kind):
-                self._drop_changes(kind)  # the full listing supersedes earlier events
-                self._general.append(event)
-            case _:
-                self._general.append(event)
+    def _put_change(self, kind: Kind, key: Key, event: object) -> None:
+        with self._changes_lock:
+            if not self._changes:
+                self._general.put(_CHANGE_ADDED)
+            self._add_change(kind, key, event)
 
     def _add_change(self, kind: Kind, key: Key, event: object) -> None:
         self._changes.setdefault(key.namespace, OrderedDict())[kind, key] = event

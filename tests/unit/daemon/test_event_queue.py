@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import queue
+import sys
 import threading
 
 import pytest
@@ -55,6 +56,23 @@ def test_closing_the_queue_unblocks_all_producers() -> None:
     threads = [put(events, *LISTS * 3) for _ in range(3)]
     events.close()
     assert all(done.wait(5.0) for done in threads)
+
+
+def test_a_superseded_change_is_released_without_waiting_for_the_consumer() -> None:
+    events = EventQueue()
+    older = Deleted(DELETED.kind, DELETED.key)
+    references = sys.getrefcount(older)
+    events.put(older)
+    events.put(DELETED)
+
+    assert sys.getrefcount(older) == references
+
+
+def test_a_change_wakes_a_waiting_consumer() -> None:
+    events = EventQueue()
+    threading.Timer(0.01, events.put, [DELETED]).start()
+
+    assert events.get(5.0) is DELETED
 
 
 def fill_and_drain(*items: object) -> list[object]:
