@@ -64,6 +64,9 @@ _MAX_PENDING = 10_000
 _RELIST_INTERVAL_SECONDS = (300.0, 600.0)
 #: With at most this many Nodes, it is cheap enough to fetch the full objects of all of them.
 _SMALL_CLUSTER_NODES = 25
+#: Limits on what is cached per Node, since the API server doesn't validate a Node's addresses.
+_MAX_ADDRESSES = 256
+_MAX_ADDRESS_CHARS = 45
 _CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 
 
@@ -281,7 +284,7 @@ def _addresses_from_table(table: _Table) -> NodeAddresses:
     for row in table.rows or ():
         cells = dict(zip(columns, map(str, row.cells), strict=False))
         ips = (cells.get("Internal-IP"), cells.get("External-IP"))
-        addresses[cells.get("Name", "")] = tuple(ip for ip in ips if ip and ip != "<none>")
+        addresses[cells.get("Name", "")] = _within_limits(ip for ip in ips if ip and ip != "<none>")
     return addresses
 
 
@@ -292,5 +295,9 @@ def _addresses_from_nodes(nodes: Iterable[object]) -> NodeAddresses:
             listed = node.status.addresses or ()
             internal = [entry.address for entry in listed if entry.type == "InternalIP"]
             external = [entry.address for entry in listed if entry.type == "ExternalIP"]
-            addresses[node.metadata.name] = (*internal, *external)
+            addresses[node.metadata.name] = _within_limits([*internal, *external])
     return addresses
+
+
+def _within_limits(ips: Iterable[str]) -> tuple[str, ...]:
+    return tuple(ip for ip in ips if len(ip) <= _MAX_ADDRESS_CHARS)[:_MAX_ADDRESSES]

@@ -7,12 +7,17 @@ its holder dies.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from agent.state.addresses import can_be_endpoint, parse_ip
+from agent.text import unique
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+
+#: How many of a Node's former addresses are remembered.
+_MAX_FORMER_IPS = 16
 
 
 class AddressOwnership:
@@ -33,8 +38,10 @@ class AddressOwnership:
         self._local_ips = frozenset[str]()
         #: The Nodes that currently list each address.
         self._holders: dict[str, set[str]] = {}
-        #: The existing Nodes that have ever listed each address.
-        self._history: dict[str, set[str]] = {}
+        #: Each existing Node's current addresses, followed by its most recent former ones.
+        self._history: dict[str, list[str]] = {}
+        #: How many Nodes have each address in their history.
+        self._users: Counter[str] = Counter()
 
     def update(self, listed: Mapping[str, tuple[str, ...]], local_ips: frozenset[str]) -> None:
         """Recompute ``identifying`` and ``disputed``.
@@ -46,33 +53,33 @@ class AddressOwnership:
         valid = {name: ips for name, texts in listed.items() if (ips := _valid_ips(texts))}
         self._local_ips = local_ips
         self._holders = {}
-        # Drop deleted Nodes from the history. Clouds routinely reuse a deleted node's address,
-        # which doesn't make it a virtual IP.
-        self._history = {
-            ip: existing
-            for ip, names in self._history.items()
-            if (existing := {name for name in names if name in listed})
-        }
         for name, ips in valid.items():
             for ip in ips:
                 self._holders.setdefault(ip, set()).add(name)
-                self._history.setdefault(ip, set()).add(name)
+
+        # Drop deleted Nodes from the history. Clouds routinely reuse a deleted node's address,
+        # which doesn't make it a virtual IP.
+        self._history = {name: self._history_of(name, valid.get(name, ())) for name in listed}
+        self._users = Counter(ip for ips in self._history.values() for ip in ips)
 
         self.identifying = {name: self._identifying_ips(ips) for name, ips in valid.items()}
         first_ips = {ips[0] for ips in valid.values()}
-        ambiguous = (ip for ip in first_ips if ip in local_ips or len(self._history[ip]) > 1)
+        ambiguous = (ip for ip in first_ips if ip in local_ips or self._users[ip] > 1)
         self.disputed = {(name, ip) for ip in ambiguous for name in self._holders[ip]}
 
     def is_in_use(self, ip: str) -> bool:
         """Return whether any Node or local interface currently has this address."""
         return ip in self._holders or ip in self._local_ips
 
+    def _history_of(self, name: str, current: tuple[str, ...]) -> list[str]:
+        return unique([*current, *self._history.get(name, ())])[: len(current) + _MAX_FORMER_IPS]
+
     def _identifying_ips(self, ips: tuple[str, ...]) -> tuple[str, ...]:
         exclusive = [ip for ip in ips if len(self._holders[ip]) == 1 and ip not in self._local_ips]
         # Avoid addresses that used to belong to another Node, because they may be virtual IPs that
         # will move again. If that leaves none, use them anyway: they may simply have been
         # reassigned, for example by DHCP.
-        stable = [ip for ip in exclusive if len(self._history[ip]) == 1]
+        stable = [ip for ip in exclusive if self._users[ip] == 1]
         return tuple(stable or exclusive)
 
 

@@ -53,6 +53,20 @@ def test_lookup_fetches_only_the_named_node(
     assert sorted(directory.addresses) == ["elsewhere", "here", "wanted"]
 
 
+def test_only_a_limited_number_of_short_addresses_is_cached(
+    server: FakeAPIServer, directory: NodeDirectory
+) -> None:
+    ips = [f"fd00::{number}" for number in range(300)]
+    greedy = named_node("greedy")
+    greedy["status"] = {
+        "addresses": [{"type": "InternalIP", "address": ip} for ip in ("x" * 10_000, *ips)]
+    }
+    server.put(greedy)
+    directory.look_up("greedy")
+
+    assert until(lambda: directory.addresses.get("greedy")) == tuple(ips[:256])
+
+
 def test_delay_between_rounds_doubles_up_to_the_maximum(
     server: FakeAPIServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

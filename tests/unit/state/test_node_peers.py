@@ -143,6 +143,15 @@ def test_address_that_moves_between_nodes_identifies_neither() -> None:
     assert harness.peers.addresses == {"red": (RED,), "blue": (BLUE,)}
 
 
+def test_only_the_recent_addresses_of_a_node_are_remembered() -> None:
+    """Node ``red`` had the address 17 changes ago, so it no longer counts as a virtual IP."""
+    harness = harness_with(on("red", A), on("blue", B))
+    for ip in (VIP, *(f"198.51.100.{number}" for number in range(17))):
+        relist(harness, red=(ip,), blue=(BLUE,))
+    relist(harness, red=(RED,), blue=(VIP, BLUE))
+    assert harness.peers.addresses["blue"] == (VIP, BLUE)
+
+
 def test_nodes_can_swap_their_only_addresses() -> None:
     harness = harness_with(on("red", A), on("blue", B))
     relist(harness, red=(BLUE,), blue=(RED,))
