@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 
 #: Maximum number of entries to process at a time, and to delete in one netlink batch.
 _BATCH_SIZE = 128
+#: Once cleanups have been failing for this long, retries no longer cover earlier changes. Those
+#: would otherwise pile up forever on a node whose conntrack table can't be read.
+_MAX_BACKLOG_SECONDS = 600.0
 _FAILURE_EVENT = "cannot delete stale conntrack entries, retrying"
 
 
@@ -56,6 +59,7 @@ class ConntrackCleaner(Worker):
         self._udp_changed: set[Family] = set()  # families whose UDP entries need a new scan
         self._pending: set[Family] = set()
         self._retries = 0
+        self._failing_since: dict[Family, float] = {}
 
     def observe(self, event: SyncEvent) -> None:
         """Record the endpoints in a ``FlowsChanged`` event and wake the thread. Ignore others."""
@@ -104,9 +108,14 @@ class ConntrackCleaner(Worker):
             with self._lock:
                 self._udp_changed.add(family)
                 self._pending.add(family)
+                if started - self._failing_since.setdefault(family, started) > _MAX_BACKLOG_SECONDS:
+                    self._former.pop(family, None)
+                    self._new_targets.pop(family, None)
             logs.get().warning(
                 _FAILURE_EVENT, family=family.value, error=str(error), retry_seconds=retry
             )
+        else:
+            self._failing_since.pop(family, None)
         self._measure(family, time.monotonic() - started, deleted)
         if deleted:
             logs.get().info("stale conntrack entries deleted", family=family.value, count=deleted)
