@@ -1,4 +1,8 @@
-"""Report problems that need an operator's attention as Kubernetes Events on this Node.
+"""Report problems that need an operator's attention as Kubernetes Events.
+
+Every agent finds the same problems in a Service's spec. They all give such an Event the same name,
+so the API server stores the first one and rejects the others until it expires, by default after an
+hour.
 
 Fields: https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/event-v1/
 """
@@ -6,14 +10,17 @@ Fields: https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/ev
 from __future__ import annotations
 
 import datetime as dt
+import hashlib
 import threading
 import time
 import uuid
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from agent import logs
+from agent.cluster.api_errors import StatusError
 from agent.cluster.objects import Key
 from agent.cluster.source import ApiError
 
@@ -24,7 +31,7 @@ if TYPE_CHECKING:
 
 log = logs.get(component=__name__)
 
-#: The namespace in which kubectl expects Events about cluster-scoped objects, such as Nodes.
+#: The namespace in which kubectl expects Events about Nodes, and the only one that we may write to.
 _NAMESPACE = "default"
 _MAX_NOTE_BYTES = 1024  # enforced by the API server
 #: Within this sliding window, duplicates are dropped and at most ``_MAX_EVENTS`` Events are sent.
@@ -38,16 +45,23 @@ _TIMEOUT_SECONDS = 10.0
 
 
 class NodeEvent(msgspec.Struct, frozen=True):
-    """The content of a Warning Event. Instances that compare equal are duplicates."""
+    """The content of a Warning Event."""
 
     reason: str  # one CamelCase word, per the API conventions
     action: str  # what the agent was doing, in CamelCase
     note: str  # the human-readable message
     service: Key | None = None  # the affected Service, if any
+    is_cluster_wide: bool = False  # the problem is in the Service's spec, rather than on this node
+
+    def is_duplicate_of(self, other: NodeEvent) -> bool:
+        """Compare two Events. Notes about a Service don't count, as its owner can vary them."""
+        if self.service is None:
+            return self == other
+        return (self.reason, self.service) == (other.reason, other.service)
 
 
 class EventRecorder:
-    """Sends rate-limited Events about one Node. Does nothing if ``client`` is None."""
+    """Sends rate-limited Events from one node. Does nothing if ``client`` is None."""
 
     def __init__(
         self, client: Client | None, node_name: str, clock: Callable[[], float] = time.monotonic
@@ -64,7 +78,8 @@ class EventRecorder:
         """
         now = self._clock()
         self._sent = {old: at for old, at in self._sent.items() if now - at < _WINDOW_SECONDS}
-        if self._client and event not in self._sent and self._is_within_limits(event):
+        is_duplicate = any(map(event.is_duplicate_of, self._sent))
+        if self._client and not is_duplicate and self._is_within_limits(event):
             self._sent[event] = now
             arguments = (self._client, event)
             threading.Thread(target=self._send, args=arguments, name="event", daemon=True).start()
@@ -84,7 +99,9 @@ class EventRecorder:
         try:
             client.create_event(body, timeouts=(_TIMEOUT_SECONDS, _TIMEOUT_SECONDS))
         except ApiError as error:  # don't retry: logs and metrics report the same problem
-            log.warning("cannot send Event", reason=event.reason, error=str(error))
+            already_exists = isinstance(error, StatusError) and error.status == HTTPStatus.CONFLICT
+            if not already_exists:
+                log.warning("cannot send Event", reason=event.reason, error=str(error))
 
 
 def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, Any]:
@@ -92,10 +109,7 @@ def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, 
     body: dict[str, Any] = {
         "apiVersion": "events.k8s.io/v1",
         "kind": "Event",
-        "metadata": {
-            "name": f"{node_name[:200].rstrip('-.')}.{uuid.uuid4().hex[:16]}",
-            "namespace": _NAMESPACE,
-        },
+        "metadata": {"name": _event_name(event, node_name), "namespace": _NAMESPACE},
         "eventTime": now.isoformat(timespec="microseconds").replace("+00:00", "Z"),
         "reportingController": "onenth.dev/agent",
         "reportingInstance": f"onenth-{node_name}"[:128],
@@ -109,5 +123,15 @@ def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, 
     }
     if event.service is not None:
         service = {"namespace": event.service.namespace, "name": event.service.name}
-        body["related"] = {"apiVersion": "v1", "kind": "Service", **service}
+        role = "regarding" if event.is_cluster_wide else "related"
+        body[role] = {"apiVersion": "v1", "kind": "Service", **service}
     return body
+
+
+def _event_name(event: NodeEvent, node_name: str) -> str:
+    """Return a name that is the same for the same problem of a Service, and otherwise unique."""
+    prefix = "onenth" if event.is_cluster_wide else node_name[:200].rstrip("-.")
+    if event.service is None:
+        return f"{prefix}.{uuid.uuid4().hex[:16]}"
+    digest = hashlib.sha256(f"{event.reason} {event.service}".encode()).hexdigest()
+    return f"{prefix}.{digest[:32]}"

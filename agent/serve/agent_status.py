@@ -223,9 +223,7 @@ class InvalidObjects:
         self._counts: Counter[Kind] = Counter()
         self._log = logs.get()
 
-    def update(
-        self, kind: Kind, key: Key | None, reasons: Sequence[str], event: str = ""
-    ) -> set[str]:
+    def update(self, kind: Kind, key: Key | None, reasons: Sequence[str], event: str = "") -> bool:
         """Replace the recorded problems of one object, and log a warning for each new one.
 
         Args:
@@ -235,7 +233,7 @@ class InvalidObjects:
             event: The log message for the warnings.
 
         Returns:
-            The reasons that are new, each truncated to ``MAX_ERROR_CHARS``.
+            Whether any of the reasons is new.
         """
         known = self._reasons.pop((kind, key), [])
         reasons = [reason[:MAX_ERROR_CHARS] for reason in reasons]
@@ -253,7 +251,7 @@ class InvalidObjects:
         if bool(known) != bool(reasons):
             self._counts[kind] += 1 if reasons else -1
             self._on_count_change(kind, self._counts[kind])
-        return set(new)
+        return bool(new)
 
     def keep(self, kind: Kind, invalid: Collection[Key | None]) -> None:
         """Keep tracking the objects in ``invalid``, and forget all other objects of this kind."""

@@ -36,7 +36,9 @@ from agent.serve.agent_status import (
 )
 from agent.serve.failover_reporter import FailoverReporter
 from agent.state.model import FailoverLevel, Family
+from agent.state.services import HOST_PORT_COVERED
 from agent.sync import events
+from agent.text import group_by
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -181,22 +183,33 @@ class Reporter:
     def _object_checked(self, event: events.ObjectChecked) -> None:
         texts = [problem.text for problem in event.problems]
         name = "invalid part of object ignored"
-        new = self._invalid.update(event.kind, event.key, reasons=texts, event=name)
-        for problem in event.problems:
-            if problem.event and problem.text[:MAX_ERROR_CHARS] in new:
-                note = f"Service {problem.key}: {problem.text}"
-                self.create_event(
-                    NodeEvent(
-                        reason=problem.event, action="ReadService", note=note, service=problem.key
-                    )
-                )
+        if not self._invalid.update(event.kind, event.key, reasons=texts, event=name):
+            return
+        for reason, problems in group_by(event.problems, lambda problem: problem.event).items():
+            if reason:
+                notes = [problem.text for problem in problems]
+                self._create_service_event(reason, event.key, notes)
+
+    def _create_service_event(self, reason: str, service: Key, notes: Sequence[str]) -> None:
+        """Post one Event for all the problems of one kind in a Service's spec."""
+        self.create_event(
+            NodeEvent(
+                reason=reason,
+                action="ReadService",
+                note=f"Service {service}: {'; '.join(notes)}",
+                service=service,
+                is_cluster_wide=reason != HOST_PORT_COVERED,
+            )
+        )
 
     @_report.register
     def _oversized_changed(self, event: events.OversizedChanged) -> None:
         for key in sorted(event.services.keys() - self._oversized.keys()):
             text = "Service too large, only partially served"
             _, reason = event.services[key]
-            self._alert("ServiceTooLarge", text, key, reason=reason, remedy="split the Service")
+            remedy = "split the Service"
+            self._record(log.error, text, service=str(key), reason=reason, remedy=remedy)
+            self._create_service_event("ServiceTooLarge", key, [reason, remedy])
         self._oversized = event.services
         for family, state in self._families.items():
             oversized = self._oversized_in(family)

@@ -36,6 +36,8 @@ PROTOCOLS = {"TCP": "tcp", "UDP": "udp", "SCTP": "sctp"}
 AFFINITY_DEFAULT = 10800
 #: The ``reason`` of the Event that reports an unusable onenth annotation.
 INVALID_ANNOTATION = "InvalidAnnotation"
+#: The ``reason`` of the Event that reports a Service that intercepts one of this node's own ports.
+HOST_PORT_COVERED = "HostPortCovered"
 #: The values that the API allows in enum fields, default first. An unknown value is treated as the
 #: default, except that a load balancer IP with an unknown ``ipMode`` is ignored.
 _TYPES = ("ClusterIP", "NodePort", "LoadBalancer", "ExternalName")

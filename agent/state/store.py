@@ -38,6 +38,7 @@ from agent.state.model import Family, NodeConfig, ServicePort
 from agent.state.service_cidrs import ServiceCidrs
 from agent.state.services import (
     ANY_ADDRESS,
+    HOST_PORT_COVERED,
     AddressPolicy,
     Problem,
     make_problems,
@@ -307,7 +308,7 @@ class Store:
             problems[key] = (
                 *record.problems,
                 *make_problems(key, conflicts, "AddressConflict"),
-                *make_problems(key, covered, "HostPortCovered"),
+                *make_problems(key, covered, HOST_PORT_COVERED),
                 *make_problems(key, excess),
             )
             self._check_size(record)

@@ -1,4 +1,4 @@
-"""Tests for building and rate-limiting the Kubernetes Events that the agent posts on its Node."""
+"""Tests for building and rate-limiting the Kubernetes Events that the agent posts."""
 
 from __future__ import annotations
 
@@ -56,6 +56,21 @@ def test_the_event_name_is_a_valid_dns_subdomain(node: str) -> None:
 
     assert SUBDOMAIN.fullmatch(name)
     assert len(name) <= 253
+
+
+@pytest.mark.parametrize(("is_cluster_wide", "count"), [(True, 2), (False, 4)])
+def test_events_about_a_service_share_a_name_whatever_their_notes(
+    *, is_cluster_wide: bool, count: int
+) -> None:
+    """Two nodes report two Services. A problem on a node gets a separate name for each node."""
+    events = [
+        NodeEvent("A", "B", note, Key("shop", name), is_cluster_wide)
+        for name in ("web", "api")
+        for note in ("first", "second")
+    ]
+    bodies = [make_event(event, node, EVENT_TIME) for event in events for node in ("a", "b")]
+
+    assert len({body["metadata"]["name"] for body in bodies}) == count
 
 
 def test_events_are_deduplicated_and_rate_limited() -> None:

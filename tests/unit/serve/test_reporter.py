@@ -298,6 +298,22 @@ def test_a_rejected_oversized_service_counts_in_both_metrics(harness: ReportingH
     assert harness.metric("onenth_oversized_services", ip_family="IPv4") == 1
 
 
+def test_problems_of_one_kind_share_a_cluster_wide_event(harness: ReportingHarness) -> None:
+    """Intercepting one of the node's own ports is a problem of that node, though."""
+    key = cluster.key("odd")
+    problems = [
+        Problem(key, "first", "InvalidAnnotation"),
+        Problem(key, "second", "InvalidAnnotation"),
+        Problem(key, "third", "HostPortCovered"),
+    ]
+    harness.reporter.observe(ObjectChecked(Kind.SERVICE, key, problems))
+
+    assert [(notice.note, notice.is_cluster_wide) for notice in harness.notices] == [
+        ("Service shop/odd: first; second", True),
+        ("Service shop/odd: third", False),
+    ]
+
+
 def test_a_problem_with_a_long_message_gets_one_event(harness: ReportingHarness) -> None:
     """A repeated problem must be recognized even though its stored message was truncated.
 
