@@ -170,6 +170,8 @@ class Store:
         self.generation = 0
         #: The cluster IP ranges. Changing them doesn't stamp any record or advance the generation.
         self.service_cidrs = ServiceCidrs()
+        #: Having too many endpoints is reported only here. It isn't a ``Problem`` of one object,
+        #: because a change to the Service or to any of its slices can cause or fix it.
         self.oversized: Oversized = {}
         self._ejection = NO_EJECTION
         self._policy = policy
@@ -302,14 +304,10 @@ class Store:
             families |= changed
 
             covered = self._claims.host_port_warnings(itertools.chain(*record.ports.values()))
-            excess = [
-                text for family in record.ports for text in record.endpoint_limit_problem(family)
-            ]
             problems[key] = (
                 *record.problems,
                 *make_problems(key, conflicts, "AddressConflict"),
                 *make_problems(key, covered, HOST_PORT_COVERED),
-                *make_problems(key, excess),
             )
             self._check_size(record)
         return StoreChange(frozenset(families), problems)
@@ -327,8 +325,6 @@ class Store:
         if state is not None:
             self._slice_owners.setdefault(key, state.service)
             families |= self._set_slice(state.service, key.name, state)
-            excess = self._records[state.service].endpoint_limit_problem(state.family)
-            problems += make_problems(key, excess)
         return StoreChange(families, {key: problems})
 
     def delete_slice(self, key: Key) -> StoreChange:

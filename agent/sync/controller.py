@@ -362,7 +362,7 @@ class Controller:
                 self._request_sync({family.name})
             elif not family.syncer.needs_full:
                 self._report_health_ports_and_flows(family)
-            if claims.families or claims.all_problems():
+            if claims.problems:
                 self._report_and_request_sync(Kind.SERVICE, claims)
 
         # Warn about Services that capture traffic meant for the node's own daemons.

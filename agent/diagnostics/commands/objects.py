@@ -184,6 +184,7 @@ def _load_into_store(
         for problem in change.all_problems():
             messages = warnings if problem.event in _WARNING_REASONS else invalid
             messages.append(f"{kind.value} {problem.key}: {problem.text}")
+    invalid += [f"Service {key}: {reason}" for key, (_, reason) in store.oversized.items()]
 
     reasons = {str(key_of(service)): _no_cluster_ip_reason(service) for service in services}
     matching_nodes = (node_info(node) for node in nodes if node.metadata.name == store.node_name)
@@ -194,7 +195,7 @@ def _load_into_store(
         source=source,
         has_services=bool(services),
         no_cluster_ip_reasons={service: reason for service, reason in reasons.items() if reason},
-        invalid=tuple(invalid),
+        invalid=tuple(dict.fromkeys(invalid)),
         warnings=tuple(warnings),
         failover_annotations={
             str(key_of(service)): text

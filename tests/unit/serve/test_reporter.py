@@ -286,6 +286,41 @@ def test_a_service_over_a_limit_is_reported_as_oversized_until_it_shrinks(
     assert harness.metric("onenth_oversized_services", ip_family="IPv4") == 0
 
 
+def test_too_many_endpoints_are_no_longer_reported_once_another_slice_is_deleted(
+    harness: ReportingHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The dual-stack Service may have two IPv4 endpoints, and a second slice adds a third."""
+    monkeypatch.setattr("agent.state.limits.MAX_SERVICE_ENDPOINTS", 4)
+    (first,) = harness.store.keys(Kind.SLICE)
+    harness.handle(upsert(cluster.endpoint_slice("10.64.0.3", name="more")), upsert(dual()))
+    assert harness.status.families[0].oversized
+
+    harness.handle(Deleted(Kind.SLICE, first))
+
+    assert (harness.status.families[0].oversized, harness.status.invalid_objects) == ({}, ())
+
+
+def test_a_conflict_is_no_longer_reported_once_the_node_loses_the_contested_ip(
+    harness: ReportingHarness,
+) -> None:
+    """A load balancer on the node's IP covers a health check node port. No rule depends on that."""
+    balancer = cluster.service("lb", "10.96.0.2", ports=[{"port": 32000}], ingress=["192.0.2.10"])
+    local = cluster.service(
+        "local",
+        "10.96.0.3",
+        type="LoadBalancer",
+        externalTrafficPolicy="Local",
+        healthCheckNodePort=32000,
+    )
+    harness.handle(upsert(balancer), upsert(local))
+    assert [entry.object for entry in harness.status.invalid_objects] == ["shop/local"]
+
+    harness.facts = msgspec.structs.replace(harness.facts, addresses=("192.0.2.11/24",))
+    harness.later(30.0)
+
+    assert harness.status.invalid_objects == ()
+
+
 def test_a_rejected_oversized_service_counts_in_both_metrics(harness: ReportingHarness) -> None:
     harness.kernels[V4].refuse("10.96.0.7")
     harness.handle(upsert(dual("bad", 7)), upsert(cluster.endpoint_slice(service="bad")))

@@ -82,40 +82,16 @@ def test_all_endpoints_up_to_the_limit_are_used() -> None:
 
     assert len(used_ips(state)["p0", "tcp"]) == MAX_SERVICE_ENDPOINTS
     assert state.put_slice(endpoint_slice(service="big", name="none")).all_problems() == []
+    assert state.oversized == {}
 
 
 def test_endpoints_beyond_the_limit_are_reported_and_unused() -> None:
-    """While there are too many endpoints, updating the Service or a slice reports the problem."""
     state = store_with_big_service(1, MAX_SERVICE_ENDPOINTS)
     extra = endpoint_slice(*endpoints(20_000, 1), service="big", name="more", ports=ports(1))
-    change = state.put_slice(extra)
-    again = state.put_service(service("big", "10.96.0.2", ports=ports(1)))
+    state.put_slice(extra)
 
-    assert [problem.text for problem in change.all_problems()] == [TOO_MANY_ENDPOINTS]
-    assert [(p.key, p.text) for p in again.all_problems()] == [(key("big"), TOO_MANY_ENDPOINTS)]
+    assert state.oversized == {key("big"): (frozenset({Family.V4}), TOO_MANY_ENDPOINTS)}
     assert len(used_ips(state)["p0", "tcp"]) == MAX_SERVICE_ENDPOINTS
-    state.delete_slice(key("big-0"))
-    assert state.put_slice(extra).all_problems() == []
-    assert len(used_ips(state)["p0", "tcp"]) == 9_001
-
-
-def test_deleted_slices_no_longer_count_toward_the_limit() -> None:
-    """A slice that needs the whole limit fits only after the Service's other slice is deleted."""
-    one, four = endpoints(0, 1), endpoints(0, 4)
-
-    def put_and_count_problems(name: str, *entries: Any) -> int:
-        slice_ = endpoint_slice(*entries, service="big", name=name, ports=ports(1))
-        return len(state.put_slice(slice_).all_problems())
-
-    with endpoint_limit(4):
-        state = store_with_big_service()
-        assert (put_and_count_problems("a", *one), put_and_count_problems("b", *four)) == (0, 1)
-        state.delete_slice(key("a"))
-        assert (
-            put_and_count_problems("b", *four, "10.0.0.1"),
-            put_and_count_problems("b", *four),
-        ) == (1, 0)
-        assert put_and_count_problems("c", *one) == 1
 
 
 def test_a_slice_that_grows_beyond_the_limit_is_partially_used() -> None:
@@ -127,25 +103,10 @@ def test_a_slice_that_grows_beyond_the_limit_is_partially_used() -> None:
         assert len(used_ips(state)["p0", "tcp"]) == 100
 
 
-def test_a_slice_reports_both_its_own_problems_and_the_limit() -> None:
-    with endpoint_limit(1):
-        state = store_with_big_service()
-        change = state.put_slice(
-            endpoint_slice(*endpoints(0, 2), "x", service="big", name="s", ports=ports(1))
-        )
-
-    assert [(problem.key, problem.text) for problem in change.all_problems()] == [
-        (key("s"), "endpoint address 'x' is not an IPv4 address"),
-        (key("s"), TOO_MANY_ENDPOINTS.replace("10000", "1")),
-    ]
-
-
 def test_the_endpoint_limit_is_split_between_ip_families() -> None:
     """With a limit of two, a dual-stack Service may have one endpoint per IP family.
 
-    This Service has two IPv6 endpoints (one too many) and one IPv4 endpoint. Adding the IPv4 slice
-    reports no problem, because IPv4 is within its share. Updating the Service itself reports the
-    extra IPv6 endpoint.
+    This Service has two IPv6 endpoints (one too many) and one IPv4 endpoint.
     """
     dual = service("big", ports=ports(1), ipFamilies=["IPv4", "IPv6"],
                    clusterIPs=["10.96.0.2", "fd00::a"])  # fmt: skip
@@ -154,10 +115,10 @@ def test_the_endpoint_limit_is_split_between_ip_families() -> None:
         state = Store(NODE)
         state.put_service(dual)
         state.put_slice(endpoint_slice(*six, service="big", name="6", family="IPv6"))
-        change = state.put_slice(endpoint_slice("10.0.0.1", service="big", name="4"))
+        state.put_slice(endpoint_slice("10.0.0.1", service="big", name="4"))
 
-        assert change.all_problems() == []
-        assert len(state.put_service(dual).all_problems()) == 1
+    families, _ = state.oversized[key("big")]
+    assert families == {Family.V6}
 
 
 def test_each_port_uses_the_same_subset_of_endpoints() -> None:
