@@ -313,11 +313,16 @@ class PendingTriggerTimes:
         self._since = since
         self._times: list[float] = []
 
-    def note(self, endpoint_slice: EndpointSlice) -> None:
-        """Record a changed slice's trigger time, unless it predates startup or the list is full."""
+    def note(self, endpoint_slice: EndpointSlice) -> bool:
+        """Record a changed slice's trigger time, and return whether it was recorded.
+
+        It isn't if it is missing, predates startup, or the list is full.
+        """
         moment = trigger_time(endpoint_slice)
-        if moment is not None and moment > self._since and len(self._times) < MAX_TRIGGER_TIMES:
-            self._times.append(moment)
+        if moment is None or moment <= self._since or len(self._times) >= MAX_TRIGGER_TIMES:
+            return False
+        self._times.append(moment)
+        return True
 
     def take(self) -> list[float]:
         """Return and clear the recorded Unix timestamps. Call this after a successful sync."""

@@ -218,19 +218,27 @@ class Controller:
 
     def _upsert(self, obj: object) -> StoreChange:
         if isinstance(obj, EndpointSlice):
-            # Record when the change originated, for the network programming latency metric. A new
-            # slice counts even if it affects no rules yet, as its Service may be about to arrive.
-            new_slice_families = (
-                {obj.address_type} if not self.store.has_slice(key_of(obj)) else set()
-            )
-            change = self.store.put_slice(obj)
-            for family in self.families:
-                if family.name in change.families or family.name.value in new_slice_families:
-                    family.triggers.note(obj)
-            return change
+            return self._upsert_slice(obj)
         if isinstance(obj, Service):
             return self.store.put_service(obj)
         raise TypeError(f"unexpected object of type {type(obj).__name__}")
+
+    def _upsert_slice(self, obj: EndpointSlice) -> StoreChange:
+        """Store a slice, and record its trigger time for the network programming latency metric.
+
+        A new slice counts even if it affects no rules yet, as its Service may be about to arrive.
+        It then needs a sync too, or its latency would include the wait for an unrelated one.
+        """
+        is_new = not self.store.has_slice(key_of(obj))
+        change = self.store.put_slice(obj)
+        families = set(change.families)
+        for family in self.families:
+            is_counted = family.name in families or (
+                is_new and family.name.value == obj.address_type
+            )
+            if is_counted and family.triggers.note(obj):
+                families.add(family.name)
+        return StoreChange(frozenset(families), change.problems)
 
     def _delete(self, kind: Kind, key: Key) -> StoreChange:
         if kind is Kind.SERVICE:

@@ -227,17 +227,13 @@ def test_latency_is_measured_until_a_sync_succeeds() -> None:
     assert trigger_times == [[], [EPOCH + 7, EPOCH + 8], []]
 
 
-def test_latency_is_reported_if_the_slice_arrives_before_its_service() -> None:
-    """The slice's trigger time is reported by the sync that first writes the Service's rules."""
+def test_latency_of_a_slice_without_a_service_does_not_wait_for_an_unrelated_sync() -> None:
     harness = ControllerHarness()
     harness.list_all()
     harness.now += 5
     harness.handle(upsert(with_trigger_time(cluster.endpoint_slice("10.0.0.1"), 7)))
-    harness.handle(upsert(cluster.service()))
-    harness.now += 5
-    harness.handle(upsert(cluster.service("other", "10.96.0.5")))
 
-    assert [args[4] for args in harness.notes.of(Synced) if args[0] is V4] == [[], [EPOCH + 7], []]
+    assert [args[4] for args in harness.notes.of(Synced) if args[0] is V4] == [[], [EPOCH + 7]]
     assert not any(args[4] for args in harness.notes.of(Synced) if args[0] is V6)
 
 
