@@ -143,6 +143,9 @@ class HttpThread:
         )
 
     async def _listen(self, handlers: Mapping[Listener, Handler]) -> None:
+        self._update_sockets(handlers)
+
+    def _update_sockets(self, handlers: Mapping[Listener, Handler]) -> None:
         admitted = self._select_listeners(handlers)
         for listener in self.sockets.keys() - admitted:
             self._close(listener)  # before binding, as another Service may be reusing the port
@@ -166,8 +169,11 @@ class HttpThread:
 
         if self._retry is not None:
             self._retry.cancel()
-        seconds = self._limits.retry_seconds
-        self._retry = self._loop.call_later(seconds, self.listen, handlers) if self.failed else None
+        if self.failed:
+            # A retry that went through ``listen`` could be queued behind a newer set of ports, and
+            # would then undo it.
+            seconds = self._limits.retry_seconds
+            self._retry = self._loop.call_later(seconds, self._update_sockets, handlers)
 
     def _select_listeners(self, wanted: Collection[Listener]) -> set[Listener]:
         """Choose which listeners get a socket, up to ``Limits.listeners``.

@@ -12,9 +12,10 @@ import pytest
 
 from agent.cluster.objects import Key
 from agent.serve.health import HealthCheckServer, service_health_response
+from agent.serve.http_server import Limits
 from agent.state.model import Family
 from tests.support.fakes.serving import ask, free_ports
-from tests.support.wait import DEADLINE
+from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -234,6 +235,30 @@ def test_the_last_of_many_quick_syncs_wins(node: Node) -> None:
     assert ask(ports[-1])[0] == 200
     assert len(node.ports.sockets) == 1
     assert node.failures == []
+
+
+def test_a_bind_retry_does_not_close_a_port_that_was_just_added(node: Node) -> None:
+    """The server thread is held up until both the retry and the new set of ports are due."""
+    taken, added = free_ports(2)
+    loop = node.ports._loop
+    node.ports._limits = Limits(retry_seconds=0.0)
+    is_held, resume = threading.Event(), threading.Event()
+
+    def hold() -> None:
+        is_held.set()
+        resume.wait(DEADLINE)
+
+    with socket.create_server((LOCAL, taken)):
+        node.sync({A: taken}, {})
+        loop.call_soon_threadsafe(hold)
+        is_held.wait(DEADLINE)
+        done = node.ports.set_services(V4, {A: (taken, 0), B: (added, 1)})
+        resume.set()
+        done.result(DEADLINE)
+        failures = node.ports.bind_failures
+        until(lambda: node.ports.bind_failures > failures + 3)
+
+        assert ask(added)[0] == 200
 
 
 def test_namespaces_share_the_socket_limit_fairly() -> None:
