@@ -41,6 +41,7 @@ from agent.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslatio
 from agent.config.settings import IPVS, MODE_ALGORITHMS
 from agent.config.unused_settings import unused_settings
 from agent.config.value_types import as_text, split_host_port
+from agent.state.addresses import WILDCARDS
 from agent.state.model import Family
 from agent.text import normalize_flag
 
@@ -65,7 +66,6 @@ _PRECEDENCE = list(_SOURCES.values())
 _SERVICE_LINK = re.compile(
     r"_SERVICE_HOST=|_SERVICE_PORT[_=]|_PORT_\d+_(TCP|UDP|SCTP)[_=]|_PORT=(tcp|udp|sctp)://"
 )
-_WILDCARDS = {"0.0.0.0", "::"}  # noqa: S104  only used in comparisons
 #: kube-proxy's defaults when ``bindAddress`` is an IPv6 address.
 _IPV6_DEFAULTS = {"healthzBindAddress": "[::]:10256", "metricsBindAddress": "[::1]:10249"}
 _KUBECONFIG = "clientConnection.kubeconfig"
@@ -371,7 +371,7 @@ def _check_conflicts(values: dict[str, Any]) -> None:
     servers = [split_host_port(values[key]) for key in _IPV6_DEFAULTS if values[key]]
     hosts = {host for host, _ in servers}
     ports = {port for _, port in servers}
-    same_address = len(hosts) == 1 or hosts & _WILDCARDS
+    same_address = len(hosts) == 1 or hosts.intersection(WILDCARDS.values())
     same_port = len(servers) == 2 and len(ports) == 1 and 0 not in ports
     if same_port and same_address:
         raise click.UsageError(f"{' and '.join(_IPV6_DEFAULTS)} use the same port {ports.pop()}")

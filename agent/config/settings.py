@@ -32,6 +32,7 @@ from agent.config.value_types import (
     host_port,
     split_host_port,
 )
+from agent.state.addresses import WILDCARDS
 from agent.state.algorithms import AlgorithmPolicy
 from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, Family
 from agent.state.node import ALL, LOCALHOST, PRIMARY, NodeSettings, is_explicit_loopback
@@ -55,7 +56,6 @@ MODE_ALGORITHMS = {
 }
 #: kube-proxy's default for ``conntrack.maxPerCore``.
 DEFAULT_CONNTRACK_PER_CORE = 32768
-_UNSPECIFIED = ("0.0.0.0", "::")  # noqa: S104  only used in comparisons
 _BIT = GoInteger(0, 31)
 _COUNT = GoInteger(0, 2**31 - 1)
 _SSH_PORT = 22
@@ -381,7 +381,7 @@ class Config:
         """The IPs to use instead of the Node object's, or an empty tuple if none are set."""
         if self.node_ip:
             return self.node_ip
-        return () if self.bind_address in _UNSPECIFIED else (self.bind_address,)
+        return () if self.bind_address in WILDCARDS.values() else (self.bind_address,)
 
     @property
     def sync_period(self) -> float:

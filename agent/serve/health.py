@@ -28,6 +28,7 @@ from aiohttp import web
 from agent.serve.agent_status import rfc3339
 from agent.serve.http_server import HttpThread, Limits, Listener
 from agent.serve.responses import JSON
+from agent.state.addresses import WILDCARDS
 from agent.sync.events import HealthPortsChanged, NodeConfigChanged
 
 if TYPE_CHECKING:
@@ -217,7 +218,8 @@ class HealthCheckServer(HttpThread):
 
     A LoadBalancer Service with ``externalTrafficPolicy: Local`` has one such port on every node. It
     returns 200 while this node has a ready endpoint and the agent is healthy, and 503 otherwise.
-    The body and headers match kube-proxy's, and the request path is ignored.
+    Each of the Service's IP families has its own listeners and endpoint count. The body and headers
+    match kube-proxy's, and the request path is ignored.
 
     The ``set_*`` methods return a future that completes once the server thread has applied the
     change. Ports that can't be bound are reported to ``on_failure`` and retried.
@@ -231,23 +233,21 @@ class HealthCheckServer(HttpThread):
     ) -> None:
         super().__init__("serve-nodeports", Limits(listeners=max_sockets), on_failure)
         self._healthy = healthy
-        self._addresses: tuple[str, ...] = ("",)
-        self._services: dict[Family, dict[Key, tuple[int, int]]] = {}
-        self._ready: dict[Key, int] = {}
-        self._node_port_ips: dict[Family, tuple[str, ...] | None] = {}
+        self._addresses = {family: [wildcard] for family, wildcard in WILDCARDS.items()}
+        self._services: dict[Family, Mapping[Key, tuple[int, int]]] = {}
 
     def observe(self, event: SyncEvent) -> None:
         """Update the listeners when the health check ports or the node port addresses change."""
         if isinstance(event, HealthPortsChanged):
             self.set_services(event.family, event.ports)
         elif isinstance(event, NodeConfigChanged):
-            self._node_port_ips[event.view.family] = event.view.node_port_ips
-            limited = [ips for ips in self._node_port_ips.values() if ips is not None]
-            self.set_addresses([ip for ips in limited for ip in ips] if limited else None)
+            self.set_addresses(event.view.family, event.view.node_port_ips)
 
-    def set_addresses(self, addresses: Iterable[str] | None) -> concurrent.futures.Future[None]:
-        """Listen on these addresses only; None means all addresses of the node."""
-        self._addresses = ("",) if addresses is None else tuple(addresses)
+    def set_addresses(
+        self, family: Family, addresses: Iterable[str] | None
+    ) -> concurrent.futures.Future[None]:
+        """Listen on these addresses only; None means all of the node's addresses in the family."""
+        self._addresses[family] = [WILDCARDS[family]] if addresses is None else list(addresses)
         return self._apply()
 
     def set_services(
@@ -261,25 +261,20 @@ class HealthCheckServer(HttpThread):
         return self._apply()
 
     def _apply(self) -> concurrent.futures.Future[None]:
-        services: dict[Key, tuple[int, int]] = {}
-        for family in self._services.values():
-            for key, port_and_ready in family.items():
-                # A dual-stack Service reports the higher of its two endpoint counts.
-                services[key] = max(port_and_ready, services.get(key, port_and_ready))
-        self._ready = {key: ready for key, (_, ready) in services.items()}
         return self.listen(
             {
-                Listener(key, address, port): self._handler(key)
+                Listener(key, address, port): self._handler(family, key)
+                for family, services in self._services.items()
                 for key, (port, _) in services.items()
-                for address in self._addresses
+                for address in self._addresses[family]
             }
         )
 
-    def _handler(self, service: Key) -> Handler:
+    def _handler(self, family: Family, service: Key) -> Handler:
         async def handle(_: web.Request) -> web.Response:
-            return service_health_response(
-                service, self._ready.get(service, 0), healthy=self._healthy()
-            )
+            # A request can arrive after the Service is deleted, but before its port is closed.
+            _port, ready = self._services[family].get(service, (0, 0))
+            return service_health_response(service, ready, healthy=self._healthy())
 
         return handle
 

@@ -29,6 +29,7 @@ from agent.serve.connection_pool import BACKLOG, ConnectionPool
 from agent.serve.file_descriptors import move_above_reserved_fds
 from agent.serve.responder import Responder
 from agent.serve.responses import text
+from agent.state.addresses import WILDCARDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -67,7 +68,7 @@ class Listener(NamedTuple):
     """An IP and TCP port that a server should listen on."""
 
     service: Key | None  # the Service, if this is a health check node port
-    address: str  # empty for all addresses
+    address: str
     port: int
 
 
@@ -283,16 +284,20 @@ def _open_admitted(listener: Listener, admitted: Collection[Listener]) -> socket
     """
     if listener not in admitted:
         raise OSError(errno.EMFILE, _FILE_LIMIT_MESSAGE)
-    return _open_socket(listener.address, listener.port)
+    return _open_socket(listener)
 
 
-def _open_socket(host: str, port: int) -> socket.socket:
-    """Open a non-blocking listening socket. As in kube-proxy, a wildcard address is dual-stack.
+def _open_socket(listener: Listener) -> socket.socket:
+    """Open a non-blocking listening socket.
+
+    As in kube-proxy, the health and metrics servers' wildcard addresses are dual-stack. A health
+    check node port has a separate listener for each of its Service's IP families.
 
     Raises:
         OSError: The address can't be bound.
     """
-    dual = host in {"", "0.0.0.0", "::"} and socket.has_dualstack_ipv6()  # noqa: S104  comparison
+    service, host, port = listener
+    dual = service is None and host in WILDCARDS.values() and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if dual or ":" in host else socket.AF_INET
     where = ("" if dual else host, port)
     sock = socket.create_server(where, family=family, backlog=BACKLOG, dualstack_ipv6=dual)

@@ -408,7 +408,7 @@ class Reporter:
                 "cannot bind health check node port, retrying",
                 port.service,
                 port=port.port,
-                address=port.address or "all",
+                address=port.address,
                 error=reason,
             )
 

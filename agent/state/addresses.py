@@ -19,6 +19,8 @@ from agent.state.model import Family
 
 #: Stand-ins for a client outside the cluster, from the documentation ranges (RFC 5737, RFC 3849).
 EXAMPLE_EXTERNAL_IPS = {Family.V4: "203.0.113.7", Family.V6: "2001:db8:ffff::7"}
+#: The addresses that a socket binds to listen on all IPs of a family.
+WILDCARDS = {Family.V4: "0.0.0.0", Family.V6: "::"}  # noqa: S104  only a constant
 
 _OCTET = r"0*([0-9]{1,3})"
 _V4 = re.compile(rf"{_OCTET}\.{_OCTET}\.{_OCTET}\.{_OCTET}")

@@ -58,7 +58,7 @@ def _node() -> Iterator[Node]:
     """Yield a running server that has no Services yet and binds its ports on 127.0.0.1."""
     node = Node()
     node.ports.start()
-    node.ports.set_addresses([LOCAL])
+    node.ports.set_addresses(V4, [LOCAL])
     yield node
     node.ports.stop()
 
@@ -102,18 +102,19 @@ def test_a_port_tracks_its_service(node: Node) -> None:
     assert len(node.ports.sockets) == 1
 
 
-def test_a_dual_stack_service_has_one_port(node: Node) -> None:
-    """IPv4 and IPv6 share the port, which stays open while either family needs it.
-
-    If the families have different numbers of local endpoints, the response gives the higher one.
-    """
+def test_each_ip_family_of_a_service_is_checked_separately(node: Node) -> None:
+    """Restricting the IPv4 addresses, as the fixture does, leaves the IPv6 ones unrestricted."""
     (port,) = free_ports(1)
-    node.sync({A: port}, {A: 1})
+    node.sync({A: port}, {A: 0})
     node.apply(V6, {A: port}, {A: 3})
-    assert json.loads(ask(port)[1])["localEndpoints"] == 3
-    node.sync({}, {})
-    assert ask(port)[0] == 200
-    node.apply(V6, {}, {})
+
+    assert (ask(port)[0], ask(port, host="::1")[0]) == (503, 200)
+
+
+def test_a_port_is_closed_in_an_ip_family_that_its_service_does_not_have(node: Node) -> None:
+    (port,) = free_ports(1)
+    node.apply(V6, {A: port}, {A: 1})
+
     with pytest.raises(ConnectionRefusedError):
         ask(port)
 
@@ -180,22 +181,22 @@ def test_a_port_conflict_between_two_services_is_reported(node: Node) -> None:
 def test_a_missing_address_is_reported_and_the_others_are_served(node: Node) -> None:
     """192.0.2.1 isn't assigned to any local interface, so it can't be bound."""
     (port,) = free_ports(1)
-    node.ports.set_addresses([LOCAL, "192.0.2.1"])
+    node.ports.set_addresses(V4, [LOCAL, "192.0.2.1"])
     node.sync({A: port}, {A: 1})
     assert ask(port)[0] == 200
     assert [failure.address for failure in node.failures] == ["192.0.2.1"]
 
 
 def test_ports_are_rebound_when_the_node_addresses_change(node: Node) -> None:
-    """``set_addresses(None)`` means that the server listens on all addresses."""
+    """``None`` means that the server listens on all addresses."""
     (port,) = free_ports(1)
     node.sync({A: port}, {A: 1})
-    node.ports.set_addresses(["127.0.0.2"])
+    node.ports.set_addresses(V4, ["127.0.0.2"])
     node.sync({A: port}, {A: 1})
     assert ask(port, host="127.0.0.2")[0] == 200
     with pytest.raises(ConnectionRefusedError):
         ask(port)
-    node.ports.set_addresses(None)
+    node.ports.set_addresses(V4, None)
     node.sync({A: port}, {A: 1})
     assert ask(port)[0] == 200
     assert ask(port, host="127.0.0.3")[0] == 200
@@ -271,7 +272,7 @@ def test_namespaces_share_the_socket_limit_fairly() -> None:
     )
     server.start()
     try:
-        server.set_addresses([LOCAL])
+        server.set_addresses(V4, [LOCAL])
         server.set_services(V4, tenant).result(DEADLINE)
         server.set_services(V4, tenant | {Key("z", "web"): (last, 1)}).result(DEADLINE)
         served = {str(listener.service) for listener in server.sockets}

@@ -175,7 +175,13 @@ def test_address_conflict_between_services_is_reported(host: Host) -> None:
 
 def test_health_check_ports_listen_where_node_ports_do(host: Host) -> None:
     """Only IPs within ``nodePortAddresses`` are served, including those added after startup."""
-    host.api.put(local_service(), endpoint_slice("local", endpoint(POD)))
+    dual_stack = local_service()
+    dual_stack["spec"] |= {"clusterIPs": [CLUSTER_IP, "fd00:96::1"], "ipFamilies": ["IPv4", "IPv6"]}
+    host.api.put(
+        dual_stack,
+        endpoint_slice("local", endpoint(POD), suffix="4"),
+        endpoint_slice("local", endpoint("fd00::1"), suffix="6"),
+    )
     ranges = "192.0.2.0/24,2001:db8::/64"
     flags = ["--nodeport-addresses", ranges, "--node-ip", ",".join(HOST_IPS)]
     agent = host.agent(*flags, "--iptables-sync-period", "1s").start()
