@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+    from collections.abc import Set as AbstractSet
 
     from agent.cluster.objects import Key
     from agent.state.model import Family
@@ -22,9 +23,20 @@ class HealthCheckPortState:
 
     def __init__(self, family: Family) -> None:
         self._family = family
-        #: Each Service's ``(health check node port, number of distinct local ready endpoint IPs)``.
-        self.services: dict[Key, tuple[int, int]] = {}
+        self._services: dict[Key, tuple[int, int]] = {}
+        self._quarantined: AbstractSet[Key] = frozenset()
         self._changed = True
+
+    @property
+    def services(self) -> dict[Key, tuple[int, int]]:
+        """Each Service's ``(health check node port, number of distinct local ready endpoint IPs)``.
+
+        The number is 0 for a quarantined Service, since no rules lead to its endpoints.
+        """
+        return {
+            key: (port, 0 if key in self._quarantined else ready)
+            for key, (port, ready) in self._services.items()
+        }
 
     def take_changed(self) -> bool:
         """Return whether ``services`` changed since the last call. The first call returns True."""
@@ -32,14 +44,21 @@ class HealthCheckPortState:
         self._changed = False
         return changed
 
-    def update(self, records: Iterable[ServiceRecord]) -> None:
-        """Refresh ``services`` from the records of Services that were changed or deleted."""
+    def update(self, records: Iterable[ServiceRecord], quarantined: AbstractSet[Key]) -> None:
+        """Refresh ``services`` after a successful sync.
+
+        Args:
+            records: The Services that were changed or deleted.
+            quarantined: All Services whose rules the kernel rejected.
+        """
+        self._changed |= quarantined != self._quarantined
+        self._quarantined = quarantined
         for record in records:
-            before = self.services.pop(record.key, None)
+            before = self._services.pop(record.key, None)
             ports = record.service_ports(self._family)
             number = ports[0].health_check_node_port if ports else 0
             if number:
                 endpoints = itertools.chain(*record.endpoints(self._family).values())
                 ready = {endpoint.ip for endpoint in endpoints if endpoint.local and endpoint.ready}
-                self.services[record.key] = number, len(ready)
-            self._changed |= before != self.services.get(record.key)
+                self._services[record.key] = number, len(ready)
+            self._changed |= before != self._services.get(record.key)

@@ -539,7 +539,7 @@ class Controller:
         )
 
         snapshot = self.store.snapshot(family.generation)
-        family.health_ports.update(snapshot.records)
+        family.health_ports.update(snapshot.records, family.destinations.quarantined)
         family.udp.update(snapshot.records)
         any_left_quarantine = not quarantined.issubset(syncer.quarantine.entries)
         if outcome.full or any_left_quarantine:
@@ -559,8 +559,7 @@ class Controller:
         ignored, because they come and go with the pods' interfaces.
         """
         if family.health_ports.take_changed():
-            ports = dict(family.health_ports.services)
-            self.report(events.HealthPortsChanged(family.name, ports))
+            self.report(events.HealthPortsChanged(family.name, family.health_ports.services))
         stable_ips = [ip for ip in family.node_ips if not ip.startswith("fe80:")]
         if family.udp.take_changed() or stable_ips != family.reported_ips:
             family.reported_ips = stable_ips

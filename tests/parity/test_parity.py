@@ -32,7 +32,7 @@ def health_checks(case: Case) -> tuple[dict[str, int], dict[str, int]]:
     """
     store, rules = build(case)
     ports = HealthCheckPortState(rules.node.family)
-    ports.update(store.snapshot(0).records)
+    ports.update(store.snapshot(0).records, quarantined=set())
     ready = {str(key): count for key, (_, count) in ports.services.items() if count}
     return {str(key): port for key, (port, _) in ports.services.items()}, ready
 

@@ -68,7 +68,7 @@ def test_a_hostile_object_affects_no_other_service(
             store.put_slice(obj)
     syncer = IptablesSyncer(RuleSet(NodeConfig(family, NODE)), kernel, lambda: 0.0)
     outcome = syncer.sync(store)
-    HealthCheckPortState(family).update(store.snapshot(0).records)
+    HealthCheckPortState(family).update(store.snapshot(0).records, quarantined=set())
 
     assert outcome.quarantined == {}
     assert outcome.transactions == 1

@@ -33,7 +33,7 @@ class StoreWithHealthChecks:
         """Update ``self.ports`` with the Services changed since the last update. Returns self."""
         snapshot = self.store.snapshot(self.seen)
         self.seen = snapshot.generation
-        self.ports.update(snapshot.records)
+        self.ports.update(snapshot.records, quarantined=set())
         return self
 
 

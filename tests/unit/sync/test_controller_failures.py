@@ -324,3 +324,20 @@ def test_record_of_a_deleted_service_is_dropped_after_both_families_synced() -> 
     harness.wait()
 
     assert (kept, len(harness.store)) == (1, 0)
+
+
+def test_a_health_check_node_port_has_no_endpoints_while_its_service_is_quarantined() -> None:
+    """The Service itself doesn't change when the kernel finally accepts its rules."""
+    harness = ControllerHarness()
+    harness.kernels[V4].refuse("10.96.0.1")
+    harness.list_all(
+        cluster.service(
+            type="LoadBalancer", externalTrafficPolicy="Local", healthCheckNodePort=32000
+        ),
+        cluster.endpoint_slice(cluster.endpoint("10.0.0.1", node=cluster.NODE)),
+    )
+    harness.kernels[V4].heal()
+    harness.later(30.0)
+
+    reported = [ports for family, ports in harness.notes.of(HealthPortsChanged) if family is V4]
+    assert reported == [{cluster.key(): (32000, 0)}, {cluster.key(): (32000, 1)}]
