@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from agent.kernel.listeners import tcp_listen_ips
-from agent.kernel.local_http import LocalHttpError, fetch, local_url
+from agent.kernel.listeners import list_listeners
+from agent.kernel.local_http import LocalHttpError, fetch, is_trusted, local_url
 from agent.state.addresses import bracketed
 from agent.state.model import Family
 
@@ -50,13 +50,13 @@ def read_kube_proxy_status(metrics_port: int) -> KubeProxyStatus:
     Raises:
         LocalHttpError: Nothing is listening, a request failed, or the server isn't kube-proxy.
     """
-    ips = tcp_listen_ips(metrics_port)
-    if not ips:
+    listeners = [sock for sock in list_listeners("tcp") if sock.port == metrics_port]
+    if not listeners:
         raise LocalHttpError(f"nothing is listening on kube-proxy's metrics port {metrics_port}")
 
-    # A metrics proxy such as kube-rbac-proxy may use the same port on the node's IP, so prefer a
-    # listener on loopback.
-    ip = next((ip for ip in ips if ip.is_loopback), ips[0])
+    # A metrics proxy such as kube-rbac-proxy may use the same port on another IP, so prefer a
+    # trusted listener, and then one on loopback.
+    ip = max(listeners, key=lambda sock: (is_trusted(sock.uid), sock.ip.is_loopback)).ip
     # Use 127.0.0.1 even for a listener on ``::``. Go binds 0.0.0.0 as a dual-stack socket, which
     # shows up as ``::``. Such a socket accepts IPv4, whereas ::1 may not exist on this node.
     host = "127.0.0.1" if ip.is_unspecified else bracketed(str(ip))

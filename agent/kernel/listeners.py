@@ -11,6 +11,7 @@ import struct
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.state.addresses import WILDCARDS
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -43,21 +44,22 @@ def listening_users(*ports: int) -> set[int]:
     return {listener.uid for listener in list_listeners("tcp") if listener.port in ports}
 
 
-def has_listener(protocol: str, ip: str, port: int) -> bool:
-    """Return whether a socket is listening on ``port``, either on ``ip`` or on a wildcard address.
+def listeners_at(protocol: str, ip: str, port: int) -> list[Listener]:
+    """Return the listening sockets that could receive a ``tcp`` or ``udp`` packet for an address.
 
-    A socket bound to ``::`` is assumed to accept IPv4 too, because /proc doesn't show IPV6_V6ONLY.
-    Always False for protocols other than ``tcp`` and ``udp``.
+    As in the kernel, a socket bound to ``ip`` itself takes precedence over a wildcard. A socket
+    bound to ``::`` is assumed to accept IPv4 too, because /proc doesn't show IPV6_V6ONLY.
     """
-    if protocol not in _LISTENING:
-        return False
-    matching = {ip, "::", "0.0.0.0"} if Family.of(ip) is Family.V4 else {ip, "::"}  # noqa: S104
-    return any(sock.port == port and str(sock.ip) in matching for sock in list_listeners(protocol))
+    sockets = [sock for sock in list_listeners(protocol) if sock.port == port]
+    for address in (ip, WILDCARDS[Family.of(ip)], WILDCARDS[Family.V6]):
+        if bound := [sock for sock in sockets if str(sock.ip) == address]:
+            return bound
+    return []
 
 
-def tcp_listen_ips(port: int) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
-    """Return the local IPs, including wildcards, of the sockets that listen on a TCP port."""
-    return [listener.ip for listener in list_listeners("tcp") if listener.port == port]
+def has_listener(protocol: str, ip: str, port: int) -> bool:
+    """Return whether ``listeners_at`` finds a socket. Always False for other protocols."""
+    return protocol in _LISTENING and bool(listeners_at(protocol, ip, port))
 
 
 def socket_rows(*tables: str) -> Iterator[list[str]]:

@@ -8,8 +8,10 @@ import os
 from urllib.parse import urlsplit
 
 from agent.config.value_types import split_host_port
-from agent.kernel.listeners import listening_users
+from agent.kernel.listeners import listeners_at
+from agent.state.addresses import bracketed
 
+_LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  nothing is bound here
 #: Longer response bodies are truncated.
 _MAX_BODY_BYTES = 16 * 1024 * 1024
 
@@ -18,18 +20,24 @@ class LocalHttpError(Exception):
     """A local server is unreachable or untrusted, or its response is unusable."""
 
 
+def is_trusted(uid: int) -> bool:
+    """Return whether a listener's owner is root or the current user."""
+    return uid in {0, os.geteuid()}
+
+
 def local_url(address: str) -> str:
     """Return the base URL for an ``ip:port`` bind address, replacing a wildcard IP with loopback.
 
     Raises:
-        LocalHttpError: A user other than root or the current user is listening on the port. Anyone
-            can bind the port while it is free, so that listener could be impersonating the server.
+        LocalHttpError: An untrusted user would receive the request. Anyone can bind the port while
+            it is free, so that listener could be impersonating the server.
     """
-    _, port = split_host_port(address)
-    if untrusted_uids := listening_users(port) - {0, os.geteuid()}:
-        raise LocalHttpError(f"untrusted user {min(untrusted_uids)} is listening on port {port}")
-    url = f"http://{address}"
-    return url.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
+    host, port = split_host_port(address)
+    ip = _LOOPBACK_FOR_WILDCARD.get(host, host)
+    for listener in listeners_at("tcp", ip, port):
+        if not is_trusted(listener.uid):
+            raise LocalHttpError(f"untrusted user {listener.uid} is listening on port {port}")
+    return f"http://{bracketed(ip)}:{port}"
 
 
 def fetch(url: str, path: str, timeout: float) -> tuple[int, bytes]:

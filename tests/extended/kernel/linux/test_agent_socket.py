@@ -11,6 +11,7 @@ import pytest
 
 from agent.cli.status import agent_url
 from agent.kernel.agent_socket import agent_is_running, announce, kube_proxy_is_running
+from agent.kernel.kube_proxy_status import read_kube_proxy_status
 from agent.kernel.local_http import LocalHttpError
 
 if TYPE_CHECKING:
@@ -31,9 +32,10 @@ def as_user(user: int) -> Iterator[None]:
         os.seteuid(0)
 
 
-def listen_on_metrics_port(user: int) -> socket.socket:
+def listen_on_metrics_port(user: int, ip: str = "") -> socket.socket:
+    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     with as_user(user):
-        return socket.create_server(("", 10249))
+        return socket.create_server((ip, 10249), family=family)
 
 
 @pytest.mark.parametrize("user", [0, NOBODY])
@@ -64,3 +66,32 @@ def test_status_does_not_query_a_port_owned_by_another_user(namespace: Namespace
         pytest.raises(LocalHttpError, match="user 65534 is listening"),
     ):
         namespace.call(agent_url, "127.0.0.1:10249", "metricsBindAddress")
+
+
+@pytest.mark.parametrize("ip", ["127.0.0.2", "::"])
+def test_status_ignores_another_users_listener_on_a_different_ip(
+    namespace: Namespace, ip: str
+) -> None:
+    namespace.run(["ip", "link", "set", "lo", "up"])
+    with (
+        namespace.call(listen_on_metrics_port, NOBODY, ip),
+        namespace.call(listen_on_metrics_port, 0, "127.0.0.1"),
+    ):
+        url = namespace.call(agent_url, "127.0.0.1:10249", "metricsBindAddress")
+
+    assert url == "http://127.0.0.1:10249"
+
+
+def test_a_rollback_queries_roots_listener_even_if_another_user_has_loopback(
+    namespace: Namespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The listeners never respond, so the error shows which one was queried."""
+    monkeypatch.setattr("agent.kernel.kube_proxy_status._TIMEOUT_SECONDS", 0.01)
+    namespace.run(["ip", "link", "set", "lo", "up"])
+    namespace.run(["ip", "address", "add", "192.0.2.1", "dev", "lo"])
+    with (
+        namespace.call(listen_on_metrics_port, NOBODY, "127.0.0.1"),
+        namespace.call(listen_on_metrics_port, 0, "192.0.2.1"),
+        pytest.raises(LocalHttpError, match=r"GET http://192\.0\.2\.1:10249"),
+    ):
+        namespace.call(read_kube_proxy_status, 10249)
