@@ -15,7 +15,7 @@ import click
 import yaml
 
 from agent.config.click_options import SETTINGS, suggestion
-from agent.config.kube_proxy_flags import IPVS_FLAGS
+from agent.config.kube_proxy_flags import EXTERNAL_IPS_GATE_KEY, IPVS_FLAGS
 from agent.config.settings import IPVS
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def read_file(file: Path) -> tuple[dict[str, str], list[str]]:
 
     The settings map dotted keys to unparsed strings, as in ``{"iptables.syncPeriod": "30s"}``.
     Only known keys are returned: onenth's settings and, for a KubeProxyConfiguration, the
-    ``ipvs.*`` keys that onenth can translate.
+    ``ipvs.*`` keys and the feature gate that onenth can translate.
 
     Raises:
         click.UsageError: The file is unreadable or invalid.
@@ -118,7 +118,8 @@ def _kube_proxy_values(given: dict[str, str]) -> tuple[dict[str, str], list[str]
     if values.get("mode") == IPVS:
         unused = [key for key in _UNUSED_IN_IPVS_MODE if key in values]
         ignored += [f"{key}: {values.pop(key)}: not used with mode ipvs" for key in unused]
-    unknown = [key for key in values if key not in SETTINGS and key not in IPVS_FLAGS]
+    known = {*SETTINGS, *IPVS_FLAGS, EXTERNAL_IPS_GATE_KEY}
+    unknown = [key for key in values if key not in known]
     for key in unknown:
         hint = suggestion(key, SETTINGS)
         ignored.append(f"{key}: {values.pop(key)}: not supported by onenth{hint}")

@@ -17,7 +17,7 @@ from agent.config.value_types import GoInteger
 OPTIONAL_VALUE: dict[str, Any] = {"is_flag": False, "flag_value": "true"}
 
 _IGNORED_VALUE_FLAGS = (
-    *("boot-id-file", "machine-id-file", "config-sync-period", "feature-gates", "oom-score-adj"),
+    *("boot-id-file", "machine-id-file", "config-sync-period", "oom-score-adj"),
     *("ipvs-exclude-cidrs", "ipvs-tcp-timeout", "ipvs-tcpfin-timeout", "ipvs-udp-timeout"),
     *("kube-api-burst", "kube-api-content-type", "kube-api-qps"),
     *("log-flush-frequency", "log-json-info-buffer-size", "log-text-info-buffer-size", "vmodule"),
@@ -41,6 +41,13 @@ IGNORED_FLAGS = (
         for name in _IGNORED_BOOLEAN_FLAGS
     ),
 )
+
+#: As in kube-proxy, the flag can be repeated, and each value is a list such as ``A=true,B=false``.
+FEATURE_GATES_FLAG = click.Option(["--feature-gates"], multiple=True, hidden=True)
+#: The only feature gate that has an effect, and its KubeProxyConfiguration key. Turning it off
+#: protects a cluster against CVE-2020-8554 (KEP-5707).
+EXTERNAL_IPS_GATE = "AllowServiceExternalIPs"
+EXTERNAL_IPS_GATE_KEY = f"featureGates.{EXTERNAL_IPS_GATE}"
 
 #: Flags that only apply with ``--proxy-mode=ipvs``, indexed by their KubeProxyConfiguration keys.
 IPVS_FLAGS = {

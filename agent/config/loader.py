@@ -38,7 +38,7 @@ from agent.config.click_options import (
 )
 from agent.config.config_file import ONENTH, read_file
 from agent.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslation, IpvsValue
-from agent.config.settings import IPVS, MODE_ALGORITHMS
+from agent.config.settings import IPVS, MODE_ALGORITHMS, NONE
 from agent.config.unused_settings import unused_settings
 from agent.config.value_types import as_text, split_host_port
 from agent.state.addresses import WILDCARDS
@@ -46,7 +46,7 @@ from agent.state.model import Family
 from agent.text import normalize_flag
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from agent.config.click_options import Source
     from agent.config.settings import Config
@@ -70,6 +70,7 @@ _SERVICE_LINK = re.compile(
 _IPV6_DEFAULTS = {"healthzBindAddress": "[::]:10256", "metricsBindAddress": "[::1]:10249"}
 _KUBECONFIG = "clientConnection.kubeconfig"
 _MANIFESTS = "manifests"
+_EXTERNAL_IPS = "allowedExternalIPs"
 _POLL_INTERVAL_SECONDS = 1.0
 
 
@@ -190,6 +191,7 @@ _OPTIONS = (
     *kube_proxy_flags.DEPRECATED_PORT_FLAGS,
     *kube_proxy_flags.IPVS_FLAGS.values(),
     *kube_proxy_flags.IGNORED_FLAGS,
+    kube_proxy_flags.FEATURE_GATES_FLAG,
 )
 
 
@@ -216,6 +218,7 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
         *_unused_variables(context, sources),
         *_flags_without_effect(context),
         *_choose_object_source(values, sources),
+        *_apply_feature_gates(context.params["feature_gates"], file_values, values, sources),
     ]
 
     # To see whether the user asked for ipvs, check the original value in ``context.meta``. In
@@ -321,6 +324,40 @@ def _flags_without_effect(context: click.Context) -> Iterator[str]:
         address = context.params[f"{server}_bind_address"]
         if port and not address.endswith(f":{port}"):
             yield f"--{server}-port={port}: only used if --{server}-bind-address has no port"
+
+
+def _apply_feature_gates(
+    flags: Sequence[str],
+    file_values: dict[str, str],
+    values: dict[str, Any],
+    sources: dict[str, Source],
+) -> list[str]:
+    """Disallow all external IPs in ``values`` if kube-proxy's feature gate for them is off.
+
+    ``flags`` holds the values of ``--feature-gates``, which override the file. Returns a message
+    for each value that has no effect.
+    """
+    gate = kube_proxy_flags.EXTERNAL_IPS_GATE
+    text = file_values.get(kube_proxy_flags.EXTERNAL_IPS_GATE_KEY, "true")
+    source: Source = "file"
+    ignored = []
+    for entry in filter(None, ",".join(flags).split(",")):
+        name, _, value = entry.partition("=")
+        if name.strip() == gate:
+            text, source = value, "flag"
+        else:
+            ignored.append(f"--feature-gates={entry}: not supported by onenth")
+
+    try:
+        is_allowed = click.BOOL(text)
+    except click.BadParameter as error:
+        raise click.BadParameter(error.message, param_hint=f"feature gate {gate}") from error
+    if not is_allowed:
+        if values[_EXTERNAL_IPS] not in {(), (NONE,)}:
+            ignored.append(f"{_EXTERNAL_IPS}: overridden by feature gate {gate}=false")
+        values[_EXTERNAL_IPS] = (NONE,)
+        sources[_EXTERNAL_IPS] = source
+    return ignored
 
 
 def _choose_object_source(values: dict[str, Any], sources: dict[str, Source]) -> list[str]:
