@@ -37,8 +37,7 @@ _ZERO_MEANS_UNSET = (
     *("clientConnection.burst", "clientConnection.qps", "configSyncPeriod", "enableProfiling"),
     *("logging.flushFrequency", "logging.options.", "udpIdleTimeout", "windowsRunAsService"),
 )
-#: kube-proxy neither checks nor uses these settings in ipvs mode.
-_UNUSED_IN_IPVS_MODE = (*_PERIODS, "iptables.localhostNodePorts")
+_LOCALHOST = "iptables.localhostNodePorts"
 #: Settings that appear in both the iptables and nftables sections of a KubeProxyConfiguration.
 _PER_MODE_SETTINGS = ("masqueradeAll", "masqueradeBit", "minSyncPeriod", "syncPeriod")
 
@@ -116,7 +115,11 @@ def _kube_proxy_values(given: dict[str, str]) -> tuple[dict[str, str], list[str]
     values = {key: value for key, value in given.items() if not _is_unset(key, value)}
     ignored = _select_mode_section(values)
     if values.get("mode") == IPVS:
-        unused = [key for key in _UNUSED_IN_IPVS_MODE if key in values]
+        # kube-proxy neither checks nor uses these settings in ipvs mode. It never serves node ports
+        # on localhost in that mode, so a value that forbids this is kept.
+        unused = [key for key in _PERIODS if key in values]
+        if values.get(_LOCALHOST, "false").lower() != "false":
+            unused.append(_LOCALHOST)
         ignored += [f"{key}: {values.pop(key)}: not used with mode ipvs" for key in unused]
     known = {*SETTINGS, *IPVS_FLAGS, EXTERNAL_IPS_GATE_KEY}
     unknown = [key for key in values if key not in known]

@@ -132,7 +132,9 @@ class IPTables:
         "--masquerade-all", "Masquerade all traffic to cluster IPs.", "false"
     )
     localhost_node_ports: bool = setting(
-        "--iptables-localhost-nodeports", "Serve node ports on 127.0.0.1 (never on ::1).", "true"
+        "--iptables-localhost-nodeports",
+        "Serve node ports on 127.0.0.1 (never on ::1), if `nodePortAddresses` includes it.",
+        "true",
     )
     sync_period: float = setting(
         "--iptables-sync-period",
@@ -337,7 +339,7 @@ class Config:
     mode: Literal["iptables", "nftables"] = setting(
         "--proxy-mode",
         "Which proxy mode to use. `nftables` requires nft 1.0.6 and Linux 5.13 or newer. The "
-        "`iptables` settings apply to both modes, except for `backend` and `localhostNodePorts`. "
+        "`iptables` settings apply to both modes, except for `backend`. "
         "kube-proxy's `ipvs` is accepted, and selects `nftables` if the node supports it.",
         "iptables",
         means_default=("", IPVS),
@@ -418,7 +420,7 @@ def node_settings(config: Config) -> NodeSettings:
     default_addresses = (PRIMARY,) if nftables else ()
     localhost = config.iptables.localhost_node_ports
     if nftables:
-        localhost = is_explicit_loopback(config.node_port_addresses)
+        localhost = localhost and is_explicit_loopback(config.node_port_addresses)
     return NodeSettings(
         name=config.hostname_override,
         ips=config.node_ips,

@@ -66,8 +66,6 @@ def _localhost_conflict(config: Config) -> Iterator[str]:
     is_served = needs_route_localnet(Family.V4, node_settings(config))
     if is_wanted and not is_served:
         yield f"{_LOCALHOST}: true: nodePortAddresses does not include localhost"
-    elif is_served and not is_wanted:
-        yield f"{_LOCALHOST}: false: in nftables mode, remove localhost from nodePortAddresses"
     elif not is_served and is_explicit_loopback(config.node_port_addresses):
         yield f"nodePortAddresses: localhost: {_LOCALHOST} is false"
 

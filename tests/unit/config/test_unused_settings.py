@@ -14,6 +14,7 @@ from click.testing import CliRunner
 
 from agent.cli.main import cli
 from agent.config.loader import load
+from agent.config.settings import node_settings
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -42,7 +43,7 @@ def kube_proxy_file(directory: Path, content: str) -> str:
         (LOCALHOST, NFTABLES, "true: nodePortAddresses does not include localhost"),
         (LOCALHOST, "--nodeport-addresses=primary", "true: nodePortAddresses does not include"),
         (f"{LOCALHOST}=false", "--nodeport-addresses=localhost", "localhostNodePorts is false"),
-        (f"{NFTABLES} {LOCALHOST}=false", "--nodeport-addresses=localhost", "remove localhost"),
+        (f"{NFTABLES} {LOCALHOST}=false", "--nodeport-addresses=localhost", "Ports is false"),
         (
             "--pod-bridge-interface=br0 --detect-local-mode=BridgeInterface",
             "--pod-interface-name-prefix=veth",
@@ -132,3 +133,12 @@ def test_init_prints_unused_settings() -> None:
     flags = ("max-per-core=0", "min=9", "tcp-timeout-established=0", "tcp-timeout-close-wait=0")
     result = CliRunner().invoke(cli, ["init", NFTABLES, *(f"--conntrack-{flag}" for flag in flags)])
     assert result.stderr.startswith("ignored: conntrack.min: 9: conntrack.maxPerCore is 0")
+
+
+@pytest.mark.parametrize("mode", ["iptables", "nftables", "ipvs"])
+def test_node_ports_on_localhost_can_be_forbidden_in_every_mode(tmp_path: Path, mode: str) -> None:
+    fields = (
+        f"mode: {mode}, nodePortAddresses: [127.0.0.0/8], iptables: {{localhostNodePorts: false}}"
+    )
+
+    assert not node_settings(load(kube_proxy_file(tmp_path, fields)).config).localhost_node_ports
