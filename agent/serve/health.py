@@ -73,8 +73,7 @@ class HealthState:
     """The state behind the health endpoints. Written by one thread, and readable from any.
 
     Args:
-        timeout: ``/healthz`` fails once a change has been pending for this many seconds, or the API
-            server has denied access for that long.
+        timeout: ``/healthz`` fails once a change has been pending for this many seconds.
         families: The IP families that the agent serves.
         api_failure: Returns the ongoing failure to get updates from the API server, or None.
         is_hung: Returns whether the main loop has stopped making progress.
@@ -136,18 +135,12 @@ class HealthState:
 
     def healthz(self) -> HealthResponse:
         """Return the ``/healthz`` response: whether this node should receive traffic."""
-        # Fail if the API server keeps denying access, because this node's rules are going stale.
-        # As in kube-proxy, don't fail during an API server outage. An outage affects every node, so
-        # the load balancer would drop them all at once.
-        failure = self.api_failure()
-        is_denied = failure is not None and failure.is_denied and failure.seconds >= self._timeout
-
+        # As in kube-proxy, losing access to the API server doesn't count. An outage or an expired
+        # certificate affects every node, so the load balancer would drop them all at once.
         body: dict[str, Any] = {"nodeEligible": self.node_eligible}
-        if is_denied:
-            body["apiServer"] = "access denied or certificate not trusted"
         if self.unserved:
             body["unserved"] = self.unserved
-        is_eligible = self.node_eligible and not is_denied and not self.unserved
+        is_eligible = self.node_eligible and not self.unserved
         return self._build_response(body, healthy=self.healthy, is_eligible=is_eligible)
 
     def livez(self) -> HealthResponse:

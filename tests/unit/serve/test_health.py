@@ -99,24 +99,13 @@ def test_an_ineligible_node_fails_healthz_but_not_livez(*, eligible: bool) -> No
     assert state.healthy is True
 
 
-@pytest.mark.parametrize(
-    ("failure", "code"),
-    [
-        (None, 200),
-        (ApiFailure(is_denied=True, seconds=59.0, error="403"), 200),
-        (ApiFailure(is_denied=True, seconds=60.0, error="403"), 503),
-        (ApiFailure(is_denied=False, seconds=3600.0, error="connection refused"), 200),
-    ],
-)
-def test_healthz_fails_once_api_access_has_been_denied_for_the_timeout(
-    failure: ApiFailure | None, code: int
-) -> None:
-    """/healthz stays healthy if the API server is merely unreachable. /livez ignores API errors."""
+@pytest.mark.parametrize("is_denied", [True, False])
+def test_losing_the_api_server_does_not_fail_healthz(*, is_denied: bool) -> None:
+    failure = ApiFailure(is_denied=is_denied, seconds=3600.0, error="failed")
     state = HealthState(TIMEOUT, [V4], api_failure=lambda: failure)
+    state.set_synced(V4)
 
-    assert state.healthz().code == code
-    assert ("apiServer" in state.healthz().body) is (code == 503)
-    assert state.livez().code == 200
+    assert state.healthz().code == 200
 
 
 def test_the_body_reports_health_and_node_eligibility_separately() -> None:

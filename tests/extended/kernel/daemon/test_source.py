@@ -225,25 +225,16 @@ def pod_credentials(host: Host, token: str) -> list[str]:
 
 @pytest.mark.parametrize("code", [401, 403])
 def test_denied_access_is_reported(host: Host, code: int) -> None:
-    """Persistent 401 or 403 responses show up in /healthz, ``onenth status`` and a metric.
-
-    The rules stay in place, and the agent is healthy again once access is restored.
-    """
+    """Persistent 401 or 403 responses show up in ``onenth status`` and a metric, not /healthz."""
     put_two_services(host)
     agent = host.agent("--iptables-sync-period", "1s").start()
-    healthy = agent.get("/healthz").status
     host.api.fail(Fault(status=code), times=None)
     host.api.cut()
-    until(lambda: agent.get("/healthz").status == 503)
+    until(lambda: (agent.metric("onenth_api_credentials_rejected_seconds") or 0) > 2)
     status = run_onenth(host.namespace, "status", check=True).stdout
-    rejected = agent.metric("onenth_api_credentials_rejected_seconds")
-    host.api.heal()
-    until(lambda: agent.get("/healthz").status == 200)
 
-    assert healthy == 200
+    assert agent.get("/healthz").status == 200
     assert re.search(rf"No updates from the API server for \d+ s: {code}", " ".join(status.split()))
-    assert rejected is not None
-    assert rejected >= 2
     wait_nat_rules(agent, f"{POD_A}:8080", f"{POD_B}:8080")
 
 
