@@ -42,6 +42,7 @@ from agent.daemon.event_queue import EventQueue
 from agent.daemon.failover import Failover
 from agent.daemon.firewall_check import FirewallCheck
 from agent.daemon.mode_choice import choose_mode
+from agent.daemon.rules_check import RulesCheck
 from agent.daemon.settings_check import KernelCheck
 from agent.daemon.shutdown import CancellableRunner, Signals, StoppedError
 from agent.daemon.watchdog import Watchdog
@@ -205,7 +206,6 @@ class _Agent:
         self._metrics = self._make_metrics()
         watch_metrics = WatchMetrics(self._metrics)
         self._nodes = NodeDirectory(client)
-        self._source = self._make_source(client, watch_metrics)
 
         timeout = config.sync_period * _MAX_PENDING_SYNC_PERIODS
         self._watchdog = Watchdog(max(timeout, _MIN_HANG_SECONDS))
@@ -213,6 +213,10 @@ class _Agent:
         self._health = HealthState(
             timeout, families, api_failure=watch_metrics.api_failure, is_hung=self._watchdog.is_hung
         )
+        modes = all_modes(config, SubprocessRunner())
+        self._rules_check = RulesCheck(self._health, modes, config.sync_period)
+        self._rules_check.step()
+        self._source = self._make_source(client, watch_metrics)
         self._reporter = Reporter(
             metrics=self._metrics,
             health=self._health,
@@ -231,7 +235,6 @@ class _Agent:
             max_sockets=max_listeners(raise_open_files_limit()),
         )
         self._conntrack = ConntrackCleaner(self._metrics.measure_conntrack_pass)
-        modes = all_modes(config, SubprocessRunner())
         self._firewalls = FirewallCheck(modes, families, self._publish, period=config.sync_period)
         self._failover = self._make_failover()
         cleanups.callback(self._failover.close)
@@ -370,6 +373,7 @@ class _Agent:
                     return 1
                 self._controller.step()
                 self._failover.step()
+                self._rules_check.step()
                 if self._controller.ready:
                     self._kernel_check.step()
         except BindError as error:

@@ -43,9 +43,9 @@ class InstalledServices(NamedTuple):
 class ProxyMode(Protocol):
     """One way to implement Services in the kernel. Constructing a mode performs no I/O.
 
-    ``leftovers`` and ``firewall_version`` must work even if ``probe`` was never called or the
-    mode's binaries aren't installed. The daemon calls those two methods on every mode, but calls
-    ``probe`` only on the mode that it is configured to use.
+    ``leftovers``, ``has_services`` and ``firewall_version`` must work even if ``probe`` was never
+    called or the mode's binaries aren't installed. The daemon calls those methods on every mode,
+    but calls ``probe`` only on the mode that it is configured to use.
     """
 
     @property
@@ -139,6 +139,14 @@ class ProxyMode(Protocol):
 
         Raises:
             HostError: A privilege is missing.
+        """
+
+    def has_services(self, family: Family) -> bool:
+        """Return whether onenth or kube-proxy has active rules for at least one Service.
+
+        Unlike ``proxies`` and ``installed_services``, this is quick even with many Services.
+
+        Raises KernelError or ReadError if the rules can't be read.
         """
 
     def installed_services(self, family: Family) -> InstalledServices:

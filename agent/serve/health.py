@@ -2,11 +2,11 @@
 
 Health is tracked separately for IPv4 and IPv6. An IP family is healthy unless a change has been
 waiting too long for a *sync*, an update of the kernel's rules. An idle cluster therefore stays
-healthy, while failing or stuck syncs eventually fail the check. The same timeout applies to the
-initial sync. Sync failures in a family with no Services are ignored, as they affect no traffic.
+healthy, while failing or stuck syncs eventually fail the check. Sync failures in a family with no
+Services are ignored, as they affect no traffic.
 
 - ``/healthz`` tells load balancers whether to send traffic to this node, so it fails if an IP
-  family is unhealthy, and also while the Node is being deleted.
+  family is unhealthy, if the node has no Service rules, and while the Node is being deleted.
 - ``/livez`` fails only if the main loop hangs, the one problem that a restart can fix.
 - ``/readyz`` succeeds once the agent has loaded the initial objects from the API server and
   written their rules.
@@ -98,6 +98,7 @@ class HealthState:
             family: FamilyHealth(wall()) for family in sorted(families, key=lambda key: key.value)
         }
         self.lists_complete = False  # every required object kind has been listed at least once
+        self.found_rules = False  # the kernel had Service rules when we last knew
         self.node_eligible = True  # the Node exists and is not about to be deleted
         # The Node's primary IP family ("IPv4" or "IPv6") if the agent can't serve it, or else "".
         self.unserved = ""
@@ -118,9 +119,20 @@ class HealthState:
         health.pending_since = None
 
     @property
+    def is_syncing(self) -> bool:
+        """Whether each IP family that matters has been synced, and its last sync succeeded."""
+        families = self._relevant_families().values()
+        return bool(families) and all(one.is_synced and not one.is_failing for one in families)
+
+    @property
+    def has_rules(self) -> bool:
+        """Whether the node has Service rules, even if they are out of date."""
+        return self.is_syncing or self.found_rules
+
+    @property
     def healthy(self) -> bool:
-        """True unless a change has been pending for too long, or the main loop hangs."""
-        return not self.overdue_families() and not self._is_hung()
+        """Whether the node has rules, no change is overdue, and the main loop isn't hung."""
+        return self.has_rules and not self.overdue_families() and not self._is_hung()
 
     def overdue_families(self) -> set[Family]:
         """Return the families in which a change has been pending for too long."""
@@ -138,6 +150,8 @@ class HealthState:
         # As in kube-proxy, losing access to the API server doesn't count. An outage or an expired
         # certificate affects every node, so the load balancer would drop them all at once.
         body: dict[str, Any] = {"nodeEligible": self.node_eligible}
+        if not self.has_rules:
+            body["hasRules"] = False
         if self.unserved:
             body["unserved"] = self.unserved
         is_eligible = self.node_eligible and not self.unserved

@@ -232,6 +232,19 @@ class IptablesMode:
         serves = any(rule in text and SERVICES_JUMP.search(text) for text in texts)
         return {Proxy.EITHER} if serves else set()
 
+    def has_services(self, family: Family) -> bool:
+        """Return whether PREROUTING leads to a Service's rules in either backend's nat table."""
+        for tool in self.tools:
+            iptables = Iptables(tool, family, runner=self._runner)
+            if not leftovers.has_nat_table(tool, family) or iptables.is_dormant("nat"):
+                continue
+            jumps = iptables.chain("nat", "PREROUTING") or ()
+            if any(rule.endswith(f" -j {chain_names.SERVICES}") for rule in jumps):
+                rules = iptables.chain("nat", chain_names.SERVICES) or ()
+                if not all(rule.endswith(f" -j {chain_names.NODEPORTS}") for rule in rules):
+                    return True
+        return False
+
     def installed_services(self, family: Family) -> InstalledServices:
         """Extract the Service addresses and endpoint IPs from a dump of the backend in use."""
         if not any(leftovers.has_rules(tool, family, self._runner) for tool in self.tools):

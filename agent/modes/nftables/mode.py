@@ -15,13 +15,15 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.errors import LeftoverError, ToolMissingError
 from agent.kernel import nftables_netlink
+from agent.kernel.netlink import NetlinkSocket
 from agent.kernel.nftables_netlink import active_tables, can_drop, has_table, read_counter
+from agent.kernel.nftables_sets import NftSet
 from agent.kernel.sysctl import routes_localnet
 from agent.kernel.table_monitor import TableMonitor
 from agent.modes.interface import Capabilities, InstalledServices
 from agent.modes.nftables.kernel import calico, program
 from agent.modes.nftables.kernel.guard_table import write_guard_table
-from agent.modes.nftables.rules.chains import GUARD_TABLE, KUBE_PROXY_TABLE, TABLE
+from agent.modes.nftables.rules.chains import CLUSTER_IPS, GUARD_TABLE, KUBE_PROXY_TABLE, TABLE
 from agent.modes.nftables.rules.proxy_tables import PROXIES
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
@@ -127,6 +129,16 @@ class NftablesMode:
         if any(map(calico.has_kube_proxy_table, families)):
             proxies.add(Proxy.KUBE_PROXY)
         return proxies
+
+    def has_services(self, family: Family) -> bool:
+        """Return whether onenth's or kube-proxy's table is active and lists a cluster IP."""
+        for table in PROXIES:
+            if nftables_netlink.has_active_rules(family, table):
+                cluster_ips = NftSet(family, table, CLUSTER_IPS, fields=(str,))
+                with NetlinkSocket() as channel:
+                    if cluster_ips.read_up_to(channel, limit=0) is None:
+                        return True
+        return False
 
     def installed_services(self, family: Family) -> InstalledServices:
         """Extract Service destinations and endpoint IPs from onenth's and kube-proxy's tables."""

@@ -191,6 +191,24 @@ def test_dormant_table_is_detected_immediately_and_reactivated_by_a_full_sync(no
     assert len(node.outcomes("10.96.0.1")) == 3
 
 
+def test_a_node_has_services_only_after_they_are_synced(empty: Node) -> None:
+    """The rules that all Services share don't count."""
+    before = empty.call(lambda: empty.mode.has_services(V4))
+    empty.call(lambda: empty.syncer.sync(empty.store))
+    synced = empty.call(lambda: empty.mode.has_services(V4))
+    empty.store.replace_services([])
+    empty.call(lambda: empty.syncer.sync(empty.store))
+
+    assert (before, synced, empty.call(lambda: empty.mode.has_services(V4))) == (False, True, False)
+
+
+@pytest.mark.parametrize("command", ["flush table ip {}", "add table ip {} {{ flags dormant; }}"])
+def test_a_disabled_table_has_no_services(node: Node, command: str) -> None:
+    node.namespace.run(["nft", command.format(node.read().services.table.removeprefix("ip "))])
+
+    assert not node.call(lambda: node.mode.has_services(V4))
+
+
 def test_no_packet_is_traced_through_a_dormant_table(node: Node) -> None:
     make_table_dormant(node)
 

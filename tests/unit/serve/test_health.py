@@ -20,10 +20,15 @@ V4, V6 = Family.V4, Family.V6
 
 
 def health_state(clock: Clock) -> HealthState:
-    """Return a dual-stack state whose wall time is 2026-05-01 12:00 UTC when ``clock`` is 1000."""
-    return HealthState(
+    """Return a dual-stack state whose wall time is 2026-05-01 12:00 UTC when ``clock`` is 1000.
+
+    The rules of an earlier agent are in place.
+    """
+    state = HealthState(
         TIMEOUT, [V6, V4], monotonic=clock, wall=lambda: clock.now - 1000 + 1777636800
     )
+    state.found_rules = True
+    return state
 
 
 QUEUED, UPDATED = HealthState.set_pending, HealthState.set_synced
@@ -168,7 +173,7 @@ def test_readiness_requires_the_initial_lists_and_a_sync_of_every_ip_family() ->
 
 
 def test_healthz_stays_healthy_during_concurrent_updates() -> None:
-    state = HealthState(TIMEOUT, [V4, V6])
+    state = health_state(Clock(1000.0))
     stop = threading.Event()
     codes: set[int] = set()
 

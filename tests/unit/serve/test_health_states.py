@@ -122,7 +122,13 @@ def idle(agent: Agent) -> None:
     agent.wait(86_400)
 
 
+def restarted(agent: Agent) -> None:
+    agent.state.found_rules = True
+    agent.wait(3600)
+
+
 def first_sync_overdue(agent: Agent) -> None:
+    restarted(agent)
     agent.start()
     agent.wait(TIMEOUT)
 
@@ -170,10 +176,10 @@ class Row:
 
 
 TABLE = [
-    # During startup, /healthz passes until the first sync is overdue.
-    Row("started, no list is complete", lambda _: None, 200, 200, 503, 200),
-    Row("an hour without an API server", lambda a: a.wait(3600), 200, 200, 503, 200),
-    Row("lists complete, first sync runs", Agent.start, 200, 200, 503, 200),
+    # During startup, /healthz passes only if an earlier agent left its rules in place.
+    Row("started, no list is complete", lambda _: None, 503, 200, 503, 503),
+    Row("lists complete, first sync runs", Agent.start, 503, 200, 503, 503),
+    Row("restarted, an hour without an API server", restarted, 200, 200, 503, 200),
     Row("first sync fails for a minute", first_sync_overdue, 503, 200, 503, 503),
     Row("first sync fails in one family", first_ipv6_sync_overdue, 503, 200, 503, 503),
     Row(

@@ -56,19 +56,24 @@ def legacy_tables(family: Family) -> set[str]:
         return set()
 
 
+def has_nat_table(tool: Tool, family: Family) -> bool:
+    """Return whether a backend's nat table exists, without creating it or loading its module."""
+    if tool.backend is Backend.NFT:
+        return nftables_netlink.has_table(family, "nat")
+    return "nat" in legacy_tables(family)
+
+
 def has_rules(tool: Tool, family: Family, runner: Runner) -> bool:
     """Return whether a backend's nat table contains KUBE-SERVICES or any per-Service chain.
 
     If the table can't be read, this raises KernelError. On legacy, it does so only for a transient
     error, and returns False otherwise.
     """
+    if not has_nat_table(tool, family):
+        return False
     if tool.backend is Backend.NFT:
-        if not nftables_netlink.has_table(family, "nat"):
-            return False
         chains = nftables_netlink.chain_names(family, "nat")
         return chain_names.SERVICES in chains or any(map(chain_names.is_service_chain, chains))
-    if "nat" not in legacy_tables(family):
-        return False
     return has_service_chains(tool, family, runner, chains=_SERVICE_CHAINS)
 
 

@@ -1,0 +1,34 @@
+"""Tests for when the agent asks the kernel whether the node has Service rules."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from agent.daemon.rules_check import RulesCheck
+from agent.errors import ReadError
+from agent.modes.interface import ProxyMode
+from agent.serve.health import HealthState
+from agent.state.model import Family
+
+
+@pytest.mark.parametrize(
+    ("reading", "is_healthy"), [(True, True), (False, False), (ReadError("locked"), True)]
+)
+def test_the_kernel_decides_once_a_sync_fails(
+    *, reading: bool | ReadError, is_healthy: bool
+) -> None:
+    """The mode has a single reading, so the kernel can't be read while syncs succeed."""
+    mode = mock.create_autospec(ProxyMode, instance=True)
+    mode.has_services.side_effect = [reading]
+    health = HealthState(60.0, [Family.V4])
+    check = RulesCheck(health, [mode], period=30.0)
+    health.set_synced(Family.V4)
+    check.step()
+
+    health.families[Family.V4].is_failing = True
+    check.step()
+    check.step()
+
+    assert health.healthy is is_healthy
