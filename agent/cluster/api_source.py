@@ -110,7 +110,8 @@ class ApiSource:
     service proxy. If an object gains such a label, the watch reports it as deleted.
 
     Failed requests are retried indefinitely. A ``SourceFailed`` event is sent if the initial list
-    of a required kind is denied (401 or 403), or if a thread crashes.
+    of a required kind is denied (401 or 403) and ``is_denial_fatal`` is set, or if a thread
+    crashes.
     """
 
     def __init__(
@@ -122,8 +123,10 @@ class ApiSource:
         observer: WatchObserver | None = None,
         rng: random.Random | None = None,
         service_cidrs: bool = False,
+        is_denial_fatal: bool = True,
     ) -> None:
         self.client = client
+        self.is_denial_fatal = is_denial_fatal
         self.settings = settings or WatchSettings()
         self.observer = client.observer = observer or WatchObserver()
         self.rng = rng or random.Random()  # noqa: S311  jitter
@@ -171,8 +174,8 @@ class _Reflector:
 
         #: The resourceVersion to watch from, or empty if a list is needed first.
         self._version = ""
-        #: Whether a 401 or 403 is fatal, which it is only until the first list succeeds.
-        self._is_denial_fatal = True
+        #: Whether a 401 or 403 is fatal, which it never is after the first successful list.
+        self._is_denial_fatal = source.is_denial_fatal
         #: Whether to check, before the next watch, that the server's version hasn't gone backward.
         self._needs_version_check = False
         #: Monotonic time of the relist scheduled after a connection failure, or infinity if none.

@@ -324,9 +324,14 @@ class _Agent:
                 service_cidrs=needs_cidrs,
                 take_nodes=self._nodes.replace,
             )
-        settings = WatchSettings(read_timeout=self._config.api_read_timeout)
         return ApiSource(
-            client, node_name=name, settings=settings, observer=observer, service_cidrs=needs_cidrs
+            client,
+            node_name=name,
+            settings=WatchSettings(read_timeout=self._config.api_read_timeout),
+            observer=observer,
+            service_cidrs=needs_cidrs,
+            # Exiting would close the health port, and take a working node out of load balancing.
+            is_denial_fatal=not self._health.has_rules,
         )
 
     def _family_sync(self, family: Family) -> FamilySync:

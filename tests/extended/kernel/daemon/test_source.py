@@ -238,6 +238,26 @@ def test_denied_access_is_reported(host: Host, code: int) -> None:
     wait_nat_rules(agent, f"{POD_A}:8080", f"{POD_B}:8080")
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "code"),
+    [("nft", "nft", 403), ("legacy", "nftables", 500), ("nftables", "nft", 500)],
+)
+def test_agent_restarted_without_the_api_server_is_healthy_while_rules_are_in_place(
+    host: Host, before: str, after: str, code: int
+) -> None:
+    put_two_services(host)
+    host.agent(backend=before).start().stop()
+    host.api.fail(Fault(status=code), times=None)
+    agent = host.agent("--iptables-sync-period", "200ms", backend=after).launch()
+    agent.wait_logged("list failed")
+    assert agent.get("/healthz").status == 200
+
+    flush = "iptables-legacy -t nat -F" if before == "legacy" else "nft flush ruleset ip"
+    host.namespace.run(flush.split())
+
+    until(lambda: agent.get("/healthz").status == 503, what=agent.recent_log)
+
+
 def test_watches_that_keep_failing_are_reported(host: Host) -> None:
     """Lists succeed, but the API server closes every Service watch immediately.
 
