@@ -57,6 +57,7 @@ class FamilyHealth:
     """The sync progress of one IP family, from which its health is derived."""
 
     updated_at: float  # Unix time of the last successful sync, or of startup
+    requested_at: float  # Unix time of the last sync request, or of startup
     pending_since: float | None = None  # monotonic time of the oldest unsynced change, if any
     is_synced: bool = False  # at least one sync has succeeded
     is_contested: bool = False  # another proxy writes rules on this node
@@ -94,8 +95,10 @@ class HealthState:
         self.api_failure = api_failure
         self.monotonic = monotonic
         self.wall = wall
+        started = wall()
         self.families = {
-            family: FamilyHealth(wall()) for family in sorted(families, key=lambda key: key.value)
+            family: FamilyHealth(updated_at=started, requested_at=started)
+            for family in sorted(families, key=lambda key: key.value)
         }
         self.lists_complete = False  # every required object kind has been listed at least once
         self.found_rules = False  # the kernel had Service rules when we last knew
@@ -107,8 +110,10 @@ class HealthState:
 
     def set_pending(self, family: Family) -> None:
         """Mark a family as needing a sync. The timeout runs from its oldest unsynced change."""
-        if self.families[family].pending_since is None:
-            self.families[family].pending_since = self.monotonic()
+        health = self.families[family]
+        health.requested_at = self.wall()
+        if health.pending_since is None:
+            health.pending_since = self.monotonic()
 
     def set_synced(self, family: Family) -> None:
         """Record a successful sync, which clears the family's pending and failing states."""
@@ -141,6 +146,18 @@ class HealthState:
             family: health.pending_since for family, health in self._relevant_families().items()
         }
         return {family for family, since in pending.items() if since is not None and since <= limit}
+
+    def last_queued(self, family: Family) -> float:
+        """Return the Unix time of a family's last sync request, or now if it is waiting for a sync.
+
+        Alerts subtract the time of the last sync from this. The difference has to grow even if the
+        main loop is too stuck to record new requests, but not if no traffic is affected.
+        """
+        health = self.families[family]
+        if health.is_ignored:
+            return health.updated_at
+        is_waiting = health.pending_since is not None or not self.has_rules or self._is_hung()
+        return self.wall() if is_waiting else health.requested_at
 
     def _relevant_families(self) -> dict[Family, FamilyHealth]:
         return {family: health for family, health in self.families.items() if not health.is_ignored}

@@ -191,7 +191,7 @@ class Metrics(MetricSet):
         )
         self.last_sync_request = self._gauge(
             "kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds",
-            "Unix timestamp of the last sync request.",
+            "Unix timestamp of the last sync request, or the current time while a sync is due.",
             ip_family=self._families,
         )
         self.programming_duration = self._histogram(

@@ -115,10 +115,11 @@ class Reporter:
             clock=self.health.monotonic,
         )
 
-        # Left at 0, these timestamps would suggest that the last sync was in 1970.
         for family in self._families:
+            # Left at 0, this timestamp would suggest that the last sync was in 1970.
             self.metrics.last_sync.labels(family.value).set(self._started)
-            self.metrics.last_sync_request.labels(family.value).set(self._started)
+            last_queued = functools.partial(self.health.last_queued, family)
+            self.metrics.last_sync_request.labels(family.value).set_function(last_queued)
 
     def observe(self, event: events.SyncEvent) -> None:
         """Dispatch an event to the handler for its type. Raises TypeError if there is none."""
@@ -278,15 +279,8 @@ class Reporter:
 
     @_report.register
     def _sync_requested(self, event: events.SyncRequested) -> None:
+        self.health.families[event.family].has_services = event.has_services
         self.health.set_pending(event.family)
-        health = self.health.families[event.family]
-        health.has_services = event.has_services
-
-        # Don't advance ``last_sync_request`` for an IP family that fails to sync but has no
-        # Services. The Prometheus alert for stale rules compares that metric with the time of the
-        # last successful sync, and would fire even though no traffic is affected.
-        if not health.is_ignored:
-            self.metrics.last_sync_request.labels(event.family.value).set(self.health.wall())
 
     @_report.register
     def _synced(self, event: events.Synced) -> None:

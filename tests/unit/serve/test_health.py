@@ -191,3 +191,16 @@ def test_healthz_stays_healthy_during_concurrent_updates() -> None:
     for thread in threads:
         thread.join()
     assert codes == {200}
+
+
+def test_rules_go_stale_while_the_main_loop_hangs_outside_a_sync() -> None:
+    """Changes may be waiting in the event queue. A failing family without Services is exempt."""
+    clock = Clock(1000.0)
+    state = HealthState(TIMEOUT, [V4, V6], is_hung=lambda: True, wall=clock)
+    state.set_synced(V4)
+    state.families[V6].is_failing = True
+    state.families[V6].has_services = False
+    clock.now += 100
+    state.set_pending(V6)
+
+    assert (state.last_queued(V4), state.last_queued(V6)) == (1100.0, 1000.0)

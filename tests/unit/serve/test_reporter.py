@@ -96,6 +96,18 @@ def test_a_change_pending_for_too_long_degrades_the_status(harness: ReportingHar
     assert harness.status.summary.startswith("Changes have been pending for too long")
 
 
+def test_the_staleness_metric_grows_without_help_from_the_main_loop(
+    harness: ReportingHarness,
+) -> None:
+    """Only IPv4 has a change waiting."""
+    harness.controller.handle(upsert(cluster.endpoint_slice("10.64.0.3")))
+    harness.now += 45
+
+    name = f"{SYNC}_last_queued_timestamp_seconds"
+    queued = [harness.metric(name, ip_family=family) for family in ("IPv4", "IPv6")]
+    assert queued == [1_700_000_145, 1_700_000_100]
+
+
 def test_a_change_is_pending_until_both_ip_families_are_synced(harness: ReportingHarness) -> None:
     """A new dual-stack Service stays pending if its IPv6 sync succeeds but its IPv4 sync fails.
 
