@@ -43,9 +43,13 @@ spec:
             description: A change has been pending for {{ $value | humanizeDuration }}. This node is not sending traffic to new endpoints, and is still sending it to removed ones. Run `onenth status` on the node.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthsyncstale
         - alert: OnenthProgrammingSlow
+          # As in kube-proxy, relabeling a pod records a latency as long as the pod has been ready.
+          # The latency alone therefore proves nothing, so the node's syncs must be slow too.
           expr: >-
             histogram_quantile(0.99, sum by (instance, ip_family, le)
             (rate(kubeproxy_network_programming_duration_seconds_bucket{job="onenth"}[10m]))) > 30
+            and on (instance) histogram_quantile(0.99, sum by (instance, le)
+            (rate(kubeproxy_sync_proxy_rules_duration_seconds_bucket{job="onenth"}[10m]))) > 5
           for: 10m
           labels: {severity: warning}
           annotations:

@@ -63,14 +63,19 @@ CASES = (
         },
         ("300x5 500x20", "301x5 501x20"), 7, 9, f"{V4}, {CRITICAL}",
     ),
-    # Every change takes 30 to 60 s to program. Quiet: none takes more than 10 s.
+    # Every change takes 30 to 60 s to program, and every sync 8 to 16 s. Quiet: the latency is the
+    # same but syncs are quick, as when pods are relabeled.
     Case(
         "OnenthProgrammingSlow",
         {
-            f'kubeproxy_network_programming_duration_seconds_bucket{{{V4}, le="{le}"}}': values
-            for le, values in {"10": "0x60", "30": "0x60", "60": "0+6x60", "+Inf": "0+6x60"}.items()
+            f'{name}_duration_seconds_bucket{{{V4}, le="{le}"}}': values
+            for name, buckets in {
+                "kubeproxy_network_programming": {"30": "0x60", "60": "0+6x60", "+Inf": "0+6x60"},
+                SYNC: {"1": "0x60", "8": "0x60", "16": "0+6x60", "+Inf": "0+6x60"},
+            }.items()
+            for le, values in buckets.items()
         },
-        ("0+6x60", "0+6x60", "0+6x60", "0+6x60"), 10, 14,
+        ("0x60", *["0+6x60"] * 6), 10, 14,
         f'instance="a", ip_family="IPv4", {WARNING}',
     ),
     Case(
