@@ -363,9 +363,10 @@ class Config:
         "--failover",
         "How to handle failing endpoints. `retry` selects an endpoint again when a TCP connection "
         "attempt is refused or gets no reply. `eject` also keeps new connections away from dead "
-        "nodes, and resets connections to a dead endpoint once Kubernetes has removed it. `full` "
-        "doesn't wait for Kubernetes, and also moves sticky sessions and UDP flows. A Service can "
-        "lower its level with the `onenth.dev/failover` annotation.",
+        "nodes, and resets a connection whose data has gone unacknowledged for 10 s after "
+        "Kubernetes removed its endpoint. `full` also resets all connections to a dead node, and "
+        "moves sticky sessions and UDP flows. A Service can lower its level with the "
+        "`onenth.dev/failover` annotation.",
         "eject",
     )
     ip_families: tuple[Family, ...] = setting(

@@ -27,6 +27,7 @@ from agent.kernel.local_ips import LocalIPs
 from agent.kernel.unanswered_cleaner import UnansweredCleaner
 from agent.state.model import FailoverLevel, Family
 from agent.state.node_peers import NodePeers
+from agent.state.removed_endpoints import RemovedEndpoints
 from agent.sync.events import (
     DestinationsChanged,
     DestinationsChanging,
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
     from agent.kernel.worker import Worker
     from agent.serve.metrics import Metrics
     from agent.state.node_peers import Directory
-    from agent.sync.events import ReportEvent, SyncEvent
+    from agent.sync.events import ConnectionsReset, ReportEvent, SyncEvent
 
 
 class Failover:
@@ -52,7 +53,7 @@ class Failover:
 
     Args:
         report: Publishes an event to the agent's observers, for logs, metrics and status.
-        submit: Queues node probe results for the main loop. Passing None just wakes the loop.
+        submit: Queues a worker's event for the main loop. Passing None just wakes the loop.
         directory: Looks up the IPs of other nodes.
 
     Attributes:
@@ -67,7 +68,7 @@ class Failover:
         runner: Runner,
         metrics: Metrics,
         report: ReportEvent,
-        submit: Callable[[NodesProbed | None], None],
+        submit: Callable[[NodesProbed | ConnectionsReset | None], None],
         directory: Directory,
     ) -> None:
         level = config.failover_level
@@ -90,20 +91,20 @@ class Failover:
 
         self._synced: set[Family] = set()
         self._ejects = level >= FailoverLevel.EJECT
+        self._is_full = level is FailoverLevel.FULL
         self._cleaner = UnansweredCleaner(metrics.measure_conntrack_pass, fast_open_connections)
         self._peers = NodePeers(
             node_settings(config).name, directory, time.monotonic, LocalIPs().read
         )
         self._detector = DetectorThread(level, self._peers, submit, self._count_probe)
-        self._reset_policy = ResetPolicy(level)
+        self._removed = RemovedEndpoints(self._peers.endpoints, time.monotonic)
         self._resetters = {
             family: Resetter(
                 family,
-                self._reset_policy,
-                self._peers,
-                report=report,
-                count_probe=self._count_probe,
+                ResetPolicy(level, self._removed),
+                dead_nodes=lambda: self._detector.confirmed_dead,
                 can_reset=functools.partial(self._can_reset, family),
+                submit=submit,
             )
             for family in families
             if self._ejects
@@ -123,9 +124,9 @@ class Failover:
             self._syncers[event.family].withdraw(event)
         if isinstance(event, FailoverChecked) and not event.error:
             self._detector.watch(event.family)
-        if isinstance(event, NodesProbed):
-            dead_nodes = (name for name, state in event.states.items() if state.is_dead)
-            self._reset_policy.dead_nodes = frozenset(dead_nodes)
+        if isinstance(event, NodesProbed) and self._detector.confirmed_dead:
+            for resetter in self._resetters.values():
+                resetter.wake()
 
         if not isinstance(event, DestinationsChanged):
             return
@@ -133,16 +134,20 @@ class Failover:
         self._synced.add(event.family)
         self._cleaner.update(event, is_first=is_first)
         self._syncers[event.family].update(event)
+        if self._is_full and (removed_ips := self._removed.record(event.changes)):
+            self._detector.check(removed_ips)
         if self._ejects:
             self._peers.endpoints.update(event.family, event.changes)
-        if resetter := self._resetters.get(event.family):
-            resetter.update(event, is_first=is_first)
+            self._resetters[event.family].destinations = event.destinations
+        if self._ejects and is_first:
+            self._resetters[event.family].wake()
 
     def step(self) -> None:
         """Do the next batch of work on the failover tables: updating or verifying their contents.
 
         If work remains, wake the main loop so that it calls this again without waiting.
         """
+        self._removed.expire()
         for syncer in self._syncers.values():
             if syncer.step():
                 self._wake()

@@ -5,7 +5,10 @@ They are added to the ``onenth-failover`` table if the ``failover`` setting is `
 dead ones (stops using their endpoints). The agent makes all the decisions. The rules only help to
 deliver its probes and resets, and track endpoints' replies in these sets:
 
-- ``unresponsive``: Endpoint IPs that were sent a SYN or UDP request and haven't replied since.
+- ``silent``: Endpoint IPs that were sent TCP data and haven't replied since. For the first second,
+  they are also in ``ack-pending``. After that, their ACK is *overdue*.
+- ``stalled``: Connections that sent data, usually a retransmission, while an ACK was overdue.
+- ``unresponsive``: Endpoint IPs that haven't replied since such data, a SYN or a UDP request.
 - ``last-reply``: Endpoint IPs that have replied. An element's remaining timeout shows when.
 - ``just-replied``: Endpoint IPs that replied in the last 0.2 s. Tracking is paused for these IPs,
   so that a busy endpoint doesn't cause a set update for every packet.
@@ -33,14 +36,11 @@ if TYPE_CHECKING:
 
 #: Magic sequence number of the SYN-ACK that the agent forges to reset a client's connection.
 RESET_TRIGGER_SEQUENCE = 0x6F6E656E
-#: Magic sequence number that makes a SYN bypass conntrack. The agent injects such SYNs into
-#: masqueraded connections, using the post-NAT addresses, to check whether the endpoint is alive.
-#: Tracking the SYN could break the connection: the SYN may leave through a different interface, and
-#: the kernel deletes a masqueraded connection's conntrack entry when its output interface changes.
-UNTRACKED_SEQUENCE = 0x6F6E6575
 #: The conntrack mark of a connection that is being reset. Overwriting another program's mark is
 #: harmless, because the agent is about to delete the entry.
 _RESET_MARK = 0x6F6E0000
+#: The combined size of the largest IPv4 and TCP headers. Any longer packet carries data.
+_MAX_HEADER_BYTES = 120
 
 
 def add_ejection_chains(
@@ -59,9 +59,10 @@ def add_ejection_chains(
     # Replies aren't recorded while an IP is in ``just-replied``, so update ``last-reply`` as well.
     # Otherwise, a tenant could make a live pod look dead by provoking ICMP errors from it.
     clear_unresponsive = (
-        "ip saddr @unresponsive delete @unresponsive { ip saddr }"
+        "ip saddr @unresponsive delete @unresponsive { ip saddr } delete @silent { ip saddr }"
         " update @last-reply { ip saddr } add @just-replied { ip saddr }"
     )
+    late_reply = "delete @silent { ip saddr } update @last-reply { ip saddr }"
     first_rules = {
         "reply": (commented(f"{is_reply} jump record-reply", "reply from an endpoint"),),
         "connect": (
@@ -72,7 +73,7 @@ def add_ejection_chains(
         ),
         # A SYN-ACK that arrives after its conntrack entry has expired still counts as a reply. It
         # may be the only sign of life from an endpoint so slow that all probes time out.
-        "late": (commented("update @last-reply { ip saddr }", "a late reply still counts"),),
+        "late": (commented(late_reply, "a late reply still counts"),),
         "icmp-error": (commented(clear_unresponsive, "the sender of an ICMP error is alive"),),
     }
     is_datagram = f"meta l4proto udp {ENDPOINT} != @just-replied {SERVICE} @replying"
@@ -89,8 +90,8 @@ def add_ejection_chains(
     return {
         **extended,
         **_reply_tracking_chains(),
+        **_stall_tracking_chains(),
         **probe_chains(),
-        "check-output": _untracked_syn_chain(),
         **_reset_chains(has_reject=has_reject),
     }
 
@@ -108,6 +109,7 @@ def _reply_tracking_chains() -> dict[str, NftChain]:
     record_reply = (
         commented(f"ct mark {_RESET_MARK} accept", "the packets of a reset are not replies"),
         commented(f"delete @unresponsive {{ {ENDPOINT} }}", "no longer awaiting a reply"),
+        commented(f"delete @silent {{ {ENDPOINT} }}", "no longer silent"),
         commented(f"update @last-reply {{ {ENDPOINT} }}", "record the time of the reply"),
         overflow_check_rule("last-reply", ENDPOINT),
         commented(f"add @just-replied {{ {ENDPOINT} }}", "briefly pause reply tracking"),
@@ -124,17 +126,35 @@ def _reply_tracking_chains() -> dict[str, NftChain]:
     }
 
 
-def _untracked_syn_chain() -> NftChain:
-    """Return the chain that exempts SYNs with ``UNTRACKED_SEQUENCE`` from conntrack.
-
-    The agent injects such a SYN into a masqueraded connection to check if the endpoint is alive.
-    """
-    # ``doff 5`` means no TCP options, which rules out a real client with the same sequence number.
-    untrack = commented(
-        f"tcp sequence {UNTRACKED_SEQUENCE} tcp flags == syn tcp doff 5 notrack",
-        "liveness check of a masqueraded connection",
+def _stall_tracking_chains() -> dict[str, NftChain]:
+    """Return the chains that notice when data on an open connection goes unacknowledged."""
+    # Handles a client's packet to an endpoint with no recent reply. A bare ACK calls for no reply.
+    # PSH marks only the end of a write, so a retransmission of the first segment may not have it.
+    from_client = (
+        commented("tcp flags & (psh | fin) != 0 goto data", "the end of a write, or a FIN"),
+        commented(f"meta l4proto tcp meta length > {_MAX_HEADER_BYTES} goto data", "other data"),
     )
-    return NftChain((untrack,), hook="type filter hook output priority -300")
+    # Waiting for a second packet, a second later, keeps delayed ACKs, slow links and the odd lost
+    # packet from raising an alarm. If either set is full, the endpoint never becomes overdue.
+    data = (
+        commented(
+            f"{ENDPOINT} != @silent update @ack-pending {{ {ENDPOINT} }}"
+            f" add @silent {{ {ENDPOINT} }}",
+            "the first data since the last reply",
+        ),
+        overflow_check_rule("silent", ENDPOINT),
+        commented(f"{ENDPOINT} @silent {ENDPOINT} != @ack-pending goto overdue", "still no ACK"),
+    )
+    overdue = (
+        commented(f"meta l4proto tcp update @stalled {{ {CONNECTION} }}", "record the time"),
+        overflow_check_rule("stalled", CONNECTION),
+        commented("goto expect", "suspect the endpoint's node"),
+    )
+    return {
+        "from-client": NftChain(from_client),
+        "data": NftChain(data),
+        "overdue": NftChain(overdue),
+    }
 
 
 def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
@@ -160,7 +180,8 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
     # ``doff 5`` means no TCP options, which rules out a real server with the same sequence number.
     is_trigger = f"tcp sequence {RESET_TRIGGER_SEQUENCE} tcp flags == syn | ack tcp doff 5"
     trigger = commented(
-        f"{is_trigger} ct mark set {_RESET_MARK} update @resetting {{ {CONNECTION} }}",
+        f"{is_trigger} ct mark set {_RESET_MARK} update @resetting {{ {CONNECTION} }}"
+        f" delete @stalled {{ {CONNECTION} }}",
         "forged SYN-ACK that triggers a reset",
     )
     # The conntrack entry may have disappeared since the agent read it. If the SYN-ACK stayed
@@ -170,6 +191,13 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
         commented(
             f"ct mark {_RESET_MARK} tcp flags == ack {verdict}",
             "reset a connection that is still tracked",
+        ),
+        # This must precede DNAT, which drops a local client's packet if the endpoint has no route.
+        # Requiring "assured" leaves out the entries that a client can create without any reply.
+        commented(
+            f"ct direction original ct status dnat {ENDPOINT} != @just-replied ct status assured"
+            " jump from-client",
+            "look for unacknowledged data",
         ),
         commented("ct state established accept", "skip established connections"),
         commented(

@@ -17,6 +17,10 @@ In a large cluster, a failed probe counts only if a *witness* (any other node) r
 probe was in flight. If none did, this node considers itself *cut off* from the network. Without
 witnesses, a brief failure of its own link would eject and then restore every node, rewriting every
 Service's rules twice.
+
+With ``failover`` set to ``full``, an ejected node is *confirmed dead*, and loses its connections,
+once it has failed every probe for five seconds. In a cluster of any size, each of those probes
+needs a witness.
 """
 
 from __future__ import annotations
@@ -36,14 +40,14 @@ if TYPE_CHECKING:
 
     from agent.state.node_peers import NodePeers
 
-#: Minimum time between probes of a suspect. If a node dies right after a successful probe, it can
-#: take 0.3 s to notice that its pods are unresponsive. An interval longer than that would hold up
-#: the next probe, and so delay the ejection.
-_SUSPECT_INTERVAL_SECONDS = 0.3
+#: Minimum time between probes of a suspect. Hardened hosts often accept only one ping per second,
+#: so probing more often could make a healthy node stop replying.
+_SUSPECT_INTERVAL_SECONDS = 1.0
 _EJECTED_INTERVAL_SECONDS = 1.5
 _MAX_UNANSWERED_INTERVAL_SECONDS = 60.0
 #: An ejected node gets no traffic that could prove the ejection wrong, so ejections expire.
 _MAX_EJECTION_SECONDS = 120.0
+_CONFIRMATION_SECONDS = 5.0
 #: How long PROBATION can last. By then, either the kubelet is back and reporting on its pods, or
 #: Kubernetes has marked the node NotReady (``node-monitor-grace-period`` defaults to 50 s).
 _PROBATION_SECONDS = 60.0
@@ -164,6 +168,8 @@ class _Node:
     probe: _Probe | None = None
     probed_at: float = -math.inf
     next_lookup_at: float = -math.inf
+    down_since: float = math.inf  # when the current run of failed, witnessed probes began
+    is_confirmed_dead: bool = False
     # A successful probe resets these three counters.
     failures: int = 0  # failed probes while UNANSWERED
     lost_probes: int = 0  # consecutive PROBE_LOST events
@@ -211,12 +217,22 @@ class _Node:
         self.state = state
         self.entered_at = now
 
+    def update_confirmation(self, now: float, *, has_witnessed_failure: bool) -> None:
+        """Track how long the node has provably been dead. Call this after each finished probe."""
+        is_down = self.state.is_dead and has_witnessed_failure
+        self.down_since = min(self.down_since, self.probed_at) if is_down else math.inf
+        if now - self.down_since >= _CONFIRMATION_SECONDS:
+            self.is_confirmed_dead = True
+        elif not self.state.is_dead:
+            self.is_confirmed_dead = False
+
 
 class NodeDetector:
     """Tracks the state of every other node that has endpoints. Not thread-safe.
 
     Args:
         peers: The other nodes and their endpoints, in both IP families.
+        confirms_deaths: Whether to seek the witnesses that ``confirmed_dead`` requires.
         start_probe: Starts probing an IP address. Returns False if too many probes are in flight.
         start_witness: Like ``start_probe``, but may use capacity that is reserved for witnesses.
         has_replied: Returns whether any of the given endpoint IPs has responded to a client since
@@ -232,6 +248,7 @@ class NodeDetector:
         self,
         peers: NodePeers,
         *,
+        confirms_deaths: bool,
         start_probe: Callable[[str], bool],
         start_witness: Callable[[str], bool],
         has_replied: Callable[[Collection[str], float], bool | None],
@@ -239,6 +256,7 @@ class NodeDetector:
     ) -> None:
         self.is_busy = False
         self._peers = peers
+        self._confirms_deaths = confirms_deaths
         self._start_probe = start_probe
         self._start_witness = start_witness
         self._has_replied = has_replied
@@ -248,7 +266,7 @@ class NodeDetector:
         #: Nodes that have a new IP, have a probe in flight, or aren't ANSWERING. ``step`` visits
         #: only these and the suspects.
         self._active: set[str] = set()
-        #: Nodes still waiting for the one-off probe that a mass outage triggers.
+        #: Nodes still waiting for a one-off probe, after a mass outage or a call to ``check``.
         self._sweep: set[str] = set()
         self._dead_count = 0
         self._is_large_cluster = False
@@ -265,6 +283,14 @@ class NodeDetector:
         unknown = dict.fromkeys(self._peers.unknown_names, NodeState.UNANSWERED)
         return unknown | {name: node.state for name, node in self._nodes.items()}
 
+    def confirmed_dead(self) -> list[str]:
+        """Return the names of the nodes that are confirmed dead."""
+        return [name for name, node in self._nodes.items() if node.is_confirmed_dead]
+
+    def check(self, ips: Collection[str]) -> None:
+        """Treat the nodes of the given endpoint IPs as suspects for one probe."""
+        self._sweep |= self._peers.nodes_of(ips)
+
     def step(
         self, results: Mapping[str, ProbeResult], unresponsive: Mapping[str, float] | None
     ) -> bool:
@@ -276,7 +302,7 @@ class NodeDetector:
                 seconds. None means that this is unknown, which makes every node a suspect.
 
         Returns:
-            Whether ``states`` may have changed.
+            Whether ``states`` or ``confirmed_dead`` may have changed.
         """
         has_changed = self._peers.refresh()
         if has_changed:
@@ -286,13 +312,13 @@ class NodeDetector:
         nodes = [self._nodes[name] for name in self._active | suspects]
 
         for node in nodes:
-            before = node.state
+            before = node.state, node.is_confirmed_dead
             self._advance(node, results.get(node.ip), unresponsive or {}, suspects)
-            has_changed |= node.state is not before
+            has_changed |= (node.state, node.is_confirmed_dead) != before
         if has_changed:
             self._count_nodes()
 
-        if self._is_large_cluster:
+        if self._is_large_cluster or self._confirms_deaths:
             self._seek_witnesses(nodes, suspects, has_reply=ProbeResult.REPLIED in results.values())
         self._schedule_probes(nodes, suspects)
         return has_changed
@@ -362,6 +388,10 @@ class NodeDetector:
             if not node.is_ip_confirmed:
                 node.try_next_address()
 
+        if self._confirms_deaths:
+            has_failed = result is ProbeResult.NO_REPLY
+            node.update_confirmation(now, has_witnessed_failure=has_failed and probe.is_witnessed)
+
     def _classify_reply(self, node: _Node, unresponsive: Mapping[str, float]) -> _Event:
         if node.state not in _RECOVERING:
             return _Event.NODE_UP
@@ -408,25 +438,36 @@ class NodeDetector:
         If a suspect's probe has been in flight for a whole step and no node has replied, start
         probing witnesses. A healthy suspect replies sooner, so false alarms cause no extra probes.
         """
-        needs_witness = False
-        for probe in filter(None, (node.probe for node in nodes)):
+        waited = []
+        for node in nodes:
+            if not (probe := node.probe):
+                continue
             probe.steps += 1
             if probe.steps <= _WITNESS_STEPS and has_reply:
                 probe.is_witnessed = True
-            if probe.steps < _WITNESS_STEPS and probe.is_decisive and not probe.is_witnessed:
-                needs_witness = True
-        if not needs_witness:
-            return
+            is_unconfirmed = node.state.is_dead and not node.is_confirmed_dead
+            needs_witness = probe.is_decisive or (self._confirms_deaths and is_unconfirmed)
+            if needs_witness and probe.steps < _WITNESS_STEPS and not probe.is_witnessed:
+                waited.append(probe.steps)
+        if waited:
+            # Suspects already get as many probes as is safe, so use them only as a last resort.
+            self._probe_witnesses(suspects, may_use_suspects=max(waited) > 1)
 
-        idle = [
-            node.name
-            for node in self._nodes.values()
+    def _probe_witnesses(self, suspects: set[str], *, may_use_suspects: bool) -> None:
+        candidates = {
+            name: node.ip
+            for name, node in self._nodes.items()
             if node.state in _IN_SERVICE and node.probe is None
-        ]
-        for name in choose_witnesses(idle, self._last_replied):
-            node = self._nodes[name]
-            if self._start_witness(node.ip):
-                self._track_probe(node, is_suspect=name in suspects)
+            if may_use_suspects or name not in suspects
+        }
+        # A small cluster may have no other peer, but a node without endpoints is a witness too.
+        if not self._is_large_cluster:
+            others = self._peers.other_nodes
+            candidates |= {name: others[name][0] for name in others.keys() - self._nodes.keys()}
+
+        for name in choose_witnesses(candidates, self._last_replied):
+            if self._start_witness(candidates[name]) and name in self._nodes:
+                self._track_probe(self._nodes[name], is_suspect=name in suspects)
 
     def _schedule_probes(self, nodes: list[_Node], suspects: set[str]) -> None:
         now = self._clock()

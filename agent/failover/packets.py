@@ -1,4 +1,4 @@
-"""Build raw TCP and ICMP packets, used to check whether a host is alive and reset connections.
+"""Build raw TCP and ICMP packets, used to ping nodes and reset connections.
 
 The formats are defined in RFC 791 (IPv4), 792 (ICMP), 4443 (ICMPv6), 8200 (IPv6) and 9293 (TCP).
 """

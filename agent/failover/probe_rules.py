@@ -1,6 +1,6 @@
 """The chains in the ``onenth-failover`` nftables table that handle the agent's TCP probes.
 
-A probe is a connection attempt that checks whether a node or endpoint is alive. These chains
+A probe is a connection attempt that checks whether a node is alive. These chains
 guarantee two things:
 
 **Services can't intercept a probe.** Any Service can list the probed IP as an external IP, and that

@@ -1,8 +1,8 @@
 """Results of failover probes, and the choice of witness nodes.
 
-A probe is a ping or TCP connection attempt that checks whether a node or endpoint is alive. When
-one fails, the problem may lie with the target or with this node's own link. A *witness* is another
-node that is probed at the same time to tell the two apart.
+A probe is a ping or TCP connection attempt that checks whether a node is alive. When one fails, the
+problem may lie with the target or with this node's own link. A *witness* is another node that is
+probed at the same time to tell the two apart.
 """
 
 from __future__ import annotations

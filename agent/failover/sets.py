@@ -312,6 +312,14 @@ _STEERING_SETS = (
 #: recorded reply.
 UNRESPONSIVE = DynamicSet("unresponsive", _ADDRESS, 5, "The endpoint has yet to reply to a client.")
 LAST_REPLY = DynamicSet("last-reply", _ADDRESS, 600, "The endpoint has replied to a client.")
+#: The timeout covers the 15 minutes for which Linux keeps retransmitting data.
+SILENT = DynamicSet(
+    "silent", _ADDRESS, 930, "The endpoint has been sent data since it last replied."
+)
+#: The timeout covers the longest gap between two of Linux's retransmissions, which is 120 s.
+STALLED = DynamicSet(
+    "stalled", _CONNECTION, 130, "The client sent data while the endpoint's ACK was overdue."
+)
 RESETTING = DynamicSet("resetting", _CONNECTION, 3, "The client's next packet gets an RST.")
 
 #: While one of these sets is full, some connections get no failover. Each set has an overflow
@@ -326,6 +334,8 @@ ESSENTIAL_SETS = (
     "nudged",
     "replying",
     "last-reply",
+    "silent",
+    "stalled",
 )
 
 #: The dynamic sets that each level adds.
@@ -351,6 +361,9 @@ DYNAMIC_SETS = {
             600,
             "The UDP destination is known to send replies.",
         ),
+        SILENT,
+        DynamicSet("ack-pending", _ADDRESS, 1, "The silent endpoint's ACK isn't overdue yet."),
+        STALLED,
         RESETTING,
     ),
 }

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.errors import NetlinkError, UnsupportedError, error_from_errno
+from agent.kernel import sysctl
 from agent.kernel.netlink import (
     ATTRIBUTES_OFFSET,
     FAMILIES,
@@ -42,7 +43,9 @@ from agent.state.addresses import canonical_addresses
 from agent.state.model import Endpoint, Family
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
+
+    from agent.kernel.nftables_sets import SetKey
 
 # Message types.
 _SUBSYSTEM = 1 << 8
@@ -62,18 +65,19 @@ _DESTINATION_PORT = 3
 _STATUS = 3
 _PROTOINFO = 4
 _PROTOINFO_STATE = 1  # the same for TCP and SCTP
+_PROTOINFO_TCP_FLAGS_ORIGINAL = 4
 _TIMEOUT = 7
 _ZONE = 18
 _FILTER = 25
 _FILTER_ORIG_FLAGS = 1
-_FILTER_REPLY_FLAGS = 2
 _STATUS_MASK = 26
 
-#: Dump filter flags: match on the protocol, or on the source IP (net/netfilter/nf_internals.h).
+#: The dump filter flag for matching on the protocol (net/netfilter/nf_internals.h).
 _FILTER_PROTOCOL = 1 << 3
-_FILTER_SOURCE_IP = 1 << 0
-#: Above this many endpoint IPs, a single dump is cheaper than one filtered dump per IP.
-_MAX_FILTERED_DUMPS = 4
+#: IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED (linux/netfilter/nf_conntrack_tcp.h).
+_DATA_UNACKNOWLEDGED = 0x10
+#: The responses to a batch of lookups must all fit in the socket's receive buffer.
+_MAX_LOOKUPS_PER_BATCH = 32
 
 # Status bits (linux/netfilter/nf_conntrack_common.h).
 _SEEN_REPLY = 0x2
@@ -141,18 +145,12 @@ class ConntrackEntry(msgspec.Struct, frozen=True, gc=False):
     message: bytes
 
 
-def connections(
-    family: Family,
-    protocol: str = "",
-    body: bytes = b"",
-    endpoint_ips: Collection[str] | None = None,
-) -> Iterator[ConntrackEntry]:
+def connections(family: Family, protocol: str = "", body: bytes = b"") -> Iterator[ConntrackEntry]:
     """Stream the conntrack entries of an IP family.
 
     ``protocol`` is ``tcp``, ``udp`` or ``sctp``, or empty for all three. ``body`` holds encoded
     netlink attributes that filter the dump in the kernel. Older kernels ignore such filters, so
-    callers must also check the entries themselves. If ``endpoint_ips`` is given, the entries of
-    other endpoints are skipped without being decoded.
+    callers must also check the entries themselves.
 
     Raises:
         UnsupportedError: The kernel was built without CONFIG_NF_CT_NETLINK.
@@ -163,10 +161,7 @@ def connections(
     with NetlinkSocket() as sock:
         try:
             parts = sock.dump(action, FAMILIES[family], _GET, body)
-            dumped: Iterator[bytes] = chain.from_iterable(map(messages, parts))
-            if endpoint_ips is not None:
-                dumped = _with_endpoint_in(family, dumped, endpoint_ips)
-            for message in dumped:
+            for message in chain.from_iterable(map(messages, parts)):
                 connection = parse(family, message)
                 if connection is not None and protocol in {"", connection.protocol}:
                     yield connection
@@ -178,16 +173,6 @@ def connections(
                 " (CONFIG_NF_CT_NETLINK)",
                 error.number,
             ) from error
-
-
-def _with_endpoint_in(
-    family: Family, dumped: Iterator[bytes], ips: Collection[str]
-) -> Iterator[bytes]:
-    packed_ips = {socket.inet_pton(FAMILIES[family], ip) for ip in ips}
-    # The endpoint's IP is the first value in the reply tuple, after three 4-byte attribute headers.
-    start = ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size // 2 + 3 * 4
-    end = start + (4 if family is Family.V4 else 16)
-    return (message for message in dumped if message[start:end] in packed_ips)
 
 
 def parse(family: Family, message: bytes) -> ConntrackEntry | None:
@@ -284,29 +269,55 @@ def replied_dnat(family: Family) -> Iterator[ConntrackEntry]:
     return _dnat_entries(family, replied=True)
 
 
-def tcp_dnat(family: Family, ips: Collection[str] | None = None) -> Iterator[ConntrackEntry]:
-    """Stream the TCP DNAT entries whose endpoint IP is in ``ips``, or all if ``ips`` is None."""
-    # Never filter by IPv6 address in the kernel: some versions invert the comparison.
-    if ips is None or len(ips) > _MAX_FILTERED_DUMPS or (ips and family is Family.V6):
-        entries = connections(family, "tcp", _status_filter(_DST_NAT, mask=_DST_NAT), ips)
-    else:
-        entries = (entry for ip in ips for entry in _tcp_entries_for_endpoint(ip))
-    for entry in entries:
+def tcp_dnat(family: Family) -> Iterator[ConntrackEntry]:
+    """Stream the TCP DNAT entries, whatever their state."""
+    for entry in connections(family, "tcp", _status_filter(_DST_NAT, mask=_DST_NAT)):
         if entry.destination != entry.endpoint:
             yield entry
 
 
-def _tcp_entries_for_endpoint(ip: str) -> Iterator[ConntrackEntry]:
-    """Stream the TCP entries of one IPv4 endpoint, whether or not it has replied.
+def unacknowledged(
+    family: Family, keys: Sequence[SetKey]
+) -> Iterator[tuple[SetKey, ConntrackEntry]]:
+    """Look up TCP connections, and yield ``(key, entry)`` if the client has unacknowledged data.
 
-    Kernels before 5.8 ignore the filter, so the entries are checked here as well.
+    Each key is ``(client IP, client port, destination IP, destination port)``. Only the default
+    conntrack zone is searched.
     """
-    source = attribute(_SOURCE_IP[Family.V4], socket.inet_aton(ip))
-    reply = attribute(_TUPLE_REPLY, attribute(_TUPLE_IP, source, nested=True), nested=True)
-    flags = attribute(_FILTER_REPLY_FLAGS, struct.pack("=I", _FILTER_SOURCE_IP))
-    for entry in connections(Family.V4, body=reply + attribute(_FILTER, flags, nested=True)):
-        if entry.protocol == "tcp" and entry.endpoint[0] == ip:
-            yield entry
+    if not keys:
+        return
+    # While data is unacknowledged, conntrack limits an entry to one of these timeouts. An entry
+    # with more time left has a stale flag, because a flowtable let the ACK bypass conntrack.
+    timeouts = sysctl.tcp_timeouts()
+    max_seconds = max(timeouts.get(name, 0) for name in ("unacknowledged", "max_retrans"))
+
+    for first in range(0, len(keys), _MAX_LOOKUPS_PER_BATCH):
+        batch = keys[first : first + _MAX_LOOKUPS_PER_BATCH]
+        for entry in _get(family, [_original_tcp_tuple(family, key) for key in batch]):
+            key = *client_of(family, entry), *entry.destination
+            flags = _protocol_info(entry).get(_PROTOINFO_TCP_FLAGS_ORIGINAL, b"\0")[0]
+            is_unacknowledged = flags & _DATA_UNACKNOWLEDGED and seconds_left(entry) <= max_seconds
+            # A lookup can also match another connection's reply tuple.
+            if is_unacknowledged and key in batch:
+                yield key, entry
+
+
+def _original_tcp_tuple(family: Family, key: SetKey) -> bytes:
+    client_ip, client_port, ip, port = key
+    addresses = attribute(
+        _TUPLE_IP,
+        attribute(_SOURCE_IP[family], socket.inet_pton(FAMILIES[family], str(client_ip))),
+        attribute(_DESTINATION_IP[family], socket.inet_pton(FAMILIES[family], str(ip))),
+        nested=True,
+    )
+    ports = attribute(
+        _TUPLE_PROTOCOL,
+        attribute(_PROTOCOL_NUMBER, bytes([socket.IPPROTO_TCP])),
+        attribute(_SOURCE_PORT, struct.pack(">H", client_port)),
+        attribute(_DESTINATION_PORT, struct.pack(">H", port)),
+        nested=True,
+    )
+    return attribute(_TUPLE_ORIG, addresses, ports, nested=True)
 
 
 def client_of(family: Family, connection: ConntrackEntry) -> Address:
@@ -366,10 +377,14 @@ def tcp_state(connection: ConntrackEntry) -> str:
 
 
 def _protocol_state(connection: ConntrackEntry) -> int:
+    return int.from_bytes(_protocol_info(connection).get(_PROTOINFO_STATE, b""), "big")
+
+
+def _protocol_info(connection: ConntrackEntry) -> dict[int, bytes]:
+    """Return a TCP or SCTP entry's protocol-specific attributes, by type."""
     kind, _ = _PROTOINFO_AND_ESTABLISHED[connection.protocol]
     info = values(connection.message).get(_PROTOINFO, b"")
-    fields = values(values(info, 0).get(kind, b""), 0)
-    return int.from_bytes(fields.get(_PROTOINFO_STATE, b""), "big")
+    return values(values(info, 0).get(kind, b""), 0)
 
 
 def still_unanswered(family: Family, entries: Sequence[ConntrackEntry]) -> list[ConntrackEntry]:
@@ -377,23 +392,15 @@ def still_unanswered(family: Family, entries: Sequence[ConntrackEntry]) -> list[
 
     Pass at least one entry and at most a few dozen: all responses must fit in the socket buffer.
     """
-    return [entry for entry in _reread(family, entries) if not _has_seen_reply(entry.message)]
+    current = _get(family, _request_bodies(family, entries))
+    return [entry for entry in current if not _has_seen_reply(entry.message)]
 
 
-def still_established(family: Family, entries: Sequence[ConntrackEntry]) -> list[ConntrackEntry]:
-    """Reread ``entries``, and return those that still exist and are established.
-
-    Pass at least one entry and at most a few dozen, as for ``still_unanswered``.
-    """
-    return list(filter(is_established, _reread(family, entries)))
-
-
-def _reread(family: Family, entries: Sequence[ConntrackEntry]) -> list[ConntrackEntry]:
+def _get(family: Family, bodies: Sequence[bytes]) -> list[ConntrackEntry]:
+    """Look up one entry per request body, leaving out those that don't exist."""
     action = f"reading {family.value} conntrack entries"
     with NetlinkSocket() as sock:
-        responses, errors = sock.query_batch(
-            action, FAMILIES[family], _GET, _request_bodies(family, entries)
-        )
+        responses, errors = sock.query_batch(action, FAMILIES[family], _GET, bodies)
     _raise_unless_enoent(action, errors)
     current = (parse(family, response) for response in responses)
     return [entry for entry in current if entry is not None]

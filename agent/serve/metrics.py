@@ -374,7 +374,7 @@ class Metrics(MetricSet):
         )
         self.failover_probes = self._counter(
             "onenth_failover_probes_total",
-            "Total number of probes sent to nodes and removed endpoints.",
+            "Total number of probes sent to other nodes.",
             ip_family=self._families,
         )
 

@@ -60,10 +60,10 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
         endpoint = _first_at_or_after(self.selected, *address)
         return endpoint is not None and (endpoint.ip, endpoint.port) == address
 
-    def is_served_by(self, ip: str) -> bool:
-        """Return whether an endpoint with this IP is ready or serving, on any target port."""
+    def serving_endpoint(self, ip: str) -> Endpoint | None:
+        """Return a ready or serving endpoint with this IP and any target port, if there is one."""
         endpoint = _first_at_or_after(self.serving, ip, 0)
-        return endpoint is not None and endpoint.ip == ip
+        return endpoint if endpoint is not None and endpoint.ip == ip else None
 
 
 def _first_at_or_after(endpoints: tuple[Endpoint, ...], ip: str, port: int) -> Endpoint | None:

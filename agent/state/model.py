@@ -66,8 +66,8 @@ class FailoverLevel(enum.IntEnum):
     """The values of the ``failover`` setting. Each level includes the lower ones.
 
     ``RETRY`` retries failed connection attempts. ``EJECT`` stops using the endpoints on unreachable
-    nodes, and resets connections to a dead endpoint once Kubernetes has removed it or marked it not
-    ready. ``FULL`` doesn't wait for Kubernetes, and also moves sticky sessions and UDP flows.
+    nodes, and resets stalled connections to endpoints that Kubernetes has removed or marked not
+    ready. ``FULL`` resets all connections to a dead node, and moves sticky sessions and UDP flows.
     """
 
     NONE = 0

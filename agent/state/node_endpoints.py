@@ -59,13 +59,14 @@ class NodeEndpoints:
                 self.families |= {family}
             removed += before - after
             for node, ip in after - before:
-                self._add(node, ip)
+                self.add(node, ip)
 
         # Remove last, so that a node whose endpoints are being replaced never appears to have none.
         for node, ip in removed:
-            self._remove(node, ip)
+            self.remove(node, ip)
 
-    def _add(self, node: str, ip: str) -> None:
+    def add(self, node: str, ip: str) -> None:
+        """Count one more use of an endpoint. For the sync thread only."""
         ips = self._ips.setdefault(node, {})
         if ip in ips:
             ips[ip] += 1
@@ -75,7 +76,8 @@ class NodeEndpoints:
         if len(ips) == 1 or node == UNNAMED:
             self.version += 1
 
-    def _remove(self, node: str, ip: str) -> None:
+    def remove(self, node: str, ip: str) -> None:
+        """Undo one call to ``add``. For the sync thread only."""
         ips = self._ips[node]
         if ips[ip] > 1:
             ips[ip] -= 1

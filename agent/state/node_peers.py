@@ -72,7 +72,7 @@ class NodePeers:
             still needs to be probed, so we remember each address until another node reuses it.
         unknown_names: The nodes that have endpoints but no identifying address.
         other_nodes: The identifying addresses of all other Nodes that have any, whether or not they
-            have endpoints. The mapping is never mutated, so other threads may read it.
+            have endpoints.
     """
 
     def __init__(
@@ -117,17 +117,6 @@ class NodePeers:
         """
         pods = {ip for ip in self.endpoints.ips_on(name) if not self._ownership.is_in_use(ip)}
         return pods.union(self.addresses[name])
-
-    def other_node_names(self) -> set[str]:
-        """Return the names of all nodes except this one. Any thread may call this.
-
-        A tenant can put any ``nodeName`` in an EndpointSlice, so those names are used only as a
-        fallback, while the Node objects can't be read.
-        """
-        names = self._listed.keys() - {self._own_name}
-        if self._is_directory_failing or not self._listed:
-            names |= self.unknown_names
-        return names
 
     def address_problems(self) -> dict[str, AddressProblem]:
         """Map each of ``unknown_names`` to the reason why it has no identifying address."""

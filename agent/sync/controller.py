@@ -152,7 +152,7 @@ class Controller:
 
     # Events ------------------------------------------------------------------------------
 
-    def handle(self, event: Event | events.NodesProbed) -> None:
+    def handle(self, event: Event | events.NodesProbed | events.ConnectionsReset) -> None:
         """Apply a queued event, and request any sync that it needs. ``step`` runs the sync.
 
         Raises:
@@ -163,6 +163,8 @@ class Controller:
                 raise SourceFailedError(event) from event.error
             case events.NodesProbed():
                 self._eject(event)
+            case events.ConnectionsReset():
+                self.report(event)
             case _ if event.kind is Kind.SERVICE_CIDR:
                 self._handle_service_cidr(event)
             case ObjectRejected():

@@ -304,6 +304,6 @@ class Observer(Protocol):
     def observe(self, event: SyncEvent) -> None:
         """Handle an event, or ignore it if it is irrelevant. Must not block.
 
-        ``FirewallsChecked`` and ``ConnectionsReset`` are delivered on the worker thread that
-        produced them. All other events are delivered on the main loop's thread.
+        ``FirewallsChecked`` is delivered on the worker thread that produced it. All other events
+        are delivered on the main loop's thread.
         """

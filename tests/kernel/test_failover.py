@@ -1,4 +1,4 @@
-"""Test that failover retries refused connections and ejects dead nodes, with default settings."""
+"""Test retries, ejections and resets, with default settings."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.support.netns.endpoints import RESET
 from tests.support.netns.failover_cluster import FailoverCluster
 from tests.support.netns.running import NFTABLES
 
@@ -42,3 +43,19 @@ def test_a_dead_node_gets_no_connections_until_it_recovers(cluster: FailoverClus
     node.recover()
     cluster.wait_restored(service)
     assert cluster.outcomes(service, COUNT).keys() == {local.ip, remote.ip}
+
+
+def test_only_a_stalled_connection_to_a_removed_endpoint_is_reset(cluster: FailoverCluster) -> None:
+    dead, draining, successor = cluster.endpoints(3)
+    service = cluster.service([dead, draining], algorithm="round-robin")
+    with cluster.connect(service, 4) as clients:
+        clients.wait()
+        stalled, _idle = clients.to(dead)
+        dead.die()
+        cluster.set_endpoints(service, [successor])
+
+        clients.expect([stalled, *clients.to(draining)], ask=True)
+        clients.wait()
+        dead.filter()
+        clients.expect([*clients.to(dead), *clients.to(draining)], ask=True)
+        assert clients.wait() == {RESET: 1, dead.ip: 1, draining.ip: 2}

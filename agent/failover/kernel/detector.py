@@ -1,32 +1,35 @@
 """The background thread that detects dead nodes.
 
-An endpoint is *unresponsive* if it hasn't replied to a client's SYN or UDP request. The rules in
-the failover table (``onenth-failover`` in nftables) record such endpoints in a set. This thread
+An endpoint is *unresponsive* if it hasn't replied to a client's SYN, data or UDP request. The rules
+in the failover table (``onenth-failover`` in nftables) record such endpoints in a set. This thread
 polls that set and *probes* the endpoints' nodes with pings and TCP connections. It then tells the
 main loop which nodes to *eject*, meaning that their endpoints are treated as not ready.
 """
 
 from __future__ import annotations
 
+import functools
 import math
+import queue
 import time
 from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.errors import KernelError
-from agent.failover.kernel.prober import Prober, ProbeTarget
+from agent.failover.kernel.prober import Prober
 from agent.failover.kernel.table import ReplyReader
 from agent.failover.node_detector import NodeDetector
 from agent.kernel.netlink import NetlinkSocket
 from agent.kernel.worker import Worker
-from agent.state.ejection import Ejection
+from agent.state.ejection import NO_EJECTION, Ejection
+from agent.state.model import FailoverLevel
 from agent.sync.events import NodesProbed
 from agent.sync.rate_limit import RateLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from agent.state.model import FailoverLevel, Family
+    from agent.state.model import Family
     from agent.state.node_peers import NodePeers
 
 #: How long an endpoint must be unresponsive before its node is probed.
@@ -53,6 +56,9 @@ class DetectorThread(Worker):
         peers: The other nodes and their endpoints.
         submit: Puts an event on the main loop's queue.
         count_probe: Called with the target IP of each probe.
+
+    Attributes:
+        confirmed_dead: The nodes whose connections should be reset. Any thread may read this.
     """
 
     cpu_share = 0.5
@@ -65,18 +71,21 @@ class DetectorThread(Worker):
         count_probe: Callable[[str], None],
     ) -> None:
         super().__init__("probes", _READ_FAILED_EVENT)
+        self.confirmed_dead = NO_EJECTION
         self._level = level
         self._peers = peers
         self._submit = submit
         self._prober = Prober(PROBE_RATE, count_probe)
         self._detector = NodeDetector(
             peers,
-            start_probe=lambda ip: self._prober.start(ProbeTarget(ip)),
-            start_witness=lambda ip: self._prober.start(ProbeTarget(ip), is_witness=True),
+            confirms_deaths=level is FailoverLevel.FULL,
+            start_probe=self._prober.start,
+            start_witness=functools.partial(self._prober.start, is_witness=True),
             has_replied=self._has_replied,
             clock=time.monotonic,
         )
         self._families: frozenset[Family] = frozenset()
+        self._to_check: queue.SimpleQueue[Collection[str]] = queue.SimpleQueue()
         self._socket: NetlinkSocket | None = None
         self._probe_all_until = -math.inf
         self._warnings = RateLimit(1 / 60, 1, time.monotonic)
@@ -85,6 +94,11 @@ class DetectorThread(Worker):
         """Start polling an IP family's failover table. Call this once the table exists."""
         self._families |= {family}
         self.wake()
+
+    def check(self, ips: Collection[str]) -> None:
+        """Probe the nodes of the given endpoint IPs once. Any thread may call this."""
+        if self._families:  # until then, the thread doesn't run
+            self._to_check.put(ips)
 
     def stop(self) -> None:
         """Stop the thread, and close its sockets."""
@@ -97,12 +111,12 @@ class DetectorThread(Worker):
 
         Returns the number of seconds until the next step.
         """
-        results = {target.ip: result for target, result in self._prober.poll().items()}
-        if self._detector.step(results, self._read_unresponsive()):
+        while not self._to_check.empty():
+            self._detector.check(self._to_check.get())
+        if self._detector.step(self._prober.poll(), self._read_unresponsive()):
+            self.confirmed_dead = self._ejection_of(self._detector.confirmed_dead())
             states = self._detector.states()
-            nodes = frozenset(name for name in states if states[name].is_ejected)
-            ips = frozenset(ip for name in nodes for ip in self._peers.addresses[name])
-            ejection = Ejection(nodes, ips, self._level)
+            ejection = self._ejection_of([name for name in states if states[name].is_ejected])
             self._submit(NodesProbed(states, ejection, self._peers.address_problems()))
 
         if self._detector.is_cut_off and self._warnings.take():
@@ -111,6 +125,10 @@ class DetectorThread(Worker):
                 remedy="check this node's network link and firewall",
             )
         return _BUSY_POLL_SECONDS if self._detector.is_busy else _IDLE_POLL_SECONDS
+
+    def _ejection_of(self, nodes: Collection[str]) -> Ejection:
+        ips = frozenset(ip for name in nodes for ip in self._peers.addresses[name])
+        return Ejection(frozenset(nodes), ips, self._level)
 
     def _read_unresponsive(self) -> dict[str, float] | None:
         """Map each unresponsive endpoint IP to how long it has been unresponsive, in seconds.

@@ -1,4 +1,4 @@
-"""Probe whether the node or pod at an IP address is alive.
+"""Probe whether the node at an IP address is alive.
 
 A probe starts with a ping. If there is no reply, it makes up to three more attempts, each with a
 ping and a TCP connection. The target's kernel handles both itself, so it replies promptly even if
@@ -17,7 +17,7 @@ import select
 import socket
 import struct
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from agent.failover.packets import echo_request
 from agent.failover.probe_rules import PROBE_PRIORITY
@@ -57,38 +57,13 @@ _MAX_REPLY_BYTES = 256
 _MAX_REPLIES = 64
 
 
-class ProbeTarget(NamedTuple):
-    """An IP address to probe, and the TCP port to try if it doesn't reply to a ping.
-
-    ``refusal_is_reply`` says whether "connection refused" proves that the target is alive. It
-    usually does, but a router's ICMP "port unreachable" causes the same error. Pass False to ignore
-    refusals if mistaking a dead target for a live one is the greater risk. A live target that drops
-    pings and refuses the connection then fails the probe, so a failure alone doesn't prove that it
-    is dead.
-    """
-
-    ip: str
-    port: int = KUBELET_PORT
-    refusal_is_reply: bool = True
-
-
-def is_unroutable(target: ProbeTarget) -> bool:
-    """Return whether the route to the target is missing or discards packets (a blackhole, say)."""
-    try:
-        with socket.socket(FAMILIES[Family.of(target.ip)], socket.SOCK_DGRAM) as sock:
-            sock.connect((target.ip, target.port))  # looks up the route, but sends nothing
-    except OSError as error:
-        return error.errno in _UNREACHABLE_ERRNOS
-    return False
-
-
 class _Probe(contextlib.ExitStack):
     """One probe in flight. Every attempt's socket stays open, so that late replies still count."""
 
-    def __init__(self, target: ProbeTarget) -> None:
+    def __init__(self, ip: str) -> None:
         super().__init__()
-        self._target = target
-        self._family = FAMILIES[Family.of(target.ip)]
+        self._ip = ip
+        self._family = FAMILIES[Family.of(ip)]
         self._attempts = 0
         self._next_attempt_at = 0.0
         self._token = secrets.token_bytes(8)  # ping payload that identifies replies to this probe
@@ -100,12 +75,9 @@ class _Probe(contextlib.ExitStack):
     @property
     def result(self) -> ProbeResult:
         """The result so far, which is final once ``step`` has returned True."""
-        errors = self._errors
-        if not self._target.refusal_is_reply:
-            errors = errors - {errno.ECONNREFUSED}
-        if errors & _REPLY_ERRNOS:
+        if self._errors & _REPLY_ERRNOS:
             return ProbeResult.REPLIED
-        return ProbeResult.NOT_SENT if errors - _UNREACHABLE_ERRNOS else ProbeResult.NO_REPLY
+        return ProbeResult.NOT_SENT if self._errors - _UNREACHABLE_ERRNOS else ProbeResult.NO_REPLY
 
     def step(self) -> bool:
         """Check for replies and make the next attempt if it is due. Return True when finished."""
@@ -131,7 +103,7 @@ class _Probe(contextlib.ExitStack):
         self._icmp = self._icmp or self._open(socket.SOCK_RAW, protocol)
         # Connect the socket so that it only receives packets from the target. A router's ICMP error
         # can quote our ping's payload, and would otherwise be mistaken for a reply.
-        self._icmp.connect((self._target.ip, 0))
+        self._icmp.connect((self._ip, 0))
         self._icmp.send(echo_request(self._token, is_v6=is_v6))
 
     def _connect(self) -> None:
@@ -140,7 +112,7 @@ class _Probe(contextlib.ExitStack):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, PROBE_PRIORITY)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
             with contextlib.suppress(BlockingIOError):
-                sock.connect((self._target.ip, self._target.port))
+                sock.connect((self._ip, KUBELET_PORT))
         except OSError as error:
             self._errors.add(error.errno or errno.EIO)
         else:
@@ -172,32 +144,29 @@ class Prober:
     def __init__(self, rate: int, count: Callable[[str], None]) -> None:
         self._limit = RateLimit(rate, 2 * rate, time.monotonic)
         self._count = count
-        self._probes: dict[ProbeTarget, _Probe] = {}
+        self._probes: dict[str, _Probe] = {}
 
-    def __len__(self) -> int:
-        return len(self._probes)
-
-    def start(self, target: ProbeTarget, *, is_witness: bool = False) -> bool:
-        """Start probing a target, unless a probe of it is already in flight.
+    def start(self, ip: str, *, is_witness: bool = False) -> bool:
+        """Start probing an IP address, unless a probe of it is already in flight.
 
         Returns False if the rate or concurrency limit has been reached. With ``is_witness``, the
         probe may use the extra capacity in ``_RESERVED_PROBES``.
         """
-        if target in self._probes:
+        if ip in self._probes:
             return True
         capacity = _MAX_PROBES + (_RESERVED_PROBES if is_witness else 0)
         if len(self._probes) >= capacity or not self._limit.take():
             return False
-        self._probes[target] = _Probe(target)
-        self._probes[target].step()
-        self._count(target.ip)
+        self._probes[ip] = _Probe(ip)
+        self._probes[ip].step()
+        self._count(ip)
         return True
 
-    def poll(self) -> dict[ProbeTarget, ProbeResult]:
-        """Advance all probes and return the results of the finished ones. Call this every 0.1 s."""
-        results = {target: probe.result for target, probe in self._probes.items() if probe.step()}
-        for target in results:
-            self._probes.pop(target).close()
+    def poll(self) -> dict[str, ProbeResult]:
+        """Advance all probes and return the finished ones' results by IP. Call this every 0.1 s."""
+        results = {ip: probe.result for ip, probe in self._probes.items() if probe.step()}
+        for ip in results:
+            self._probes.pop(ip).close()
         return results
 
     def close(self) -> None:

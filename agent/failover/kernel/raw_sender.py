@@ -1,4 +1,4 @@
-"""Send TCP segments with a forged source address, to check and reset established connections."""
+"""Send a client the forged SYN-ACK that starts the reset of its connection."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Self
 
 from agent import logs
 from agent.errors import KernelError
-from agent.failover.packets import tcp_segment
+from agent.failover.eject_rules import RESET_TRIGGER_SEQUENCE
+from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.kernel.netlink import FAMILIES
 
 if TYPE_CHECKING:
@@ -63,32 +64,20 @@ class RawSender:
                 remedy="check this node's routes and its firewall rules for outgoing traffic",
             )
 
-    def send(
-        self,
-        source: tuple[str, int],
-        destination: tuple[str, int],
-        *,
-        flags: int,
-        sequence: int,
-        route_to: str | None = None,
-    ) -> bool:
-        """Send a TCP segment with no payload from one ``(IP, port)`` to another.
+    def trigger_reset(
+        self, endpoint: tuple[str, int], client: tuple[str, int], *, client_ip: str
+    ) -> None:
+        """Send a SYN-ACK from an endpoint to its client's ``(IP, port)`` after any SNAT.
 
-        The kernel looks up a route before it applies NAT, and a node may have no route to a cluster
-        IP. If the destination will be translated, pass the translated IP as ``route_to``.
-
-        Returns False if sending fails, for example because there is no route or a local firewall
-        rule drops the packet.
+        The kernel looks up a route before it reverses the NAT, so it also needs the real
+        ``client_ip``.
         """
-        packet = tcp_segment(source, destination, flags=flags, sequence=sequence)
-        ip = route_to or destination[0]
+        packet = tcp_segment(endpoint, client, flags=SYN | ACK, sequence=RESET_TRIGGER_SEQUENCE)
         try:
-            self._send_packet(packet, ip)
+            self._send_packet(packet, client_ip)
         except OSError as error:
             self._failures += 1
-            self._last_error = f"{ip}: {error.strerror}"
-            return False
-        return True
+            self._last_error = f"{client_ip}: {error.strerror}"
 
     def _send_packet(self, packet: bytes, ip: str) -> None:
         try:

@@ -6,6 +6,7 @@ KernelError if a netlink request fails, and treats a missing set as empty.
 
 from __future__ import annotations
 
+import sys
 import time
 from typing import TYPE_CHECKING
 
@@ -85,7 +86,8 @@ class ReplyReader:
         """Map each unresponsive endpoint IP to how long it has been unresponsive, in seconds.
 
         An endpoint is unresponsive if it hasn't replied since a client sent it a SYN or UDP
-        request. The duration starts over after five seconds, when the IP's set element expires.
+        request, or since its ACK became overdue. The duration starts over after five seconds, when
+        the IP's set element expires.
 
         Returns None if there are more than ``limit`` IPs. That abandons the netlink dump partway
         through, so the socket can't be reused.
@@ -97,6 +99,28 @@ class ReplyReader:
         return {
             str(key[0]): sets.UNRESPONSIVE.seconds - ttl for key, ttl in elements.items() if key
         }
+
+    def stalled(self, family: Family) -> dict[SetKey, float]:
+        """Map each connection that sent data to a silent endpoint to when it last did so.
+
+        Keys are ``(client IP, client port, destination IP, destination port)``, and times are
+        monotonic. A connection stays listed for about two minutes, even if it has recovered.
+        """
+        stalled_set = NftSet(family, FAILOVER_TABLE, sets.STALLED.name, (str, int, str, int))
+        now = time.monotonic()
+        # Unlike ``read``, this doesn't fail if another table keeps changing during the dump.
+        elements = stalled_set.read_up_to(self._socket, sys.maxsize) or {}
+        return {key: now - (sets.STALLED.seconds - ttl) for key, ttl in elements.items() if key}
+
+    def silent_since(self, family: Family, ips: Collection[str]) -> dict[str, float]:
+        """Map each of ``ips`` that was sent data after its last reply to when that first happened.
+
+        Times are monotonic.
+        """
+        silent_set = NftSet(family, FAILOVER_TABLE, sets.SILENT.name, (str,))
+        elements = silent_set.expirations(self._socket, [(ip,) for ip in ips])
+        now = time.monotonic()
+        return {str(ip): now - (sets.SILENT.seconds - ttl) for (ip,), ttl in elements.items()}
 
     def has_replied(self, ips: Collection[str], since: float) -> bool:
         """Return whether any of ``ips`` has replied to a client after the monotonic time ``since``.

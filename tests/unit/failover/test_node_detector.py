@@ -53,7 +53,7 @@ class Network(PeersHarness):
         can_read_replies: Whether the detector can find out which endpoints have replied.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, confirms_deaths: bool = False) -> None:
         super().__init__(red=RED, blue=BLUE)
         self.put(on("red", A), on("red", B), on("blue", C))
         self.unreachable: set[str] = set()
@@ -67,6 +67,7 @@ class Network(PeersHarness):
         self._running: dict[str, float] = {}
         self.detector = NodeDetector(
             self.peers,
+            confirms_deaths=confirms_deaths,
             start_probe=self._start,
             start_witness=self._start_witness,
             has_replied=self._has_replied,
@@ -178,22 +179,18 @@ def test_node_without_an_address_counts_as_unanswered(network: Network) -> None:
     assert network.detector.states()["invented"] is NodeState.UNANSWERED
 
 
-def test_healthy_suspect_is_probed_repeatedly_but_not_ejected(network: Network) -> None:
-    """A suspect is probed every 0.3 s, which the test's clock rounds up to 0.375 s (three steps).
-
-    That makes 160 probes in a minute, in addition to the one that every node gets at startup.
-    """
+def test_healthy_suspect_is_probed_once_a_second_but_not_ejected(network: Network) -> None:
     network.unresponsive = [A, B]
     assert network.run(60) == {NodeState.ANSWERING}
-    assert network.probes == {RED: 1 + 160, BLUE: 1}
+    assert network.probes == {RED: 1 + 60, BLUE: 1}
 
 
-@pytest.mark.parametrize("steps", range(3))
-def test_false_alarms_delay_a_probe_by_at_most_three_steps(network: Network, steps: int) -> None:
+@pytest.mark.parametrize("steps", [0, 1, 7])
+def test_false_alarms_delay_a_probe_by_at_most_a_second(network: Network, steps: int) -> None:
     network.unresponsive = [B]
-    network.run(600 + steps * STEP)
+    network.run(10 + steps * STEP)
     network.kill_red()
-    assert NodeState.EJECTED in network.run(3 * STEP + PROBE)
+    assert NodeState.EJECTED in network.run(1 + PROBE)
 
 
 def test_dead_node_is_ejected_even_if_unresponsive_endpoints_are_unknown(network: Network) -> None:
@@ -330,9 +327,9 @@ def test_node_that_was_reachable_only_at_its_second_ip_can_be_ejected() -> None:
 
 @pytest.fixture(name="rebooted")
 def _rebooted(ejected: Network) -> Network:
-    """Return a network in which node red has just come back from ejection and is on probation."""
+    """Return a network in which node red is on probation, and can soon be probed again."""
     ejected.unreachable = set()
-    ejected.run(0.5 + STEP)
+    ejected.run(1.25)
     return ejected
 
 
@@ -487,3 +484,85 @@ def test_node_without_endpoints_is_forgotten(ejected: Network) -> None:
     ejected.put(on("blue", C))
     assert ejected.detector.step({}, {A: STEP})
     assert list(ejected.detector.states()) == ["blue"]
+
+
+@pytest.fixture(name="full")
+def _full() -> Network:
+    """Return a healthy network whose detector confirms deaths, as at the ``full`` level."""
+    network = Network(confirms_deaths=True)
+    network.run(1)
+    return network
+
+
+def test_node_is_confirmed_dead_after_failing_probes_for_five_seconds(full: Network) -> None:
+    """Probes start 1.5 s apart and take a second, so the fourth ends 5.5 s after the first."""
+    full.kill_red()
+    full.run(5.5)
+    assert full.detector.confirmed_dead() == []
+    full.run(STEP)
+    assert full.detector.confirmed_dead() == ["red"]
+
+
+def test_default_level_confirms_no_deaths_and_needs_no_witness(ejected: Network) -> None:
+    ejected.run(30)
+    assert (ejected.detector.confirmed_dead(), ejected.probes[BLUE]) == ([], 1)
+
+
+def test_confirmed_death_needs_no_more_witnesses(full: Network) -> None:
+    full.kill_red()
+    full.run(30)
+    assert (full.detector.confirmed_dead(), full.probes[BLUE]) == (["red"], 1 + 4)
+
+
+@pytest.mark.parametrize("replying", ["node", "pod"])
+def test_any_reply_withdraws_the_confirmation(full: Network, replying: str) -> None:
+    full.kill_red()
+    full.run(10)
+    if replying == "node":
+        full.unreachable = set()
+    full.run(1.5, replying=B if replying == "pod" else "")
+    assert full.detector.confirmed_dead() == []
+
+
+def test_small_cluster_ejects_without_a_witness_but_confirms_nothing(full: Network) -> None:
+    full.kill_red()
+    full.unreachable = {RED, BLUE}
+    full.run(30)
+    assert (full.red, full.detector.confirmed_dead()) == (NodeState.EJECTED, [])
+
+
+@pytest.mark.parametrize("steps", range(12))
+def test_node_that_is_last_to_reply_after_a_link_outage_is_not_confirmed_dead(
+    full: Network, steps: int
+) -> None:
+    full.unresponsive = [A, C]
+    full.unreachable = {RED, BLUE}
+    full.run(10 + steps * STEP)
+    full.unreachable = {RED}
+    full.run(4)
+    assert full.detector.confirmed_dead() == []
+
+
+def test_node_without_endpoints_can_be_the_witness(full: Network) -> None:
+    full.put(on("red", A))
+    full.kill_red()
+    full.run(6)
+    assert full.detector.confirmed_dead() == ["red"]
+
+
+def test_suspect_is_not_used_as_a_witness_while_another_node_replies(full: Network) -> None:
+    full.directory.addresses = {**full.directory.addresses, "green": (NEW,)}
+    full.kill_red()
+    full.unresponsive = [A, C]
+    full.run(6)
+    assert full.probes[BLUE] == 1 + 6
+
+
+@pytest.mark.parametrize(("unreachable", "dead"), [(set(), []), ({RED}, ["red"])])
+def test_check_finds_a_dead_node_that_no_client_has_noticed(
+    full: Network, unreachable: set[str], dead: list[str]
+) -> None:
+    full.unreachable = unreachable
+    full.detector.check([A])
+    full.run(6)
+    assert full.detector.confirmed_dead() == dead

@@ -1,13 +1,4 @@
-"""Tests for deciding when the agent may reset established TCP connections to an endpoint.
-
-An endpoint *departs* in one of two ways: Kubernetes removes it, or the agent *ejects* it (stops
-using it) because its node is unreachable. It then becomes a *candidate*: the agent checks whether
-it is still alive before resetting its connections.
-
-The ``failover`` setting (the *level*) determines which departures can lead to a reset. At ``full``,
-both kinds can. At the default level, ``eject``, the agent ejects endpoints but resets connections
-only to endpoints that Kubernetes removed.
-"""
+"""Tests for deciding which established TCP connections to reset."""
 
 from __future__ import annotations
 
@@ -15,108 +6,148 @@ from typing import Any
 
 import pytest
 
-from agent.cluster.objects import Key
-from agent.failover.reset_policy import (
-    DepartureReason,
-    ResetCandidate,
-    ResetPolicy,
-    due_candidates,
-    scan_interval,
-)
+from agent.failover.reset_policy import ResetPolicy, Stall, StallTimer
+from agent.state.ejection import Ejection
 from agent.state.model import FailoverLevel
+from agent.state.node_endpoints import NodeEndpoints
+from agent.state.removed_endpoints import RemovedEndpoints
+from tests.support.clock import Clock
 from tests.support.destinations import WEB, A, B, IndexedStore, on
 
-RED = frozenset({"red"})
 DRAINING = {"ready": False, "serving": True, "terminating": True}
+RED_IS_DEAD = Ejection(frozenset({"red"}), frozenset({"192.0.2.2"}))
+FIRST, SECOND = (("10.1.9.9", port, "10.96.0.1", 80) for port in (40001, 40002))
+#: An endpoint that has ignored a minute of retransmissions by time 0.
+LONG_STALL = Stall(silent_since=-60, sent_at=-5)
 
 
-def reason_for_a(policy: ResetPolicy, store: IndexedStore) -> DepartureReason | None:
-    """Return why connections to endpoint A on node red may be reset, or None if they may not."""
-    (destination,) = store.destinations
-    return policy.reason_to_reset(destination, ResetCandidate(WEB, A, RED))
+class Services(IndexedStore):
+    """A ``ResetPolicy`` and the Services that it decides about."""
+
+    def __init__(self, level: FailoverLevel) -> None:
+        super().__init__()
+        self.removed = RemovedEndpoints(NodeEndpoints(), Clock())
+        self.policy = ResetPolicy(level, self.removed)
+
+    def is_abandoned(self, ip: str) -> bool:
+        (destination,) = self.destinations.of_service(WEB)
+        return self.policy.is_abandoned(destination, ip)
+
+    def is_on_red(self, ip: str) -> bool:
+        (destination,) = self.destinations.of_service(WEB)
+        return self.policy.is_on_dead_node(destination, ip, RED_IS_DEAD)
 
 
+@pytest.mark.parametrize("level", [FailoverLevel.EJECT, FailoverLevel.FULL])
 @pytest.mark.parametrize(
     ("endpoints", "options", "expected"),
     [
-        pytest.param([B], {}, DepartureReason.REMOVED, id="removed"),
-        pytest.param(
-            [on("red", A, ready=False, serving=False), B], {}, DepartureReason.REMOVED, id="unready"
-        ),
-        pytest.param([B], {"sessionAffinity": "ClientIP"}, DepartureReason.REMOVED, id="affinity"),
-        pytest.param([A, B], {}, None, id="ready"),
-        pytest.param([on("red", A, **DRAINING), B], {}, None, id="still-serving"),
-        pytest.param([], {}, None, id="no-alternative"),
-        pytest.param([on("blue", B, **DRAINING)], {}, None, id="alternative-is-terminating"),
-        pytest.param([B], {"failover": "retry"}, None, id="opted-out"),
+        pytest.param([B], {}, True, id="removed"),
+        pytest.param([on("red", A, ready=False, serving=False), B], {}, True, id="unready"),
+        pytest.param([B], {"sessionAffinity": "ClientIP"}, True, id="affinity"),
+        pytest.param([A, B], {}, False, id="ready"),
+        pytest.param([on("red", A, **DRAINING), B], {}, False, id="still-serving"),
+        pytest.param([], {}, False, id="no-alternative"),
+        pytest.param([on("blue", B, **DRAINING)], {}, False, id="alternative-is-terminating"),
+        pytest.param([B], {"failover": "retry"}, False, id="opted-out"),
     ],
 )
-def test_default_level_resets_only_removed_endpoints_with_a_ready_alternative(
-    endpoints: list[Any], options: dict[str, Any], expected: DepartureReason | None
+def test_endpoint_is_abandoned_once_removed_and_replaced(
+    level: FailoverLevel, endpoints: list[Any], options: dict[str, Any], *, expected: bool
 ) -> None:
-    store = IndexedStore()
-    store.put(*endpoints, **options)
-    assert reason_for_a(ResetPolicy(FailoverLevel.EJECT), store) is expected
+    services = Services(level)
+    services.put(*endpoints, **options)
+    assert services.is_abandoned(A) is expected
+
+
+def test_ejected_endpoint_is_not_abandoned() -> None:
+    services = Services(FailoverLevel.EJECT)
+    services.put(A, B)
+    services.eject([A])
+    assert not services.is_abandoned(A)
 
 
 @pytest.mark.parametrize(
-    ("level", "dead_nodes", "expected"),
+    ("level", "endpoints", "annotation", "expected"),
     [
-        (FailoverLevel.FULL, RED, DepartureReason.EJECTED),
-        pytest.param(FailoverLevel.FULL, frozenset(), None, id="suspended"),
-        (FailoverLevel.EJECT, RED, None),
+        pytest.param(FailoverLevel.FULL, [on("red", A), B], "", True, id="dead"),
+        pytest.param(FailoverLevel.FULL, [on("red", A)], "", True, id="only-endpoint"),
+        pytest.param(FailoverLevel.FULL, [on("blue", A), on("red", B)], "", False, id="other-node"),
+        pytest.param(FailoverLevel.FULL, [on("red", A), B], "eject", False, id="lowered"),
+        pytest.param(FailoverLevel.EJECT, [on("red", A), B], "full", False, id="not-raised"),
     ],
 )
-def test_ejected_endpoint_is_reset_only_at_level_full_and_if_its_node_is_dead(
-    level: FailoverLevel, dead_nodes: frozenset[str], expected: DepartureReason | None
+def test_only_level_full_resets_all_connections_to_a_dead_node(
+    level: FailoverLevel, endpoints: list[Any], annotation: str, *, expected: bool
 ) -> None:
-    store = IndexedStore()
-    store.put(on("red", A), on("blue", B))
-    store.eject([A])
-    policy = ResetPolicy(level)
-    policy.dead_nodes = dead_nodes
-    assert reason_for_a(policy, store) is expected
+    services = Services(level)
+    services.put(*endpoints, failover=annotation)
+    assert services.is_on_red(A) is expected
+
+
+def test_endpoint_is_still_on_its_dead_node_after_its_removal() -> None:
+    services = Services(FailoverLevel.FULL)
+    services.put(on("red", A))
+    services.removed.record(services.put(B).changes)
+    assert services.is_on_red(A)
+
+
+def test_ip_that_is_reused_on_another_node_is_not_on_the_dead_one() -> None:
+    services = Services(FailoverLevel.FULL)
+    services.put(on("red", A))
+    services.removed.record(services.put(B).changes)
+    services.put(on("blue", A))
+    assert not services.is_on_red(A)
+
+
+def test_tenant_cannot_place_another_services_endpoint_on_a_dead_node() -> None:
+    services = Services(FailoverLevel.FULL)
+    services.put(B)
+    hostile: dict[str, Any] = {"name": "hostile", "ip": "10.96.0.2"}
+    services.put(on("red", A), **hostile)
+    services.removed.record(services.put(**hostile).changes)
+    assert not services.is_on_red(A)
+
+
+def first_expiry(stall: Stall) -> int | None:
+    """Report the same stall every second from time 0, and return when its timer expires."""
+    timer = StallTimer()
+    return next((now for now in range(200) if timer.expired({FIRST: stall}, now)), None)
 
 
 @pytest.mark.parametrize(
-    ("departure", "other_nodes", "replied", "expected"),
+    ("stall", "expected"),
     [
-        (DepartureReason.REMOVED, {"red", "blue"}, {"blue"}, True),
-        (DepartureReason.REMOVED, {"red", "blue"}, set(), False),
-        (DepartureReason.REMOVED, {"red", "blue"}, {"red"}, False),
-        (DepartureReason.REMOVED, {"blue"}, set(), False),
-        (DepartureReason.REMOVED, {"red"}, set(), True),
-        (DepartureReason.EJECTED, {"red"}, set(), False),
-        (DepartureReason.EJECTED, {"red", "blue"}, {"blue"}, True),
+        pytest.param(LONG_STALL, 10, id="stalled-before-the-removal"),
+        pytest.param(Stall(-2, 4.5), 10, id="packets-lost-for-6.5-s"),
+        pytest.param(Stall(-2, 4), None, id="packets-lost-for-6-s"),
+        pytest.param(Stall(-2, 11.5), 13, id="latest-packet-gets-a-second"),
+        pytest.param(Stall(-1, -40), None, id="replied-then-ignored-another-client"),
     ],
 )
-def test_reset_requires_a_reply_from_a_third_node(
-    departure: DepartureReason, other_nodes: set[str], replied: set[str], *, expected: bool
+def test_stall_expires_after_ten_seconds_if_it_outlasts_an_outage(
+    stall: Stall, expected: int | None
 ) -> None:
-    """An endpoint may only seem dead because our own link is down.
-
-    To rule that out, the agent needs a reply from a node other than red, which hosts the endpoint.
-    A two-node cluster has no such node, so there it is enough that Kubernetes removed the endpoint.
-    """
-    assert ResetCandidate(WEB, A, RED).is_witnessed(departure, other_nodes, replied) is expected
+    assert first_expiry(stall) == expected
 
 
-@pytest.mark.parametrize(("now", "count"), [(104.9, 0), (105.0, 1)])
-def test_live_endpoint_is_checked_again_after_five_seconds(now: float, count: int) -> None:
-    candidate = ResetCandidate(WEB, A)
-    candidate.end_check(100.0)
-    assert len(due_candidates([candidate], now)) == count
+def test_each_connection_has_its_own_timer() -> None:
+    timer = StallTimer()
+    timer.expired({FIRST: LONG_STALL}, 0)
+    timer.expired({FIRST: LONG_STALL, SECOND: LONG_STALL}, 1)
+    assert timer.expired({FIRST: LONG_STALL, SECOND: LONG_STALL}, 10) == [FIRST]
 
 
-def test_tenant_with_many_candidates_does_not_starve_another() -> None:
-    """The agent starts checking at most 50 candidates at once, from each namespace in turn."""
-    noisy = [ResetCandidate(Key("noisy", f"web-{number}"), B) for number in range(1000)]
-    victim = ResetCandidate(WEB, A)
-    assert due_candidates([*noisy, victim], 0.0) == [noisy[0], victim, *noisy[1:49]]
+def test_timer_starts_over_if_the_stall_is_interrupted() -> None:
+    timer = StallTimer()
+    timer.expired({FIRST: LONG_STALL}, 0)
+    timer.expired({}, 1)
+    timer.expired({FIRST: LONG_STALL}, 2)
+    assert [timer.expired({FIRST: LONG_STALL}, now) for now in (11, 12)] == [[], [FIRST]]
 
 
-@pytest.mark.parametrize(("cpu_seconds", "interval"), [(0.01, 0.5), (0.2, 6), (0.6, 6), (2, 20)])
-def test_scans_wait_at_most_six_seconds_unless_that_takes_a_tenth_of_a_core(
-    cpu_seconds: float, interval: float
-) -> None:
-    assert scan_interval(cpu_seconds) == pytest.approx(interval)
+def test_timer_starts_over_after_a_reply_between_two_polls() -> None:
+    timer = StallTimer()
+    timer.expired({FIRST: LONG_STALL}, 0)
+    stall = Stall(silent_since=3, sent_at=10)
+    assert [timer.expired({FIRST: stall}, now) for now in (12, 13)] == [[], [FIRST]]

@@ -92,7 +92,7 @@ def test_endpoint_lookup_distinguishes_ips_with_a_common_string_prefix() -> None
     (destination,) = indexed.destinations
     for ip in (*present, "10.0.0.10", "10.0.0.3", "9.0.0.1"):
         assert destination.selects((ip, 8080)) == (ip in present)
-        assert destination.is_served_by(ip) == (ip in present)
+        assert bool(destination.serving_endpoint(ip)) == (ip in present)
 
 
 def test_choices_respect_the_internal_traffic_policy() -> None:

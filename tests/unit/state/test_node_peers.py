@@ -194,15 +194,3 @@ def test_host_network_endpoint_at_a_shared_address_does_not_vouch_for_its_node()
     harness = harness_with(on("red", A), on("red", VIP))
     relist(harness, red=(RED, VIP), blue=(BLUE, VIP))
     assert harness.peers.ips_on("red") == {RED, A}
-
-
-def test_other_node_names_come_from_nodes_rather_than_endpoint_slices() -> None:
-    harness = harness_with(on("red", A), on("made-up", B))
-    assert harness.peers.other_node_names() == {"red", "blue", "odd"}
-
-
-def test_other_node_names_fall_back_to_endpoint_slices_while_nodes_are_unreadable() -> None:
-    harness = harness_with(on("new", A))
-    harness.directory.is_failing = True
-    harness.peers.refresh()
-    assert harness.peers.other_node_names() == {"red", "blue", "odd", "new"}

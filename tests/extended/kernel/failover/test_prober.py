@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.failover.kernel.prober import Prober, ProbeTarget
+from agent.failover.kernel.prober import Prober
 from agent.failover.probes import ProbeResult
 from tests.support.wait import until
 
@@ -20,19 +20,19 @@ if TYPE_CHECKING:
 
 
 def probe_results(namespace: Namespace, rules: str, *ips: str) -> dict[str, ProbeResult]:
-    """Add ``rules`` to an nft input chain, probe port 8080 of each IP, and return the results."""
+    """Add ``rules`` to an nft input chain, probe each IP, and return the results."""
     chain = f"chain input {{ type filter hook input priority 0; {rules}; }}"
     namespace.run(["nft", f"table inet firewall {{ {chain}; }}"])
-    results: dict[ProbeTarget, ProbeResult] = {}
+    results: dict[str, ProbeResult] = {}
 
     def poll() -> bool:
         results.update(prober.poll())
-        return len(prober) == 0
+        return len(results) == len(ips)
 
     with contextlib.closing(Prober(10, lambda _ip: None)) as prober:
-        namespace.call(lambda: [prober.start(ProbeTarget(ip, 8080)) for ip in ips])
+        namespace.call(lambda: [prober.start(ip) for ip in ips])
         namespace.call(until, poll)
-    return {target.ip: answered for target, answered in results.items()}
+    return results
 
 
 @pytest.mark.parametrize(
@@ -80,5 +80,5 @@ def test_probes_are_rate_limited(namespace: Namespace) -> None:
     counted: list[str] = []
     started = time.monotonic()
     with contextlib.closing(Prober(5, counted.append)) as prober:
-        namespace.call(lambda: [prober.start(ProbeTarget(f"127.0.1.{n}")) for n in range(200)])
+        namespace.call(lambda: [prober.start(f"127.0.1.{n}") for n in range(200)])
     assert 10 <= len(counted) <= 10 + 5 * (time.monotonic() - started)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.failover.kernel.raw_sender import RawSender
-from agent.failover.packets import SYN
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -24,9 +23,10 @@ def test_sender_does_not_wait_for_dead_neighbors(namespace: Namespace) -> None:
     namespace.write_sysctl("net/ipv4/neigh/near/mcast_solicit", 30)
     targets = [(f"192.0.2.{host}", port) for host in range(2, 12) for port in range(1, 101)]
 
-    def send_all() -> bool:
+    def send_all() -> None:
         with RawSender(Family.V4) as sender:
-            return all(sender.send(("192.0.2.1", 1), to, flags=SYN, sequence=1) for to in targets)
+            for client in targets:
+                sender.trigger_reset(("192.0.2.1", 1), client, client_ip=client[0])
 
-    assert namespace.call(send_all)
+    namespace.call(send_all)
     assert namespace.run(["ip", "-4", "neighbor"]).stdout.count("INCOMPLETE") == 10

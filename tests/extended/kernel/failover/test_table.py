@@ -237,7 +237,9 @@ def test_rules_report_each_essential_set_if_it_is_full() -> None:
         late = tcp_segment(
             (healthy.ip, objects.TARGET), (NODE_IPS[V4], 9), flags=SYN | ACK, sequence=1
         )
-        for names in [(), *zip(sets.ESSENTIAL_SETS)]:
+        # The next test covers the sets that only open connections use.
+        handshake_sets = set(sets.ESSENTIAL_SETS) - {"silent", "stalled"}
+        for names in [(), *zip(sorted(handshake_sets))]:
             fill_sets(cluster, present, names)
             cluster.outcomes(service, 1, udp=True)
             cluster.outcomes(plain, 1, "external node-port")
@@ -245,6 +247,23 @@ def test_rules_report_each_essential_set_if_it_is_full() -> None:
             send_packets(cluster.clients["pod"], [late])
             overflows = cluster.node.call(table.overflows)
             assert tuple(filter(overflows.get, overflows)) == names
+
+
+@pytest.mark.parametrize("name", ["silent", "stalled"])
+def test_rules_report_a_full_set_that_hides_a_stalled_connection(name: str) -> None:
+    with FailoverCluster(NFTABLES, "eject") as cluster:
+        (dead,) = cluster.endpoints(1)
+        service = cluster.service([dead])
+        table = TableWriter(Family.V4, SubprocessRunner(), lambda: None)
+        cluster.callback(table.close)
+        present = cluster.node.call(table.elements)
+        cluster.agent.stop()  # or the agent would undo the test's changes to the table
+        fill_sets(cluster, present, [name])
+        with cluster.connect(service, 1) as clients:
+            clients.wait()
+            dead.die()
+            clients.expect(clients.sockets, ask=True)
+            until(lambda: cluster.node.call(table.overflows)[name], min_pause=0.2)
 
 
 def test_status_and_metric_show_a_full_set() -> None:

@@ -8,6 +8,7 @@ from it.
 from __future__ import annotations
 
 import dataclasses
+import socket
 from collections import Counter
 from functools import partial
 from itertools import islice
@@ -189,6 +190,32 @@ def test_an_entry_in_a_zone_is_deleted(cluster: Cluster) -> None:
 
     assert len(listed) == deleted == 1
     assert cluster.entries() == []
+
+
+def test_unacknowledged_data_is_reported_unless_the_flag_may_be_stale(cluster: Cluster) -> None:
+    """A flowtable leaves the flag set, but gives the entry a longer timeout than fits the flag.
+
+    Not every kernel has flowtables, so the test lowers the timeouts that fit instead.
+    """
+    node, address = cluster.testbed.node, (cluster.pod(0), PORT)
+    cluster.dnat_to_pod(1)  # an unrelated NAT rule, to enable conntrack in the namespace
+    idle, stalled = (
+        cluster.testbed.client.call(socket.create_connection, address) for _ in range(2)
+    )
+    with idle, stalled:
+        keys = [(*sock.getsockname()[:2], *address) for sock in (idle, stalled)]
+
+        def unacknowledged() -> list[object]:
+            return [key for key, _ in conntrack.unacknowledged(cluster.family, keys)]
+
+        cluster.iptables("-A", "FORWARD", "-p", "tcp", "-j", "DROP")
+        stalled.send(b"who\n")
+        before = node.call(unacknowledged)
+        for name in ("unacknowledged", "max_retrans"):
+            node.write_sysctl(f"net/netfilter/nf_conntrack_tcp_timeout_{name}", 100)
+        after = node.call(unacknowledged)
+
+    assert (before, after) == ([keys[1]], [])
 
 
 def test_thousands_of_entries_are_read_and_deleted(namespace: Namespace) -> None:
