@@ -110,6 +110,32 @@ def _node_unresponsive(run: Run, rng: random.Random) -> Iterator[None]:
     yield
 
 
+def _connections_stall(run: Run, rng: random.Random) -> Iterator[None]:
+    """Cut off the failing pod while it has open connections, without opening any new ones.
+
+    The unacknowledged requests alone must get the node ejected. The endpoint stays ready, so the
+    connections must survive, except at ``full``, which resets them if the outage lasts for 5 s.
+    """
+    family = rng.choice(run.families)
+    ejects = run.schedule.failover >= FailoverLevel.EJECT
+    if ejects:
+        until(lambda: _has_probed_both_nodes(run), what=run.agent.recent_log)
+
+    with contextlib.ExitStack() as stack:
+        sockets = run.stage.testbed.client.call(_start_connections, family, stack)
+        for sock in sockets:
+            _expect_response(sock)
+        with _pod_firewall(run, "meta l4proto { tcp, icmp } drop"):
+            for sock in sockets:
+                sock.sendall(b"wh")  # the start of a request
+            if ejects:
+                until(lambda: run.status(family)["ejected"], what=run.agent.recent_log)
+        if run.schedule.failover < FailoverLevel.FULL:
+            for sock in sockets:
+                _expect_response(sock, b"o\n")
+    yield
+
+
 def _has_probed_both_nodes(run: Run) -> bool:
     """Return whether both remote nodes have replied to the agent's probes.
 
@@ -143,21 +169,28 @@ def _retried_connections(run: Run, family: Family, *, rule: str) -> Iterator[Non
     Raises:
         GuaranteeError: A connection failed.
     """
-    pod = run.stage.pods[services.FAILING_POD].namespace
-    chain = f"chain input {{ type filter hook input priority 0; {rule}; }}"
     retries = _metric(run, "retries_total", family)
     with contextlib.ExitStack() as stack:
-        pod.run(["nft", f"table inet failing {{ {chain}; }}"])
-        try:
+        with _pod_firewall(run, rule):
             sockets = run.stage.testbed.client.call(_start_connections, family, stack)
             until(
                 lambda: _metric(run, "retries_total", family) > retries, what=run.agent.recent_log
             )
             yield
-        finally:
-            pod.run(["nft", "delete table inet failing"])
         for sock in sockets:
             _expect_response(sock)
+
+
+@contextlib.contextmanager
+def _pod_firewall(run: Run, rule: str) -> Iterator[None]:
+    """Apply an nft input rule to the failing pod during a ``with`` block."""
+    pod = run.stage.pods[services.FAILING_POD].namespace
+    chain = f"chain input {{ type filter hook input priority 0; {rule}; }}"
+    pod.run(["nft", f"table inet failing {{ {chain}; }}"])
+    try:
+        yield
+    finally:
+        pod.run(["nft", "delete table inet failing"])
 
 
 def _start_connections(family: Family, stack: contextlib.ExitStack) -> list[socket.socket]:
@@ -172,16 +205,18 @@ def _start_connections(family: Family, stack: contextlib.ExitStack) -> list[sock
     return sockets
 
 
-def _expect_response(sock: socket.socket) -> None:
+def _expect_response(sock: socket.socket, request: bytes = b"who\n") -> None:
     """Send a request, and raise GuaranteeError unless a response arrives."""
     sock.settimeout(DEADLINE)
     try:
-        sock.sendall(b"who\n")
+        sock.sendall(request)
         response = sock.recv(4096)
     except OSError as error:
-        raise GuaranteeError(f"a connection attempt was not retried: {error!r}") from error
+        raise GuaranteeError(
+            f"a connection to the failing pod's Service broke: {error!r}"
+        ) from error
     if not response:
-        raise GuaranteeError("a retried connection was closed")
+        raise GuaranteeError("a connection to the failing pod's Service was closed")
 
 
 def _metric(run: Run, name: str, family: Family) -> float:
@@ -201,5 +236,6 @@ FAULTS = (
     ),
     Fault(f"{FAILOVER}: nft rejects the table", _table_rejected, alone=True),
     Fault(f"{FAILOVER}: endpoint silent", _node_unresponsive, alone=True),
+    Fault(f"{FAILOVER}: connections stall", _connections_stall, alone=True),
     Fault(f"{FAILOVER}: endpoint refuses", _endpoint_refuses, alone=True),
 )
