@@ -26,7 +26,7 @@ from rich.text import Text
 
 from agent.plugin.reports.responses import CommandOutput
 from agent.testbed.testbed import PORT, Testbed
-from e2e.failover_report.results import CLIENTS, markdown
+from e2e.failover_report.results import CLIENTS, markdown, median_count
 from tests.support import chromium, programs
 from tests.support.fakes.exec_cluster import ExecCluster, FakeNode
 from tests.support.plugin import kubectl_onenth, web_objects
@@ -231,16 +231,18 @@ def chart(result: dict[str, Any]) -> str:
 
 
 def failover_chart(results: dict[str, Any]) -> str:
-    """Return an SVG bar chart that compares failed requests under kube-proxy and onenth.
+    """Return an SVG bar chart that compares median failed requests under kube-proxy and onenth.
 
     Each row is a scenario, such as a node reboot, and each column is a type of client, such as
     HTTP/2. All bars use the same scale.
     """
     failed = {
-        (scenario, client, proxy): counts["failed"]
+        (scenario, client, proxy): median_count(
+            results["scenarios"][scenario], proxy, client, "failed"
+        )
         for scenario in FAILOVER_SCENARIOS
         for proxy in FAILOVER_BARS
-        for client, counts in results["scenarios"][scenario]["requests"][proxy].items()
+        for client in CLIENTS
     }
     columns = {client: 190 + 200 * index for index, client in enumerate(CLIENTS)}
     bold = 'font-family="sans-serif" font-weight="bold"'

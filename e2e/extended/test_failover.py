@@ -2,8 +2,8 @@
 
 Each level includes the previous ones. ``none`` disables failover. ``retry`` selects an endpoint
 again when a SYN is refused or unanswered. ``eject`` stops using a dead node's endpoints before
-Kubernetes notices the failure, and resets their connections once Kubernetes removes them. ``full``
-resets those connections without waiting for the removal.
+Kubernetes notices the failure, and resets their stalled connections once Kubernetes removes them.
+``full`` resets all of their connections, without waiting for the removal.
 
 onenth's agents run at their default level, unless pytest's ``--failover`` option overrides it. The
 tests create a Service for the agents' level and for each lower level, all selecting the same four
@@ -59,7 +59,7 @@ ROLLOUTS = 6
 SECONDS_AFTER_REMOVAL = 110
 EJECTION_SECONDS = 3
 RESET_AFTER_REMOVAL_SECONDS = 15
-RESET_AFTER_EJECTION_SECONDS = 10
+RESET_AFTER_FAILURE_SECONDS = 10
 #: Slack added to each time limit, because a process on a busy machine can stall for this long.
 SLACK_SECONDS = 10
 #: The tolerated failure rate at the ``retry`` level when half of the endpoints are dead. A
@@ -259,7 +259,7 @@ def _failure(
 
     with cluster.default_node_grace_period():
         try:
-            with streams_from(clients, services, idle=24) as streams:
+            with streams_from(clients, services, persistent=24) as streams:
                 cluster.cut_off(node.name)
                 cut_off = time.time()
                 cluster.wait_node(node, ready="Unknown")
@@ -333,30 +333,29 @@ def test_no_connection_fails_after_dead_endpoints_are_removed(
         assert {connect.outcome for connect in stream.connects} == {"answered"}, stream
 
 
-def test_only_eject_and_full_reset_idle_connections_and_only_to_dead_pods(
-    failure: NodeFailure,
+@pytest.mark.parametrize(("kind", "resetting"), [("idle", {"full"}), ("busy", {"eject", "full"})])
+def test_connections_to_dead_pods_are_reset_if_busy_at_eject_and_always_at_full(
+    failure: NodeFailure, kind: str, resetting: set[str]
 ) -> None:
     for stream in failure.streams:
-        dead = [idle for idle in stream.idle if idle.server in failure.dead_pods]
-        ended = [idle for idle in stream.idle if idle.end is not None]
+        connections = stream.idle if kind == "idle" else stream.busy
+        dead = [connection for connection in connections if connection.server in failure.dead_pods]
+        ended = [connection for connection in connections if connection.end is not None]
         assert dead
-        assert ended == (dead if stream.service in {"eject", "full"} else []), stream
+        assert ended == (dead if stream.service in resetting else []), stream
 
 
-def test_idle_connections_are_reset_on_removal_at_eject_and_on_ejection_at_full(
+def test_resets_follow_the_removal_at_eject_and_the_failure_at_full(
     failure: NodeFailure, results: Results
 ) -> None:
-    ejected = failure.cut_off + EJECTION_SECONDS
     windows = {
-        # Allow early resets: an agent may see the node marked not ready before this test does.
-        "eject": (failure.noticed - SLACK_SECONDS, failure.removed + RESET_AFTER_REMOVAL_SECONDS),
-        "full": (failure.cut_off, ejected + RESET_AFTER_EJECTION_SECONDS),
+        "eject": (failure.noticed, failure.removed + RESET_AFTER_REMOVAL_SECONDS),
+        "full": (failure.cut_off, failure.cut_off + RESET_AFTER_FAILURE_SECONDS),
     }
     for stream in streams_to(failure.streams, *windows):
         earliest, latest = windows[stream.service]
-        ends = [idle.end for idle in stream.idle if idle.end is not None]
+        ends = [held.end for held in (*stream.idle, *stream.busy) if held.end is not None]
         assert ends, stream
-        seconds = max(ends) - failure.cut_off
-        results.add_seconds("seconds until idle connections end", stream, seconds)
+        results.add_seconds("seconds until the last reset", stream, max(ends) - failure.cut_off)
         assert min(ends) >= earliest, stream
         assert max(ends) <= latest + SLACK_SECONDS, stream

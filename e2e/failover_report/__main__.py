@@ -29,7 +29,8 @@ from tests.support import programs
     default="e2e-artifacts/failover-report",
     help="Directory for failover-results.json and the logs.",
 )
-def main(names: tuple[str, ...], rollouts: int, output: Path) -> None:
+@click.option("--append", is_flag=True, help="Add this run to the results already in --output.")
+def main(names: tuple[str, ...], rollouts: int, output: Path, *, append: bool) -> None:
     """Count failed requests with kube-proxy and onenth on a new kind cluster.
 
     Runs all scenarios by default. Exits with status 1 if a scenario has to be discarded or onenth
@@ -41,7 +42,10 @@ def main(names: tuple[str, ...], rollouts: int, output: Path) -> None:
     selected = [name for name in SCENARIOS if name in names or not names]
     output.mkdir(parents=True, exist_ok=True)
     path = output / "failover-results.json"
-    scenarios: dict[str, Scenario] = {}
+    scenarios: dict[str, list[Scenario]] = {}
+    if append and path.exists():
+        scenarios = json.loads(path.read_text("utf-8"))["scenarios"]
+    has_discarded = False
 
     _progress("creating the cluster")
     with running_testbed(output / "diagnostics") as testbed:
@@ -56,8 +60,10 @@ def main(names: tuple[str, ...], rollouts: int, output: Path) -> None:
         for name in selected:
             _progress(f"running {name}")
             try:
-                scenarios[name] = SCENARIOS[name](Run(testbed, output / name, rollouts))
+                result = SCENARIOS[name](Run(testbed, output / name, rollouts))
+                scenarios.setdefault(name, []).append(result)
             except MeasurementError as error:
+                has_discarded = True
                 _progress(f"discarding {name}: {error}; make sure that the machine is idle")
             # Save as we go, so that a later error doesn't lose the finished scenarios.
             path.write_text(json.dumps(results, indent=2) + "\n", "utf-8")
@@ -69,7 +75,7 @@ def main(names: tuple[str, ...], rollouts: int, output: Path) -> None:
                 (output / f"agent-{level}.log").write_text(log, "utf-8")
         _progress(f"wrote {path}; deleting the cluster")
 
-    if list(scenarios) != selected or not all(target.is_met for target in targets(scenarios)):
+    if has_discarded or not all(target.is_met for target in targets(scenarios)):
         sys.exit(1)
 
 

@@ -1,8 +1,8 @@
 """Generate load with k6 through each proxy under test, and read k6's request logs.
 
 A *proxy* is kube-proxy, or onenth with a particular ``--failover`` setting. Each has its own node
-and k6 pod. Every pod runs three *clients*: a new connection per request, HTTP/1.1 keep-alive, and
-HTTP/2.
+and k6 pod. By default, each pod runs three *clients*: a new connection per request, HTTP/1.1
+keep-alive, and HTTP/2.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from e2e.framework.host import host_port
 from e2e.framework.shell import wait_for
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
     from pathlib import Path
 
     from e2e.failover_report.testbed import Testbed
@@ -50,11 +50,19 @@ class Load:
     """One k6 pod per proxy, sending requests to ``service``.
 
     The constructor starts k6 and waits until its persistent connections are spread evenly over the
-    servers named in ``pods``. k6 runs until ``Cluster.delete_test_objects`` is called.
+    servers named in ``pods``. k6 runs until ``Cluster.delete_test_objects`` is called. The
+    proxies in ``http2_only`` get no client other than HTTP/2.
     """
 
-    def __init__(self, testbed: Testbed, service: Service, pods: Iterable[str]) -> None:
+    def __init__(
+        self, testbed: Testbed, service: Service, pods: Iterable[str], http2_only: Collection[str]
+    ) -> None:
+        nodes = testbed.client_nodes
+        self._clients = {
+            proxy: ["http2"] if proxy in http2_only else list(CLIENTS) for proxy in nodes
+        }
         settings = {
+            "clientsByNode": {node.name: self._clients[proxy] for proxy, node in nodes.items()},
             "http": f"http://{host_port(service.ip, 80)}",
             "https": f"https://{host_port(service.ip, 443)}",
             "pods": sorted(pods),
@@ -62,8 +70,11 @@ class Load:
             "users": USERS,
             "timeoutMs": TIMEOUT_SECONDS * 1000,
         }
-        fields = {"command": _COMMAND, "env": [{"name": "SETTINGS", "value": json.dumps(settings)}]}
-        nodes = testbed.client_nodes
+        env = [
+            {"name": "SETTINGS", "value": json.dumps(settings)},
+            {"name": "NODE_NAME", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
+        ]
+        fields = {"command": _COMMAND, "env": env}
         workload = testbed.deploy("k6", len(nodes), list(nodes.values()), fields)
         by_node = {pod.node: pod for pod in workload.pods()}
         self._pods = {proxy: by_node[node.name] for proxy, node in nodes.items()}
@@ -72,7 +83,7 @@ class Load:
 
     def _is_ready(self, proxy: str) -> bool:
         users = {(request.client, request.user) for request in self._read(proxy) if request.pod}
-        return len(users) == len(CLIENTS) * USERS
+        return len(users) == len(self._clients[proxy]) * USERS
 
     def _read(self, proxy: str) -> list[Request]:
         # k6 may be in the middle of writing the last line.
@@ -99,13 +110,13 @@ class Load:
         """
         end = time.time()
         time.sleep(TIMEOUT_SECONDS + 1)  # let requests in flight finish
-        expected = (end - start) * RATE * len(CLIENTS)
         directory.mkdir(parents=True, exist_ok=True)
         by_proxy = {}
         for proxy in self._pods:
             requests = [request for request in self._read(proxy) if start <= request.start < end]
             lines = (json.dumps(request._asdict()) + "\n" for request in requests)
             (directory / f"{proxy}.jsonl").write_text("".join(lines), "utf-8")
+            expected = (end - start) * RATE * len(self._clients[proxy])
             if len(requests) < 0.98 * expected:
                 raise MeasurementError(
                     f"k6 sent only {len(requests)} of {expected:.0f} requests through {proxy}"

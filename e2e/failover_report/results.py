@@ -2,11 +2,14 @@
 
 The report compares kube-proxy with onenth at different failover *levels* (values of ``--failover``)
 in several *scenarios*, such as a rollout or a node's power failure. A *target* is an upper limit
-that one of the figures must meet.
+that one of the figures must meet. The file maps each scenario's name to a list of *runs*, and the
+tables give their medians and ranges.
 """
 
 from __future__ import annotations
 
+import math
+import statistics
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
@@ -29,12 +32,13 @@ SLOW_SECONDS = 0.25
 #: A client has recovered only if the measurement ends with this many seconds free of errors.
 _STABLE_SECONDS = 10
 
-#: One scenario's results: its ``title``, and a ``requests`` dict that maps each proxy to the result
+#: One run of a scenario: its ``title``, and a ``requests`` dict that maps each proxy to the result
 #: of ``count``. The power failure scenario adds a ``seconds`` dict with the time until each event:
 #:
 #: - ``endpoint removal``: Kubernetes marked the dead node's endpoints unready.
-#: - ``ejection``: onenth detected the dead node on its own and stopped using its endpoints.
-#: - ``http2 recovery``: HTTP/2 requests stopped failing (one value per proxy).
+#: - ``ejection``: onenth at ``full`` detected the dead node and stopped using its endpoints.
+#: - ``http2 recovery``: HTTP/2 requests stopped failing (one value per proxy, or None if they never
+#:   stopped).
 Scenario = dict[str, Any]
 
 
@@ -59,22 +63,23 @@ class Request(NamedTuple):
 
 
 class Target(NamedTuple):
-    """A measurement and its upper limit. ``value`` is None if the run produced no such figure."""
+    """A measurement in each run, and its upper limit. A run without a result counts as infinity."""
 
     name: str
-    value: float | None
+    values: list[float]
     limit: float
 
     @property
     def is_met(self) -> bool:
-        return self.value is not None and self.value <= self.limit
+        """Whether every run stayed within the limit."""
+        return max(self.values) <= self.limit
 
 
 def count(requests: Iterable[Request]) -> dict[str, dict[str, int]]:
-    """Count each client's ``total`` requests, ``failed`` ones, and ``slow`` successful ones."""
-    counts = {client: {"total": 0, "failed": 0, "slow": 0} for client in CLIENTS}
+    """Count ``total``, ``failed`` and ``slow`` successful requests for each client that ran."""
+    counts: dict[str, dict[str, int]] = {}
     for request in requests:
-        tally = counts[request.client]
+        tally = counts.setdefault(request.client, {"total": 0, "failed": 0, "slow": 0})
         tally["total"] += 1
         if request.error:
             tally["failed"] += 1
@@ -95,67 +100,116 @@ def http2_recovery(requests: Iterable[Request], outage: float) -> float | None:
     return round(last_error - outage, 1)
 
 
-def targets(scenarios: Mapping[str, Scenario]) -> list[Target]:
+def targets(scenarios: Mapping[str, Sequence[Scenario]]) -> list[Target]:
     """Return the targets that apply to the scenarios that ran."""
     found = []
-    if "power-failure" in scenarios:
-        seconds = scenarios["power-failure"]["seconds"]
-        for level, event, limit in (("eject", "endpoint removal", 15), ("full", "ejection", 10)):
-            start, end = seconds[event], seconds["http2 recovery"][level]
-            name = f"Power failure, `{level}`: seconds from {event} until HTTP/2 recovers"
-            found.append(Target(name, None if None in {start, end} else end - start, limit))
-    if "reboot" in scenarios:
-        requests = scenarios["reboot"]["requests"]
+    if runs := scenarios.get("power-failure"):
+        after_removal = [
+            _recovery_seconds(run, "eject") - run["seconds"]["endpoint removal"] for run in runs
+        ]
+        found += [
+            Target(
+                "Power failure, `eject`: seconds from endpoint removal until HTTP/2 recovers",
+                after_removal,
+                15,
+            ),
+            Target(
+                "Power failure, `full`, no other client: seconds until HTTP/2 recovers",
+                [_recovery_seconds(run, "full") for run in runs],
+                10,
+            ),
+        ]
+    if runs := scenarios.get("reboot"):
         for outcomes in (["failed"], ["failed", "slow"]):
-            eject, none = (
-                sum(requests[level]["new-connection"][outcome] for outcome in outcomes)
-                for level in ("eject", "none")
-            )
             name = f"Reboot, `eject`: {' or '.join(outcomes)} new connections, relative to `none`"
-            found.append(Target(name, eject / none if none else None, 0.25))
+            found.append(Target(name, [_eject_to_none_ratio(run, outcomes) for run in runs], 0.25))
     return found
+
+
+def _recovery_seconds(run: Scenario, proxy: str) -> float:
+    seconds: float | None = run["seconds"]["http2 recovery"][proxy]
+    return math.inf if seconds is None else seconds
+
+
+def _eject_to_none_ratio(run: Scenario, outcomes: Sequence[str]) -> float:
+    eject, none = (
+        float(sum(run["requests"][level]["new-connection"][outcome] for outcome in outcomes))
+        for level in ("eject", "none")
+    )
+    return eject / none if none else math.inf
+
+
+def median_count(runs: Iterable[Scenario], proxy: str, client: str, outcome: str) -> int:
+    """Return the median of one of ``count``'s figures, such as ``failed``, over several runs."""
+    return round(statistics.median(_counts(runs, proxy, client, outcome)))
+
+
+def _counts(runs: Iterable[Scenario], proxy: str, client: str, outcome: str) -> list[int]:
+    return [run["requests"][proxy][client][outcome] for run in runs]
+
+
+def median_and_range(values: Sequence[float], spec: str, *, infinity: str = "no result") -> str:
+    """Format values like ``5 (2 to 9)``, or just ``5`` if they all look the same.
+
+    ``spec`` is the format specification for each number, and ``infinity`` replaces infinite ones.
+    """
+    median, low, high = (
+        infinity if math.isinf(value) else format(value, spec)
+        for value in (statistics.median(values), min(values), max(values))
+    )
+    return median if low == high else f"{median} ({low} to {high})"
 
 
 def markdown(results: Mapping[str, Any]) -> str:
     """Format the contents of failover-results.json as Markdown tables."""
     scenarios = results["scenarios"]
     legend = (
-        "Each cell shows the number of failed requests and, in parentheses, the number that"
-        f" succeeded but took more than {SLOW_SECONDS * 1000:.0f} ms."
+        "Each cell shows the median number of failed requests and their range, followed by the"
+        f" median number that succeeded but took more than {SLOW_SECONDS * 1000:.0f} ms."
     )
     blocks = [legend, _requests_table(scenarios.values())]
-    if "power-failure" in scenarios:
-        seconds = scenarios["power-failure"]["seconds"]
-        recoveries = (seconds["http2 recovery"][proxy] for proxy in PROXIES)
-        cells = ["still failing" if value is None else f"{value} s" for value in recoveries]
+    if runs := scenarios.get("power-failure"):
+        removal = median_and_range([run["seconds"]["endpoint removal"] for run in runs], ".1f")
+        recoveries = ([_recovery_seconds(run, proxy) for run in runs] for proxy in PROXIES)
+        cells = [median_and_range(values, ".1f", infinity="still failing") for values in recoveries]
         blocks += [
-            f"Kubernetes removed the dead node's endpoints after {seconds['endpoint removal']} s.",
-            _table(["After a power failure", *PROXIES.values()], [["HTTP/2 recovers", *cells]]),
+            f"Kubernetes removed the dead node's endpoints after {removal} seconds.",
+            _table(
+                ["After a power failure", *PROXIES.values()],
+                [["Seconds until HTTP/2 recovers", *cells]],
+            ),
         ]
     if rows := [_target_row(target) for target in targets(scenarios)]:
-        blocks.append(_table(["Target", "Measured", "Limit", "Met"], rows))
+        blocks.append(_table(["Target", "Measured", "Limit", "Met in every run"], rows))
     blocks.append(f"Measured on {results['date']} with {', '.join(results['environment'])}.")
     return "\n\n".join(blocks) + "\n"
 
 
-def _requests_table(scenarios: Iterable[Scenario]) -> str:
+def _requests_table(scenarios: Iterable[Sequence[Scenario]]) -> str:
     rows = []
-    for scenario in scenarios:
-        title = scenario["title"]
+    for runs in scenarios:
+        title = f"{runs[0]['title']} ({len(runs)} {'run' if len(runs) == 1 else 'runs'})"
         for client, heading in CLIENTS.items():
-            counts = [scenario["requests"][proxy][client] for proxy in PROXIES]
             # The proxies share one "Requests" column. Their totals can differ by a few requests at
-            # the start or end of the measurement, so show the smallest.
-            total = min(tally["total"] for tally in counts)
-            cells = [f"{tally['failed']:,} ({tally['slow']:,})" for tally in counts]
+            # the start or end of the measurement.
+            total = median_count(runs, "kube-proxy", client, "total")
+            cells = [_requests_cell(runs, proxy, client) for proxy in PROXIES]
             rows.append([title, heading, f"{total:,}", *cells])
             title = ""
     return _table(["Scenario", "Client", "Requests", *PROXIES.values()], rows)
 
 
+def _requests_cell(runs: Sequence[Scenario], proxy: str, client: str) -> str:
+    if client not in runs[0]["requests"][proxy]:
+        return "not run"
+    failed = median_and_range(_counts(runs, proxy, client, "failed"), ",.0f")
+    slow = median_count(runs, proxy, client, "slow")
+    return f"{failed}; {slow:,} slow" if slow else failed
+
+
 def _target_row(target: Target) -> list[str]:
-    value = "no result" if target.value is None else f"{target.value:.3g}"
-    return [target.name, value, str(target.limit), "yes" if target.is_met else "**no**"]
+    measured = median_and_range(target.values, ".3g")
+    return [target.name, measured, str(target.limit), "yes" if target.is_met else "**no**"]
 
 
 def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

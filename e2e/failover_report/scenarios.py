@@ -21,7 +21,7 @@ from e2e.framework.kubectl import NAMESPACE, SYSTEM, container_id, is_ready
 from e2e.framework.shell import wait_for
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
     from pathlib import Path
 
     from e2e.failover_report.results import Request, Scenario
@@ -113,9 +113,12 @@ def reboot(run: Run) -> Scenario:
 
 
 def power_failure(run: Run) -> Scenario:
-    """Turn a node off for good, and time how long HTTP/2 takes to recover."""
+    """Turn a node off for good, and time how long HTTP/2 takes to recover.
+
+    At ``full``, HTTP/2 is the only client, so no new connection helps the agent to notice.
+    """
     cluster, victim = run.testbed.cluster, run.testbed.victim.name
-    servers, load = _prepare(run.testbed)
+    servers, load = _prepare(run.testbed, http2_only={"full"})
     doomed = {pod.name for pod in servers.pods() if pod.node == victim}
     load.require_half_on(doomed)
 
@@ -142,13 +145,18 @@ def power_failure(run: Run) -> Scenario:
 
 
 def _prepare(
-    testbed: Testbed, family: Family = "IPv4", pre_stop_seconds: int = 0, *, dad: bool = True
+    testbed: Testbed,
+    family: Family = "IPv4",
+    pre_stop_seconds: int = 0,
+    *,
+    dad: bool = True,
+    http2_only: Collection[str] = (),
 ) -> tuple[Workload, Load]:
     """Replace the previous scenario's servers, Service and clients with new ones."""
     testbed.cluster.delete_test_objects()
     testbed.set_duplicate_address_detection(enabled=dad)
     servers, service = testbed.start_servers(family, pre_stop_seconds)
-    load = Load(testbed, service, servers.pod_names())
+    load = Load(testbed, service, servers.pod_names(), http2_only)
     time.sleep(_SETTLE_SECONDS)
     return servers, load
 

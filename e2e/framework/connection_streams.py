@@ -51,8 +51,8 @@ class ConnectionAttempt(NamedTuple):
         return self.outcome == "failed" or self.needed > timeout
 
 
-class IdleConnection(NamedTuple):
-    """A connection that sends one request and then stays idle, without TCP keepalive.
+class PersistentConnection(NamedTuple):
+    """A connection that the client never closes. It has no timeout and no TCP keepalive.
 
     Attributes:
         server: The name of the pod that responded.
@@ -72,7 +72,8 @@ class Stream:
     family: str
     connects: Sequence[ConnectionAttempt]
     queries: Sequence[ConnectionAttempt] = ()
-    idle: Sequence[IdleConnection] = ()
+    idle: Sequence[PersistentConnection] = ()
+    busy: Sequence[PersistentConnection] = ()
 
     def between(self, start: float, end: float) -> Stream:
         """Return a copy with only the attempts and queries started between two Unix timestamps."""
@@ -105,7 +106,7 @@ class Stream:
 
 @contextlib.contextmanager
 def streams_from(
-    clients: Sequence[Host], services: Mapping[str, Service], *, idle: int = 0
+    clients: Sequence[Host], services: Mapping[str, Service], *, persistent: int = 0
 ) -> Iterator[list[Stream]]:
     """Send traffic from every client to every cluster IP of ``services`` during a ``with`` block.
 
@@ -114,8 +115,8 @@ def streams_from(
     Args:
         clients: The pods or nodes that send the traffic.
         services: The Services, keyed by the name to use for ``Stream.service``.
-        idle: The number of idle connections that each client also holds open to port 80 of each
-            cluster IP.
+        persistent: The number of idle connections that each client also holds open to port 80 of
+            each cluster IP. It holds as many busy ones, which send a request every second.
 
     Yields:
         An empty list, which is filled with the streams when the block exits.
@@ -127,7 +128,7 @@ def streams_from(
         addresses=_ips_with_port(services.values(), 80),
         dns_servers=_ips_with_port(services.values(), 53),
         rate=RATE,
-        idle=idle,
+        persistent=persistent,
         connect_timeouts=CONNECT_TIMEOUTS,
         timeout=REPLY_TIMEOUT_SECONDS,
     ) as reports:
@@ -145,7 +146,8 @@ def streams_from(
                     queries=[
                         ConnectionAttempt(*fields) for fields in report["queries"].get(ip, ())
                     ],
-                    idle=[IdleConnection(**fields) for fields in report["idle"].get(ip, ())],
+                    idle=[PersistentConnection(**fields) for fields in report["idle"].get(ip, ())],
+                    busy=[PersistentConnection(**fields) for fields in report["busy"].get(ip, ())],
                 )
                 streams.append(stream)
 

@@ -1,13 +1,14 @@
 """Open TCP connections to several Services at a constant rate, and report each outcome.
 
 The script runs with ``python -c`` and imports only the standard library. It prints ``started`` when
-its idle connections are open, and exits after data or EOF on standard input.
+its persistent connections are open, and exits after data or EOF on standard input.
 
 Its only argument is a JSON object with these keys:
     addresses: The cluster IPs to connect to, on port 80.
     rate: New connections per second to each address.
     dns_servers: Cluster IPs to send UDP DNS queries to at the same rate, each from a new socket.
-    idle: The number of connections to each address that send one request and then stay idle.
+    persistent: The number of idle connections to hold open to each address, and also the number of
+        busy ones. An idle connection sends one request, and a busy one sends one every second.
     connect_timeouts: Ascending timeouts in seconds, such as [0.25, 1, 5]. The duration of each
         handshake or query is rounded up to one of these. The client gives up after the longest.
     timeout: How long to wait for a response on a TCP connection, in seconds.
@@ -15,7 +16,7 @@ Its only argument is a JSON object with these keys:
 On exit, it prints a JSON report. Each key below maps cluster IPs to lists of records, in which
 points in time are Unix timestamps:
     connects, queries: The fields of ``e2e.framework.connection_streams.ConnectionAttempt``.
-    idle: The fields of ``e2e.framework.connection_streams.IdleConnection``.
+    idle, busy: The fields of ``e2e.framework.connection_streams.PersistentConnection``.
 """
 
 import contextlib
@@ -107,7 +108,7 @@ def query(address: str) -> tuple[float, str, float]:
         return start, "failed" if needed == math.inf else "answered", needed
 
 
-def open_idle_connection(address: str) -> dict[str, object]:
+def open_persistent_connection(address: str, *, is_busy: bool) -> dict[str, object]:
     """Open a connection, send one request, and return a record with ``server`` and ``end``.
 
     ``end`` is None until the connection is closed or reset, when a background thread sets it to the
@@ -119,6 +120,8 @@ def open_idle_connection(address: str) -> dict[str, object]:
     def wait_for_end() -> None:
         connection.settimeout(None)
         with contextlib.suppress(OSError):
+            while is_busy and connection.send(b"who\n") and connection.recv(4096):
+                time.sleep(1)
             connection.recv(1)
         record["end"] = time.time()
 
@@ -128,7 +131,16 @@ def open_idle_connection(address: str) -> dict[str, object]:
 
 def main() -> None:
     addresses = OPTIONS["addresses"]
-    idle = {ip: [open_idle_connection(ip) for _ in range(OPTIONS["idle"])] for ip in addresses}
+    idle, busy = (
+        {
+            ip: [
+                open_persistent_connection(ip, is_busy=is_busy)
+                for _ in range(OPTIONS["persistent"])
+            ]
+            for ip in addresses
+        }
+        for is_busy in (False, True)
+    )
     print("started", flush=True)
     connects: dict[str, list[Future[object]]] = {ip: [] for ip in addresses}
     queries: dict[str, list[Future[object]]] = {ip: [] for ip in OPTIONS["dns_servers"]}
@@ -141,7 +153,7 @@ def main() -> None:
                 connects[ip].append(pool.submit(use_new_connection, ip))
             for ip, sent in queries.items():
                 sent.append(pool.submit(query, ip))
-    report = {"connects": connects, "queries": queries, "idle": idle}
+    report = {"connects": connects, "queries": queries, "idle": idle, "busy": busy}
     print(json.dumps(report, default=Future.result))
 
 

@@ -13,9 +13,10 @@ const CLIENTS = {
 };
 
 const scenario = { executor: "per-vu-iterations", vus: settings.users, maxDuration: "24h" };
+const clients = settings.clientsByNode[__ENV.NODE_NAME];
 export const options = {
   insecureSkipTLSVerify: true,
-  scenarios: Object.fromEntries(Object.keys(CLIENTS).map((name) => [name, scenario])),
+  scenarios: Object.fromEntries(clients.map((name) => [name, scenario])),
 };
 
 // Reconnects until the connection lands on the given pod. This spreads connections evenly, so a pod

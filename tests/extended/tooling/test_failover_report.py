@@ -7,9 +7,11 @@ The report compares values of onenth's ``--failover`` setting, called levels, du
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
-from e2e.failover_report.results import Request, count, http2_recovery, targets
+from e2e.failover_report.results import Request, count, http2_recovery, median_and_range, targets
 
 
 def succeeded(start: float, seconds: float = 0.01) -> Request:
@@ -41,23 +43,28 @@ def test_a_response_on_a_healthy_connection_is_not_a_recovery() -> None:
 
 
 @pytest.mark.parametrize(
-    ("eject", "full", "is_met"), [(65, 12, True), (66, 13, False), (None, None, False)]
+    ("eject", "full", "is_met"), [(65, 10, True), (66, 11, False), (None, None, False)]
 )
-def test_recovery_is_timed_from_endpoint_removal_or_ejection_depending_on_level(
+def test_every_run_must_recover_in_time_after_the_removal_or_failure(
     eject: int | None, full: int | None, *, is_met: bool
 ) -> None:
-    """The deadline for HTTP/2 clients to recover depends on the failover level.
+    """At ``eject``, the deadline is 15 s after the removal, which here makes 65 s.
 
-    At level ``eject``, it is 15 s after Kubernetes removes the endpoint: here, 50 + 15 = 65 s into
-    the outage. At level ``full``, it is 10 s after the ejection: here, 2 + 10 = 12 s. The
-    parameters give each level's recovery time, or None if the clients never recovered.
+    At ``full``, it is 10 s after the failure. The parameters give each level's recovery time in the
+    last of three runs, or None if the clients never recovered.
     """
-    recovery = {"eject": eject, "full": full}
-    seconds = {"endpoint removal": 50, "ejection": 2, "http2 recovery": recovery}
+    recoveries = [{"eject": 60, "full": 7}] * 2 + [{"eject": eject, "full": full}]
+    runs = [{"seconds": {"endpoint removal": 50, "http2 recovery": each}} for each in recoveries]
 
-    found = targets({"power-failure": {"seconds": seconds}})
+    assert [target.is_met for target in targets({"power-failure": runs})] == [is_met, is_met]
 
-    assert [target.is_met for target in found] == [is_met, is_met]
+
+@pytest.mark.parametrize(
+    ("values", "text"),
+    [([9, 2, 5], "5 (2 to 9)"), ([4, 4], "4"), ([3, math.inf, 1], "3 (1 to no result)")],
+)
+def test_runs_are_summarized_by_median_and_range(values: list[float], text: str) -> None:
+    assert median_and_range(values, ".0f") == text
 
 
 def test_reboot_is_evaluated_with_and_without_slow_requests() -> None:
@@ -70,4 +77,6 @@ def test_reboot_is_evaluated_with_and_without_slow_requests() -> None:
         "eject": {"new-connection": {"failed": 8, "slow": 42}},
     }
 
-    assert [target.value for target in targets({"reboot": {"requests": requests}})] == [0.1, 0.5]
+    found = targets({"reboot": [{"requests": requests}]})
+
+    assert [target.values for target in found] == [[0.1], [0.5]]
