@@ -63,7 +63,14 @@ def add_ejection_chains(
         " update @last-reply { ip saddr } add @just-replied { ip saddr }"
     )
     late_reply = "delete @silent { ip saddr } update @last-reply { ip saddr }"
+    # Most replies end at this rule, because there is nothing new to record.
+    skip_reply = commented(
+        f"ct direction reply ct status dnat ct status assured {ENDPOINT} @just-replied accept",
+        "skip replies while tracking is paused",
+    )
     first_rules = {
+        "prerouting": (skip_reply,),
+        "output": (skip_reply,),
         "reply": (commented(f"{is_reply} jump record-reply", "reply from an endpoint"),),
         "connect": (
             commented(
