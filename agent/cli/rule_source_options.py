@@ -54,7 +54,7 @@ def rule_source_options(command: Callable[..., None]) -> Callable[..., None]:
             default="",
             type=click.Path(allow_dash=True),
             help="Read the rules from a file (- for stdin) instead of the kernel. Accepts the"
-            " output of iptables-save, iptables -S, iptables -L -n -v or nft list ruleset.",
+            " output of iptables-save or nft -j list ruleset.",
         ),
     ):
         run = option(run)

@@ -6,6 +6,7 @@ kernel or from a dump. "The proxy" is whichever of onenth and kube-proxy wrote t
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from agent.errors import InspectionError
@@ -23,6 +24,10 @@ if TYPE_CHECKING:
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState
 
+#: iptables-save prints a table, such as ``*nat``, after any comments, or nothing if there is none.
+_IPTABLES_SAVE_START = re.compile(r"(?:#.*\n|\s)*(?:\*[a-z]+\n|\Z)")
+_NFT_JSON_START = re.compile(r'\s*\{\s*"nftables"')
+
 
 class Dump(NamedTuple):
     """Rules that were saved to a file for offline inspection.
@@ -36,6 +41,16 @@ class Dump(NamedTuple):
     text: str
     name: str
     family: Family | None = None
+
+    @property
+    def is_iptables_save(self) -> bool:
+        """Whether the text starts like the output of ``iptables-save``."""
+        return _IPTABLES_SAVE_START.match(self.text) is not None
+
+    @property
+    def is_nft_json(self) -> bool:
+        """Whether the text starts like the output of ``nft -j list``."""
+        return _NFT_JSON_START.match(self.text) is not None
 
     def error(self, reason: str, *, command: str) -> InspectionError:
         """Build the error for an unusable dump, suggesting ``command`` to create a valid one."""
@@ -181,9 +196,7 @@ class ModeReader(Protocol):
         """
 
     def parse(self, dump: Dump) -> Sequence[ActualRules]:
-        """Parse a dump into one snapshot per IP family, or none if it is in another mode's format.
-
-        The iptables reader assumes that any text is in its format, so it must be tried last.
+        """Parse a dump into one snapshot per IP family, or none if it isn't in this mode's format.
 
         Raises:
             InspectionError: The dump is invalid.

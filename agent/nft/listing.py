@@ -15,10 +15,6 @@ from agent.state.addresses import canonical_addresses
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-#: Matches one table in ``nft list`` output, even if truncated, and captures its family and name.
-TABLE_TEXT = re.compile(r"^table (\w+) (\S+) \{.*?(?:^\}|\Z)", re.MULTILINE | re.DOTALL)
-_INDENTATION = re.compile(r"^[ \t]+", re.MULTILINE)
-_HANDLE = re.compile(r" # handle \d+$", re.MULTILINE)
 _BRACES = re.compile(r"\{ ([^}]*) \}")
 _DURATION = re.compile(r"(?<=timeout )(?:\d+[dhms])+\b")
 _SECONDS = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
@@ -92,25 +88,6 @@ class Listing:
                 elements = list(_read_elements(body))
                 self.elements[name] = {key: value for key, value, _ in elements}
                 self.packets[name] = {key: packets for key, _, packets in elements}
-
-
-def find_listing(ruleset: str, name: str) -> Listing | None:
-    """Parse the named table, such as ``ip onenth``, from an ``nft list`` dump; None if absent.
-
-    The dump may include handles (``nft -a``), and may be indented with spaces instead of tabs.
-    """
-    for table in TABLE_TEXT.finditer(ruleset):
-        if f"{table[1]} {table[2]}" == name:
-            return Listing(_restore_tabs(_HANDLE.sub("", table[0])))
-    return None
-
-
-def _restore_tabs(table: str) -> str:
-    """Restore nft's tab indentation, taking the first indented line to be one level deep."""
-    first = _INDENTATION.search(table)
-    if first is None:
-        return table
-    return _INDENTATION.sub(lambda match: match[0].replace(first[0], "\t"), table)
 
 
 def _read_elements(body: str) -> Iterator[tuple[str, str, int]]:

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.cluster.file_kinds import looks_like_manifests
-from agent.diagnostics.checks.pasted_text import strip_prompts_and_markdown
 from agent.diagnostics.failover.actual_table import ActualTable
 from agent.diagnostics.failover.saved_table import parse_table
 from agent.diagnostics.reader_interface import ActualRules, Dump
@@ -130,7 +129,7 @@ def read_actual(options: RuleSource, config: Config) -> list[FamilyRules]:
     if options.file:
         dump = _read_dump(options)
         return [
-            FamilyRules((rules,), saved_failover=parse_table(dump.text, rules.family))
+            FamilyRules((rules,), saved_failover=parse_table(dump, rules.family))
             for rules in _parse(readers, dump)
         ]
 
@@ -175,11 +174,16 @@ def _read_kernel(readers: Sequence[ModeReader], families: Sequence[Family]) -> l
 
 
 def _parse(readers: Sequence[ModeReader], dump: Dump) -> Sequence[ActualRules]:
-    # The first reader (iptables) treats any text as its own format, so try it last.
-    for reader in reversed(readers):
+    for reader in readers:
         if results := reader.parse(dump):
             return results
-    raise InspectionError(f"{dump.name} has no rules in a known format")
+    if looks_like_manifests(dump.text):
+        raise InspectionError(f"{dump.name} contains Kubernetes objects, {_USE_MANIFESTS}")
+    raise InspectionError(
+        f"{dump.name} is not in a supported format. On the node, run 'iptables-save > rules.txt'"
+        " in iptables mode, or 'nft -j list ruleset > rules.txt' in nftables mode, and pass that"
+        " file unchanged"
+    )
 
 
 def _read_dump(options: RuleSource) -> Dump:
@@ -196,7 +200,5 @@ def _read_dump(options: RuleSource) -> Dump:
     except UnicodeDecodeError as error:
         raise InspectionError(f"{name} is not text: byte {error.start} is not UTF-8") from error
 
-    text = strip_prompts_and_markdown(text)
-    if looks_like_manifests(text):
-        raise InspectionError(f"{name} contains Kubernetes objects, {_USE_MANIFESTS}")
-    return Dump(text, name, options.family)
+    # PowerShell and "kubectl exec -t" both end lines with CRLF.
+    return Dump(text.replace("\r\n", "\n"), name, options.family)

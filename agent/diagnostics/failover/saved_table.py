@@ -1,92 +1,57 @@
-"""Parse the ``onenth-failover`` table from a dump made by ``nft list`` or ``nft -j list``."""
+"""Parse the ``onenth-failover`` table from a dump made by ``nft -j list``."""
 
 from __future__ import annotations
 
-from itertools import starmap
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.failover.actual_table import ActualTable
 from agent.diagnostics.nftables.json_parser import parse_tables
 from agent.diagnostics.nftables.rule import Concatenation
 from agent.failover import rules, sets
-from agent.nft.chain import comment_of
-from agent.nft.listing import find_listing
 from agent.state.model import FAILOVER_TABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterator
 
-    from agent.diagnostics.nftables.rule import Expression, ListedTable
+    from agent.diagnostics.nftables.rule import ListedTable
+    from agent.diagnostics.reader_interface import Dump
     from agent.failover.sets import Element
-    from agent.nft.listing import Listing
     from agent.state.model import Family
 
 
-def parse_table(text: str, family: Family) -> ActualTable | None:
+def parse_table(dump: Dump, family: Family) -> ActualTable | None:
     """Return one IP family's failover table, or None if the dump doesn't contain it.
 
     Raises:
         ParseError: The dump is malformed.
     """
-    if FAILOVER_TABLE not in text:
+    # The second test only saves parsing a large dump again.
+    if not dump.is_nft_json or FAILOVER_TABLE not in dump.text:
         return None
-    name = rules.table_name(family)
-    if text.lstrip().startswith("{"):
-        table = next((table for table in parse_tables(text) if table.full_name == name), None)
-        return _from_json(table, family) if table else None
-    listing = find_listing(text, name)
-    return _from_text(listing, family) if listing else None
+    for table in parse_tables(dump.text):
+        if table.full_name == rules.table_name(family):
+            return ActualTable(
+                family=family,
+                sets=frozenset(table.sets),
+                comments={
+                    name: [rule.comment for rule in chain]
+                    for name, chain in table.chains.items()
+                    if chain
+                },
+                elements=frozenset(_static_elements(table)),
+                is_dormant=table.is_dormant,
+            )
+    return None
 
 
-def _from_text(listing: Listing, family: Family) -> ActualTable:
-    comments = {
-        name: [comment_of(rule) for rule in lines if rule and not rule.startswith("type ")]
-        for name, lines in listing.chains.items()
-    }
-    keys = {name: starmap(_text_fields, texts.items()) for name, texts in listing.elements.items()}
-    return _build_table(family, keys, comments, is_dormant=listing.is_dormant)
+def _static_elements(table: ListedTable) -> Iterator[Element]:
+    """Yield the well-formed elements of the sets that the agent fills.
 
-
-def _text_fields(key: str, value: str) -> tuple[str | int, ...]:
-    fields = filter(None, (*key.split(" . "), value))
-    return tuple(int(field) if field.isdecimal() else field for field in fields)
-
-
-def _from_json(table: ListedTable, family: Family) -> ActualTable:
-    comments = {name: [rule.comment for rule in listed] for name, listed in table.chains.items()}
-    keys = {
-        name: [_json_fields(element.key, element.data) for element in table.elements(name)]
-        for name in table.sets
-    }
-    return _build_table(family, keys, comments, is_dormant=table.is_dormant)
-
-
-def _json_fields(key: Expression, value: Expression | None) -> tuple[str | int, ...]:
-    fields = key.parts if isinstance(key, Concatenation) else (key,)
-    return tuple(field for field in (*fields, value) if isinstance(field, str | int))
-
-
-def _build_table(
-    family: Family,
-    keys: Mapping[str, Iterable[tuple[str | int, ...]]],
-    comments: Mapping[str, list[str]],
-    *,
-    is_dormant: bool,
-) -> ActualTable:
-    """Build the table, keeping only well-formed elements of the sets that the agent fills.
-
-    Elements of dynamic sets, which rules add as packets arrive, are discarded.
+    This leaves out the dynamic sets, which rules fill as packets arrive.
     """
-    elements: frozenset[Element] = frozenset(
-        (name, key)
-        for name, fields in sets.STATIC_SETS.items()
-        for key in keys.get(name, ())
-        if tuple(map(type, key)) == fields.key + fields.value
-    )
-    return ActualTable(
-        family=family,
-        sets=frozenset(keys),
-        comments={name: texts for name, texts in comments.items() if texts},
-        elements=elements,
-        is_dormant=is_dormant,
-    )
+    for name, fields in sets.STATIC_SETS.items():
+        for element in table.elements(name):
+            key = element.key.parts if isinstance(element.key, Concatenation) else (element.key,)
+            values = tuple(part for part in (*key, element.data) if isinstance(part, str | int))
+            if tuple(map(type, values)) == fields.key + fields.value:
+                yield name, values

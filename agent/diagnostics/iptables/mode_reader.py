@@ -62,15 +62,12 @@ class IptablesReader:
         ]
 
     def parse(self, dump: Dump) -> list[IptablesRules]:
-        """Parse a dump as iptables output.
-
-        There is no reliable way to recognize this format, so any text is assumed to be in it.
-        Callers should therefore try the nftables reader first.
+        """Parse the output of ``iptables-save``. Returns an empty list for any other format.
 
         Raises:
             InspectionError: The dump is invalid, or omits a table that iptables couldn't print.
         """
-        return [reader.from_dump(dump, self._config.dispatch)]
+        return [reader.from_dump(dump, self._config.dispatch)] if dump.is_iptables_save else []
 
     def counters(self, family: Family) -> TableCounters:
         """Read each endpoint's connection count with ``iptables-save -c``.

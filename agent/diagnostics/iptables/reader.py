@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.iptables.actual_rules import IptablesRules, LiveNode
-from agent.diagnostics.iptables.dump_formats import parse_dump
 from agent.diagnostics.iptables.tables import read_tables
 from agent.diagnostics.reader_interface import NO_TABLES, KernelTables
 from agent.diagnostics.trace.path import HOOKS
@@ -79,13 +78,13 @@ def from_kernel(saved: SavedBackends, family: Family, layout: Layout) -> Iptable
 
 
 def from_dump(dump: Dump, layout: Layout) -> IptablesRules:
-    """Parse the output of ``iptables-save``, ``iptables -S`` or ``iptables -L -n -v``.
+    """Parse the output of ``iptables-save``.
 
     Raises:
         InspectionError: The dump is invalid, or omits a table that iptables couldn't print.
     """
     try:
-        tables = read_tables(parse_dump(dump.text), dump.family)
+        tables = read_tables(dump.text, dump.family)
     except ParseError as error:
         raise dump.error(str(error), command="iptables-save") from error
     if tables.unreadable:

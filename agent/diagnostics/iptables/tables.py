@@ -46,17 +46,15 @@ class Tables(msgspec.Struct):
         return chain.entries if chain is not None else []
 
 
-def read_tables(text: str | SaveOutput, family: Family | None = None) -> Tables:
+def read_tables(text: str, family: Family | None = None) -> Tables:
     """Parse the output of ``iptables-save``, with or without counters.
 
-    Args:
-        text: The output, either raw or already split into chains by ``read_save``.
-        family: The IP family, or None to detect it from the output.
+    If ``family`` is None, it is detected from the output.
 
     Raises:
         ParseError: The output is malformed. The message includes the line number.
     """
-    saved = read_save(text) if isinstance(text, str) else text
+    saved = read_save(text)
     for chains in saved.tables.values():
         for name, chain in chains.items():
             if not name.startswith(_ENDPOINT_CHAINS):

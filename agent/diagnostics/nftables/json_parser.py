@@ -129,12 +129,12 @@ def parse_tables(listing: str, text: str = "") -> list[ListedTable]:
     except (msgspec.DecodeError, RecursionError) as error:
         raise ParseError(f"invalid or truncated nft JSON ({error})") from error
 
-    texts, dormant = _read_text(text)
+    texts = _rule_texts(text)
     tables: dict[_TableId, ListedTable] = {}
     for item in items:
         if new := item.table:
             table_id = new.family, new.name
-            is_dormant = table_id in dormant or "dormant" in _as_list(new.flags)
+            is_dormant = "dormant" in _as_list(new.flags)
             listed = ListedTable(*table_id, handle=new.handle, is_dormant=is_dormant)
             tables.setdefault(table_id, listed)
         elif part := item.chain or item.rule or item.set or item.map:
@@ -162,13 +162,9 @@ def _add(table: ListedTable, item: _Item, texts: dict[tuple[str, int], str]) -> 
         table.sets[named.name] = ListedSet(elements, named.timeout)
 
 
-def _read_text(text: str) -> tuple[dict[_TableId, dict[tuple[str, int], str]], set[_TableId]]:
-    """Extract each rule's text from ``nft -a list``, and find the tables flagged as dormant.
-
-    The texts are returned as ``{table: {(chain, handle): rule text}}``.
-    """
+def _rule_texts(text: str) -> dict[_TableId, dict[tuple[str, int], str]]:
+    """Parse the output of ``nft -a list`` into ``{table: {(chain, handle): rule text}}``."""
     texts: dict[_TableId, dict[tuple[str, int], str]] = {}
-    dormant: set[_TableId] = set()
     table = ("", "")
     chain = ""
     for line in text.splitlines():
@@ -179,9 +175,7 @@ def _read_text(text: str) -> tuple[dict[_TableId, dict[tuple[str, int], str]], s
             chain = match[1]
         elif match := _TABLE.match(line):
             table = match[1], match[2]
-        elif line.startswith("\tflags ") and "dormant" in line:
-            dormant.add(table)
-    return texts, dormant
+    return texts
 
 
 # Statements --------------------------------------------------------------------------------

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 from agent.diagnostics.nftables import reader
 from agent.diagnostics.nftables.actual_rules import NftablesRules
 from agent.diagnostics.nftables.counters import MovedSlots, TrackedConnections, read_table
+from agent.diagnostics.nftables.json_parser import parse_tables
 from agent.diagnostics.nftables.services import service_table
 from agent.diagnostics.reader_interface import NO_TABLES
+from agent.diagnostics.trace.path import HOOKS
 from agent.errors import InspectionError, ParseError, ReadError
 from agent.kernel.agent_socket import kube_proxy_is_running
 from agent.kernel.conntrack import all_dnat
@@ -18,7 +20,7 @@ from agent.modes.nftables.kernel import program
 from agent.modes.nftables.rules.chains import KUBE_PROXY_TABLE
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.nft.listing import Listing
-from agent.state.model import Family
+from agent.state.model import FAILOVER_TABLE, Family
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
     from agent.kernel.subprocess_runner import Runner
     from agent.modes.nftables.mode import NftablesMode
     from agent.state.store import DesiredState
+
+_IPTABLES_TABLES = ("raw", "mangle", "nat", "filter", "security")
 
 
 class NftablesReader:
@@ -78,22 +82,22 @@ class NftablesReader:
         return results
 
     def parse(self, dump: Dump) -> list[NftablesRules]:
-        """Parse the output of ``nft list ruleset``, with or without ``-j``.
+        """Parse the output of ``nft -j list ruleset``.
 
-        Returns one result per selected IP family, or an empty list if the dump isn't from nft.
+        Returns one result per selected IP family, or an empty list for any other format. Dormant
+        tables and the failover table are left out.
         """
-        if not reader.is_ruleset(dump.text):
+        if not dump.is_nft_json:
             return []
         try:
-            tables = reader.parse_ruleset(dump.text, self._runner)
-        except (ParseError, ReadError) as error:
+            listed = parse_tables(dump.text)
+        except ParseError as error:
             raise dump.error(str(error), command="nft -j list ruleset") from error
-
-        families = [dump.family] if dump.family else Family
-        results = [_from_dump(dump, family, tables) for family in families]
+        tables = [each for each in listed if not each.is_dormant and each.name != FAILOVER_TABLE]
 
         # Reject a dump that seems to be incomplete, as it would give misleading results.
-        if "KUBE-SERVICES" in dump.text and service_table(tables) is None:
+        has_iptables_services = any("KUBE-SERVICES" in table.chains for table in tables)
+        if has_iptables_services and service_table(tables) is None:
             reason = "the Services are in iptables tables, which nft cannot print in full"
             raise dump.error(reason, command="iptables-save")
         if service_table(tables) and not any(table.elements(*table.sets) for table in tables):
@@ -102,7 +106,9 @@ class NftablesReader:
                 " node has no Services"
             )
             raise dump.error(reason, command="nft -j list ruleset")
-        return results
+
+        families = [dump.family] if dump.family else Family
+        return [_from_dump(dump, family, tables) for family in families]
 
     def counters(self, family: Family) -> TableCounters:
         """Return per-endpoint connection counts from onenth's table.
@@ -122,16 +128,23 @@ def _from_dump(dump: Dump, family: Family, tables: Sequence[ListedTable]) -> Nft
 
     The result has a warning if any tables belong to iptables-nft, as nft can't print them in full.
     """
-    ip = family.nft_name
-    own = [table for table in tables if table.family in {ip, "inet"}]
-    iptables = reader.iptables_tables(dump.text)
-    skipped = ", ".join(
-        table.name for table in own if table.family == ip and table.name in iptables
-    )
+    own = [table for table in tables if table.family in {family.nft_name, "inet"}]
+    iptables = [table for table in own if _belongs_to_iptables(table)]
+    for table in iptables:
+        table.remove_iptables_hooks()
+
     warnings = []
-    if skipped:
+    if iptables:
+        names = ", ".join(table.name for table in iptables)
         warnings.append(
-            f"{family.value}, {dump.name}: iptables tables ({skipped}) are not checked, because"
+            f"{family.value}, {dump.name}: iptables tables ({names}) are not checked, because"
             " nft cannot print them in full; use 'iptables-save' to dump them"
         )
     return NftablesRules(family, own, file=dump.name, warnings=warnings)
+
+
+def _belongs_to_iptables(table: ListedTable) -> bool:
+    """Tell iptables-nft's tables from native ones, which can have the same names."""
+    if table.family == "inet" or table.name not in _IPTABLES_TABLES:
+        return False
+    return any(chain in HOOKS for chain in table.hooks)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
+from agent.diagnostics.trace.path import HOOKS
+
 # Expressions -------------------------------------------------------------------------------
 
 
@@ -252,6 +254,13 @@ class ListedTable(msgspec.Struct):
     def full_name(self) -> str:
         """Family and name, such as ``ip onenth``."""
         return f"{self.family} {self.name}"
+
+    def remove_iptables_hooks(self) -> None:
+        """Remove iptables' built-in chains, such as ``INPUT``, from ``hooks``.
+
+        nft can't print iptables-nft's rules in full, so packet traces must not enter these chains.
+        """
+        self.hooks = {name: hook for name, hook in self.hooks.items() if name not in HOOKS}
 
     def elements(self, *names: str) -> list[SetElement]:
         """Return the combined elements of the named sets and maps, skipping missing ones."""

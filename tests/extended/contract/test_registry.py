@@ -13,7 +13,6 @@ import pytest
 from agent.config.click_options import SETTINGS, default_config
 from agent.diagnostics.reader_interface import Dump
 from agent.diagnostics.registry import all_readers, configured_reader
-from agent.errors import InspectionError
 from agent.modes.registry import MODES
 from agent.state.model import Family, NodeConfig
 from agent.state.store import DesiredState
@@ -70,19 +69,8 @@ def test_rendering_is_deterministic_and_needs_no_subprocess(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", MODES)
-def test_only_the_first_mode_reports_an_error_for_an_unknown_format(name: str) -> None:
-    """A mode returns nothing for a rule dump in an unknown format, so that the next mode can try.
-
-    The exception is iptables, which is first in ``MODES`` but is tried last. It treats any text as
-    its own format, and raises an error if parsing fails.
-    """
-    dump = Dump("hello\n", "notes.txt")
-
-    if name == next(iter(MODES)):
-        with pytest.raises(InspectionError, match=r"notes\.txt: "):
-            make_reader(name).parse(dump)
-    else:
-        assert not make_reader(name).parse(dump)
+def test_a_dump_in_an_unknown_format_is_left_for_the_next_mode(name: str) -> None:
+    assert not make_reader(name).parse(Dump("hello\n", "notes.txt"))
 
 
 def test_mode_independent_code_does_not_hardcode_a_mode_name() -> None:

@@ -63,6 +63,26 @@ def test_manifests_passed_as_a_dump_are_rejected(command: str, kind: str) -> Non
     assert "with --manifests" in result.stderr
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        pytest.param(RULES["iptables -S"], id="iptables -S"),
+        pytest.param(RULES["iptables -L"], id="iptables -L"),
+        pytest.param(RULES["nft"], id="nft"),
+        pytest.param('table ip a {\ninclude \\\n#\n"/etc/passwd"\n}\n', id="nft include"),
+        pytest.param(f"# My rules\n\n```\n{VALID_DUMP}```\n", id="Markdown"),
+        pytest.param(f"$ iptables-save\n{VALID_DUMP}", id="prompt"),
+    ],
+)
+def test_other_formats_are_rejected_with_the_commands_to_run(text: str) -> None:
+    result = onenth("verify", "--from-file", "-", stdin=text)
+
+    message = " ".join(result.stderr.split())
+    assert result.exit_code == 2
+    assert "'iptables-save > rules.txt'" in message
+    assert "'nft -j list ruleset > rules.txt'" in message
+
+
 def test_a_directory_passed_as_a_dump_suggests_the_manifests_option(tmp_path: Path) -> None:
     assert "with --manifests" in onenth("verify", "--from-file", str(tmp_path)).stderr
 

@@ -62,13 +62,6 @@ def test_a_table_omitted_from_the_dump_is_not_a_finding() -> None:
     assert "IPv4, standard input (without table filter): " in result.output
 
 
-@pytest.mark.parametrize("prompt", ["$ iptables-save", "root@node-a:~# sudo iptables-save -t nat"])
-def test_a_dump_can_be_pasted_from_an_issue(prompt: str) -> None:
-    text = f"```console\n{prompt}\n{VALID_DUMP}```\n"
-
-    assert onenth("verify", "--from-file", "-", stdin=text).exit_code == 0
-
-
 def test_verify_exits_with_status_1_and_shows_the_finding(tmp_path: Path) -> None:
     """The finding names the Service, chain, actual rule and expected rule, within 80 columns."""
     broken = DumpEditor(VALID_DUMP)
@@ -115,7 +108,7 @@ def test_verify_prints_findings_as_json() -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("hello\n", "line 1: unexpected 'hello'"),
+        ("*nat\nhello\n", "line 2: unexpected 'hello'"),
         (VALID_DUMP[:-20], "it is probably truncated"),
         ("*nat\n:A - [0:0]\n-A A -j\nCOMMIT\n", "line 3: the rule is incomplete after '-j'"),
     ],
@@ -800,22 +793,9 @@ def test_every_option_has_help_text() -> None:
     assert undocumented == []
 
 
-@pytest.mark.parametrize(
-    "data",
-    [
-        pytest.param(("\n" + VALID_DUMP).replace("\n", "\n    ").encode(), id="indented"),
-        pytest.param(VALID_DUMP.replace("\n", "  \n").encode(), id="trailing spaces"),
-        pytest.param(
-            f"```\nkubectl get svc\n```\nand\n```\n{VALID_DUMP}```".encode(), id="two blocks"
-        ),
-        pytest.param(f"\u276f sudo iptables-save\n{VALID_DUMP}".encode(), id="prompt"),
-        pytest.param(f'Defaulted container "a" out of: a, b\n{VALID_DUMP}'.encode(), id="kubectl"),
-        pytest.param(VALID_DUMP.encode("utf-16"), id="PowerShell"),
-    ],
-)
-def test_a_dump_with_copy_and_paste_artifacts_is_accepted(tmp_path: Path, data: bytes) -> None:
-    """Terminals, shells and Markdown add whitespace, prompts and fences, or change the encoding."""
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_dump_saved_on_windows_is_accepted(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "rules.txt"
-    path.write_bytes(data)
+    path.write_text(VALID_DUMP, encoding, newline="\r\n")
 
     assert onenth("verify", "--from-file", str(path)).exit_code == 0

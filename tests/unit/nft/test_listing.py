@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.nft.listing import Listing, canonical, find_listing
+from agent.nft.listing import Listing, canonical
 
 TABLE = """table ip onenth {
 \tmap tcp-endpoints {
@@ -94,20 +94,3 @@ def test_comment_is_not_mistaken_for_an_element_list() -> None:
     text = f"table ip t {{\n\tset s {{\n\t\telements = {{ {key} }}\n\t}}\n}}\n"
 
     assert Listing(text).elements == {"s": {key: ""}}
-
-
-@pytest.mark.parametrize("indentation", ["\t", "  "])
-def test_table_is_found_in_a_ruleset_dump(indentation: str) -> None:
-    """The parser strips ``# handle N`` comments, and accepts indentation with tabs or spaces."""
-    ruleset = (
-        "table ip empty {\n}\n"
-        "table ip6 t { # handle 1\n\tchain c { # handle 2\n\t\taccept # handle 3\n\t}\n}\n"
-    ).replace("\t", indentation)
-    empty = find_listing(ruleset, "ip empty")
-    table = find_listing(ruleset, "ip6 t")
-
-    assert empty is not None
-    assert empty.chains == {}
-    assert table is not None
-    assert table.chains == {"c": ["accept"]}
-    assert find_listing(ruleset, "ip t") is None

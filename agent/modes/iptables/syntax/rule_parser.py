@@ -174,8 +174,6 @@ def _parse_words(words: list[str]) -> Rule:
         elif name == "-m":
             position = _end_of_extension(words, position + 1)
             matches.append(_parse_extension(words[start:position]))
-        elif name == "-c":  # counters, in the output of iptables -S -v
-            position += 2
         else:
             position = _end_of_unknown(words, name, position)
             matches.append(UnknownMatch(join(words[start:position])))

@@ -85,22 +85,20 @@ def parse_save(text: str) -> dict[str, dict[str, list[str]]]:
     }
 
 
-def read_save(text: str, first_line: int = 1) -> SaveOutput:
+def read_save(text: str) -> SaveOutput:
     """Parse a dump, keeping its counters, chain policies, line numbers and comment lines.
 
     ``text`` can also be iptables-restore input, which is interpreted as if the tables started out
     empty. An ``-I CHAIN`` line puts its rule at the start of the chain.
-
-    ``first_line`` is the line number at which ``text`` starts, if it is part of a larger file.
     """
     saved = SaveOutput()
-    for chain in set(stream_save(text, saved, first_line)):
+    for chain in set(stream_save(text, saved)):
         for number, entry in enumerate(chain.entries, 1):
             entry.number = number
     return saved
 
 
-def stream_save(text: str, saved: SaveOutput, first_line: int = 1) -> Iterator[Chain]:
+def stream_save(text: str, saved: SaveOutput) -> Iterator[Chain]:
     """Parse a dump into ``saved``, yielding a chain after each consecutive run of its rules.
 
     A chain is yielded more than once if its rules aren't contiguous. The caller may clear the
@@ -108,7 +106,7 @@ def stream_save(text: str, saved: SaveOutput, first_line: int = 1) -> Iterator[C
     """
     chains: dict[str, Chain] | None = None  # the current table's chains; None between tables
     last = None
-    for number, line in _lines(_encode_chain_names(text), first_line):
+    for number, line in _lines(_encode_chain_names(text)):
         chain = None
         if chains and line[:3] == "-A " and (chain := chains.get(line[3:].partition(" ")[0])):
             chain.entries.append(Entry(line[4 + len(chain.name) :], number))
@@ -129,7 +127,7 @@ def stream_save(text: str, saved: SaveOutput, first_line: int = 1) -> Iterator[C
         last = chain
 
     if chains is not None:
-        end = text.count("\n") + first_line
+        end = text.count("\n") + 1
         raise ParseError(f"line {end}: the input ends without COMMIT, so it is probably truncated")
     if not saved.tables and not saved.generator and not saved.remarks and text.strip():
         raise ParseError("line 1: the input contains no iptables tables")
@@ -175,11 +173,9 @@ def _read_declaration(chains: dict[str, Chain], number: int, line: str) -> Chain
     return chains[name]
 
 
-def _lines(text: str, number: int) -> Iterator[tuple[int, str]]:
-    """Yield ``(line number, line)`` pairs, counting from ``number``.
-
-    A newline inside a quoted argument doesn't end the line.
-    """
+def _lines(text: str) -> Iterator[tuple[int, str]]:
+    """Yield ``(line number, line)`` pairs. A newline in a quoted argument doesn't end the line."""
+    number = 1
     position = 0
     while position < len(text):
         end = text.find("\n", position)

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from agent.diagnostics.commands.failover import read_failover_table
 from agent.diagnostics.failover.saved_table import parse_table
+from agent.diagnostics.reader_interface import Dump
 from agent.state.model import Family
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS
 from tests.support.commands import onenth
@@ -91,9 +92,7 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
             node, "explain", "192.168.0.2:30080"
         )
         rows = as_json(node, "top", "--once", "--interval=0", "--filter=web")["rows"]
-        saved = [node.run(["nft", *flag, "list ruleset"]).stdout for flag in ([], ["-a"], ["-j"])]
-        # Also test dumps whose tabs became spaces, as happens when copying from a terminal.
-        saved += [saved[0].expandtabs(), saved[0].replace("\t", "  ")]
+        saved = Dump(node.run(["nft", "-j", "list ruleset"]).stdout, "rules.json")
         in_kernel = node.call(lambda: read_failover_table(Family.V4))
 
     # The only finding is unrelated to the ejection: ``SmallCluster`` creates a dummy Service for
@@ -114,8 +113,7 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
         f"{dead.ips[0]}:8080"
     ]
     assert in_kernel is not None
-    for text in saved:
-        assert parse_table(text, Family.V4) == replace(in_kernel, has_agent=False)
+    assert parse_table(saved, Family.V4) == replace(in_kernel, has_agent=False)
 
 
 @pytest.mark.parametrize(

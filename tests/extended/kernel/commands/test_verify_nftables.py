@@ -20,6 +20,7 @@ from agent.config.click_options import default_config
 from agent.diagnostics.commands.connection_meter import ConnectionMeter
 from agent.diagnostics.registry import configured_reader
 from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.nft.runner import NftRunner
 from agent.state.model import Family
 from agent.state.store import DesiredState
 from tests.support.commands import onenth as invoke
@@ -203,6 +204,22 @@ def test_a_table_owned_by_another_process_is_checked(node: Namespace) -> None:
         (finding,) = verify(node, KUBE_PROXY)["findings"]
 
     assert finding["table"] == "inet owned"
+
+
+def test_tables_are_read_in_parts_if_nft_prints_invalid_json(
+    node: Namespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A use-after-free in nft 1.0.6 sometimes cuts the JSON short at a table's flags."""
+    intact = verify(node, KUBE_PROXY + FIREWALLD)
+    output = NftRunner.output
+
+    def cut_short(nft: NftRunner, *arguments: str) -> str:
+        return "".join(output(nft, *arguments).partition('{"table": {')[:2])
+
+    monkeypatch.setattr(NftRunner, "output", cut_short)
+
+    assert [finding["number"] for finding in intact["findings"]] == [3]
+    assert verify(node, "") == intact
 
 
 @pytest.mark.parametrize("name", ["1st", "counter", "a; flush ruleset"])

@@ -93,14 +93,6 @@ def failover_table(host: Host, family: str) -> str:
     return host.namespace.run(["nft", f"list table {family} onenth-failover"], check=False).stdout
 
 
-def ip6tables_listing(host: Host, backend: str) -> str:
-    """Return the output of ``ip6tables -L -n -v`` for the nat and filter tables."""
-    return "".join(
-        iptables(host.namespace, backend, "-t", table, "-L", "-n", "-v", family="IPv6")
-        for table in ("nat", "filter")
-    )
-
-
 def add_flow(host: Host, pod: str, client_port: int) -> None:
     """Add a conntrack entry for a UDP flow to the cluster IP that was DNATed to the IP ``pod``."""
     entry = (
@@ -151,13 +143,10 @@ def test_commands_find_no_drift_and_print_normalized_addresses(
     kubeconfig = write_kubeconfig(host.directory / "kubeconfig", host.api)
     source = ("--kubeconfig", str(kubeconfig), "--node-name", NODE)
     if backend == NFTABLES:
-        dumps = [host.namespace.run(["nft", *j, "list ruleset"]).stdout for j in ([], ["-j"])]
+        dump = host.namespace.run(["nft", "-j", "list ruleset"]).stdout
     else:
-        dumps = [
-            iptables(host.namespace, backend, "save", family="IPv6"),
-            ip6tables_listing(host, backend),
-        ]
-        assert "::1.2.4.0/124" in dumps[0]
+        dump = iptables(host.namespace, backend, "save", family="IPv6")
+        assert "::1.2.4.0/124" in dump
 
     def differences(*flags: str) -> list[dict[str, Any]]:
         findings = onenth_json(host, "verify", *flags)["findings"]
@@ -165,10 +154,9 @@ def test_commands_find_no_drift_and_print_normalized_addresses(
 
     assert differences(*source) == []
     assert differences() == []
-    for dump in dumps:
-        (host.directory / "dump").write_text(dump, "utf-8")
-        assert differences("-6", "--from-file", str(host.directory / "dump"), *source) == []
-        assert differences("-6", "--from-file", str(host.directory / "dump")) == []
+    (host.directory / "dump").write_text(dump, "utf-8")
+    assert differences("-6", "--from-file", str(host.directory / "dump"), *source) == []
+    assert differences("-6", "--from-file", str(host.directory / "dump")) == []
     mode = NFTABLES if backend == NFTABLES else "iptables"
     assert not onenth_json(host, "plan", *source, *TREE_DISPATCH, "--proxy-mode", mode)["changes"]
     for target in ("default/web", "[::1.2.3.4]:80", f"[{NODE_IP}]:30080"):

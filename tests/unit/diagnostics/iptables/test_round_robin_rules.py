@@ -16,14 +16,12 @@ from agent.diagnostics.iptables.checks import verify
 from agent.diagnostics.iptables.counters import read_counters
 from agent.diagnostics.iptables.diff import diff
 from agent.diagnostics.iptables.diff_summary import group_by_service
-from agent.diagnostics.iptables.dump_formats import parse_dump
 from agent.diagnostics.iptables.evaluator import base_chains
 from agent.diagnostics.iptables.services import index_services
 from agent.diagnostics.iptables.tables import read_tables
 from agent.diagnostics.trace.packet import Host, Packet
 from agent.diagnostics.trace.result import Step, Trace
 from agent.diagnostics.trace.tracer import trace
-from agent.modes.iptables.syntax.rule import Nth
 from agent.state.model import Algorithm, Family
 from tests.support.fakes.dumps import IPS, DumpEditor, index_of, rules_for, sample_store, saved
 
@@ -132,16 +130,6 @@ def test_trace_evaluates_nth_matches_in_foreign_rules(options: str, share: Fract
     result = trace_to_web(f"*raw\n:PREROUTING ACCEPT [0:0]\n{rule}\nCOMMIT\n")
 
     assert [each.probability for each in result.outcomes if each.end.name == "DROPPED"] == [share]
-
-
-@pytest.mark.parametrize("listed", ["every 3", "every 3 packet 2"])
-def test_nth_match_is_parsed_from_iptables_list_output(listed: str) -> None:
-    rule = f"0 0 DROP all -- * * 0.0.0.0/0 0.0.0.0/0 statistic mode nth {listed}"
-    text = f"Chain PREROUTING (policy ACCEPT)\n{rule}\nChain OUTPUT (policy ACCEPT)\n"
-
-    [entry] = parse_dump(text).tables["raw"]["PREROUTING"].entries
-
-    assert entry.rule.matches == (Nth(3),)
 
 
 def with_counters(text: str, *, selections: int, translations: int) -> str:

@@ -124,12 +124,11 @@ def test_parsed_table_includes_hooks_and_element_comments() -> None:
 
 def test_rule_text_is_looked_up_by_handle_in_the_plain_listing() -> None:
     rule = {"rule": {**IN_TABLE, "chain": "c", "handle": 2, "expr": [{"drop": None}]}}
-    text = "table ip t { # handle 7\n\tflags dormant\n\tchain c { # handle 1\n\t\tdrop # handle 2\n"
+    text = "table ip t { # handle 7\n\tchain c { # handle 1\n\t\tdrop # handle 2\n"
 
     (table,) = parse_tables(listing(rule), text)
 
     assert table.chains["c"][0].text == "drop"
-    assert table.is_dormant
 
 
 @pytest.mark.parametrize(

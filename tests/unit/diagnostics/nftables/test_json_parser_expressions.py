@@ -141,10 +141,6 @@ def test_long_set_is_truncated_in_the_rule_text() -> None:
     assert parse_table(rule(), text=text).chains["c"][0].text == f"mark {{ {'1' * 160}... }} drop"
 
 
-def test_only_the_flag_makes_a_table_dormant() -> None:
-    assert not parse_table(text='table ip t {\n\tflags owner\n\tcomment "dormant"\n').is_dormant
-
-
 @pytest.mark.parametrize(
     ("listed", "message"),
     [

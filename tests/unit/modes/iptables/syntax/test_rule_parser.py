@@ -222,7 +222,6 @@ S, D, O = rules.Source, rules.Destination, rules.UnknownMatch  # noqa: E741
             [O("-m recent --rcheck --reap --seconds 6 --mask 255.255.0.0"), S("::1")],
         ),
         ("-m recent --set --mask 255.255.0.0", [O("-m recent --set --mask 255.255.0.0")]),
-        ("-s ::1 -c 5 300 -d ::2", [S("::1"), D("::2")]),
         ("-o eth0 -f -4 -s ::1", [O("-o eth0"), O("-f"), O("-4"), S("::1")]),
         ("--foo a b ! --bar c --baz", [O("--foo a b"), O("! --bar c"), O("--baz")]),
         ("--foo a -s ::1", [O("--foo a"), S("::1")]),
