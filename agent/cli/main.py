@@ -101,9 +101,8 @@ class Commands(KubectlGroup):
         except ModuleNotFoundError as error:
             if error.name not in {"agent.diagnostics", "agent.testbed"}:
                 raise
-            feature = "metrics.connections" if ctx.invoked_subcommand == "run" else "this command"
             raise click.UsageError(
-                f"{feature} needs {error.name}, which is missing. Install a full build of onenth"
+                f"this command needs {error.name}, which is missing. Install a full build of onenth"
             ) from error
         except OSError as error:
             if error.errno not in {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}:

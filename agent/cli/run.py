@@ -72,15 +72,8 @@ def _write_config(loaded: LoadedConfig, file: Path) -> None:
 
 def _run_agent(loaded: LoadedConfig) -> None:
     logs.setup(loaded.config.logging.format, loaded.config.logging.verbosity)
-    make_worker = None
-    if loaded.config.metrics.connections != "off":
-        # Import lazily, so that the agent depends on ``agent.diagnostics`` only when connection
-        # metrics are enabled.
-        from agent.diagnostics.commands import connection_metrics
-
-        make_worker = connection_metrics.make_worker
     try:
-        code = agent.run(loaded, make_worker)
+        code = agent.run(loaded)
     except HostError as error:
         raise Failure(str(error), EXIT_HOST_ERROR) from error
     except KernelError as error:

@@ -28,7 +28,6 @@ from agent.diagnostics.checks.connection_stats import EndpointRow, Row
 from agent.diagnostics.commands.connection_meter import ConnectionMeter
 from agent.diagnostics.registry import detect_reader
 from agent.errors import InspectionError, ReadError
-from agent.kernel.conntrack import established_dnat
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.model import Algorithm, Family
 
@@ -251,11 +250,7 @@ def top(
     with exit_on_read_error():
         reader = detect_reader(default_config().with_backend(backend), families, SubprocessRunner())
         meter = ConnectionMeter(
-            reader,
-            families,
-            established_dnat if connections else None,
-            since_written=not since_start,
-            with_failures=True,
+            reader, families, with_conntrack=connections, since_written=not since_start
         )
         update = functools.partial(measure, meter, pattern, order, namespace)
 

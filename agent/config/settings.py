@@ -153,18 +153,6 @@ class IPTables:
 
 
 @dataclass(frozen=True, kw_only=True)
-class OptionalMetrics:
-    """The ``metrics`` section: Prometheus metrics that are off by default."""
-
-    connections: Literal["off", "service", "endpoint"] = setting(
-        "--metrics-connections",
-        "Export metrics for new and established connections per Service. `endpoint` also exports "
-        "them per endpoint, which adds several time series for each one.",
-        "off",
-    )
-
-
-@dataclass(frozen=True, kw_only=True)
 class Conntrack:
     """The ``conntrack`` section: values for the kernel's ``nf_conntrack_*`` sysctls.
 
@@ -375,7 +363,6 @@ class Config:
         "supports are served.",
         type=FAMILIES,
     )
-    metrics: OptionalMetrics
     conntrack: Conntrack
     logging: Logging
 

@@ -69,15 +69,12 @@ from agent.sync.scheduler import SyncPeriods, SyncScheduler
 from agent.sync.takeover import Takeover
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator
 
     from agent.cluster.client import Client
     from agent.kernel.worker import Worker
-    from agent.modes.interface import ProxyMode
     from agent.state.model import Family
     from agent.sync.events import Observer, SyncEvent
-
-    WorkerFactory = Callable[[Config, ProxyMode, Sequence[Family], Metrics], Worker]
 
 log = logs.get()
 
@@ -129,14 +126,12 @@ def _prepare_restart(loaded: LoadedConfig) -> LoadedConfig:
     return choose_mode(loaded)
 
 
-def run(loaded: LoadedConfig, make_worker: WorkerFactory | None = None) -> int:
+def run(loaded: LoadedConfig) -> int:
     """Run the agent until it is signaled to stop, its configuration changes, or it fails.
 
     Args:
         loaded: The configuration. If it asks for ipvs mode, which onenth doesn't implement, this
             function chooses nftables or iptables mode instead.
-        make_worker: A factory for an optional background thread, such as the one that collects
-            connection metrics. It is called once the usable IP families are known.
 
     Returns:
         The exit code: 0 after a signal, 4 if the API server denied access, or 1 after a
@@ -165,7 +160,7 @@ def run(loaded: LoadedConfig, make_worker: WorkerFactory | None = None) -> int:
 
     # ``announce`` holds a socket open so that other onenth commands can detect a running agent.
     with agent_socket.announce(), contextlib.ExitStack() as cleanups:
-        return _Agent(loaded, client, events, signals, cleanups, make_worker=make_worker).run()
+        return _Agent(loaded, client, events, signals, cleanups).run()
 
 
 class _Agent:
@@ -182,14 +177,11 @@ class _Agent:
         events: EventQueue,
         signals: Signals,
         cleanups: contextlib.ExitStack,
-        *,
-        make_worker: WorkerFactory | None,
     ) -> None:
         self._config = config = loaded.config
         self._events = events
         self._signals = signals
         self._cleanups = cleanups
-        self._make_worker = make_worker
         self._has_dead_thread = False
         self._settings = settings = node_settings(config)
 
@@ -401,9 +393,6 @@ class _Agent:
         threads: list[HttpThread | Worker | NodeDirectory]
         threads = [*servers, self._health_ports, self._conntrack, self._firewalls, self._nodes]
         threads += self._failover.threads
-        if self._make_worker:
-            worker = self._make_worker(self._config, self._mode, self._families, self._metrics)
-            threads.append(worker)
         for thread in threads:
             self._cleanups.callback(thread.stop)
             thread.start()

@@ -77,7 +77,6 @@ class Metrics(MetricSet):
         self._declare_agent()
         self._declare_api_server()
         self._declare_requests()
-        self._declare_connections()
 
         self.changes = {Kind.SERVICE: self.service_changes, Kind.SLICE: self.endpoint_changes}
         self.pending = {
@@ -493,33 +492,4 @@ class Metrics(MetricSet):
             _REQUEST_BUCKETS,
             verb=(),
             host=(),
-        )
-
-    def _declare_connections(self) -> None:
-        self.service_new_connections = self._scraped_counter(
-            "onenth_service_new_connections_total",
-            "Total number of new connections to a Service. Requires metrics.connections.",
-            ("ip_family", "service", "protocol"),
-        )
-        self.service_established_connections = self._scraped_gauge(
-            "onenth_service_established_connections",
-            "Number of established connections to a Service. Requires metrics.connections.",
-            ("ip_family", "service", "protocol"),
-        )
-        self.service_split = self._scraped_gauge(
-            "onenth_service_split_p_value",
-            "P-value of a chi-square test for even load balancing. Requires metrics.connections.",
-            ("ip_family", "service", "protocol", "scope"),
-        )
-        self.endpoint_new_connections = self._scraped_counter(
-            "onenth_endpoint_new_connections_total",
-            "Total number of new connections to an endpoint. Requires metrics.connections: "
-            "endpoint.",
-            ("ip_family", "service", "protocol", "endpoint"),
-        )
-        self.endpoint_established_connections = self._scraped_gauge(
-            "onenth_endpoint_established_connections",
-            "Number of established connections to an endpoint. Requires "
-            "metrics.connections: endpoint.",
-            ("ip_family", "service", "protocol", "endpoint"),
         )

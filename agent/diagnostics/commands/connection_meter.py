@@ -1,4 +1,4 @@
-"""Measure connections per endpoint, for ``onenth top`` and the connection metrics.
+"""Measure connections per endpoint, for ``onenth top``.
 
 New connections are counted from the rules' packet counters. Established connections and
 *unanswered* ones (those that have had no reply) are counted from conntrack.
@@ -10,7 +10,6 @@ have refused connections, and which are *ejected* (out of rotation because their
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -31,13 +30,13 @@ from agent.kernel.conntrack import (
     tcp_state,
     unanswered_dnat,
 )
-from agent.state.model import Family, SocketAddress
 
 if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping
+
     from agent.diagnostics.reader_interface import ModeReader
     from agent.kernel.conntrack import ConntrackEntry
-
-Connections = Callable[[Family], Iterable[tuple[SocketAddress, SocketAddress]]]
+    from agent.state.model import Family, SocketAddress
 
 #: How long a connection must go without a reply to count as unanswered. This has to be well under
 #: one second, because after a second the client retransmits its SYN. Failover then selects an
@@ -69,25 +68,21 @@ class ConnectionMeter:
     Args:
         reader: Reads the counters of the active proxy mode.
         families: The IP families to measure.
-        connections: Lists an IP family's established connections as pre- and post-DNAT address
-            pairs. Pass None to count neither established nor unanswered connections.
+        with_conntrack: Whether to count established and unanswered connections.
         since_written: If True, totals include every connection since the rules were written. If
             False, they start from zero at the first reading.
-        with_failures: Whether to report unanswered connections and refusing or ejected endpoints.
     """
 
     def __init__(
         self,
         reader: ModeReader,
         families: Iterable[Family],
-        connections: Connections | None = established_dnat,
         *,
+        with_conntrack: bool,
         since_written: bool,
-        with_failures: bool = False,
     ) -> None:
         self._reader = reader
-        self._with_failures = with_failures
-        self._connections = connections
+        self._with_conntrack = with_conntrack
         self._stats = {
             family: ConnectionStats(family.value, since_written=since_written)
             for family in families
@@ -100,29 +95,27 @@ class ConnectionMeter:
         Raises:
             ReadError: The counters can't be read.
             HostError: A required binary or privilege is missing.
-            KernelError: ``with_failures`` is set and the failover table can't be read.
+            KernelError: The failover table can't be read.
         """
         for family, stats in self._stats.items():
             stats.update(self._reader.counters(family))
-            if self._with_failures:
-                stats.set_ejected(ejected_endpoints(family))
-                stats.set_refusals(*read_refusals(family, _RECENT_SECONDS))
+            stats.set_ejected(ejected_endpoints(family))
+            stats.set_refusals(*read_refusals(family, _RECENT_SECONDS))
 
         now = time.monotonic()
         seconds = 0.0 if self._last is None else now - self._last
         self._last = now
-        not_counted = self._count(self._connections) if self._connections else "not requested"
+        not_counted = self._count() if self._with_conntrack else "not requested"
         rows = [row for stats in self._stats.values() for row in stats.rows(seconds)]
         return Reading(seconds, rows, not_counted)
 
-    def _count(self, connections: Connections) -> str:
+    def _count(self) -> str:
         """Update the conntrack-based counts. Return the last error message, or an empty string."""
         error = ""
         for family, stats in self._stats.items():
             try:
-                stats.count_established(connections(family))
-                if self._with_failures:
-                    stats.count_unanswered(_unanswered(family))
+                stats.count_established(established_dnat(family))
+                stats.count_unanswered(_unanswered(family))
             except KernelError as failure:
                 error = str(failure)
         return error

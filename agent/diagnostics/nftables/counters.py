@@ -1,4 +1,4 @@
-"""Count connections per endpoint in nftables mode, for ``onenth top`` and the metrics.
+"""Count connections per endpoint in nftables mode, for ``onenth top``.
 
 In onenth's table, the endpoints of each destination (such as a cluster IP and port) occupy numbered
 *slots* in an *endpoint map*. For example, one element might map slot 2 of 10.96.0.1:80 to the

@@ -38,14 +38,13 @@ ONLY_ONENTH = {
     "failover",
     "algorithm",
     "ipFamilies",
-    "metrics.connections",
 }
 #: Maps each section of metrics.md, in order, to a regex for metric names. The first match wins.
 METRIC_TOPICS = {
     "Sync duration": r"(proxy_rules|programming|restore)_duration",
     "INVALID drops and conntrack": r"ct_state_invalid|conntrack",
     "Failover": r"_failover_",
-    "Traffic": r"_connections|_split_|_accepted_packets",
+    "Traffic": r"_accepted_packets",
     "Services and endpoints": r"_services$|_endpoints|_invalid_objects",
     "Sync progress and failures": r"_sync_proxy_rules_|_restore_",
     "Drift and node problems": r"_audit_|_contested|_firewall_|_kernel_",

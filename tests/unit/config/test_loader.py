@@ -122,7 +122,6 @@ NON_DEFAULT_VALUES = {
     "failover": "eject",
     "algorithm": "round-robin",
     "ipFamilies": "IPv6",
-    "metrics.connections": "service",
     "conntrack.maxPerCore": "3",
     "conntrack.min": "3",
     "conntrack.tcpEstablishedTimeout": "7s",

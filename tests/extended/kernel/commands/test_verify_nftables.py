@@ -320,7 +320,7 @@ def test_top_counts_a_client_with_affinity_once_and_reports_no_imbalance(
 ) -> None:
     node.run(["nft", "-f", "-"], stdin=rules_of(proxy))
     reader = configured_reader(default_config().with_mode("nftables"), SubprocessRunner())
-    meter = ConnectionMeter(reader, [Family.V4], since_written=True)
+    meter = ConnectionMeter(reader, [Family.V4], with_conntrack=True, since_written=True)
     node.call(meter.read)
     with pending_connections(node, "10.96.0.2", 30):
         (row, first), (_, second) = (read_row(node, meter, "shop/cart") for _ in range(2))

@@ -56,21 +56,14 @@ def test_init_writes_kernel_settings(namespace: Namespace, in_copy: tuple[str, .
     assert namespace.run(["cat", setting]).stdout == "77\n"
 
 
-@pytest.mark.parametrize(
-    ("command", "feature"),
-    [
-        ("verify", "this command"),
-        ("demo", "this command"),
-        ("run --metrics-connections=service", "metrics.connections"),
-    ],
-)
-def test_feature_that_needs_a_missing_package_names_it_in_the_error(
-    namespace: Namespace, in_copy: tuple[str, ...], command: str, feature: str
+@pytest.mark.parametrize("command", ["verify", "demo"])
+def test_command_that_needs_a_missing_package_names_it_in_the_error(
+    namespace: Namespace, in_copy: tuple[str, ...], command: str
 ) -> None:
-    result = namespace.run([*in_copy, *ONENTH, *command.split()], check=False)
+    result = namespace.run([*in_copy, *ONENTH, command], check=False)
 
     assert result.returncode == 2
-    assert result.stderr.startswith(f"Error: {feature} needs agent.diagnostics, which is missing")
+    assert result.stderr.startswith("Error: this command needs agent.diagnostics, which is missing")
 
 
 def test_cleanup_hands_the_node_back_to_kube_proxy(host: Host, in_copy: tuple[str, ...]) -> None:
