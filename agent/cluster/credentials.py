@@ -17,7 +17,7 @@ import os
 import ssl
 import tempfile
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import msgspec
@@ -31,6 +31,9 @@ from agent.cluster.manifest_parser import KubernetesLoader
 from agent.cluster.source import SourceError
 from agent.cluster.tls import client_context
 
+if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
 log = logs.get(component=__name__)
 
 #: Where Kubernetes puts a pod's credentials.
@@ -40,6 +43,10 @@ _BEARER = "BearerToken"
 #: client-go skips the exec plugin if the kubeconfig's user has any of these fields.
 _STATIC_CREDENTIALS = frozenset(
     {"token", "tokenFile", "username", "client-certificate", "client-certificate-data"}
+)
+#: The cluster and user fields that provide a certificate or key without naming a file.
+_INLINE_CERTIFICATES = frozenset(
+    {"certificate-authority-data", "client-certificate-data", "client-key-data", "exec"}
 )
 
 
@@ -103,19 +110,9 @@ def load_credentials(content: Any, directory: Path, *, can_prompt: bool = False)
     """
     if not isinstance(content, dict) or content.get("kind", "Config") != "Config":
         raise ValueError("it is not a kubeconfig; pass manifests with --manifests")
+    _drop_empty_fields(content)
 
-    # Drop empty fields, which client-go treats as absent.
-    for kind in ("cluster", "user"):
-        for entry in content.get(f"{kind}s") or ():
-            fields = (entry.get(kind) or {}).items()
-            entry[kind] = {name: value for name, value in fields if value not in ("", None)}
-
-    configuration = _new_configuration()
-    # Create a temporary directory only if needed, because the filesystem may be read-only.
-    # KubeConfigLoader needs it to write out certificates that are embedded in the kubeconfig
-    # (``*-data`` fields) or come from an exec plugin.
-    needs_files = any(marker in str(content) for marker in ("-data'", "'exec'"))
-    with tempfile.TemporaryDirectory() if needs_files else contextlib.nullcontext() as temporary:
+    with _certificate_directory(content) as temporary:
         loader = KubeConfigLoader(
             content, config_base_path=str(directory), temp_file_path=temporary
         )
@@ -126,32 +123,64 @@ def load_credentials(content: Any, directory: Path, *, can_prompt: bool = False)
             cluster = _find_entry(content, "cluster", context["cluster"])
             user |= run_plugin(plugin, cluster, directory, can_prompt=can_prompt)
 
+        configuration = _new_configuration()
         loader.load_and_set(configuration)
-        key = user.get("client-key") or user.get("client-certificate")
-        tls = client_context(
-            configuration.ssl_ca_cert,
-            configuration.cert_file,
-            configuration.key_file,
-            key_name=str(directory / key) if key else "client-key-data",
-            verify=configuration.verify_ssl,
-        )
+        tls = _load_certificates(configuration, user, directory)
 
-    # Clear the certificate paths, which may point into the deleted temporary directory. The SSL
-    # context has already loaded the files. Also remove KubeConfigLoader's refresh hook, which would
-    # restore the paths and overwrite ``configuration.host``.
-    configuration.ssl_ca_cert = configuration.cert_file = configuration.key_file = None
-    configuration.refresh_api_key_hook = None
-    if not configuration.host:
-        raise ValueError("the cluster has no server")
-    if "://" not in configuration.host:  # client-go also accepts host:port
-        configuration.host = f"https://{configuration.host}"
-
+    configuration.host = _server_url(configuration.host)
     if "tokenFile" in user:
         _use_token_file(configuration, directory / user["tokenFile"])
     token = configuration.api_key.get(_BEARER, "")
     if not (token.isascii() and token.isprintable()):  # it has to be valid in an HTTP header
         raise ValueError("the user's token contains a newline or a special character")
     return Credentials(configuration, tls, _impersonation_headers(user))
+
+
+def _drop_empty_fields(content: dict[str, Any]) -> None:
+    """Remove the empty fields of every cluster and user, which client-go treats as absent."""
+    for kind in ("cluster", "user"):
+        for entry in content.get(f"{kind}s") or ():
+            fields = (entry.get(kind) or {}).items()
+            entry[kind] = {name: value for name, value in fields if value not in ("", None)}
+
+
+def _certificate_directory(content: dict[str, Any]) -> AbstractContextManager[str | None]:
+    """Create a temporary directory if KubeConfigLoader may have to write out a certificate.
+
+    It does that for certificates that are embedded in the kubeconfig or come from an exec plugin.
+    Other kubeconfigs get no directory, so that they work on a read-only filesystem.
+    """
+    for kind in ("cluster", "user"):
+        for entry in content.get(f"{kind}s") or ():
+            if not _INLINE_CERTIFICATES.isdisjoint(entry[kind]):
+                return tempfile.TemporaryDirectory()
+    return contextlib.nullcontext()
+
+
+def _load_certificates(
+    configuration: Configuration, user: dict[str, Any], directory: Path
+) -> ssl.SSLContext:
+    """Move the certificates that ``configuration`` refers to into a new SSL context."""
+    key = user.get("client-key") or user.get("client-certificate")
+    tls = client_context(
+        configuration.ssl_ca_cert,
+        configuration.cert_file,
+        configuration.key_file,
+        key_name=str(directory / key) if key else "client-key-data",
+        verify=configuration.verify_ssl,
+    )
+
+    # Clear the paths, which may point into the temporary directory. Also remove KubeConfigLoader's
+    # refresh hook, which would restore them and overwrite ``configuration.host``.
+    configuration.ssl_ca_cert = configuration.cert_file = configuration.key_file = None
+    configuration.refresh_api_key_hook = None
+    return tls
+
+
+def _server_url(server: str) -> str:
+    if not server:
+        raise ValueError("the cluster has no server")
+    return server if "://" in server else f"https://{server}"  # client-go also accepts host:port
 
 
 def _impersonation_headers(user: dict[str, Any]) -> tuple[tuple[str, str], ...]:
