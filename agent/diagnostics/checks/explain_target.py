@@ -110,36 +110,49 @@ def parse_target(text: str, protocol: str = "", namespace: str = "default") -> E
     Raises:
         TargetError: ``text`` is in none of these formats, or has an invalid IP, port or protocol.
     """
-    if ip := parse_ip(text.strip("[]")):
-        return ExplainTarget(text, address=ip[1], protocol=protocol)
+    if parsed := parse_ip(text.strip("[]")):
+        _, address = parsed
+        return ExplainTarget(text, address=address, protocol=protocol)
 
     # "80/tcp" is a node port, but "80/web" is the Service "web" in the namespace "80".
     match = _ADDRESS.fullmatch(text)
-    is_protocol_valid = match is not None and match["protocol"] in {None, *PROTOCOLS}
-    if match is None or not (match["ip"] or is_protocol_valid):
-        name, colon, port_name = _KIND.sub("", text).partition(":")
-        service, domain = (name, "") if "/" in name else parse_service_name(name, namespace)
-        if _SERVICE.fullmatch(full_name := f"{service}{colon}{port_name}"):
-            return ExplainTarget(full_name, service, port_name, protocol=protocol, domain=domain)
+    if match and (match["ip"] or match["protocol"] in {None, *PROTOCOLS}):
+        target = _parse_address(match)
+    else:
+        target = _parse_service(text, namespace)
+    return msgspec.structs.replace(target, protocol=protocol or target.protocol)
+
+
+def _parse_address(match: re.Match[str]) -> ExplainTarget:
+    """Validate the parts of ``[IP:]PORT[/PROTOCOL]``, as matched by ``_ADDRESS``."""
+    text = match.string
+    port = int(match["port"])
+    if not 0 < port <= _MAX_PORT:
+        raise TargetError(f"{text!r}: {port} is not a valid port (1-{_MAX_PORT})")
+    if match["protocol"] not in {None, *PROTOCOLS}:
+        raise TargetError(f"{text!r}: the protocol must be tcp, udp or sctp")
+
+    protocol = match["protocol"] or ""
+    if match["ip"] is None:
+        return ExplainTarget(text, port=port, protocol=protocol)
+    parsed = parse_ip(match["ip"].strip("[]"))
+    if parsed is None:
+        raise TargetError(f"{text!r}: {match['ip']} is not a valid IP address")
+    _, address = parsed
+    return ExplainTarget(text, address=address, port=port, protocol=protocol)
+
+
+def _parse_service(text: str, namespace: str) -> ExplainTarget:
+    name, colon, port_name = _KIND.sub("", text).partition(":")
+    service, domain = (name, "") if "/" in name else parse_service_name(name, namespace)
+    full_name = f"{service}{colon}{port_name}"
+    if not _SERVICE.fullmatch(full_name):
         raise TargetError(
             f"{text!r} is not a Service, an address or a node port. Use NAMESPACE/NAME[:PORT] (a"
             " port name or number), ADDR:PORT (with IPv6 addresses in brackets) or a node port"
             " number"
         )
-
-    port = int(match["port"])
-    if not 0 < port <= _MAX_PORT:
-        raise TargetError(f"{text!r}: {port} is not a valid port (1-{_MAX_PORT})")
-    if not is_protocol_valid:
-        raise TargetError(f"{text!r}: the protocol must be tcp, udp or sctp")
-    address = ""
-    if match["ip"]:
-        parsed = parse_ip(match["ip"].strip("[]"))
-        if parsed is None:
-            raise TargetError(f"{text!r}: {match['ip']} is not a valid IP address")
-        address = parsed[1]
-    protocol = protocol or match["protocol"] or ""
-    return ExplainTarget(text, address=address, port=port, protocol=protocol)
+    return ExplainTarget(full_name, service, port_name, domain=domain)
 
 
 def service_argument(service: str) -> str:
