@@ -141,23 +141,25 @@ def read_actual(options: RuleSource, config: Config) -> list[FamilyRules]:
     return actual
 
 
-def find_leftovers(options: RuleSource, config: Config) -> tuple[list[tuple[Family, str]], str]:
+def find_leftovers(
+    options: RuleSource, config: Config
+) -> tuple[list[tuple[Family, str]], list[str]]:
     """List the rules, IP sets and interfaces left behind by another proxy or proxy mode.
 
     Returns:
-        The ``(family, name)`` of each leftover, and an error message that is empty unless the list
-            is incomplete. The list is always empty for a dump.
+        The ``(family, name)`` of each leftover, and warnings about those that couldn't be listed.
+            A dump has neither.
     """
     if options.file:
-        return [], ""
+        return [], []
     names: list[tuple[Family, str]] = []
     try:
         for family in options.families:
             leftovers = list_leftovers(config, family, SubprocessRunner())
             names += ((family, name) for name in sorted(leftovers.find()))
     except LeftoverError as error:
-        return names, str(error)
-    return names, ""
+        return names, [str(error)]
+    return names, []
 
 
 def _read_kernel(readers: Sequence[ModeReader], families: Sequence[Family]) -> list[FamilyRules]:

@@ -158,9 +158,9 @@ def plan_changes(options: RuleSource, config: Config, notify: Notify) -> Plans:
                 plan = _with_failover(plan, table, level, destinations_of(desired, node.facts))
         plans.append(plan)
 
-    leftovers, warning = find_leftovers(options, config)
+    leftovers, leftover_warnings = find_leftovers(options, config)
+    warnings += leftover_warnings
     configured = config.ip_families or options.families
-    warnings.append(warning)
     if obstacle:
         warnings.append(
             f"failover would be unavailable, because {obstacle};"

@@ -475,8 +475,8 @@ def _check_leftovers(
     kube_proxy_mode = actual[0].kube_proxy_mode
     in_use = rules_in_use([rules.in_use for rules in actual], kube_proxy_mode)
     if in_use.services.proxy and in_use.services.proxy not in unused:
-        others, error_text = find_leftovers(options, config.with_mode(in_use.mode))
-        notes.not_checked.append(error_text)
+        others, warnings = find_leftovers(options, config.with_mode(in_use.mode))
+        notes.not_checked += warnings
         tables = tuple(rules.services.table for rules in actual if rules.services.proxy)
         for family, name in others:
             if not name.endswith(tables):
