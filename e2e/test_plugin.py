@@ -164,7 +164,7 @@ def test_a_healthy_service_and_its_dns_lookup_pass_from_a_pod(plugin: PluginRunn
 @pytest.mark.parametrize(
     ("port", "cause"),
     [
-        (7001, "the server listens on 7001/TCP only on localhost"),
+        (7001, "7001/TCP is reachable only on localhost"),
         (7002, "targetPort is 7002, but the pods listen on 8080"),
     ],
 )
@@ -185,7 +185,7 @@ def test_explain_tells_a_localhost_only_server_from_a_wrong_target_port(
 
     result = plugin("explain", f"svc/{service.name}", "--connect")
 
-    assert result.stdout.splitlines()[0].endswith(cause), result
+    assert cause in result.stdout.splitlines()[0], result
 
 
 def test_top_sums_the_connections_of_all_nodes(cluster: Cluster, plugin: PluginRunner) -> None:

@@ -77,14 +77,18 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def missing_route(family: Family, endpoints: Sequence[str], example_route: str = "") -> Finding:
-    """Report endpoint IPs with no route or, given ``example_route``, only the default route."""
+    """Report endpoint IPs with no route or, given ``example_route``, only the default route.
+
+    A node can't tell whether the route is missing or the endpoint is stale, since a pod's route is
+    deleted along with the pod. The suggested fix covers both.
+    """
     text = f"no route to {endpoints_text(endpoints)}"
-    fix = "a route installed by the CNI plugin"
     if example_route:
         text += " except the default route"
-        fix += f", like {example_route}"
+        route = f"a route like {example_route} (check the CNI plugin)"
     else:
-        fix += f"; 'ip route get {endpoints[0]}' shows the error"
+        route = f"a route (check the CNI plugin and 'ip route get {endpoints[0]}')"
+    fix = f"{route}, or no such endpoint (check the EndpointSlices for deleted pods)"
     return Finding(
         kind=FindingKind.ROUTE_MISSING,
         family=family,

@@ -801,6 +801,40 @@ def one_server_has_stopped(scene: Scene) -> None:
     scene.change_pods("web-b", ports=ports, listens=[(ANY, 9090, "tcp")])
 
 
+@fault(
+    FURTHER,
+    "refused",
+    CONNECT,
+    "or rules inside the pod refuse",
+    shows="service mesh's redirect",
+    remedy="Make the server listen on 0.0.0.0 if",
+)
+def mesh_redirect_without_sidecar(scene: Scene) -> None:
+    """The servers listen on all addresses, but a leftover rule redirects to a missing sidecar."""
+    scene.change_pods(filters={"prerouting": "meta l4proto tcp redirect to :15006"})
+
+
+@fault(
+    FURTHER,
+    "refused",
+    CONNECT,
+    "nothing listens on 8080/TCP in pods web-a, web-b; publishNotReadyAddresses",
+    shows="is not ready",
+)
+def starting_pods_are_published(scene: Scene) -> None:
+    """The pods have only opened their metrics port so far, which isn't the right targetPort."""
+    set_service_spec(scene, publishNotReadyAddresses=True)
+    ports = [{"containerPort": 9090}]
+    scene.change_pods(is_ready=False, ports=ports, listens=[(ANY, 9090, "tcp")])
+
+
+@fault(FURTHER, "works timeout", CONNECT, "publishNotReadyAddresses sends connections to")
+def unresponsive_pod_is_published(scene: Scene) -> None:
+    """Pod web-b drops connections until it is ready, but is an endpoint anyway."""
+    set_service_spec(scene, publishNotReadyAddresses=True)
+    scene.change_pods("web-b", is_ready=False, filters={"input": "tcp dport 8080 drop"})
+
+
 @fault(FURTHER, "works timeout", WEB, "fail on n3: dropped by ip host filter rule 1")
 def firewall_drops_arriving_packets(scene: Scene) -> None:
     """Pod web-b is healthy, but a firewall on its node drops connections from other nodes."""

@@ -44,7 +44,7 @@ class ScenePod:
             protocol ``dns`` means a fake DNS server.
         container, spec, status, metadata: Fields to add or override in each part of the Pod.
         filters: nftables rules to install inside the pod, keyed by hook (such as ``input``). They
-            simulate NetworkPolicy enforcement that isn't visible in the node's rules.
+            simulate a service mesh or NetworkPolicy enforcement, which the node's rules don't show.
     """
 
     node: int

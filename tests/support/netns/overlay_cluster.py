@@ -233,9 +233,10 @@ def _result(client: socket.socket, seconds: float) -> str:
 
 
 def _add_pod_filters(stack: contextlib.ExitStack, pod: Namespace, filters: dict[str, str]) -> None:
-    """Add nftables rules, keyed by hook, inside a pod to simulate NetworkPolicy enforcement."""
+    """Add nftables rules, keyed by hook, inside a pod. Those at ``prerouting`` can do NAT."""
     for hook, rules in filters.items():
-        chain = f"type filter hook {hook} priority 0; ct state established,related accept; {rules};"
+        kind = "nat" if hook == "prerouting" else "filter"
+        chain = f"type {kind} hook {hook} priority 0; ct state established,related accept; {rules};"
         pod.run(["nft", "-f", "-"], stdin=f"table ip engine {{ chain {hook} {{ {chain} }}; }}\n")
         stack.callback(pod.run, ["nft", "flush ruleset"])
 

@@ -12,10 +12,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.diagnostics.trace.result import RuleLocation
+from agent.plugin.objects.readiness import why_not_ready
+from agent.plugin.reports.lines import pod_list
 from agent.state.model import Family
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
+
+    from agent.plugin.objects.pod_object import PodObject
 
 
 class Severity(enum.Enum):
@@ -53,6 +57,18 @@ class Conclusion(msgspec.Struct, frozen=True):
     def downgraded(self) -> Conclusion:
         """Return this conclusion with FAULT lowered to NOTE. Other severities are unchanged."""
         return msgspec.structs.replace(self, severity=Severity.NOTE) if self.is_fault else self
+
+    def with_unready_pods(self, pods: Sequence[PodObject]) -> Conclusion:
+        """Add that these failing pods, if any, are endpoints even though they aren't ready.
+
+        Such a pod may be misconfigured or merely starting, so neither is given as the cause.
+        """
+        if not pods:
+            return self
+        names = pod_list(pod.name for pod in pods)
+        text = f"{self.text}; publishNotReadyAddresses sends connections to the unready {names}"
+        note = f"Pod {pods[0].name} is not ready: {why_not_ready(pods[0])}."
+        return msgspec.structs.replace(self, text=text, notes=(*self.notes, note))
 
 
 def has_fault(conclusions: Iterable[Conclusion]) -> bool:

@@ -55,7 +55,8 @@ def _compare_nodes(facts: Facts, attempts: Sequence[Attempt]) -> Iterator[Conclu
             remote_failures.append(attempt)
 
     if local_failures:
-        yield _fails_on_own_node(local_failures)
+        unready = facts.published_unready_pods(failure.endpoint for failure in local_failures)
+        yield _fails_on_own_node(local_failures).with_unready_pods(unready)
     if remote_failures:
         yield _reachable_only_from_own_node(facts, remote_failures)
     if uncompared_failures:

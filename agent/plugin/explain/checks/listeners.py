@@ -1,8 +1,11 @@
 """Work out why pods refused the test connections of ``kubectl onenth explain --connect``.
 
-If a pod refuses a connection from its own node and no firewall rule is involved, nothing is
-listening on that IP and port. To find the misconfiguration, we look at where the pod does listen,
-and at how it differs from the pods that accepted.
+If a pod refuses a connection from its own node and no rule on the node is involved, usually nothing
+is listening on that IP and port. To find the misconfiguration, we look at where the pod does
+listen, and at how it differs from the pods that accepted.
+
+We can't see the rules inside a pod. A service mesh's redirect to a missing sidecar also refuses
+connections, so that remains a possible cause unless the port is closed on localhost too.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ if TYPE_CHECKING:
     from agent.plugin.objects.pod_object import PodObject
     from agent.plugin.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
 
+_RULES_IN_POD = "rules inside the pod, such as a service mesh's redirect to a missing sidecar"
+
 
 def check(facts: Facts) -> Iterator[Conclusion]:
     """Yield the most likely cause for each Service port whose pods refused connections.
@@ -34,18 +39,8 @@ def check(facts: Facts) -> Iterator[Conclusion]:
     If no known cause fits, report what was observed instead.
     """
     for port in facts.ports:
-        refusals = facts.connections.refusals(port.endpoints)
-        if not refusals:
-            continue
-        refused_port = _RefusedPort(facts, port, refusals)
-        conclusion = (
-            refused_port.wrong_family()
-            or refused_port.only_localhost()
-            or refused_port.wrong_pods()
-            or refused_port.wrong_port()
-            or refused_port.observation()
-        )
-        yield replace(conclusion, family=port.family)
+        if refusals := facts.connections.refusals(port.endpoints):
+            yield replace(_RefusedPort(facts, port, refusals).conclusion(), family=port.family)
 
 
 class _RefusedPort:
@@ -68,6 +63,27 @@ class _RefusedPort:
         self._pod = facts.pods.of_endpoint(self._endpoint)
         self._pod_name = self._pod.name if self._pod else self._endpoint.pod
 
+    def conclusion(self) -> Conclusion:
+        """Return the first explanation that fits, along with any others that remain possible."""
+        unready = self._facts.published_unready_pods(self._refusing)
+        cause = self.wrong_family() or self.only_localhost()
+        # While a pod is starting, its open ports and its labels are no evidence of a mistake.
+        if cause is None and self._pod not in unready:
+            cause = self.wrong_pods() or self.wrong_port()
+
+        conclusion = cause or self.observation()
+        notes = (*conclusion.notes, *self._unchecked_causes())
+        return replace(conclusion, notes=notes).with_unready_pods(unready)
+
+    def _unchecked_causes(self) -> Iterator[str]:
+        endpoint = self._endpoint
+        is_checked = (self._pod_name, endpoint.port) in self._facts.connections.at_localhost
+        if self._pod_name and endpoint.protocol == "tcp" and not is_checked:
+            yield (
+                "Could not port-forward to check whether the server listens only on localhost, or"
+                " rules inside the pod refuse connections."
+            )
+
     def wrong_family(self) -> Conclusion | None:
         """Detect a dual-stack pod that refuses on IPv6 but accepts on IPv4, or vice versa."""
         endpoint = self._endpoint
@@ -84,11 +100,12 @@ class _RefusedPort:
                 f"Make the server also listen on {family}, or give the Service only the other"
                 " family."
             )
-            return Conclusion(text, (note, remedy))
+            other_cause = f"If the server already listens on {family}, look for {_RULES_IN_POD}."
+            return Conclusion(text, (note, remedy, other_cause))
         return None
 
     def only_localhost(self) -> Conclusion | None:
-        """Detect a server bound to localhost: the pod IP refuses, but a port-forward connects."""
+        """Detect a port that refuses on the pod IP, but accepts a port-forward to localhost."""
         endpoint = self._endpoint
         if not self._facts.connections.at_localhost.get((self._pod_name, endpoint.port)):
             return None
@@ -96,9 +113,14 @@ class _RefusedPort:
         notes = (
             f"Connection refused on the IP of {endpoint_list(self._refusing)}.",
             f"A port-forward to pod {self._pod_name} succeeded.",
-            f"Make the server listen on {wildcard}.",
+            f"Make the server listen on {wildcard} if 'ss -lnt' in the pod shows that it doesn't.",
+            f"Otherwise, look for {_RULES_IN_POD}.",
         )
-        return Conclusion(f"the server listens on {endpoint.port_text} only on localhost", notes)
+        text = (
+            f"{endpoint.port_text} is reachable only on localhost: either the server is bound to"
+            " it, or rules inside the pod refuse other clients"
+        )
+        return Conclusion(text, notes)
 
     def wrong_pods(self) -> Conclusion | None:
         """Detect an overly broad selector: the refusing and accepting pods differ in labels."""
@@ -174,10 +196,6 @@ class _RefusedPort:
         if (self._pod_name, endpoint.port) in self._facts.connections.at_localhost:
             notes.append(
                 f"Nothing listens on this port on localhost in pod {self._pod_name} either."
-            )
-        elif self._pod_name and endpoint.protocol == "tcp":
-            notes.append(
-                "Could not port-forward to check whether the server listens only on localhost."
             )
         text = f"nothing listens on {endpoint.port_text} in {endpoint_list(self._refusing)}"
         return Conclusion(text, tuple(notes))

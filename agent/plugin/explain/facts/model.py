@@ -18,16 +18,18 @@ from agent.plugin.explain.facts.forwarded_packets import ForwardedPacket, forwar
 from agent.plugin.explain.facts.node_traces import NodeTrace, NodeTraces, traces_of
 from agent.plugin.explain.facts.pod_index import PodIndex
 from agent.plugin.objects.kubelet_dns import KubeletDns
+from agent.plugin.objects.readiness import why_not_ready
 from agent.text import unique
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from agent.diagnostics.checks.connections import Connection
     from agent.diagnostics.checks.explain_target import ExplainTarget, ServiceDestination
     from agent.plugin.explain.facts.request import ServiceClient
     from agent.plugin.objects.network_policies import Policies
     from agent.plugin.objects.nodes import ClusterNode
+    from agent.plugin.objects.pod_object import PodObject
     from agent.plugin.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
     from agent.plugin.reports.responses import NoResponse
     from agent.state.model import Family
@@ -212,6 +214,17 @@ class Facts:
         for port in self.ports:
             endpoints += port.endpoints[:max_per_port]
         return endpoints
+
+    def published_unready_pods(self, endpoints: Iterable[ServiceEndpoint]) -> list[PodObject]:
+        """Return the pods that are among ``endpoints`` only due to ``publishNotReadyAddresses``."""
+        published = set(endpoints).intersection(
+            endpoint
+            for port in self.ports
+            if port.service.publishes_unready_pods
+            for endpoint in port.endpoints
+        )
+        pods = map(self.pods.of_endpoint, sorted(published))
+        return [pod for pod in pods if pod and why_not_ready(pod)]
 
     def client_traces(self) -> list[NodeTrace]:
         """Return a flat list of the traces from every client node that responded."""

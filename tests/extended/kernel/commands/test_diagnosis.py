@@ -101,6 +101,17 @@ def test_missing_pod_route_is_reported_if_routes_to_other_nodes_exist(node: Name
     assert re.fullmatch(r"no route to 10\.64\.2\..* except the default route", text)
 
 
+@pytest.mark.parametrize("route", ["10.64.1.0/24 via 192.168.0.3", "unreachable 10.64.2.0/24"])
+def test_missing_pod_route_may_also_mean_a_deleted_pod(node: Namespace, route: str) -> None:
+    node.run(["ip", "route", "add", *route.split()])
+    load_nftables(node, NFTABLES)
+
+    (finding,) = report(node, "verify")["findings"]
+
+    assert "CNI plugin" in finding["expected"]
+    assert "deleted pods" in finding["expected"]
+
+
 def test_default_route_to_all_pods_is_listed_as_not_checked(node: Namespace) -> None:
     load_nftables(node, NFTABLES)
 

@@ -108,4 +108,4 @@ def test_missing_route_keeps_its_example_when_an_endpoint_changes() -> None:
 
     assert stable
     assert stable.text == "no route to 10.64.0.9 except the default route"
-    assert stable.expected.endswith("like 10.64.1.0/24 via 192.0.2.1")
+    assert "like 10.64.1.0/24 via 192.0.2.1" in stable.expected
