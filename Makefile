@@ -167,7 +167,7 @@ bench: ## benchmark CPU time, memory and latency with up to 10,000 Services (nee
 	@hack/setup.sh test-all
 	@$(BIN)/python -m bench $(BENCH_ARGS)
 
-bench-quick: ## benchmark with 1,000 Services, in about 3 minutes (needs root)
+bench-quick: ## benchmark with 1,000 Services, in a few minutes (needs root)
 	@hack/setup.sh test-all
 	@$(BIN)/python -m bench --quick $(BENCH_ARGS)
 

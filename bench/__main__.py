@@ -16,28 +16,27 @@ from bench.cases import (
     algorithms,
     algorithms_costly,
     algorithms_large,
+    api_server,
     audit,
     churn,
-    comparison,
     endpoint,
     failover,
     first,
     large,
-    memory,
     nftables,
     nodes,
     packets,
     plugin,
     refusals,
     rollouts,
+    sizing,
     startup,
     storm,
     traffic,
     verify,
 )
 from bench.harness import figures
-from bench.harness.daemon import Clusters
-from bench.harness.empty_testbed import store, tool
+from bench.harness.empty_testbed import tool
 from bench.harness.scale import FULL, QUICK
 
 if TYPE_CHECKING:
@@ -46,11 +45,9 @@ if TYPE_CHECKING:
     from bench.harness.figures import Figure
     from bench.harness.scale import Scale
 
-#: Benchmarks by name, in run order. "start", "memory" and "storm" share API servers and an agent.
-#: "storm" modifies the shared cluster, so it has to run after the other two.
-BENCHMARKS: dict[str, Callable[[Scale, Clusters], Iterator[Figure]]] = {
+#: Benchmarks by name, in run order.
+BENCHMARKS: dict[str, Callable[[Scale], Iterator[Figure]]] = {
     "start": startup.measure,
-    "memory": memory.measure,
     "storm": storm.measure,
     "churn": churn.measure,
     "audit": audit.measure,
@@ -68,10 +65,10 @@ BENCHMARKS: dict[str, Callable[[Scale, Clusters], Iterator[Figure]]] = {
     "nodes": nodes.measure,
     "verify": verify.measure,
     "plugin": plugin.measure,
-    "comparison": comparison.measure,
+    "api-server": api_server.measure,
+    "sizing": sizing.measure,
     "large": large.measure,
 }
-USES_SHARED_CLUSTERS = {"start", "memory", "storm"}
 #: Benchmarks that run only if ``--only`` selects them.
 OPT_IN = {"large"}
 #: Benchmarks that ``--quick`` leaves out.
@@ -79,7 +76,7 @@ SLOW = {
     "algorithms",
     "algorithms-costly",
     "algorithms-large",
-    "comparison",
+    "api-server",
     "failover",
     "nodes",
     "plugin",
@@ -92,7 +89,7 @@ SLOW = {
 def main() -> int:
     """Run the benchmarks. Return 1 if a target is missed, or 3 if the user is not root."""
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="use 1,000 Services (about 3 minutes)")
+    parser.add_argument("--quick", action="store_true", help="use 1,000 Services (a few minutes)")
     parser.add_argument(
         "--only",
         action="append",
@@ -127,18 +124,10 @@ def run(scale: Scale, names: list[str]) -> list[Figure]:
     machine = figures.machine()
     sys.stdout.write(" ".join(f"{name} {value}" for name, value in machine.items()) + "\n")
     figures.print_header(sys.stdout)
-    with Clusters() as clusters:
-        if USES_SHARED_CLUSTERS.intersection(names):
-            clusters.of(memory.FEW, scale.endpoints)
-            clusters.of(scale.services, scale.endpoints)
-            # While the API servers start, generate and cache the Services for later benchmarks.
-            store(scale.services, scale.endpoints)
-        for name in sorted(names, key=list(BENCHMARKS).index):
-            if name not in USES_SHARED_CLUSTERS:
-                clusters.close()  # idle agents and API servers would add noise
-            for figure in BENCHMARKS[name](scale, clusters):
-                figures.show(figure, sys.stdout)
-                results.append(figure)
+    for name in sorted(names, key=list(BENCHMARKS).index):
+        for figure in BENCHMARKS[name](scale):
+            figures.show(figure, sys.stdout)
+            results.append(figure)
     return results
 
 

@@ -31,11 +31,11 @@ START_SERVER_CPU = 2.4
 
 # Memory
 
-#: The agent's RSS in MiB, which has to be reserved on every node. ``MEMORY_FIXED`` applies with up
-#: to 20 Services, and the limit for each proxy mode applies with 5,000.
-MEMORY_FIXED = 90.0
-MEMORY_IPTABLES = 230.0
-MEMORY_NFTABLES = 180.0
+#: The RSS of the agent's own process in MiB, by proxy mode and number of Services.
+AGENT_RSS = {
+    "iptables": {100: 90.0, 1000: 118.0, 5000: 230.0},
+    "nftables": {100: 90.0, 1000: 108.0, 5000: 180.0},
+}
 
 # Full syncs in iptables mode
 

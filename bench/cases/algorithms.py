@@ -21,7 +21,6 @@ from bench.harness.variants import VariantNode, change_rounds, compared, connect
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from bench.harness.daemon import Clusters
     from bench.harness.figures import Figure
     from bench.harness.scale import Scale
 
@@ -29,7 +28,7 @@ _SERVICES = 1000
 _RANDOM, _ROUND_ROBIN, _SOURCE_HASH = Algorithm
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """In each proxy mode, compare ``random`` with every other algorithm that the mode supports."""
     logs.setup("json", stream=io.StringIO())
     scale = dataclasses.replace(scale, services=min(scale.services, _SERVICES))

@@ -28,7 +28,6 @@ from tests.support import objects as builders
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from bench.harness.daemon import Clusters
     from bench.harness.figures import Figure
     from bench.harness.scale import Scale
 
@@ -73,7 +72,7 @@ _SHAPES = (
 )
 
 
-def measure(_scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(_scale: Scale) -> Iterator[Figure]:
     """Compare every algorithm with ``random``, for each proxy mode and each of the ``_SHAPES``."""
     logs.setup("json", stream=io.StringIO())
     for mode, algorithms in MODE_ALGORITHMS.items():

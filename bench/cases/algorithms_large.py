@@ -16,7 +16,7 @@ from agent import logs
 from agent.state.model import Algorithm, FailoverLevel
 from bench import limits
 from bench.harness import changes, objects
-from bench.harness.daemon import Cluster, peak, resident
+from bench.harness.daemon import Cluster, resident
 from bench.harness.empty_testbed import TIMEOUT
 from bench.harness.figures import Figure
 from bench.harness.timing import time_call
@@ -26,7 +26,6 @@ from tests.support.netns.running import NFTABLES
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
 _RANDOM, _ROUND_ROBIN, _SOURCE_HASH = Algorithm
@@ -37,7 +36,7 @@ _COMMAND_ROUNDS = 3
 _SYNC_ROUNDS = 7
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Compare round robin and source-hash with ``random``."""
     logs.setup("json", stream=io.StringIO())
     size = f"{scale.services} x {scale.endpoints}"
@@ -88,8 +87,7 @@ def _memory_and_commands(scale: Scale) -> Iterator[Figure]:
             cluster.testbed.namespace.run(["ip", "route", "add", "default", "dev", "lo"])
             agent = cluster.agent()
             name = f"RSS after the first sync, {size}, {algorithm}"
-            note = f"peak {peak(agent):.0f} MB"
-            yield Figure(name, resident(agent), "MB", limits.ALGORITHM_MEMORY, note=note)
+            yield Figure(name, resident(agent), "MB", limits.ALGORITHM_MEMORY)
             agent.close()
         for command in ("verify", "explain", "top"):
             runs = {

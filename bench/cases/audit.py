@@ -20,7 +20,6 @@ from bench.harness.timing import median, time_call
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
 _MS_PER_SECOND = 1000.0
@@ -31,7 +30,7 @@ _AUDITS_PER_PASS = 21
 _LEGACY_ENDPOINTS = 5
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Measure the CPU time of an audit, with and without rule changes by other programs."""
     size = f"{scale.services} x {scale.endpoints}"
     with EmptyTestbed(Backend.NFT) as testbed:

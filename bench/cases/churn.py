@@ -26,7 +26,6 @@ from tests.support.netns.running import NFTABLES
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
     from tests.support.netns.running import RunningAgent
 
@@ -34,7 +33,7 @@ _CHANGES_PER_SECOND = 20
 _BARE_CHANGES = 100
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Report the p99 programming latency and the CPU time per change, relative to a bare change."""
     with contextlib.closing(Cluster(scale.services, scale.endpoints, NFTABLES)) as cluster:
         agent = cluster.agent()

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from bench.harness.changes import Change, Line
-    from bench.harness.daemon import Clusters
     from bench.harness.inprocess import InProcess
     from bench.harness.scale import Scale
 
@@ -51,7 +50,7 @@ class Pair(NamedTuple):
     bare: Duration
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Compare changes with a bare restore, then measure the agent's own CPU time.
 
     Every kind of change is measured on iptables-nft, but only an endpoint change on

@@ -32,7 +32,6 @@ from tests.support.netns.running import NFTABLES
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
 _NONE, _RETRY, _EJECT = _LEVELS = FailoverLevel.NONE, FailoverLevel.RETRY, FailoverLevel.EJECT
@@ -44,7 +43,7 @@ _FEW_SERVICES = 10
 _FIRST_SYNC_ROUNDS = {"nftables": 9, "iptables": 3}
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Compare the levels ``retry`` and ``eject`` with ``none``, in both proxy modes."""
     logs.setup("json", stream=io.StringIO())
     for mode in ("nftables", "iptables"):

@@ -30,11 +30,10 @@ from bench.harness.timing import median, median_ratio, run_interleaved, time_cal
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Measure how full syncs scale, and compare them with bare restores on both backends."""
     own_input = _own_input(scale)
     yield _growth(scale)

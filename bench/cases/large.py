@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from agent.modes.iptables.sync.syncer import IptablesSyncer
     from agent.state.store import Store
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
 _SERVICES, _ENDPOINTS, _SIZE_RATIO = 20_000, 5, 4
@@ -44,7 +43,7 @@ class _StepTimes:
     audit: float
 
 
-def measure(_scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(_scale: Scale) -> Iterator[Figure]:
     """Measure both cluster sizes on both backends."""
     for backend in Backend:
         small = _all_steps(backend, _SERVICES // _SIZE_RATIO)

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from agent.sync.family_syncer import FamilySyncer
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
 _MS_PER_SECOND = 1000.0
@@ -59,7 +58,7 @@ class Node:
         )
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Compare nftables mode with its baselines, and measure how an endpoint change scales."""
     size = f"nftables mode, {scale.services} x {scale.endpoints}"
     samples = zip(*[_first_syncs(scale) for _ in range(scale.runs)], strict=True)

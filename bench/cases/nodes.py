@@ -8,7 +8,6 @@ nodes. Both agents run in nftables mode against the same real API server.
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import itertools
 import json
 import statistics
@@ -19,27 +18,23 @@ from typing import TYPE_CHECKING
 
 from agent.modes.iptables.kernel.backend_choice import Backend
 from bench import limits
-from bench.cases.comparison import missing_program
 from bench.harness import objects
 from bench.harness.daemon import TUNABLES, pid_of, resident
 from bench.harness.empty_testbed import EmptyTestbed
 from bench.harness.figures import Figure
 from bench.harness.pods import Pods
-from tests.support import objects as builders
+from bench.harness.real_cluster import missing_program, real_cluster
 from tests.support.netns.running import NFTABLES, RunningAgent
-from tests.support.real_api_server import PORT, RealApiServer
+from tests.support.real_api_server import PORT
 from tests.support.wait import until
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
+    from tests.support.real_api_server import RealApiServer
 
 _NODES = 1000
-#: Node IPs count up from here. They lie in the IP range of the network namespace that simulates all
-#: endpoints (see ``Pods``), so that namespace also replies when the agent probes a node.
-_FIRST_NODE_IP = ipaddress.IPv4Address("10.190.0.1")
 _SERVER_IP = "198.18.0.1"
 _STARTS = 5
 #: The API server's work counts as startup cost until the agent has been ready for this long.
@@ -127,7 +122,7 @@ class _Node(contextlib.ExitStack):
         pods = [pod for pod in range(scale.services * scale.endpoints) if pod % _NODES in dead]
         services = {objects.cluster_ip(pod // scale.endpoints) for pod in pods}
         addresses = itertools.cycle(services)
-        self.pods.blackhole([*map(objects.pod_ip, pods), *map(_node_ip, dead)])
+        self.pods.blackhole([*map(objects.pod_ip, pods), *map(objects.worker_ip, dead)])
         began = time.monotonic()
         while (ejected := self._ejected_endpoints()) < len(pods):
             if time.monotonic() > began + _TIMEOUT_SECONDS:
@@ -154,18 +149,14 @@ class _Node(contextlib.ExitStack):
         return int(json.loads(listing)[0]["stats64"]["rx"]["bytes"])
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Compare the two agents' overhead, then time how fast the ``eject`` one ejects nodes."""
     if problem := missing_program():
         sys.stdout.write(f"nodes benchmark skipped: it {problem}\n")
         return
-    with (
-        EmptyTestbed(Backend.NFT) as testbed,
-        RealApiServer(testbed.namespace, testbed.directory / "api", objects.SERVICE_CIDR) as server,
-        _Node(server, 1, "eject") as eject,
-    ):
-        _populate(server, scale)
-        with _Node(server, 2, "retry") as retry:
+    with real_cluster(scale.endpoints) as cluster, _Node(cluster.server, 1, "eject") as eject:
+        _populate(cluster.server, scale)
+        with _Node(cluster.server, 2, "retry") as retry:
             yield from _costs(eject, retry)
         eject.wait_answering()
         name = f"of {_NODES} nodes, {scale.services} x {scale.endpoints}"
@@ -214,25 +205,9 @@ def _cpu_seconds(pid: int) -> float:
 
 def _populate(server: RealApiServer, scale: Scale) -> None:
     """Create the Nodes, Services and EndpointSlices, spreading pods evenly over the nodes."""
-    names = map(objects.namespace, range(objects.NAMESPACES))
-    server.create({"kind": "Namespace", "metadata": {"name": name}} for name in names)
-    server.create([objects.node(), *map(_node_object, range(_NODES))])
+    server.create(map(objects.worker, range(_NODES)))
     cluster = list(objects.cluster(scale.services, scale.endpoints))
     endpoints = (endpoint for obj in cluster for endpoint in obj.get("endpoints", ()))
     for pod, endpoint in enumerate(endpoints):
         endpoint["nodeName"] = f"worker-{pod % _NODES}"
     server.create(cluster)
-
-
-def _node_ip(number: int) -> str:
-    return str(_FIRST_NODE_IP + number)
-
-
-def _node_object(number: int) -> objects.Object:
-    """Return a Node that lists 40 container images, which account for most of its size."""
-    node = builders.node(_node_ip(number), name=f"worker-{number}")
-    node["status"]["images"] = [
-        {"names": [f"registry.example/app-{image}@sha256:{image:064x}"], "sizeBytes": 10**8}
-        for image in range(40)
-    ]
-    return node

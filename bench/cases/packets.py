@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from agent.sync.family_syncer import FamilySyncer
-    from bench.harness.daemon import Clusters
     from bench.harness.empty_testbed import Layout
     from bench.harness.scale import Scale
 
@@ -48,7 +47,7 @@ _MAP_ROUNDS = 200
 Target = tuple[str, int]
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Measure each kind of flow on both iptables backends and in nftables mode."""
     for backend in (Backend.NFT, Backend.LEGACY):
         with contextlib.ExitStack() as stack:

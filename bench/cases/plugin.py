@@ -22,7 +22,6 @@ from tests.support.shop import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
 _NODES = 500
@@ -30,7 +29,7 @@ _PODS = 20_000
 _ENDPOINTS = 200
 
 
-def measure(_scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(_scale: Scale) -> Iterator[Figure]:
     """Measure ``kubectl onenth explain`` with 500 nodes, and separately with 20,000 pods."""
     yield _many_nodes()
     yield _many_pods()

@@ -22,7 +22,6 @@ from tests.support.netns.running import NFTABLES
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
     from tests.support.netns.failover_cluster import Service
 
@@ -41,7 +40,7 @@ class _ConnectResult(NamedTuple):
     has_failed: bool
 
 
-def measure(_scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(_scale: Scale) -> Iterator[Figure]:
     """Run every scenario with ``--failover retry``.
 
     One proxy mode is enough, because both modes use the same nftables rules for retries.

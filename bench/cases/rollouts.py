@@ -25,7 +25,6 @@ from tests.support.netns.running import NFTABLES
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
 _CONNTRACK_ENTRIES = 50_000
@@ -33,7 +32,7 @@ _PODS_PER_SECOND = 3
 _SECONDS = 60
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Report the relative CPU usage, and the number of connections that were wrongly reset."""
     with contextlib.ExitStack() as stack:
         clusters = [_busy_node(stack, scale, level) for level in ("eject", "retry")]

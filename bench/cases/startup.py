@@ -7,6 +7,7 @@ prints the CPU seconds that this took. Imports are measured separately.
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import queue
 import subprocess
@@ -19,6 +20,7 @@ from agent.cluster.client import make_client
 from agent.cluster.source import Event, SourceFailed
 from agent.modes.iptables.kernel.backend_choice import Backend
 from bench.harness import objects
+from bench.harness.daemon import Cluster
 from bench.harness.empty_testbed import NoKernel
 from bench.harness.figures import Figure
 from bench.harness.inprocess import running
@@ -27,7 +29,6 @@ from tests.support.paths import ROOT
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from bench.harness.daemon import Cluster, Clusters
     from bench.harness.scale import Scale
 
 #: Prints the CPU seconds needed to start Python and import the agent and its API client.
@@ -41,10 +42,10 @@ _START_SAMPLES = 3
 _TIMEOUT = 120.0
 
 
-def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Report the CPU time of the imports and of the rest of startup, as the best of a few runs."""
-    cluster = clusters.of(scale.services, scale.endpoints)
-    starts = [_startup_seconds(cluster) for _ in range(_START_SAMPLES)]
+    with contextlib.closing(Cluster(scale.services, scale.endpoints)) as cluster:
+        starts = [_startup_seconds(cluster) for _ in range(_START_SAMPLES)]
     imports = min(_import_seconds() for _ in range(_IMPORT_SAMPLES))
     yield Figure("startup: imports, CPU", imports, "s")
     name = f"startup: list, decode, compile {scale.services} x {scale.endpoints}, CPU"

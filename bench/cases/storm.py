@@ -9,6 +9,7 @@ The storm's CPU time includes the agent's audits (periodic drift checks), but th
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import re
 import time
@@ -16,13 +17,12 @@ from typing import TYPE_CHECKING
 
 from bench import limits
 from bench.harness import objects
-from bench.harness.daemon import MIN_SYNC_PERIOD, Writer, pid_of, process_cpu_seconds
+from bench.harness.daemon import MIN_SYNC_PERIOD, Cluster, Writer, pid_of, process_cpu_seconds
 from bench.harness.figures import Figure
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from bench.harness.daemon import Clusters
     from bench.harness.empty_testbed import EmptyTestbed
     from bench.harness.scale import Scale
     from tests.support.netns.running import RunningAgent
@@ -35,12 +35,11 @@ _SYNC_SECONDS = 0.9
 _SETTLE_SECONDS = 30.0
 
 
-def measure(scale: Scale, clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Report the CPU time and latency of a storm, and any missing or stale endpoints after it."""
-    cluster = clusters.of(scale.services, scale.endpoints)
-    testbed, agent = cluster.testbed, cluster.agent()
-    yield from testbed.call(lambda: list(_storm(testbed, agent, Writer(cluster.url), scale)))
-    clusters.close()  # the storm modified the cluster, so it cannot be reused
+    with contextlib.closing(Cluster(scale.services, scale.endpoints)) as cluster:
+        testbed, agent = cluster.testbed, cluster.agent()
+        yield from testbed.call(lambda: list(_storm(testbed, agent, Writer(cluster.url), scale)))
 
 
 def _storm(

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from agent.testbed.namespaces import Namespace
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
     from tests.support.netns.running import RunningAgent
 
@@ -36,7 +35,7 @@ _WARMUP_SECONDS = 3
 _PORTS_PER_CLIENT = 50_000
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Report the percentage of a core that the agent uses while no endpoints change."""
     cluster = Cluster(scale.services, scale.endpoints, NFTABLES, ("--failover", "eject"))
     node = cluster.testbed.namespace

@@ -18,13 +18,12 @@ from bench.harness.timing import median, time_call
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from bench.harness.daemon import Clusters
     from bench.harness.scale import Scale
 
 _ROUNDS = 9
 
 
-def measure(scale: Scale, _clusters: Clusters) -> Iterator[Figure]:
+def measure(scale: Scale) -> Iterator[Figure]:
     """Report the median CPU time ratio on a node with 6,700 Services (about 215,000 rules).
 
     A quick run skips this benchmark, because Python's startup time would dominate with fewer rules.

@@ -12,8 +12,7 @@ import http.client
 import json
 import subprocess
 import sys
-from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import psutil
@@ -26,6 +25,7 @@ from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from pathlib import Path
 
 #: By default, the agent delays a sync by up to this many seconds to batch changes. Changes that
 #: are further apart than this are synced separately.
@@ -89,26 +89,13 @@ class Cluster:
             raise RuntimeError("the API server did not print its URL")
         return self._kubeconfig
 
-    def launch(self) -> RunningAgent:
-        """Start the agent if necessary, and return it without waiting for its first sync."""
+    def agent(self) -> RunningAgent:
+        """Start the agent if necessary, and return it after its first sync."""
         if self._agent is None:
             self._agent = self._create_agent()
             self._stack.callback(self._agent.close)
-            self._agent.launch()
+            self._agent.start(_START_TIMEOUT_SECONDS)
         return self._agent
-
-    def agent(self) -> RunningAgent:
-        """Start the agent if necessary, and return it after its first sync."""
-        agent = self.launch()
-        agent.wait_ready(_START_TIMEOUT_SECONDS)
-        return agent
-
-    def restart(self) -> RunningAgent:
-        """Replace the agent with a new process, and return it after its first sync."""
-        if self._agent is not None:
-            self._agent.close()
-        self._agent = None
-        return self.agent()
 
     def _create_agent(self) -> RunningAgent:
         directory = self.testbed.directory / "agent"
@@ -131,32 +118,6 @@ class Cluster:
         self._stack.close()
 
 
-class Clusters:
-    """A context manager that shares one cluster of each size between benchmarks."""
-
-    def __init__(self) -> None:
-        self._by_size: dict[tuple[int, int], Cluster] = {}
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def of(self, services: int, endpoints: int) -> Cluster:
-        """Return the cluster of the given size, creating it on first use."""
-        size = services, endpoints
-        if size not in self._by_size:
-            self._by_size[size] = Cluster(services, endpoints)
-        return self._by_size[size]
-
-    def close(self) -> None:
-        """Close all clusters. Later calls of ``of`` create new clusters."""
-        for cluster in self._by_size.values():
-            cluster.close()
-        self._by_size.clear()
-
-
 def pid_of(agent: RunningAgent) -> int:
     """Return the agent's PID, or raise RuntimeError if it hasn't been started."""
     if agent.process is None:
@@ -166,18 +127,7 @@ def pid_of(agent: RunningAgent) -> int:
 
 def resident(agent: RunningAgent) -> float:
     """Return the resident memory of the agent in MiB."""
-    return _proc_status_mib(agent, "VmRSS")
-
-
-def peak(agent: RunningAgent) -> float:
-    """Return the peak resident memory of the agent in MiB."""
-    return _proc_status_mib(agent, "VmHWM")
-
-
-def _proc_status_mib(agent: RunningAgent, name: str) -> float:
-    text = Path(f"/proc/{pid_of(agent)}/status").read_text("ascii")
-    line = next(line for line in text.splitlines() if line.startswith(f"{name}:"))
-    return int(line.split()[1]) / 1024
+    return psutil.Process(pid_of(agent)).memory_info().rss / 2**20
 
 
 def process_cpu_seconds(pid: int) -> float:

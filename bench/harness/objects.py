@@ -29,12 +29,17 @@ CLUSTER_CIDR = "10.128.0.0/9"
 SERVICE_CIDR = "10.64.0.0/16"
 #: Number of namespaces. Services are assigned to them round-robin.
 NAMESPACES = 40
+#: Number of other nodes that the endpoints are spread over.
+WORKERS = 100
 #: The port and targetPort of every Service.
 PORT, TARGET_PORT = 80, 8080
 
 #: Cluster IPs start at .2, because a real API server assigns .1 to the ``kubernetes`` Service.
 _FIRST_IP = ipaddress.IPv4Address("10.64.0.2")
 _FIRST_POD = ipaddress.IPv4Address("10.128.0.1")
+#: The other nodes' IPs lie in the range for which ``bench.harness.pods`` replies, so that they
+#: respond to the agent's probes.
+_FIRST_WORKER_IP = ipaddress.IPv4Address("10.190.0.1")
 _TIME = "2026-05-04T10:11:12Z"
 
 
@@ -121,6 +126,21 @@ def node() -> Object:
     return builders.node(NODE_IP, name=NODE, podCIDR="10.128.0.0/24")
 
 
+def worker_ip(number: int) -> str:
+    """Return the IP of the other node ``number``, counting up from 10.190.0.1."""
+    return str(_FIRST_WORKER_IP + number)
+
+
+def worker(number: int) -> Object:
+    """Return another Node. It lists 40 container images, which account for most of its size."""
+    obj = builders.node(worker_ip(number), name=f"worker-{number}")
+    obj["status"]["images"] = [
+        {"names": [f"registry.example/app-{image}@sha256:{image:064x}"], "sizeBytes": 10**8}
+        for image in range(40)
+    ]
+    return obj
+
+
 def cluster(services: int, endpoints: int) -> Iterator[Object]:
     """Yield ``services`` Services, each with an EndpointSlice of ``endpoints`` endpoints."""
     for number in range(services):
@@ -196,7 +216,7 @@ def _endpoint(service_name: str, namespace_name: str, pod: int) -> Object:
     return {
         "addresses": [pod_ip(pod)],
         "conditions": {"ready": True, "serving": True, "terminating": False},
-        "nodeName": f"node-{pod % 100 + 2}",
+        "nodeName": f"worker-{pod % WORKERS}",
         "zone": f"zone-{pod % 3}",
         "targetRef": {
             "kind": "Pod",

@@ -49,8 +49,11 @@ class Scale:
             changes. The cheapest is the baseline.
         storm: The number of endpoint changes in the burst.
         storm_seconds: The duration of the burst.
-        churn_seconds: How long ``bench.cases.churn`` changes endpoints at a steady rate, and how
-            long ``bench.cases.traffic`` opens connections.
+        churn_seconds: How long ``bench.cases.churn`` and ``bench.cases.sizing`` change endpoints at
+            a steady rate, and how long ``bench.cases.traffic`` opens connections.
+        sizing: The numbers of Services in ``bench.cases.sizing``, in ascending order.
+        idle_seconds: How long ``bench.cases.sizing`` measures an idle proxy. In a full run, this is
+            one sync period, so that it includes each proxy's periodic work.
         entries: The number of conntrack entries that ``bench.cases.traffic`` creates up front.
         rounds: The maximum number of batches of UDP flows that ``bench.cases.packets`` sends to
             each kind of destination.
@@ -76,6 +79,8 @@ class Scale:
     storm: int
     storm_seconds: float
     churn_seconds: int
+    sizing: tuple[int, ...]
+    idle_seconds: int
     entries: int
     rounds: int
 
@@ -110,6 +115,8 @@ QUICK = Scale(
     storm=100,
     storm_seconds=2.0,
     churn_seconds=3,
+    sizing=(1000,),
+    idle_seconds=2,
     entries=20_000,
     rounds=16,
 )
@@ -134,6 +141,8 @@ FULL = Scale(
     storm=1000,
     storm_seconds=10,
     churn_seconds=30,
+    sizing=(100, 1000, SERVICES),
+    idle_seconds=30,
     entries=200_000,
     rounds=40,
 )

@@ -1,24 +1,32 @@
-"""Tests for the benchmark's statistics, its kube-proxy baseline and its pass/fail verdicts.
+"""Tests for the benchmark's statistics, its kube-proxy baseline, its verdicts and its cgroups.
 
 A *figure* is one measured value with an optional target, which is an upper limit by default.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import subprocess
+import sys
+from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.syntax.rule_parser import equal
-from bench.cases import churn, storm
+from bench.cases import churn, sizing, storm
 from bench.harness import figures, objects
+from bench.harness.cgroup import Cgroup, CgroupError
 from bench.harness.empty_testbed import VIEW, store
 from bench.harness.figures import Figure
 from bench.harness.kubeproxy import one_restore
 from bench.harness.scale import FULL, QUICK, Scale
 from bench.harness.timing import median_ratio, run_interleaved
 from tests.support.fakes.kernel import FakeKernel
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 
 @pytest.mark.parametrize(
@@ -105,3 +113,60 @@ def test_a_run_has_enough_rounds_to_ignore_a_slow_sample(scale: Scale) -> None:
         samples = [9.0] + [1.25] * (rounds - 1)
 
         assert median_ratio(samples, [1.0] * rounds) == 1.25
+
+
+@pytest.fixture
+def cgroup() -> Iterator[Cgroup]:
+    with contextlib.ExitStack() as stack:
+        try:
+            created = stack.enter_context(Cgroup())
+        except CgroupError as error:
+            pytest.skip(str(error))
+        yield created
+
+
+@pytest.mark.root
+def test_a_cgroups_peak_adds_up_its_processes_even_after_they_exit(cgroup: Cgroup) -> None:
+    """A parent and its child each hold 50 MiB at the same time."""
+    child = "data = b'x' * 50 * 2**20"
+    parent = f"import subprocess, sys; {child}; subprocess.run([sys.executable, '-c', {child!r}])"
+
+    subprocess.run(cgroup.command([sys.executable, "-c", parent]), check=True)
+
+    memory = cgroup.memory()
+    assert memory.working_set < 50
+    assert 100 < memory.peak < 150
+
+
+@pytest.mark.root
+def test_a_cgroup_counts_the_cpu_time_of_processes_that_have_exited(cgroup: Cgroup) -> None:
+    script = "import time\nwhile time.process_time() < 0.2: pass"
+
+    subprocess.run(cgroup.command([sys.executable, "-c", script]), check=True)
+
+    assert 0.2 <= cgroup.cpu_seconds() < 2
+
+
+def test_the_sizing_tables_leave_unmeasured_cells_empty() -> None:
+    """kube-proxy has no ``verify`` command, and may not even finish its first sync."""
+    usage = sizing.Usage(
+        steady_mib=56.4,
+        kernel_mib=11.2,
+        peak_mib={"first sync": 210.1, "churn": 215.0},
+        rss_mib={},
+        startup_seconds=2.44,
+        change_seconds=0.391,
+        idle_millicores=0.14,
+        churn_millicores=257.0,
+    )
+    rows = [
+        sizing.Row(1000, "nftables", "kube-proxy", usage),
+        sizing.Row(5000, "iptables", "kube-proxy", None),
+    ]
+
+    assert [line for line in sizing.tables(rows).splitlines() if "kube-proxy" in line] == [
+        "| 1,000 | nftables | kube-proxy | 56 | 11 | 210 | 215 |  |  |",
+        "| 5,000 | iptables | kube-proxy | No sync in 600 s |  |  |  |  |  |",
+        "| 1,000 | nftables | kube-proxy | 2.4 s | 391 ms | 0.1m | 257m |",
+        "| 5,000 | iptables | kube-proxy | No sync in 600 s |  |  |  |",
+    ]
