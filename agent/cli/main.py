@@ -67,19 +67,14 @@ class KubectlGroup(click.Group):
 
 
 class Commands(KubectlGroup):
-    """A lazy Click group that can list and tab-complete subcommands without importing them."""
+    """A lazy Click group that can list and tab-complete subcommands without importing them.
 
-    def list_commands(self, _: click.Context) -> list[str]:
-        """Return the names to offer in help and completion, which exclude aliases."""
-        return list(COMMANDS)
+    It holds placeholders, which have just the name and summary that ``--help`` lists.
+    """
 
-    def get_command(self, _: click.Context, name: str) -> click.Command | None:
-        """Return a placeholder for the subcommand, or None if there is no such command.
-
-        The placeholder has just the name and summary that ``--help`` lists, so it needs no import.
-        """
-        name = COMMAND_ALIASES.get(name, name)
-        return click.Command(name, help=COMMANDS[name]) if name in COMMANDS else None
+    def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
+        """Return the placeholder for a subcommand or alias, or None if there is no such command."""
+        return super().get_command(ctx, COMMAND_ALIASES.get(name, name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -114,6 +109,7 @@ class Commands(KubectlGroup):
 
 @click.group(
     cls=Commands,
+    commands=[click.Command(name, help=summary) for name, summary in COMMANDS.items()],
     context_settings={
         "help_option_names": ["-h", "--help"],
         "max_content_width": 80,

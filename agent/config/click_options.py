@@ -27,6 +27,8 @@ ENV_PREFIX = "ONENTH_"
 #: parsed as the setting's default. The original values are saved under this name in click's
 #: ``Context.meta``, for example ``{"mode": "ipvs"}``.
 DEFAULTED_VALUES_KEY = f"{__name__}.replaced_texts"
+#: The difflib similarity ratio from which a known name is suggested for an unknown one.
+_MIN_SIMILARITY = 0.75
 
 #: Where a setting's value came from, in descending order of precedence.
 Source = Literal["flag", "env", "file", "default"]
@@ -127,5 +129,24 @@ def default_config() -> Config:
 def suggestion(name: str, known: Iterable[str]) -> str:
     """Return " (did you mean X?)" for the closest match in ``known``, or "" if none is close."""
     by_lower = {name.lower(): name for name in known}
-    close = difflib.get_close_matches(name.lower(), by_lower, n=1, cutoff=0.75)
+    close = difflib.get_close_matches(name.lower(), by_lower, n=1, cutoff=_MIN_SIMILARITY)
     return f" (did you mean {by_lower[close[0]]}?)" if close else ""
+
+
+def variable_suggestion(variable: str) -> str:
+    """Like ``suggestion``, for an unknown ``ONENTH_*`` environment variable.
+
+    People also derive variables from a setting's key or from a flag's alias, so the name is
+    compared with those too. The common prefix is ignored, as it makes any two names look alike.
+    """
+    variables = {"config": f"{ENV_PREFIX}CONFIG"}
+    for key, setting in SETTINGS.items():
+        for name in (key, key.rpartition(".")[2], *setting.opts):
+            variables[_letters(name)] = setting.envvar[0]
+    name = _letters(variable.removeprefix(ENV_PREFIX))
+    close = difflib.get_close_matches(name, variables, n=1, cutoff=_MIN_SIMILARITY)
+    return f" (did you mean {variables[close[0]]}?)" if close else ""
+
+
+def _letters(name: str) -> str:
+    return re.sub("[^a-z]", "", name.lower())

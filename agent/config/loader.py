@@ -34,7 +34,7 @@ from agent.config.click_options import (
     SETTINGS,
     Setting,
     build,
-    suggestion,
+    variable_suggestion,
 )
 from agent.config.config_file import ONENTH, read_file
 from agent.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslation, IpvsValue
@@ -201,7 +201,9 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
     known = [f"{ENV_PREFIX}CONFIG", *(setting.envvar[0] for setting in SETTINGS.values())]
     for name in sorted(os.environ.keys() - known):
         if name.startswith(ENV_PREFIX) and not _SERVICE_LINK.search(f"{name}={os.environ[name]}"):
-            raise click.UsageError(f"unknown environment variable {name}{suggestion(name, known)}")
+            raise click.UsageError(
+                f"unknown environment variable {name}{variable_suggestion(name)}"
+            )
 
     values = {key: context.params[setting.name] for key, setting in SETTINGS.items()}
     sources = {

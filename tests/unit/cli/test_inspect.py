@@ -775,6 +775,10 @@ def test_out_of_range_numbers_are_usage_errors(argv: tuple[str, ...]) -> None:
     assert " is not in the range " in result.stderr
 
 
+def test_a_misspelled_command_gets_a_suggestion() -> None:
+    assert "Did you mean 'status'?" in onenth("sttaus").stderr
+
+
 def test_command_summaries_are_not_truncated() -> None:
     listed = onenth("--help").output.partition("Commands:\n")[2]
 

@@ -246,6 +246,27 @@ def test_service_link_env_vars_are_accepted(monkeypatch: pytest.MonkeyPatch) -> 
         load()
 
 
+@pytest.mark.parametrize(
+    ("variable", "ending"),
+    [
+        ("ONENTH_MODE", "mean ONENTH_PROXY_MODE?)"),
+        ("ONENTH_NODE_NAME", "mean ONENTH_HOSTNAME_OVERRIDE?)"),
+        ("ONENTH_BACKEND", "mean ONENTH_IPTABLES_BACKEND?)"),
+        ("ONENTH_FAILOVR", "mean ONENTH_FAILOVER?)"),
+        ("ONENTH_DEBUG", "ONENTH_DEBUG"),
+    ],
+)
+def test_unknown_variable_is_matched_against_keys_and_flags(
+    monkeypatch: pytest.MonkeyPatch, variable: str, ending: str
+) -> None:
+    monkeypatch.setenv(variable, "x")
+
+    with pytest.raises(click.UsageError) as error:
+        load()
+
+    assert error.value.message.endswith(ending)
+
+
 def test_no_env_var_collides_with_a_service_link() -> None:
     """No setting's variable may look like one that the kubelet injects for a Service.
 
