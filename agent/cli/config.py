@@ -8,13 +8,14 @@ import click
 
 from agent.cli.common import output_option, print_result
 from agent.cli.node_settings import resolve_node_config
+from agent.config.grouped_help import GroupedHelpCommand
 from agent.config.loader import settings_options
 
 if TYPE_CHECKING:
     from agent.config.loader import LoadedConfig
 
 
-@click.command
+@click.command(cls=GroupedHelpCommand)
 @settings_options()
 @output_option
 def config(loaded: LoadedConfig, output: str) -> None:

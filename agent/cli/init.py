@@ -10,6 +10,7 @@ import click
 
 from agent.cli.common import EXIT_RUNTIME_ERROR, Failure, print_notes
 from agent.cli.node_settings import resolve_node_config
+from agent.config.grouped_help import GroupedHelpCommand
 from agent.config.loader import LoadedConfig, settings_options
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.registry import configured_mode
@@ -17,7 +18,7 @@ from agent.node_setup.prepare_node import prepare_node
 from agent.state.model import Family
 
 
-@click.command
+@click.command(cls=GroupedHelpCommand)
 @settings_options()
 @click.option("--strict", is_flag=True, help="Exit with status 1 if a setting cannot be written.")
 def init(*, loaded: LoadedConfig, strict: bool) -> None:

@@ -12,6 +12,7 @@ import click
 from agent.cli.common import EXIT_RUNTIME_ERROR, EXIT_USAGE, Failure, family_option
 from agent.cli.node_settings import resolve_node_config
 from agent.cluster.objects import LABEL_ZONE
+from agent.config.grouped_help import GroupedHelpCommand
 from agent.config.loader import settings_options
 from agent.diagnostics.commands.render import render_manifests
 from agent.errors import InspectionError
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.commands.objects import Objects
 
 
-@click.command
+@click.command(cls=GroupedHelpCommand)
 @settings_options()
 @family_option
 @click.option("--node-label", multiple=True, metavar="KEY=VALUE", help="Node label to assume.")

@@ -13,6 +13,7 @@ from agent.cli.cleanup import cleanup as cleanup_command
 from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure, print_notes
 from agent.cli.init import write_kernel_settings
 from agent.cli.node_settings import resolve_node_config
+from agent.config.grouped_help import GroupedHelpCommand
 from agent.config.kube_proxy_flags import ACTION_FLAGS
 from agent.config.loader import settings_options
 from agent.daemon import agent
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from agent.config.loader import LoadedConfig
 
 
-@click.command(params=list(ACTION_FLAGS))
+@click.command(cls=GroupedHelpCommand, params=list(ACTION_FLAGS))
 @settings_options()
 def run(
     *,

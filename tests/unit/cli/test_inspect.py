@@ -21,6 +21,7 @@ import pytest
 import yaml
 
 from agent.cli.main import COMMANDS, load_command
+from agent.config.click_options import SETTINGS
 from tests.support.commands import VALID_DUMP, agent_flags, manifests, onenth
 from tests.support.decoded import service
 from tests.support.fakes.dumps import DumpEditor, rules_for, sample_store, saved
@@ -777,6 +778,14 @@ def test_out_of_range_numbers_are_usage_errors(argv: tuple[str, ...]) -> None:
 
 def test_a_misspelled_command_gets_a_suggestion() -> None:
     assert "Did you mean 'status'?" in onenth("sttaus").stderr
+
+
+@pytest.mark.parametrize("command", ["run", "init", "config", "render"])
+def test_every_setting_is_listed_under_a_topic(command: str) -> None:
+    own_options, _, topics = onenth(command, "--help").output.partition("\nSource of Services:\n")
+
+    assert "--help" in own_options
+    assert [key for key, setting in SETTINGS.items() if setting.opts[0] not in topics] == []
 
 
 def test_command_summaries_are_not_truncated() -> None:
