@@ -41,7 +41,7 @@ def _rate(name: str, by: str, more: str = "") -> str:
 
 
 def _increase(name: str) -> str:
-    return f"sum by (instance) (increase({name}{{{_LABELS}}}[$__rate_interval]))"
+    return f"sum by (node) (increase({name}{{{_LABELS}}}[$__rate_interval]))"
 
 
 def _quantile(share: str, name: str, by: str) -> str:
@@ -51,10 +51,10 @@ def _quantile(share: str, name: str, by: str) -> str:
     )
 
 
-_LABELS = 'job="onenth", instance=~"$instance"'
+_LABELS = 'job="onenth", node=~"$node"'
 _SYNC = "kubeproxy_sync_proxy_rules"
-_NODE = "{{instance}}"
-_NODE_FAMILY = "{{instance}} {{ip_family}}"
+_NODE = "{{node}}"
+_NODE_FAMILY = "{{node}} {{ip_family}}"
 
 #: Maps each row's title to its panels, in display order.
 ROWS: dict[str, tuple[Panel, ...]] = {
@@ -91,23 +91,23 @@ ROWS: dict[str, tuple[Panel, ...]] = {
         Panel(
             "Network programming latency", "s",
             tuple(
-                (_quantile(q, "kubeproxy_network_programming_duration_seconds", "instance"), leg)
-                for q, leg in (("0.5", "{{instance}} p50"), ("0.99", "{{instance}} p99"))
+                (_quantile(q, "kubeproxy_network_programming_duration_seconds", "node"), leg)
+                for q, leg in (("0.5", "{{node}} p50"), ("0.99", "{{node}} p99"))
             ),
             description="Time from an endpoint change until its rules are in the kernel.",
         ),
         Panel(
             "Sync rate", "ops",
             (
-                (_rate("kubeproxy_sync_partial_proxy_rules_duration_seconds_count", "instance"),
-                 "{{instance}} partial"),
-                (_rate("kubeproxy_sync_full_proxy_rules_duration_seconds_count", "instance"),
-                 "{{instance}} full"),
+                (_rate("kubeproxy_sync_partial_proxy_rules_duration_seconds_count", "node"),
+                 "{{node}} partial"),
+                (_rate("kubeproxy_sync_full_proxy_rules_duration_seconds_count", "node"),
+                 "{{node}} full"),
             ),
         ),
         Panel(
             "Sync duration (p99)", "s",
-            ((_quantile("0.99", f"{_SYNC}_duration_seconds", "instance, ip_family"),
+            ((_quantile("0.99", f"{_SYNC}_duration_seconds", "node, ip_family"),
               _NODE_FAMILY),),
         ),
         Panel(
@@ -125,15 +125,15 @@ ROWS: dict[str, tuple[Panel, ...]] = {
         Panel(
             "Change rate", "ops",
             (
-                (_rate(f"{_SYNC}_service_changes_total", "instance"), "{{instance}} Services"),
-                (_rate(f"{_SYNC}_endpoint_changes_total", "instance"), "{{instance}} endpoints"),
+                (_rate(f"{_SYNC}_service_changes_total", "node"), "{{node}} Services"),
+                (_rate(f"{_SYNC}_endpoint_changes_total", "node"), "{{node}} endpoints"),
             ),
         ),
         Panel(
             "Pending changes", "short",
             (
-                (f"{_SYNC}_service_changes_pending{{{_LABELS}}}", "{{instance}} Services"),
-                (f"{_SYNC}_endpoint_changes_pending{{{_LABELS}}}", "{{instance}} endpoints"),
+                (f"{_SYNC}_service_changes_pending{{{_LABELS}}}", "{{node}} Services"),
+                (f"{_SYNC}_endpoint_changes_pending{{{_LABELS}}}", "{{node}} endpoints"),
             ),
         ),
     ),
@@ -141,9 +141,9 @@ ROWS: dict[str, tuple[Panel, ...]] = {
         Panel(
             "Connection retries", "ops",
             (
-                (_rate("onenth_failover_retries_total", "instance"), "{{instance}} retries"),
-                (_rate("onenth_failover_recovered_connections_total", "instance"),
-                 "{{instance}} recovered"),
+                (_rate("onenth_failover_retries_total", "node"), "{{node}} retries"),
+                (_rate("onenth_failover_recovered_connections_total", "node"),
+                 "{{node}} recovered"),
             ),
             description="TCP connection retries, and connections that succeeded on a retry. A"
             " steady rate of recovered connections can mean that retries are masking a broken pod.",
@@ -151,8 +151,8 @@ ROWS: dict[str, tuple[Panel, ...]] = {
         Panel(
             "Ejected nodes", "short",
             (
-                (f'onenth_failover_nodes{{{_LABELS},state="ejected"}}', "{{instance}} ejected"),
-                (_increase("onenth_failover_ejections_total"), "{{instance}} new ejections"),
+                (f'onenth_failover_nodes{{{_LABELS},state="ejected"}}', "{{node}} ejected"),
+                (_increase("onenth_failover_ejections_total"), "{{node}} new ejections"),
             ),
             description="Nodes whose endpoints an agent is avoiding because the node stopped"
             " replying. Requires failover level eject or full.",
@@ -171,16 +171,16 @@ ROWS: dict[str, tuple[Panel, ...]] = {
     "Kernel rules": (
         Panel(
             "Rule count", "short",
-            ((f"{_SYNC}_iptables_total{{{_LABELS}}}", "{{instance}} {{ip_family}} {{table}}"),),
+            ((f"{_SYNC}_iptables_total{{{_LABELS}}}", "{{node}} {{ip_family}} {{table}}"),),
         ),
         Panel(
             "Rule transactions (iptables-restore or nft)", "ops",
-            ((_rate("onenth_restore_transactions_total", "instance, result"),
-              "{{instance}} {{result}}"),),
+            ((_rate("onenth_restore_transactions_total", "node, result"),
+              "{{node}} {{result}}"),),
         ),
         Panel(
             "Transaction duration (p99)", "s",
-            ((_quantile("0.99", "onenth_restore_duration_seconds", "instance, ip_family"),
+            ((_quantile("0.99", "onenth_restore_duration_seconds", "node, ip_family"),
               _NODE_FAMILY),),
         ),
         Panel(
@@ -200,8 +200,8 @@ ROWS: dict[str, tuple[Panel, ...]] = {
         Panel(
             "Rule audits and detected drift", "ops",
             (
-                (_rate("onenth_audit_rounds_total", "instance, result"), "{{instance}} {{result}}"),
-                (_rate("onenth_audit_differences_total", "instance"), "{{instance}} differences"),
+                (_rate("onenth_audit_rounds_total", "node, result"), "{{node}} {{result}}"),
+                (_rate("onenth_audit_differences_total", "node"), "{{node}} differences"),
             ),
         ),
         Panel(
@@ -209,7 +209,7 @@ ROWS: dict[str, tuple[Panel, ...]] = {
             (
                 (
                     f"{_SYNC}_no_local_endpoints_total{{{_LABELS}}}",
-                    "{{instance}} {{ip_family}} {{traffic_policy}}",
+                    "{{node}} {{ip_family}} {{traffic_policy}}",
                 ),
             ),
         ),
@@ -221,7 +221,7 @@ ROWS: dict[str, tuple[Panel, ...]] = {
         ),
         Panel(
             "Time since last contact", "s",
-            ((f"onenth_source_last_contact_seconds{{{_LABELS}}}", "{{instance}} {{kind}}"),),
+            ((f"onenth_source_last_contact_seconds{{{_LABELS}}}", "{{node}} {{kind}}"),),
         ),
         Panel(
             "List requests and closed watches", "ops",
@@ -235,12 +235,12 @@ ROWS: dict[str, tuple[Panel, ...]] = {
     "Conntrack and agent health": (
         Panel(
             "INVALID packets dropped", "pps",
-            ((_rate("kubeproxy_iptables_ct_state_invalid_dropped_packets_total", "instance"),
+            ((_rate("kubeproxy_iptables_ct_state_invalid_dropped_packets_total", "node"),
               _NODE),),
         ),
         Panel(
             "Stale UDP flows deleted", "ops",
-            ((_rate("kubeproxy_conntrack_reconciler_deleted_entries_total", "instance"), _NODE),),
+            ((_rate("kubeproxy_conntrack_reconciler_deleted_entries_total", "node"), _NODE),),
         ),
         Panel(
             "Health check responses", "ops",
@@ -252,7 +252,7 @@ ROWS: dict[str, tuple[Panel, ...]] = {
         ),
         Panel("Memory", "bytes", ((f"process_resident_memory_bytes{{{_LABELS}}}", _NODE),)),
         Panel(
-            "CPU", "percentunit", ((_rate("process_cpu_seconds_total", "instance"), _NODE),),
+            "CPU", "percentunit", ((_rate("process_cpu_seconds_total", "node"), _NODE),),
             description="Percentage of one core, excluding subprocesses such as iptables-restore.",
         ),
         Panel("Open files", "short", ((f"process_open_fds{{{_LABELS}}}", _NODE),)),
@@ -311,15 +311,15 @@ def _panel(panel: Panel, number: int, x: int, y: int) -> dict[str, Any]:
 
 
 def _variables() -> list[dict[str, Any]]:
-    query = 'label_values(up{job="onenth"}, instance)'
+    query = 'label_values(up{job="onenth"}, node)'
     return [
         {"name": "datasource", "type": "datasource", "query": "prometheus", "label": "Prometheus"},
         {
-            "name": "instance",
+            "name": "node",
             "type": "query",
             "label": "Node",
             "datasource": _SOURCE,
-            "query": {"query": query, "refId": "instances"},
+            "query": {"query": query, "refId": "nodes"},
             "definition": query,
             "refresh": 2,
             "multi": True,

@@ -83,7 +83,7 @@ def empty_queries(server: Prometheus) -> list[str]:
     """Run the dashboard's queries with Grafana's variables filled in, and return the empty ones."""
     panels = json.loads(TARGET.read_text("utf-8"))["panels"]
     queries = [
-        target["expr"].replace("$__rate_interval", "10m").replace("$instance", ".*")
+        target["expr"].replace("$__rate_interval", "10m").replace("$node", ".*")
         for panel in panels
         if panel["title"] not in MAY_BE_EMPTY
         for target in panel.get("targets", ())

@@ -91,7 +91,7 @@ QUERIES = dashboard_queries() + alert_queries()
 @pytest.mark.parametrize("expr", [q for _, q in QUERIES], ids=[name for name, _ in QUERIES])
 def test_every_expression_uses_existing_series_and_labels(expr: str) -> None:
     """Labels are checked both in matchers, such as ``{job="x"}``, and in ``by (...)`` clauses."""
-    expr = expr.replace("$__rate_interval", "5m").replace("$instance", ".*")
+    expr = expr.replace("$__rate_interval", "5m").replace("$node", ".*")
     known = known_series()
     vectors = selectors(promql_parser.parse(expr))
     assert vectors
@@ -102,6 +102,11 @@ def test_every_expression_uses_existing_series_and_labels(expr: str) -> None:
         assert matched <= known[selector.name], selector.name
         labels |= known[selector.name]
     assert grouping_labels(expr) <= labels
+
+
+def test_dashboard_identifies_nodes_by_name() -> None:
+    """The ``instance`` label is the scrape address, such as 192.0.2.1:10249."""
+    assert "instance" not in (MONITORING / "dashboard.json").read_text("utf-8")
 
 
 def test_selectors_are_found_in_nested_expressions() -> None:
