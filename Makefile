@@ -37,7 +37,7 @@ VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' agent/__init__.py)
 KIND_SCRIPT = KIND_CLUSTER="$(KIND_CLUSTER)" KIND_NODE_IMAGE="$(KIND_NODE_IMAGE)" \
   IMAGE=onenth:$(VERSION) MAKE="$(MAKE)" hack/kind.sh
 
-.PHONY: help kind kind-delete docs setup demo test test-all coverage fresh fresh-user kill fuzz mutants faults faults-check soak flood vm e2e e2e-all conformance failover-report bench bench-quick image release install-yaml pictures lock lint audit format clean
+.PHONY: help kind kind-delete plugin docs setup demo test test-all coverage fresh fresh-user kill fuzz mutants faults faults-check soak flood vm e2e e2e-all conformance failover-report bench bench-quick image release install-yaml pictures lock lint audit format clean
 
 help:
 	@sed -nE -e 's/^##@ (.*)/\n\1/p' -e 's/^([a-z0-9-]+):[^#]*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -49,6 +49,9 @@ kind: ## create a kind cluster that runs onenth (needs Docker, kind and kubectl;
 
 kind-delete: ## delete the cluster created by make kind
 	@$(KIND_SCRIPT) delete
+
+plugin: ## install or update the kubectl plugin in ~/.local/bin (needs no C compiler)
+	@hack/setup.sh plugin
 
 # "--dist loadfile" keeps each test file on one worker, so that its fixtures are only built once.
 test: ## run the unit tests and, as root, send real packets (TESTS=paths for a subset)

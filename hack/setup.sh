@@ -2,7 +2,7 @@
 # Installs any missing dependencies for the given task: system packages with apt, pinned Python
 # packages in .venv, and binaries for tests and linting in .tools.
 #
-# Usage: hack/setup.sh run|lint|docs|test|test-all|e2e|failover-report|fuzz|mutants|vm|fresh|audit
+# Usage: hack/setup.sh run|plugin|lint|docs|test|test-all|e2e|failover-report|fuzz|mutants|vm|fresh|audit
 set -euo pipefail
 trap 'exit 130' INT TERM # don't mistake an interrupted check for a missing dependency
 cd "$(dirname "$0")/.."
@@ -63,7 +63,7 @@ install_required_packages() {
   has "$python" || missing+=(python3)
   "$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
   case "$purpose" in
-    docs | audit) ;;
+    plugin | docs | audit) ;;
     lint)
       has git || missing+=(git)
       ;;
@@ -211,11 +211,15 @@ uv_install() { # uv_install ARGUMENT...: uv pip install in .venv, with the locke
   fi
 }
 
-install_python_packages() { # install_python_packages [--group GROUP]...
+require_recent_python() {
   if ! is_recent_python "$python"; then
     echo "$python is $("$python" --version 2>&1), but 3.11 or newer is required: set PYTHON to a newer interpreter" >&2
     exit 3
   fi
+}
+
+install_python_packages() { # install_python_packages [--group GROUP]...
+  require_recent_python
   [ -d .venv ] || echo "setting up .venv with $("$python" --version)"
   uv_install --require-hashes --requirements pyproject.toml --group install "$@"
   # uv always rebuilds a project that is named on the command line. If it is listed in a
@@ -228,6 +232,14 @@ install_python_packages() { # install_python_packages [--group GROUP]...
 install_for_checks() { # install_for_checks [--group GROUP]...
   echo python-iptables >"$scratch/excluded.txt"
   install_python_packages --excludes "$scratch/excluded.txt" "$@"
+}
+
+# Installs the plugin for the current user, outside the checkout. It doesn't use python-iptables.
+install_plugin() {
+  require_recent_python
+  echo python-iptables >"$scratch/excluded.txt"
+  hack/uv.sh tool install --python "$python" --excludes "$scratch/excluded.txt" \
+    --constraints requirements.lock --build-constraints requirements.lock --reinstall-package onenth .
 }
 
 install_for_all_tests() { # install_for_all_tests [--group GROUP]...
@@ -243,6 +255,10 @@ case "$purpose" in
   run)
     install_required_packages
     install_python_packages
+    ;;
+  plugin)
+    install_required_packages
+    install_plugin
     ;;
   lint) # mypy also checks the tests, so it needs their libraries
     install_required_packages
@@ -287,7 +303,7 @@ case "$purpose" in
     install_for_checks --group audit
     ;;
   *)
-    echo "usage: hack/setup.sh run|lint|docs|test|test-all|e2e|failover-report|fuzz|mutants|vm|fresh|audit" >&2
+    echo "usage: hack/setup.sh run|plugin|lint|docs|test|test-all|e2e|failover-report|fuzz|mutants|vm|fresh|audit" >&2
     exit 2
     ;;
 esac

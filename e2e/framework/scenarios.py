@@ -49,7 +49,7 @@ KIND_SCENARIOS = {
         host * get events * reason=NodeEjected
         host * exec $POD -- onenth status
         host * exec $POD -- onenth verify
-        host uv tool install .
+        host make plugin
         shell uv tool list => kubectl-onenth
         host * apply -f deploy/plugin-rbac.yaml
         shell kubectl onenth explain svc/web => pass on all 3 nodes

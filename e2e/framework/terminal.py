@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import shlex
 from typing import TYPE_CHECKING
 
 from e2e.framework.shell import run
@@ -27,17 +26,12 @@ class Terminal:
 
     Args:
         docker: The daemon that builds the images and runs the cluster.
-        directory: An empty directory for the kubeconfig and for the tools that uv installs.
+        directory: An empty directory for the kubeconfig and the kubectl plugin.
     """
 
     def __init__(self, docker: Docker, directory: Path) -> None:
         self.cluster = f"onenth-{secrets.token_hex(3)}"
         self.kubeconfig = directory / "kubeconfig"
-        # The README's commands need uv. Provide it through hack/uv.sh, which passes on pip's index
-        # settings, so that installs also work on machines that use a PyPI mirror.
-        uv = directory / "uv"
-        uv.write_text(f'#!/bin/sh\nexec {shlex.quote(str(ROOT))}/hack/uv.sh "$@"\n', "utf-8")
-        uv.chmod(0o755)
         self._environment = docker.env | {
             "PATH": f"{directory}:{programs.search_path()}",
             "KUBECONFIG": str(self.kubeconfig),

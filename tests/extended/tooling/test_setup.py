@@ -70,6 +70,26 @@ def test_checks_need_neither_apt_nor_a_compiler(tmp_path: Path, purpose: str) ->
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_make_plugin_installs_a_working_plugin_without_a_compiler(tmp_path: Path) -> None:
+    """The real uv installs from the package index, with only basic utilities in PATH."""
+    programs = tmp_path / "bin"
+    programs.mkdir()
+    for name in ("bash", "dirname", "make", "mktemp", "nproc", "rm", "sed"):
+        (programs / name).symlink_to(str(shutil.which(name)))
+    environment = os.environ | {
+        "PATH": str(programs),
+        "PYTHON": sys.executable,
+        "UV_TOOL_DIR": str(tmp_path / "tools"),
+        "UV_TOOL_BIN_DIR": str(programs),
+    }
+
+    subprocess.run([programs / "make", "plugin"], cwd=ROOT, env=environment, check=True)
+
+    # uv could have installed python-iptables from its cache, without building it.
+    assert list(tmp_path.glob("tools/**/iptc")) == []
+    subprocess.run([programs / "kubectl-onenth", "explain", "--help"], cwd=tmp_path, check=True)
+
+
 def test_apt_is_not_suggested_on_a_system_without_it(tmp_path: Path) -> None:
     done = set_up_without_apt_and_gcc(tmp_path, "run")
 
