@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
 project = html_title = "onenth"
-extensions = ["myst_parser"]
+extensions = ["myst_parser", "sphinx_copybutton"]
 root_doc = "README"
 include_patterns = ["*.md", "docs/**.md", "tests/parity/recorded/README.md"]
 myst_heading_anchors = 4
@@ -28,6 +28,14 @@ nitpicky = True
 html_theme = "furo"
 html_static_path = html_css_files = ["site.css"]
 html_show_copyright = html_show_sourcelink = html_copy_source = html_use_index = False
+
+# In a block with prompts, the copy button takes only the commands. The selector leaves out the
+# source pages, whose comments would be mistaken for a root prompt.
+copybutton_selector = "div[class*=highlight-] pre"
+copybutton_prompt_text = "[$#] "
+copybutton_prompt_is_regexp = True
+copybutton_line_continuation_character = "\\"
+copybutton_here_doc_delimiter = "EOF"
 
 _INDEX = Path(__file__).with_name("README.md")
 #: Pygments lexer names, keyed by file extension.

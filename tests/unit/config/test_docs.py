@@ -58,19 +58,17 @@ BEGIN, END = "<!-- generated: begin -->\n", "<!-- generated: end -->\n"
 
 def settings_table() -> str:
     """Return a Markdown table of all settings, with an asterisk on those specific to onenth."""
-    rows = [
-        "| Key, flag and variable | Type | Default | Description |",
-        "| --- | --- | --- | --- |",
-    ]
+    rows = ["| Key, flag and variable | Description |", "| --- | --- |"]
     for setting in SETTINGS.values():
         flags, variables = (
             ", ".join(f"`{name}`" for name in names) for names in (setting.opts, setting.envvar)
         )
         choices = getattr(setting.type, "choices", ())
         value = ", ".join(f"`{word}`" for word in choices) or setting.type.name
-        default = f"`{setting.default}`" if setting.default else ""
+        default = f"; default: `{setting.default}`" if setting.default else ""
         key = f"`{setting.key}`{' *' if setting.key in ONLY_ONENTH else ''}"
-        rows.append(f"| {key}<br>{flags}<br>{variables} | {value} | {default} | {setting.help} |")
+        description = f"{setting.help}<br>Type: {value}{default}"
+        rows.append(f"| {key}<br>{flags}<br>{variables} | {description} |")
     return "\n".join(rows) + "\n"
 
 
