@@ -95,7 +95,7 @@ image:
   repository: onenth
   # Defaults to the chart's appVersion.
   tag: ""
-  # Optional digest to pin the image to, in the form "sha256:...".
+  # Optional digest to pin the image to, in the form "sha256:...". It overrides the tag.
   digest: ""
   pullPolicy: IfNotPresent
 # Credentials for a private registry, such as [{name: my-secret}].

@@ -94,35 +94,6 @@ The name of the ConfigMap that holds kube-proxy's configuration, or empty if non
 {{- with .Values.kubeProxyConfig }}{{ .configMap | default "" }}{{ end }}
 {{- end }}
 
-{{- /*
-Fail if kubeProxyConfig refers to a ConfigMap or key that doesn't exist. The check is skipped
-without a cluster ("helm template", Argo CD), and in a subchart, whose parent may create the
-ConfigMap in the same release. In those cases the kubelet reports the missing name in a FailedMount
-event.
-*/ -}}
-{{- define "onenth.validateKubeProxyConfig" -}}
-{{- $name := include "onenth.kubeProxyConfigMap" . }}
-{{- $namespace := include "onenth.namespace" . }}
-{{- if and $name .Chart.IsRoot }}
-  {{- with lookup "v1" "ConfigMap" $namespace $name }}
-    {{- $keys := keys (.data | default dict) (.binaryData | default dict) | sortAlpha }}
-    {{- range $field, $key := pick $.Values.kubeProxyConfig "configKey" "kubeconfigKey" }}
-      {{- if and $key (not (has $key $keys)) }}
-        {{- fail (printf "ConfigMap %q in namespace %q has no key %q: set kubeProxyConfig.%s to one of %q" $name $namespace $key $field $keys) }}
-      {{- end }}
-    {{- end }}
-  {{- else }}
-    {{- /*
-    Only fail if connected to a cluster. Offline, every lookup is empty, whereas a real API server
-    returns a list object even if there are no ConfigMaps.
-    */}}
-    {{- if lookup "v1" "ConfigMap" $namespace "" }}
-      {{- fail (printf "ConfigMap %q not found in namespace %q: copy kube-proxy's ConfigMap there, or correct kubeProxyConfig.configMap" $name $namespace) }}
-    {{- end }}
-  {{- end }}
-{{- end }}
-{{- end }}
-
 {{- /* The fields that the agent and the init container have in common. */ -}}
 {{- define "onenth.container" -}}
 image: {{ include "onenth.image" . | quote }}

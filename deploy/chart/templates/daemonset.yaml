@@ -1,4 +1,6 @@
+{{- include "onenth.validateSettingNames" . }}
 {{- include "onenth.validateKubeProxyConfig" . }}
+{{- include "onenth.validateImage" . }}
 {{- $settings := include "onenth.settings" . | fromYaml }}
 {{- /*
 Omit the chart's own NODE_NAME entry if it is also in extraEnv, because server-side apply

@@ -183,7 +183,7 @@ def test_each_value_is_rendered_into_the_right_field() -> None:
         f"{AFFINITY}[0].matchExpressions[0].key=pool",
         f"{AFFINITY}[0].matchExpressions[0].operator=Exists",
         "priorityClassName=system-cluster-critical", "podAnnotations.a=b", "podLabels.c=d",
-        "settings.ONENTH_DISPATCH=tree", "settings.ONENTH_LOGGING_VERBOSITY=4",
+        "settings.ONENTH_DISPATCH=tree", "settings.ONENTH_VERBOSITY=4",
         "algorithm=round-robin", "failover=eject", namespace="proxies",
     )  # fmt: skip
     for obj in objects:
@@ -192,7 +192,7 @@ def test_each_value_is_rendered_into_the_right_field() -> None:
     (daemonset,) = [obj for obj in objects if obj["kind"] == "DaemonSet"]
     spec, (container,) = pod_template(objects)["spec"], pod_template(objects)["spec"]["containers"]
 
-    assert (config["ONENTH_DISPATCH"], config["ONENTH_LOGGING_VERBOSITY"]) == ("tree", "4")
+    assert (config["ONENTH_DISPATCH"], config["ONENTH_VERBOSITY"]) == ("tree", "4")
     assert (config["ONENTH_ALGORITHM"], config["ONENTH_FAILOVER"]) == ("round-robin", "eject")
     assert (container["image"], container["imagePullPolicy"]) == (
         "registry.example/onenth:v9", "Always",
@@ -233,6 +233,8 @@ def test_changed_settings_change_the_pod_checksum() -> None:
         ("algorithm=fastest", "algorithm"),
         ("failover=always", "failover"),
         ("settings.dispatch=tree", "dispatch"),
+        ("settings.ONENTH_MODE=nftables", "ONENTH_MODE"),
+        ("extraEnv[0].name=ONENTH_FAILOVR", "ONENTH_FAILOVR"),
         ("sysctls=true", "sysctls"),
         ("image.pullPolicy=Sometimes", "pullPolicy"),
     ],

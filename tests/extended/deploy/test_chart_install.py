@@ -136,12 +136,33 @@ def test_a_parent_chart_installs_the_agent_and_its_rbac_in_another_namespace(
     assert run(api, f"kubectl auth can-i watch services -A --as {account}") == "yes\n"
 
 
+def create_config_map(api: RealApiServer, metadata: dict[str, Any], data: dict[str, str]) -> None:
+    manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
+    run(api, "kubectl create -n kube-system -f -", json.dumps(manifest))
+
+
+def test_an_upgrade_cannot_change_the_tag_of_a_pinned_image(api: RealApiServer) -> None:
+    old, new = ("sha256:" + digit * 64 for digit in "12")
+    run(api, f"helm install pinned {helm.CHART} -n kube-system --set image.digest={old}")
+    upgrade = f"helm upgrade pinned {helm.CHART} -n kube-system --reset-then-reuse-values"
+
+    with pytest.raises(NamespaceError, match="still pins the old image"):
+        run(api, f"{upgrade} --set image.tag=9.0.0")
+    run(api, f"{upgrade} --set failover=retry")
+    run(api, f"{upgrade} --set image.tag=9.0.0,image.digest={new}")
+
+
 @pytest.fixture(name="config_map", scope="module")
 def _config_map(server: RealApiServer) -> None:
-    """Create a copy of kube-proxy's ConfigMap, named ``copy``."""
-    copy = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "copy"}}
-    manifest = json.dumps({**copy, "data": kubeadm.kube_proxy_files()})
-    run(server, "kubectl create -n kube-system -f -", manifest)
+    """Create a copy of kube-proxy's ConfigMap, named ``copy``, and some unusable ones."""
+    files = kubeadm.kube_proxy_files()
+    contents = {
+        "copy": files,
+        "only-kubeconfig": {"kubeconfig": files["kubeconfig.conf"]},  # as on EKS
+        "malformed": files | {"config.conf": files["config.conf"] + "\n  mode: [nftables"},
+    }
+    for name, data in contents.items():
+        create_config_map(server, {"name": name}, data)
 
 
 @pytest.mark.usefixtures("config_map")
@@ -152,9 +173,14 @@ def _config_map(server: RealApiServer) -> None:
         ("namespaceOverride=empty", '"copy" not found in namespace "empty"'),
         ("kubeProxyConfig.configKey=typo", 'no key "typo": set kubeProxyConfig.configKey'),
         ("kubeProxyConfig.kubeconfigKey=typo", 'no key "typo": set kubeProxyConfig.kubeconfigKey'),
+        ("kubeProxyConfig.configKey=kubeconfig.conf", 'configKey to one of ["config.conf"]'),
+        ("kubeProxyConfig.kubeconfigKey=config.conf", 'no kubeconfig in key "config.conf"'),
+        ("kubeProxyConfig.kubeconfigKey=", "kubeconfig.conf, which wouldn't be mounted"),
+        ("kubeProxyConfig.configMap=only-kubeconfig", "some clusters keep elsewhere"),
+        ("kubeProxyConfig.configMap=malformed", "error converting YAML"),
     ],
 )
-def test_the_install_error_names_the_missing_config_map_or_key(
+def test_the_install_error_names_the_unusable_config_map_or_key(
     server: RealApiServer, value: str, error: str
 ) -> None:
     values = f"kubeProxyConfig.configMap=copy,{value}"

@@ -88,9 +88,9 @@ def test_bumping_only_the_chart_version_does_not_restart_pods(tmp_path: Path) ->
 
 @pytest.mark.parametrize("value", ["2097152", "0", "0.5", "false", "30s"])
 def test_a_setting_is_rendered_verbatim(value: str) -> None:
-    objects = helm.objects(f"settings: {{ONENTH_ANY: {value}}}")
+    objects = helm.objects(f"settings: {{ONENTH_CONNTRACK_MIN: {value}}}")
 
-    assert objects["ConfigMap/onenth"]["data"]["ONENTH_ANY"] == value
+    assert objects["ConfigMap/onenth"]["data"]["ONENTH_CONNTRACK_MIN"] == value
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
+from agent.config.click_options import SETTINGS
 from hack import dashboard
 from tests.support.kustomize import render
 from tests.support.paths import DEPLOY
@@ -20,6 +21,12 @@ def test_install_yaml_matches_the_kustomize_base() -> None:
 
 def test_the_dashboard_matches_its_generators_output() -> None:
     assert dashboard.TARGET.read_text("utf-8") == dashboard.text()
+
+
+def test_the_chart_lists_exactly_the_agents_variables() -> None:
+    _comment, *listed = (DEPLOY / "chart/settings.txt").read_text("utf-8").splitlines()
+
+    assert set(listed) == {"ONENTH_CONFIG", *(setting.envvar[0] for setting in SETTINGS.values())}
 
 
 @pytest.mark.parametrize("name", CHART_COPIES)

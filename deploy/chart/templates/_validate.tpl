@@ -1,0 +1,101 @@
+{{- /*
+Fail if kubeProxyConfig refers to a ConfigMap or key that the agent couldn't start with. The check
+is skipped without a cluster ("helm template", Argo CD), and in a subchart, whose parent may create
+the ConfigMap in the same release. In those cases the kubelet reports a missing name in a
+FailedMount event.
+*/ -}}
+{{- define "onenth.validateKubeProxyConfig" -}}
+{{- $name := include "onenth.kubeProxyConfigMap" . }}
+{{- $namespace := include "onenth.namespace" . }}
+{{- if and $name .Chart.IsRoot }}
+  {{- with lookup "v1" "ConfigMap" $namespace $name }}
+    {{- include "onenth.validateKubeProxyFiles" (dict "root" $ "configMap" .) }}
+  {{- else }}
+    {{- /*
+    Only fail if connected to a cluster. Offline, every lookup is empty, whereas a real API server
+    returns a list object even if there are no ConfigMaps.
+    */}}
+    {{- if lookup "v1" "ConfigMap" $namespace "" }}
+      {{- fail (printf "ConfigMap %q not found in namespace %q: copy kube-proxy's ConfigMap there, or correct kubeProxyConfig.configMap" $name $namespace) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{- /*
+Fail unless configKey holds a proxy configuration and kubeconfigKey a kubeconfig. Takes a dictionary
+with the top-level context in "root" and the ConfigMap object in "configMap".
+*/ -}}
+{{- define "onenth.validateKubeProxyFiles" -}}
+{{- $values := .root.Values.kubeProxyConfig }}
+{{- $where := printf "ConfigMap %q in namespace %q" .configMap.metadata.name .configMap.metadata.namespace }}
+
+{{- /* If a file isn't a YAML mapping, fromYaml returns a dictionary with only the key "Error". */}}
+{{- $files := dict }}
+{{- range $key, $text := .configMap.data }}{{ $_ := set $files $key (fromYaml $text) }}{{ end }}
+{{- range $key, $text := .configMap.binaryData }}{{ $_ := set $files $key (b64dec $text | fromYaml) }}{{ end }}
+
+{{- $usable := dict "configKey" list "kubeconfigKey" list }}
+{{- range $key, $file := $files }}
+  {{- if has $file.kind (list "KubeProxyConfiguration" "OnenthConfiguration") }}
+    {{- $_ := set $usable "configKey" (append $usable.configKey $key) }}
+  {{- else if $file.clusters }}
+    {{- $_ := set $usable "kubeconfigKey" (append $usable.kubeconfigKey $key) }}
+  {{- end }}
+{{- end }}
+
+{{- range $field, $content := dict "configKey" "KubeProxyConfiguration" "kubeconfigKey" "kubeconfig" }}
+  {{- $key := get $values $field }}
+  {{- $keys := get $usable $field }}
+  {{- if and $key (not (has $key $keys)) }}
+    {{- $problem := printf "has no key %q" $key }}
+    {{- if hasKey $files $key }}
+      {{- $problem = printf "has no %s in key %q" $content $key }}
+      {{- with (get $files $key).Error }}{{ $problem = printf "%s (%s)" $problem . }}{{ end }}
+    {{- end }}
+    {{- $remedy := printf "set kubeProxyConfig.%s to one of %q" $field $keys }}
+    {{- if not $keys }}
+      {{- $remedy = printf "recreate it with kube-proxy's %s, which some clusters keep elsewhere (see \"Other distributions\" in docs/install/replace-kube-proxy.md)" $content }}
+    {{- end }}
+    {{- fail (printf "%s %s: %s" $where $problem $remedy) }}
+  {{- end }}
+{{- end }}
+
+{{- /* Only the two keys are mounted, so the file can't refer to another one next to them. */}}
+{{- $variables := include "onenth.settings" .root | fromYaml }}
+{{- range .root.Values.extraEnv }}{{ $_ := set $variables .name true }}{{ end }}
+{{- $kubeconfig := ((get $files $values.configKey).clientConnection).kubeconfig | default "" | toString }}
+{{- if and (hasPrefix "/var/lib/kube-proxy/" $kubeconfig) (not $variables.ONENTH_KUBECONFIG) }}
+  {{- fail (printf "%s refers to the kubeconfig %s, which wouldn't be mounted: include it in the ConfigMap and set kubeProxyConfig.kubeconfigKey, or remove clientConnection.kubeconfig" $where $kubeconfig) }}
+{{- end }}
+{{- end }}
+
+{{- /* Fail on an unknown ONENTH_* variable, which would stop the agent on every node. */ -}}
+{{- define "onenth.validateSettingNames" -}}
+{{- $known := .Files.Lines "settings.txt" }}
+{{- $names := keys (.Values.settings | default dict) }}
+{{- range .Values.extraEnv }}{{ $names = append $names .name }}{{ end }}
+{{- range sortAlpha $names }}
+  {{- if and (hasPrefix "ONENTH_" .) (not (has . $known)) }}
+    {{- fail (printf "unknown setting %s: check its spelling against docs/reference/configuration.md" .) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{- /*
+Fail if an upgrade changes the image's tag but not its digest. The container runtime ignores the tag
+when there is a digest, so the nodes would keep running the old image under the new name.
+*/ -}}
+{{- define "onenth.validateImage" -}}
+{{- if .Values.image.digest }}
+  {{- $suffix := print "@" .Values.image.digest }}
+  {{- $newTag := .Values.image.tag | default .Chart.AppVersion }}
+  {{- $daemonSet := lookup "apps/v1" "DaemonSet" (include "onenth.namespace" .) "onenth" }}
+  {{- range dig "spec" "template" "spec" "containers" list $daemonSet }}
+    {{- $oldTag := trimSuffix $suffix .image | splitList ":" | last }}
+    {{- if and (hasSuffix $suffix .image) (ne $oldTag $newTag) }}
+      {{- fail (printf "the image tag changes from %s to %s, but image.digest still pins the old image: set image.digest to the new digest or to \"\", or keep image.tag=%s" $oldTag $newTag $oldTag) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}
