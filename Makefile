@@ -68,7 +68,7 @@ lint: ## check types, imports, style, spelling and security
 	@$(BIN)/zizmor --offline --quiet .github
 	@$(BIN)/bandit --quiet --recursive --configfile pyproject.toml agent hack
 	@if command -v actionlint >/dev/null; then actionlint; fi
-	@if command -v shellcheck >/dev/null; then shellcheck hack/*.sh .ci/run; fi
+	@if command -v shellcheck >/dev/null; then shellcheck hack/*.sh deploy/*.sh .ci/run; fi
 
 format: ## format the code with ruff
 	@hack/setup.sh lint
@@ -176,7 +176,7 @@ bench-quick: ## benchmark with 1,000 Services, in a few minutes (needs root)
 
 ##@ Generated files, releases and maintenance
 
-install-yaml: ## regenerate deploy/install.yaml, the dashboard and deploy/chart/files after changing deploy/ or the version
+install-yaml: ## regenerate deploy/install.yaml, the dashboard and deploy/chart/files after changing deploy/, a setting or the version
 	@hack/setup.sh test-all
 	@$(BIN)/python hack/dashboard.py
 	@hack/install-yaml.sh

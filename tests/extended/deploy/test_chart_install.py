@@ -17,7 +17,7 @@ import yaml
 from agent import __version__
 from agent.testbed.namespaces import Namespace, NamespaceError, owned_name
 from tests.support import helm, kubeadm, programs
-from tests.support.doc_commands import yaml_example
+from tests.support.doc_commands import read_examples, yaml_example
 from tests.support.netns.running import RunningAgent
 from tests.support.objects import node
 from tests.support.real_api_server import RealApiServer
@@ -139,6 +139,27 @@ def test_a_parent_chart_installs_the_agent_and_its_rbac_in_another_namespace(
 def create_config_map(api: RealApiServer, metadata: dict[str, Any], data: dict[str, str]) -> None:
     manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
     run(api, "kubectl create -n kube-system -f -", json.dumps(manifest))
+
+
+def test_the_documented_copy_is_immutable_and_keeps_only_the_data(server: RealApiServer) -> None:
+    """With the original's labels or owners, an add-on manager would delete the copy."""
+    metadata = {
+        "name": "kube-proxy",
+        "labels": {"stack": "proxy"},
+        "annotations": {"checksum": "1"},
+        "ownerReferences": [{"apiVersion": "v1", "kind": "Addon", "name": "proxy", "uid": "1"}],
+    }
+    create_config_map(server, metadata, kubeadm.kube_proxy_files())
+    example, _ = read_examples("docs/install/replace-kube-proxy.md", "2. Install onenth")
+    variables = f"KUBECONFIG={server.kubeconfig('admin')}", f"HOME={server.directory}"
+
+    server.namespace.run(
+        ["env", *variables, f"PATH={programs.search_path()}", "bash", "-c", example.command]
+    )
+
+    copy = json.loads(run(server, "kubectl get configmap onenth-kube-proxy -n kube-system -o json"))
+    assert not copy["metadata"].keys() & {"labels", "annotations", "ownerReferences"}
+    assert (copy["data"], copy["immutable"]) == (kubeadm.kube_proxy_files(), True)
 
 
 def test_an_upgrade_cannot_change_the_tag_of_a_pinned_image(api: RealApiServer) -> None:
