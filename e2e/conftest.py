@@ -31,7 +31,7 @@ from tests.support import programs
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
 
-    from e2e.framework.host import Family
+    from e2e.framework.host import Family, Host
 
 HERE = Path(__file__).parent
 #: These modules are slow or need internet access, so they only run if named on the command line.
@@ -45,6 +45,7 @@ _LAST_MODULES = (
     "test_agent",
     "test_migration",
     "test_migration_variants",
+    "test_migration_node_down",
     "test_monitoring",
     "test_dead_worker",
     "test_failover",
@@ -163,14 +164,22 @@ def _family(request: pytest.FixtureRequest, cluster: Cluster) -> Family:
     return family
 
 
+@pytest.fixture(scope="module", name="workload_nodes")
+def _workload_nodes(cluster: Cluster) -> list[Host]:
+    """The nodes that run the Observer's clients and servers. A module can override this."""
+    return cluster.nodes
+
+
 @pytest.fixture(scope="module", name="observer")
-def _observer(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Observer]:
+def _observer(
+    cluster: Cluster, workload_nodes: list[Host], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Observer]:
     """Uninstall onenth from the test cluster while a module runs, and yield an Observer."""
     if not isinstance(cluster, KindCluster):
         pytest.skip("needs --provider kind")
     directory = tmp_path_factory.mktemp("haproxy")
     with haproxy(cluster.nodes, directory) as node_health, cluster.agents.uninstalled():
-        yield Observer(cluster, node_health)
+        yield Observer(cluster, workload_nodes, node_health)
 
 
 @pytest.fixture(name="operator")

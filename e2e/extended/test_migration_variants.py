@@ -1,4 +1,4 @@
-"""Follow the migration and rollback guides when things go wrong, under continuous traffic."""
+"""Roll back a broken agent and switch proxy modes as documented, under continuous traffic."""
 
 from __future__ import annotations
 
@@ -42,3 +42,29 @@ def test_rolling_back_a_crash_looping_canary_fails_no_connection(
         operator.follow(Section.RESTORE_IMAGE, Section.ROLL_BACK_CANARY)
         observer.check_step(onenth_nodes=[])
         operator.check(Section.CHECK_ROLLBACK)
+
+
+def installed_modes(cluster: Cluster) -> list[set[str]]:
+    """Return the proxy modes that have Service rules on each node."""
+    script = """
+        if nft list tables | grep -q ' onenth$'; then echo nftables; fi
+        if { iptables-nft-save; iptables-legacy-save; } | grep -q KUBE-SVC; then echo iptables; fi
+    """
+    return [set(node.run("sh", "-c", script).split()) for node in cluster.nodes]
+
+
+@pytest.mark.parametrize("mode", ["iptables"])
+def test_switching_to_nftables_mode_and_back_fails_no_connection(
+    cluster: Cluster, observer: Observer, operator: Operator
+) -> None:
+    operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.REMOVE_KUBE_PROXY)
+    with observer.no_connection_fails():
+        output = operator.follow(Section.CHECK_KERNELS, Section.SWITCH_CANARY)
+        assert "removed leftovers from another proxy mode" in output
+        assert installed_modes(cluster) == [{"nftables"}, {"iptables"}, {"iptables"}]
+
+        for section, mode in ((Section.SWITCH_ALL, "nftables"), (Section.SWITCH_BACK, "iptables")):
+            operator.check(section)
+            operator.check(Section.CHECK_SWITCH)
+            assert installed_modes(cluster) == [{mode}] * 3
+            observer.check_step(onenth_nodes=cluster.nodes)

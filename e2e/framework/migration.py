@@ -1,4 +1,4 @@
-"""Run the commands in docs/install/ that migrate a cluster from kube-proxy and roll it back.
+"""Run the commands in docs/install/ that migrate from kube-proxy, roll back and switch modes.
 
 An ``Operator`` runs sections of the guides, while an ``Observer`` checks their effect on clients.
 The *canary* is the first node to be migrated.
@@ -11,7 +11,6 @@ import enum
 import functools
 import itertools
 import json
-import os
 import re
 from typing import TYPE_CHECKING
 
@@ -20,9 +19,9 @@ from e2e.framework.kubectl import NAMESPACE, SYSTEM
 from e2e.framework.services import expose
 from e2e.framework.shell import run, wait_equal
 from e2e.framework.traffic import assert_no_failures, connect, load
-from tests.support import programs
 from tests.support.doc_commands import Example, read_examples
 from tests.support.paths import DEPLOY, ROOT
+from tests.support.plugin import install_plugin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -37,6 +36,7 @@ if TYPE_CHECKING:
 _REPLACE = "docs/install/replace-kube-proxy.md"
 _ROLL_BACK = "docs/install/roll-back.md"
 _FROM_IPVS = "docs/install/from-ipvs.md"
+_SWITCH = "docs/install/switch-modes.md"
 
 
 class Section(enum.Enum):
@@ -57,6 +57,11 @@ class Section(enum.Enum):
     UNINSTALL = _ROLL_BACK, "Uninstall onenth"
     CHECK_IPVS_SCHEDULER = _FROM_IPVS, "1. Check the scheduler"
     CHECK_IPVS_CANARY = _FROM_IPVS, "4. Check the canary"
+    CHECK_KERNELS = _SWITCH, "1. Check what changes"
+    SWITCH_CANARY = _SWITCH, "2. Switch a canary node"
+    SWITCH_ALL = _SWITCH, "3. Switch the remaining nodes"
+    CHECK_SWITCH = _SWITCH, "4. Check the result"
+    SWITCH_BACK = _SWITCH, "Go back"
 
     @property
     def examples(self) -> list[Example]:
@@ -65,8 +70,10 @@ class Section(enum.Enum):
 
     @property
     def shell_functions(self) -> str:
-        """The page's ``bash`` code blocks, which define shell functions that its commands call."""
-        page = (ROOT / self.value[0]).read_text("utf-8")
+        """The page's ``bash`` code blocks, which load shell functions that its commands call."""
+        # Readers of the IPVS guide are in the middle of the main one.
+        name = _REPLACE if self.value[0] == _FROM_IPVS else self.value[0]
+        page = (ROOT / name).read_text("utf-8")
         return "".join(re.findall(r"```bash\n(.*?)```", page, re.DOTALL))
 
 
@@ -85,9 +92,9 @@ class Operator:
         (directory / "deploy").symlink_to(DEPLOY)
         self._directory = directory
         self._canary = cluster.nodes[0].name
+        env = install_plugin(directory, cluster.kubectl.kubeconfig)
         # Drop the HELM_* environment variables, which could point Helm at another cluster.
-        self._env = {key: value for key, value in os.environ.items() if not key.startswith("HELM_")}
-        self._env |= {"KUBECONFIG": str(cluster.kubectl.kubeconfig), "PATH": programs.search_path()}
+        self._env = {key: value for key, value in env.items() if not key.startswith("HELM_")}
 
     def shell(self, script: str) -> str:
         """Run a script and return its standard output. Raises CommandError if it fails."""
@@ -114,13 +121,25 @@ class Operator:
 
 
 class Observer:
-    """Watches the migration as the cluster's clients and its load balancer see it."""
+    """Watches the migration as the cluster's clients and its load balancer see it.
 
-    def __init__(self, cluster: Cluster, node_health: Callable[[], dict[str, str]]) -> None:
+    Args:
+        cluster: The cluster that is being migrated.
+        workload_nodes: The nodes on which to run clients and servers. They must stay up.
+        node_health: Returns the load balancer's view of each node, such as ``UP 200``.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        workload_nodes: Sequence[Host],
+        node_health: Callable[[], dict[str, str]],
+    ) -> None:
         self._cluster = cluster
+        self._workload_nodes = workload_nodes
         self._node_health = node_health
         self._revisions = itertools.count(1)
-        self._clients = cluster.workload("clients", len(cluster.nodes), cluster.nodes)
+        self._clients = cluster.workload("clients", len(workload_nodes), workload_nodes)
         self._web = self._start_web_pods()
         self._web_service = expose(self._web, type="NodePort")
         # Replacing the web pods would break long-lived connections, so send those to a second
@@ -129,9 +148,9 @@ class Observer:
 
     @contextlib.contextmanager
     def no_connection_fails(self) -> Iterator[None]:
-        """Send traffic from a pod on every node during the block, and assert that none fails."""
-        self._wait_served_by(self._web_service, self._web)
-        self._wait_served_by(self._stable_service, self._clients)
+        """Send traffic from every workload node during the block, and assert that none fails."""
+        self._wait_served_by(self._web_service, self._web, self._cluster.nodes)
+        self._wait_served_by(self._stable_service, self._clients, self._cluster.nodes)
         clients = self._clients.pods()
         secondary_ip = self._stable_service.ips[self._cluster.families[-1]]
         with (
@@ -141,31 +160,36 @@ class Observer:
             yield
         assert_no_failures([*web_reports, *stable_reports])
 
-    def check_step(self, *, onenth_nodes: Sequence[Host]) -> None:
+    def check_step(self, *, onenth_nodes: Sequence[Host], down: Sequence[Host] = ()) -> None:
         """Assert that ``onenth_nodes`` run only onenth, and the other nodes only kube-proxy.
 
         Every node must also pick up endpoint changes and pass the load balancer's health check.
+        The nodes in ``down`` aren't checked.
         """
-        nodes = {node.name for node in self._cluster.nodes}
+        nodes = [node for node in self._cluster.nodes if node not in down]
+        names = {node.name for node in nodes}
         migrated = {node.name for node in onenth_nodes}
-        assert self._nodes_running(SELECTOR) == migrated
-        assert self._nodes_running("k8s-app=kube-proxy") == nodes - migrated
-        for node in self._cluster.nodes:
+        assert self._nodes_running(SELECTOR) & names == migrated
+        assert self._nodes_running("k8s-app=kube-proxy") & names == names - migrated
+        for node in nodes:
             tables = set(node.run("nft", "list", "tables").split())
             stale = {"kube-proxy"} if node.name in migrated else {"onenth", "onenth-failover"}
             assert not tables & stale, node.name
 
-        self._replace_web_pods()
-        wait_equal("HAProxy sees all nodes", self._node_health, dict.fromkeys(nodes, "UP 200"))
+        self._replace_web_pods(nodes)
+        wait_equal("HAProxy sees the nodes as up", self._healthy_nodes, names)
+
+    def _healthy_nodes(self) -> set[str]:
+        return {name for name, health in self._node_health().items() if health == "UP 200"}
 
     def _nodes_running(self, selector: str) -> set[str]:
         return {pod["spec"]["nodeName"] for pod in self._cluster.kubectl.pods(selector, SYSTEM)}
 
     def _start_web_pods(self) -> Workload:
-        return self._cluster.workload(f"web-{next(self._revisions)}", 2, self._cluster.nodes[:2])
+        return self._cluster.workload(f"web-{next(self._revisions)}", 2, self._workload_nodes[:2])
 
-    def _replace_web_pods(self) -> None:
-        """Switch the web Service to new pods, which proves that every node's proxy is syncing.
+    def _replace_web_pods(self, nodes: Sequence[Host]) -> None:
+        """Switch the web Service to new pods, which proves that the nodes' proxies are syncing.
 
         The old pods are deleted only once no node uses them. A rolling update wouldn't do, because
         it can cause failed connections with any proxy.
@@ -174,17 +198,17 @@ class Observer:
         old, self._web = self._web, self._start_web_pods()
         patch = json.dumps({"spec": {"selector": {"app": self._web.name}}})
         kubectl("patch", "service", self._web_service.name, "--patch", patch)
-        self._wait_served_by(self._web_service, self._web)
+        self._wait_served_by(self._web_service, self._web, nodes)
         kubectl("delete", "deployment", old.name, "--cascade=foreground")
 
-    def _wait_served_by(self, service: Service, workload: Workload) -> None:
-        """Wait until the node port on every node IP reaches exactly the workload's pods."""
+    def _wait_served_by(self, service: Service, workload: Workload, nodes: Sequence[Host]) -> None:
+        """Wait until the node port on each node's IPs reaches exactly the workload's pods."""
 
         def responders(ip: str) -> set[str]:
             return set(connect(self._cluster.outside, ip, service.node_ports[80], 30).answers)
 
         pods = workload.pod_names()
-        for node in self._cluster.nodes:
+        for node in nodes:
             for ip in node.ips.values():
                 what = f"only {workload.name} responds at {ip} ({node.name})"
                 wait_equal(what, functools.partial(responders, ip), pods)
