@@ -48,7 +48,7 @@ finish_rollout() {
     grep -qE '^(outdated|unready) ' <<<"$pending" || break
 
     if [[ $pending != "$previous" ]]; then
-      echo "$daemonset: waiting for $(grep -vc '^down ' <<<"$pending") pods"
+      echo "$daemonset: waiting (pods left: $(grep -vc '^down ' <<<"$pending"))"
       previous=$pending
       deadline=$((SECONDS + MIGRATION_TIMEOUT))
     elif grep -q '^down ' <<<"$pending" && ! grep -q '^unready ' <<<"$pending"; then
@@ -200,7 +200,7 @@ _pending_updates() {
   printf '%s\n' "$nodes" "$pods" | awk -v owner="$daemonset" -v latest="${revision##* }" -v desired="$desired" '
     $1 == "node" { is_up[$3] = ($2 == "True") }
     $1 == owner {
-      count++
+      if (!seen[$3]++) count++
       if (!is_up[$3]) print "down", $3, $4
       else if ($2 != "ready") print "unready", $3, $4
       else if ($5 != latest) print "outdated", $3, $4
