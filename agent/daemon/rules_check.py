@@ -33,14 +33,22 @@ class RulesCheck:
         self._next_check_at = -math.inf
 
     def step(self) -> None:
-        """Run the check if it is needed and due. If it fails, the last result stands."""
+        """Run the check if it is needed and due."""
         health = self._health
         if health.is_syncing:
             health.found_rules = True
         elif health.monotonic() >= self._next_check_at:
-            places = itertools.product(health.families, self._modes)
+            health.found_rules = self._find_rules()
+            self._next_check_at = health.monotonic() + self._period
+
+    def _find_rules(self) -> bool:
+        """Read the kernel. If a read fails and the others find no rules, keep the last result."""
+        has_failed = False
+        for family, mode in itertools.product(self._health.families, self._modes):
             try:
-                health.found_rules = any(mode.has_services(family) for family, mode in places)
+                if mode.has_services(family):
+                    return True
             except (KernelError, ReadError) as error:
                 logs.get().warning("cannot check for Service rules, retrying", error=str(error))
-            self._next_check_at = health.monotonic() + self._period
+                has_failed = True
+        return has_failed and self._health.found_rules

@@ -32,3 +32,15 @@ def test_the_kernel_decides_once_a_sync_fails(
     check.step()
 
     assert health.healthy is is_healthy
+
+
+def test_an_unreadable_mode_does_not_hide_the_rules_of_another() -> None:
+    """In nftables mode, the agent has no other need for a working iptables."""
+    unreadable, working = (mock.create_autospec(ProxyMode, instance=True) for _ in range(2))
+    unreadable.has_services.side_effect = ReadError("cannot open the lock file")
+    working.has_services.return_value = True
+    health = HealthState(60.0, [Family.V4])
+
+    RulesCheck(health, [unreadable, working], period=30.0).step()
+
+    assert health.healthy
