@@ -1,6 +1,6 @@
 """Tell the health checks whether the node has Service rules at all.
 
-A successful sync proves that it does. Until the first one, and while syncs fail, only the kernel
+A successful sync proves that it does, unless Services are quarantined. Otherwise, only the kernel
 knows: a rebooted node has no rules, whereas a restarted agent finds the previous ones in place.
 """
 
@@ -21,8 +21,9 @@ if TYPE_CHECKING:
 
 
 class RulesCheck:
-    """Keeps ``health.found_rules`` up to date, reading the kernel at most every ``period`` seconds.
+    """Keeps ``health.found_rules`` up to date.
 
+    It reads the kernel every ``period`` seconds and, until it finds rules, after every sync.
     The rules of any proxy mode count, because they serve traffic until the agent replaces them.
     """
 
@@ -31,13 +32,17 @@ class RulesCheck:
         self._modes = modes
         self._period = period
         self._next_check_at = -math.inf
+        self._synced_at = -math.inf  # the last sync before the last check, as a Unix time
 
     def step(self) -> None:
         """Run the check if it is needed and due."""
         health = self._health
-        if health.is_syncing:
+        synced_at = max(family.updated_at for family in health.families.values())
+        may_have_appeared = not health.found_rules and synced_at != self._synced_at
+        if health.is_fully_synced:
             health.found_rules = True
-        elif health.monotonic() >= self._next_check_at:
+        elif may_have_appeared or health.monotonic() >= self._next_check_at:
+            self._synced_at = synced_at
             health.found_rules = self._find_rules()
             self._next_check_at = health.monotonic() + self._period
 

@@ -63,6 +63,7 @@ class FamilyHealth:
     is_contested: bool = False  # another proxy writes rules on this node
     has_services: bool = True
     is_failing: bool = False  # the last sync failed
+    has_quarantined: bool = False  # the kernel rejected the rules of at least one Service
 
     @property
     def is_ignored(self) -> bool:
@@ -124,15 +125,17 @@ class HealthState:
         health.pending_since = None
 
     @property
-    def is_syncing(self) -> bool:
-        """Whether each IP family that matters has been synced, and its last sync succeeded."""
+    def is_fully_synced(self) -> bool:
+        """Whether the last sync of each IP family that matters succeeded for every Service."""
         families = self._relevant_families().values()
-        return bool(families) and all(one.is_synced and not one.is_failing for one in families)
+        return bool(families) and all(
+            one.is_synced and not one.is_failing and not one.has_quarantined for one in families
+        )
 
     @property
     def has_rules(self) -> bool:
         """Whether the node has Service rules, even if they are out of date."""
-        return self.is_syncing or self.found_rules
+        return self.is_fully_synced or self.found_rules
 
     @property
     def healthy(self) -> bool:

@@ -302,6 +302,8 @@ class Reporter:
             latency=round(max(now - min(event.triggers), 0.0), 3) if event.triggers else None,
         )
 
+        quarantined = event.syncer.quarantine.entries
+        self.health.families[family].has_quarantined = bool(quarantined)
         self.health.set_synced(family)
         state = self._families[family]
         state.reasons.clear()
@@ -310,7 +312,6 @@ class Reporter:
         state.status.sync_error = ""
         statistics = self._statistics[family] = event.syncer.statistics()
         state.status.set_rules(statistics)
-        quarantined = event.syncer.quarantine.entries
         state.status.set_quarantined(quarantined, now - self.health.monotonic())
 
         self.metrics.quarantined_services.labels(family.value).set(len(quarantined))

@@ -11,6 +11,9 @@ from agent.errors import ReadError
 from agent.modes.interface import ProxyMode
 from agent.serve.health import HealthState
 from agent.state.model import Family
+from tests.support.decoded import endpoint_slice
+from tests.support.fakes.controller_harness import dual
+from tests.support.fakes.reporting_harness import ReportingHarness
 
 
 @pytest.mark.parametrize(
@@ -44,3 +47,23 @@ def test_an_unreadable_mode_does_not_hide_the_rules_of_another() -> None:
     RulesCheck(health, [unreadable, working], period=30.0).step()
 
     assert health.healthy
+
+
+@pytest.mark.parametrize("has_other_rules", [True, False])
+def test_the_kernel_decides_right_after_a_sync_that_quarantines_services(
+    *, has_other_rules: bool
+) -> None:
+    """The node has just booted, so the first check finds no rules."""
+    harness = ReportingHarness()
+    mode = mock.create_autospec(ProxyMode, instance=True)
+    mode.has_services.return_value = False
+    check = RulesCheck(harness.reporter.health, [mode], period=30.0)
+    check.step()
+
+    harness.now += 1
+    harness.kernels[Family.V4].refuse("10.96.0.7")
+    harness.list_all(dual("bad", 7), endpoint_slice("10.64.0.1", service="bad"))
+    mode.has_services.return_value = has_other_rules
+    check.step()
+
+    assert harness.reporter.health.healthy is has_other_rules
