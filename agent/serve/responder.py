@@ -32,9 +32,9 @@ _MAX_TARGET_BYTES = 256
 #: Maximum number of reads per connection, and bytes per read. A health probe fits in one read.
 _MAX_READS = 32
 _READ_BYTES = 512
-#: Exceptions caused by malformed requests. aiohttp raises UnicodeError when it tries to quote a
-#: non-UTF-8 Expect header in its error response.
-_CLIENT_ERRORS = (HttpProcessingError, UnicodeError)
+#: Exceptions that a client can cause. For an Expect header, aiohttp raises UnicodeError if the
+#: value isn't UTF-8, and ConnectionError if the client is gone before the 100 Continue is sent.
+_CLIENT_ERRORS = (HttpProcessingError, UnicodeError, ConnectionError)
 
 
 def _is_server_error(record: logging.LogRecord) -> bool:

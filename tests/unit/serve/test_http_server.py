@@ -7,6 +7,7 @@ import gc
 import gzip
 import json
 import socket
+import struct
 import threading
 import time
 from typing import TYPE_CHECKING
@@ -133,6 +134,20 @@ def test_an_invalid_expect_header_is_not_logged(caplog: pytest.LogCaptureFixture
     """A non-UTF-8 value makes aiohttp raise UnicodeError instead of its usual parsing error."""
     with serving(HttpServer("test", ANY_PORT, {"/hello": hello})) as port:
         assert exchange(port, b"GET /hello HTTP/1.1\r\nHost: a\r\nExpect: \xff\r\n\r\n")
+
+    assert caplog.records == []
+
+
+def test_a_client_that_resets_its_connection_is_not_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """The Expect header makes aiohttp write to the connection before it calls our handler."""
+    with serving(HttpServer("test", ANY_PORT, {"/hello": hello})) as port:
+        for _ in range(10):
+            with socket.create_connection(("127.0.0.1", port), timeout=5) as client:
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                client.sendall(b"GET /hello HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\n\r\n")
+        assert ask(port, "/hello")[0] == 200
 
     assert caplog.records == []
 
