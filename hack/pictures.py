@@ -26,7 +26,7 @@ from rich.text import Text
 
 from agent.plugin.reports.responses import CommandOutput
 from agent.testbed.testbed import PORT, Testbed
-from e2e.failover_report.results import CLIENTS, markdown, median_count
+from e2e.failover_report.results import markdown, median_failed_percent
 from tests.support import chromium, programs
 from tests.support.fakes.exec_cluster import ExecCluster, FakeNode
 from tests.support.plugin import kubectl_onenth, web_objects
@@ -78,18 +78,16 @@ SERVICES = {
     "shop/orders:http": (4, 1200),
 }
 FONT = 'font-family="sans-serif" font-size="13"'
-#: The failover chart's row titles and subtitles, keyed by scenario name in failover-results.json.
-FAILOVER_SCENARIOS = {
-    "rollout": ("Rollouts", "no preStop hook"),
-    "rollout-prestop": ("Rollouts", "with a preStop hook"),
-    "crash": ("Pod crashes", "SIGKILL"),
-    "reboot": ("Node reboot", "kubelet starts 15 s late"),
-    "power-failure": ("Power failure", "first two minutes"),
+#: The failover chart's headings, keyed by scenario and client as named in failover-results.json.
+FAILOVER_HEADINGS = {
+    ("crash", "new-connection"): "Pods crash: new connections",
+    ("power-failure", "new-connection"): "A node dies: new connections",
+    ("power-failure", "http2"): "A node dies: open HTTP/2 connections",
 }
-#: Each bar's legend entry and color, keyed by proxy name in failover-results.json.
+#: Each bar's label and color, keyed by proxy name in failover-results.json.
 FAILOVER_BARS = {
     "kube-proxy": ("kube-proxy", "#9aa1ab"),
-    "eject": ("onenth, default settings", "#2f6fb7"),
+    "eject": ("onenth", "#2f6fb7"),
 }
 
 
@@ -231,48 +229,40 @@ def chart(result: dict[str, Any]) -> str:
 
 
 def failover_chart(results: dict[str, Any]) -> str:
-    """Return an SVG bar chart that compares median failed requests under kube-proxy and onenth.
+    """Return an SVG bar chart of the median percentage of failed requests with each proxy.
 
-    Each row is a scenario, such as a node reboot, and each column is a type of client, such as
-    HTTP/2. All bars use the same scale.
+    All bars use the same scale. The chart is narrow enough to be read on a phone.
     """
     failed = {
-        (scenario, client, proxy): median_count(
-            results["scenarios"][scenario], proxy, client, "failed"
+        (scenario, client, proxy): median_failed_percent(
+            results["scenarios"][scenario], proxy, client
         )
-        for scenario in FAILOVER_SCENARIOS
+        for scenario, client in FAILOVER_HEADINGS
         for proxy in FAILOVER_BARS
-        for client in CLIENTS
     }
-    columns = {client: 190 + 200 * index for index, client in enumerate(CLIENTS)}
+    regular = 'font-family="sans-serif" font-size="17"'
     bold = 'font-family="sans-serif" font-weight="bold"'
 
-    parts = [f'<text x="20" y="36" {bold} font-size="20">Failed requests (fewer is better)</text>']
-    for x, (label, color) in zip((470, 590), FAILOVER_BARS.values(), strict=True):
-        parts += [
-            f'<rect x="{x}" y="23" width="14" height="14" fill="{color}"/>',
-            f'<text x="{x + 20}" y="35" {FONT}>{label}</text>',
-        ]
-    for client, x in columns.items():
-        parts.append(f'<text x="{x}" y="76" {bold} font-size="15">{CLIENTS[client]}</text>')
+    y = 34
+    parts = [f'<text x="16" y="{y}" {bold} font-size="21">Failed requests (fewer is better)</text>']
+    for (scenario, client), heading in FAILOVER_HEADINGS.items():
+        y += 44
+        parts.append(f'<text x="16" y="{y}" {bold} font-size="17">{heading}</text>')
+        for proxy, (label, color) in FAILOVER_BARS.items():
+            y += 28
+            percent = failed[scenario, client, proxy]
+            width = round(2 + 240 * percent / max(failed.values()), 1)
+            parts += [
+                f'<text x="16" y="{y}" {regular}>{label}</text>',
+                f'<rect x="124" y="{y - 17}" width="{width}" height="22" fill="{color}"/>',
+                f'<text x="{132 + width:.1f}" y="{y}" {regular}>{_percent(percent)}</text>',
+            ]
+    return _svg(parts, 440, y + 20)
 
-    y = 108
-    for scenario, (title, subtitle) in FAILOVER_SCENARIOS.items():
-        parts += [
-            f'<text x="20" y="{y}" {bold} font-size="15">{title}</text>',
-            f'<text x="20" y="{y + 19}" {FONT} fill="#555">{subtitle}</text>',
-        ]
-        for proxy, (_, color) in FAILOVER_BARS.items():
-            for client, x in columns.items():
-                count = failed[scenario, client, proxy]
-                width = round(1 + 150 * count / max(failed.values()), 1)
-                parts += [
-                    f'<rect x="{x}" y="{y - 13}" width="{width}" height="17" fill="{color}"/>',
-                    f'<text x="{x + width + 6:.1f}" y="{y}" {FONT}>{count:,}</text>',
-                ]
-            y += 20
-        y += 16
-    return _svg(parts, 800, y - 16)
+
+def _percent(value: float) -> str:
+    """Format a percentage like 25%, 2.3% or 0.03%."""
+    return f"{value:.2g}%" if value >= 1 else f"{value:.1g}%"
 
 
 def publish_failover_results() -> None:

@@ -139,9 +139,16 @@ def _eject_to_none_ratio(run: Scenario, outcomes: Sequence[str]) -> float:
     return eject / none if none else math.inf
 
 
-def median_count(runs: Iterable[Scenario], proxy: str, client: str, outcome: str) -> int:
+def _median_count(runs: Iterable[Scenario], proxy: str, client: str, outcome: str) -> int:
     """Return the median of one of ``count``'s figures, such as ``failed``, over several runs."""
     return round(statistics.median(_counts(runs, proxy, client, outcome)))
+
+
+def median_failed_percent(runs: Iterable[Scenario], proxy: str, client: str) -> float:
+    """Return the median percentage of a client's requests that failed, over several runs."""
+    tallies = (run["requests"][proxy][client] for run in runs)
+    percentages: list[float] = [100 * tally["failed"] / tally["total"] for tally in tallies]
+    return statistics.median(percentages)
 
 
 def _counts(runs: Iterable[Scenario], proxy: str, client: str, outcome: str) -> list[int]:
@@ -192,7 +199,7 @@ def _requests_table(scenarios: Iterable[Sequence[Scenario]]) -> str:
         for client, heading in CLIENTS.items():
             # The proxies share one "Requests" column. Their totals can differ by a few requests at
             # the start or end of the measurement.
-            total = median_count(runs, "kube-proxy", client, "total")
+            total = _median_count(runs, "kube-proxy", client, "total")
             cells = [_requests_cell(runs, proxy, client) for proxy in PROXIES]
             rows.append([title, heading, f"{total:,}", *cells])
             title = ""
@@ -203,7 +210,7 @@ def _requests_cell(runs: Sequence[Scenario], proxy: str, client: str) -> str:
     if client not in runs[0]["requests"][proxy]:
         return "not run"
     failed = median_and_range(_counts(runs, proxy, client, "failed"), ",.0f")
-    slow = median_count(runs, proxy, client, "slow")
+    slow = _median_count(runs, proxy, client, "slow")
     return f"{failed}; {slow:,} slow" if slow else failed
 
 
