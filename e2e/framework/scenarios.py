@@ -45,7 +45,7 @@ KIND_SCENARIOS = {
         host kubectl describe node $NODE => onenth-
         host * get pods --field-selector * => onenth-
         host * describe $POD => Running
-        host * get events * involvedObject.name=$NODE => node/kind-worker
+        host * get events * reportingComponent=onenth.dev/agent
         host * get events * reason=NodeEjected
         host * exec $POD -- onenth status
         host * exec $POD -- onenth verify
