@@ -151,6 +151,7 @@ class FailoverCluster(contextlib.ExitStack):
         # ``_settled``, the caller's changes have already been applied, so it needn't wait.
         self._settled = -1
         self._settling = threading.Lock()
+        self._running_nft = threading.Lock()
 
     def __enter__(self) -> Self:
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -399,7 +400,10 @@ class FailoverCluster(contextlib.ExitStack):
 
     def nft(self, commands: str) -> str:
         """Run nft on the node, and return its output."""
-        return self.node.run(["nft", "--file", "-"], stdin=commands).stdout
+        # nft starts reading the ruleset again whenever it changes, so concurrent calls would keep
+        # restarting each other.
+        with self._running_nft:
+            return self.node.run(["nft", "--file", "-"], stdin=commands).stdout
 
     def elements(self, name: str, service: Service) -> list[str]:
         """Return the elements of the nftables set ``name`` that refer to a Service, in nft syntax.

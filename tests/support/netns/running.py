@@ -399,12 +399,14 @@ def nftables_objects(namespace: Namespace, table: str, family: str) -> dict[str,
     Elements are sorted. Returns an empty dict if the table doesn't exist.
     """
     ip = "ip" if family == "IPv4" else "ip6"
-    if f"table {ip} {table}" not in namespace.run(["nft", "list", "tables"]).stdout.splitlines():
+    listing = namespace.run(["nft", "list", "table", ip, table], check=False)
+    if "No such file or directory" in listing.stderr:
         return {}
+    assert listing.returncode == 0, listing.stderr
     by_name: dict[str, list[str]] = {}
     lines: list[str] = []
     block = ""
-    for line in namespace.run(["nft", "list", "table", ip, table]).stdout.splitlines():
+    for line in listing.stdout.splitlines():
         indent, text = len(line) - len(line.lstrip("\t")), line.strip().removesuffix(" {")
         if indent == 1 and text != "}":
             block, _, name = text.partition(" ")
