@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from tests.support.objects import Object
 
 #: The extremes are split into this many batches. Only the first runs by default.
-BATCHES = 30
+BATCHES = 60
 SAMPLE = range(1)
 KINDS = ("Service", "EndpointSlice", "Node")
 PROTOBUF = "application/vnd.kubernetes.protobuf"

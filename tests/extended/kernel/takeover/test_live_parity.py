@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import random
 import re
 from typing import TYPE_CHECKING, Any
@@ -56,7 +57,8 @@ CONFIGURATIONS: dict[str, tuple[str, dict[str, Any]]] = {
         },
     ),
 }
-STATES_PER_CONFIGURATION = 50
+#: The nightly workflow sets ``ALL_STATES``.
+STATES_PER_CONFIGURATION = 50 if os.environ.get("ALL_STATES") else 20
 #: The name of the local node in the recorded states.
 RECORDED_NODE = "node-a"
 NODE = objects.node(
