@@ -37,9 +37,6 @@ _MIN_UNRESPONSIVE_SECONDS = 0.1
 #: The polling interval while any node needs probing, and the interval the rest of the time.
 _BUSY_POLL_SECONDS = 0.1
 _IDLE_POLL_SECONDS = 0.2
-#: Maximum probes per second. The limit is high because many healthy nodes may have unresponsive
-#: pods at once, and the probe of a dead node shouldn't have to wait behind all of their probes.
-PROBE_RATE = 2000
 #: If more endpoints than this are unresponsive, stop reading the set and probe every node for
 #: ``_PROBE_ALL_SECONDS``. Otherwise, a flood of unresponsive pods could hide a dead node by filling
 #: the set or making it slow to read.
@@ -75,7 +72,7 @@ class DetectorThread(Worker):
         self._level = level
         self._peers = peers
         self._submit = submit
-        self._prober = Prober(PROBE_RATE, count_probe)
+        self._prober = Prober(count_probe)
         self._detector = NodeDetector(
             peers,
             confirms_deaths=level is FailoverLevel.FULL,

@@ -24,7 +24,6 @@ from agent.failover.probe_rules import PROBE_PRIORITY
 from agent.failover.probes import ProbeResult
 from agent.kernel.netlink import FAMILIES
 from agent.state.model import Family
-from agent.sync.rate_limit import RateLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 KUBELET_PORT = 10250
 #: How long a probe waits for a reply after each of its attempts.
 _WAIT_SECONDS = (0.1, 0.2, 0.2, 0.4)
-#: Maximum number of concurrent probes, which bounds the number of open sockets.
+#: Maximum number of concurrent probes, which bounds both the open sockets and the probe rate.
 _MAX_PROBES = 200
 #: Additional concurrent probes allowed for *witnesses*: nodes that are probed only to confirm that
 #: this node's own network works. A failed probe proves nothing until a witness replies, so there
@@ -137,25 +136,23 @@ class Prober:
     """Runs non-blocking probes concurrently, each for up to about a second. Not thread-safe.
 
     Args:
-        rate: Maximum probes started per second, with bursts of up to twice as many.
         count: Called with the target IP of each probe.
     """
 
-    def __init__(self, rate: int, count: Callable[[str], None]) -> None:
-        self._limit = RateLimit(rate, 2 * rate, time.monotonic)
+    def __init__(self, count: Callable[[str], None]) -> None:
         self._count = count
         self._probes: dict[str, _Probe] = {}
 
     def start(self, ip: str, *, is_witness: bool = False) -> bool:
         """Start probing an IP address, unless a probe of it is already in flight.
 
-        Returns False if the rate or concurrency limit has been reached. With ``is_witness``, the
-        probe may use the extra capacity in ``_RESERVED_PROBES``.
+        Returns False if too many probes are in flight. With ``is_witness``, the probe may use the
+        extra capacity in ``_RESERVED_PROBES``.
         """
         if ip in self._probes:
             return True
         capacity = _MAX_PROBES + (_RESERVED_PROBES if is_witness else 0)
-        if len(self._probes) >= capacity or not self._limit.take():
+        if len(self._probes) >= capacity:
             return False
         self._probes[ip] = _Probe(ip)
         self._probes[ip].step()

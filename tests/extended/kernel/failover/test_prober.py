@@ -6,7 +6,6 @@ Nothing listens in the tests' network namespace, so every reply comes from the k
 from __future__ import annotations
 
 import contextlib
-import time
 from typing import TYPE_CHECKING
 
 import pytest
@@ -29,7 +28,7 @@ def probe_results(namespace: Namespace, rules: str, *ips: str) -> dict[str, Prob
         results.update(prober.poll())
         return len(results) == len(ips)
 
-    with contextlib.closing(Prober(10, lambda _ip: None)) as prober:
+    with contextlib.closing(Prober(lambda _ip: None)) as prober:
         namespace.call(lambda: [prober.start(ip) for ip in ips])
         namespace.call(until, poll)
     return results
@@ -75,10 +74,8 @@ def test_unrelated_icmp_messages_are_not_replies(namespace: Namespace) -> None:
     assert probe_results(namespace, rules, "127.0.0.1") == {"127.0.0.1": ProbeResult.NO_REPLY}
 
 
-def test_probes_are_rate_limited(namespace: Namespace) -> None:
-    """The prober allows bursts of twice its rate, so at 5 per second, 10 probes start at once."""
+def test_at_most_200_probes_start_between_two_polls(namespace: Namespace) -> None:
     counted: list[str] = []
-    started = time.monotonic()
-    with contextlib.closing(Prober(5, counted.append)) as prober:
-        namespace.call(lambda: [prober.start(f"127.0.1.{n}") for n in range(200)])
-    assert 10 <= len(counted) <= 10 + 5 * (time.monotonic() - started)
+    with contextlib.closing(Prober(counted.append)) as prober:
+        namespace.call(lambda: [prober.start(f"127.0.1.{n}") for n in range(250)])
+    assert len(counted) == 200
