@@ -26,7 +26,7 @@ from agent.kernel.netlink import FAMILIES
 from agent.state.model import Family
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 KUBELET_PORT = 10250
 #: How long a probe waits for a reply after each of its attempts.
@@ -103,7 +103,9 @@ class _Probe(contextlib.ExitStack):
         # Connect the socket so that it only receives packets from the target. A router's ICMP error
         # can quote our ping's payload, and would otherwise be mistaken for a reply.
         self._icmp.connect((self._ip, 0))
-        self._icmp.send(echo_request(self._token, is_v6=is_v6))
+        # Any pod can forge an ICMP error, which fails the next call on a connected socket.
+        with socket.socket(self._family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol) as sock:
+            sock.sendto(echo_request(self._token, is_v6=is_v6), (self._ip, 0))
 
     def _connect(self) -> None:
         try:
@@ -126,10 +128,19 @@ class _Probe(contextlib.ExitStack):
         for fd, _ in self._poll.poll(0) if self._tcp_sockets else ():
             self._errors.add(self._tcp_sockets[fd].getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
             self._poll.unregister(fd)
-        if icmp := self._icmp:
-            with contextlib.suppress(OSError):  # nothing left to read, or a router sent an error
-                if any(self._token in icmp.recv(_MAX_REPLY_BYTES) for _ in range(_MAX_REPLIES)):
-                    self._errors.add(0)
+        if self._icmp and any(self._token in packet for packet in _receive(self._icmp)):
+            self._errors.add(0)
+
+
+def _receive(icmp: socket.socket) -> Iterator[bytes]:
+    """Yield the packets that are waiting on a non-blocking ICMP socket."""
+    for _ in range(_MAX_REPLIES):
+        try:
+            yield icmp.recv(_MAX_REPLY_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:  # an ICMP error, which may be forged and must not hide a reply
+            continue
 
 
 class Prober:

@@ -9,9 +9,11 @@ import contextlib
 from typing import TYPE_CHECKING
 
 import pytest
+from scapy.layers.inet import ICMP, IP
 
 from agent.failover.kernel.prober import Prober
 from agent.failover.probes import ProbeResult
+from tests.support.netns.endpoints import send_packets
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -72,6 +74,23 @@ def test_unrelated_icmp_messages_are_not_replies(namespace: Namespace) -> None:
     """
     rules = "meta l4proto tcp drop; icmp type echo-request @th,64,32 set 0"
     assert probe_results(namespace, rules, "127.0.0.1") == {"127.0.0.1": ProbeResult.NO_REPLY}
+
+
+def test_forged_icmp_errors_do_not_hide_a_reply(namespace: Namespace) -> None:
+    """Before each poll, a third party reports that the ping was rejected."""
+    target = "127.0.0.1"
+    ping = IP(src=target, dst=target) / ICMP()
+    error = bytes(IP(src="127.0.0.9", dst=target) / ICMP(type="dest-unreach", code=3) / ping)
+    chain = "chain input { type filter hook input priority 0; meta l4proto tcp drop; }"
+    namespace.run(["nft", f"table inet firewall {{ {chain}; }}"])
+
+    def poll() -> dict[str, ProbeResult]:
+        send_packets(namespace, [error])
+        return namespace.call(prober.poll)
+
+    with contextlib.closing(Prober(lambda _ip: None)) as prober:
+        namespace.call(prober.start, target)
+        assert until(poll) == {target: ProbeResult.REPLIED}
 
 
 def test_at_most_200_probes_start_between_two_polls(namespace: Namespace) -> None:
