@@ -27,7 +27,7 @@ _STALL_SECONDS = 10.0
 #: An outage of up to this length resets nothing, even if the client's retransmissions have backed
 #: off so far that the next one comes after ``_STALL_SECONDS``.
 _TOLERATED_OUTAGE_SECONDS = 6.0
-#: How long the endpoint gets to reply to the client's latest packet.
+#: How long the endpoint gets to reply to the first packet that outlasts an outage.
 _REPLY_SECONDS = 1.0
 
 
@@ -42,15 +42,14 @@ class Stall(NamedTuple):
     silent_since: float
     sent_at: float
 
-    def outlasts_an_outage(self, now: float) -> bool:
-        """Return whether the endpoint has ignored packets over more than a brief outage.
+    def outlasts_an_outage(self) -> bool:
+        """Return whether the endpoint was sent packets over more than a brief outage.
 
         Silence alone proves nothing, because the client may be silent too. If a live server has
         stopped reading, data can stay unacknowledged while the client's window probes back off to
         two minutes apart. Such a server replies to every probe that reaches it.
         """
-        ignored_for = self.sent_at - self.silent_since
-        return ignored_for > _TOLERATED_OUTAGE_SECONDS and now - self.sent_at >= _REPLY_SECONDS
+        return self.sent_at - self.silent_since > _TOLERATED_OUTAGE_SECONDS
 
 
 class StallTimer:
@@ -58,6 +57,7 @@ class StallTimer:
 
     def __init__(self) -> None:
         self._since: dict[SetKey, float] = {}
+        self._outlasted_at: dict[SetKey, float] = {}
 
     def expired(self, stalls: Mapping[SetKey, Stall], now: float) -> list[SetKey]:
         """Return the connections to reset, given all that are stalled on an abandoned endpoint.
@@ -68,10 +68,17 @@ class StallTimer:
             connection: max(self._since.get(connection, now), stall.silent_since)
             for connection, stall in stalls.items()
         }
+        # Later packets mustn't postpone the reset. ICMP errors undo a client's backoff (RFC 6069),
+        # so it may never pause for long.
+        self._outlasted_at = {
+            connection: self._outlasted_at.get(connection, stall.sent_at)
+            for connection, stall in stalls.items()
+            if stall.outlasts_an_outage()
+        }
         return [
             connection
-            for connection, since in self._since.items()
-            if now - since >= _STALL_SECONDS and stalls[connection].outlasts_an_outage(now)
+            for connection, sent_at in self._outlasted_at.items()
+            if now - sent_at >= _REPLY_SECONDS and now - self._since[connection] >= _STALL_SECONDS
         ]
 
 

@@ -131,6 +131,12 @@ def test_stall_expires_after_ten_seconds_if_it_outlasts_an_outage(
     assert first_expiry(stall) == expected
 
 
+def test_client_that_never_backs_off_is_reset_on_time() -> None:
+    timer = StallTimer()
+    expiries = [now for now in range(12) if timer.expired({FIRST: Stall(-2, now - 0.2)}, now)]
+    assert expiries == [10, 11]
+
+
 def test_each_connection_has_its_own_timer() -> None:
     timer = StallTimer()
     timer.expired({FIRST: LONG_STALL}, 0)
