@@ -27,11 +27,12 @@ from __future__ import annotations
 
 import enum
 import math
+import random
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from agent.backoff import backoff_delay
-from agent.failover.probes import ProbeResult, choose_witnesses
+from agent.failover.probes import ProbeResult
 from agent.state.ejection import NodeState
 from agent.sync.rate_limit import RateLimit
 
@@ -67,6 +68,8 @@ _SMALL_CLUSTER_PEERS = 10
 #: starts. A probe sends its last packet after 0.5 s, so such a reply shows that our own link was up
 #: in time. A later reply could mean that the link came back after all the packets were lost.
 _WITNESS_STEPS = 4
+#: Number of nodes sampled at random each time witnesses are needed.
+_WITNESS_SAMPLE_SIZE = 3
 #: How long failed probes are ignored after this node was cut off. Once the link is back, Linux
 #: retries neighbor resolution once a second, so some nodes become reachable later than others.
 _RECONNECT_SECONDS = 1.5
@@ -465,7 +468,10 @@ class NodeDetector:
             others = self._peers.other_nodes
             candidates |= {name: others[name][0] for name in others.keys() - self._nodes.keys()}
 
-        for name in choose_witnesses(candidates, self._last_replied):
+        # When most of the cluster is down, a random sample could miss every live node, so add the
+        # one that replied most recently.
+        sample = random.sample(list(candidates), min(_WITNESS_SAMPLE_SIZE, len(candidates)))
+        for name in candidates.keys() & {*sample, self._last_replied}:
             if self._start_witness(candidates[name]) and name in self._nodes:
                 self._track_probe(self._nodes[name], is_suspect=name in suspects)
 
