@@ -108,7 +108,7 @@ class ResetPolicy:
         """
         if self._level(destination) < FailoverLevel.FULL:
             return False
-        endpoint = destination.serving_endpoint(ip) or self._removed.get(destination.port, ip)
+        endpoint = destination.listed_endpoint(ip) or self._removed.get(destination.port, ip)
         return endpoint is not None and dead.covers(endpoint)
 
     def _level(self, destination: Destination) -> FailoverLevel:

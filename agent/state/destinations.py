@@ -33,6 +33,7 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
     """A Service port and several subsets of its endpoints, each sorted by ``ip:port`` string.
 
     Attributes:
+        listed: All endpoints in the Service's EndpointSlices, whatever their conditions.
         serving: All ready or serving endpoints, regardless of traffic policies, topology hints and
             ejection.
         usable: The endpoints that this node would send traffic to if none were ejected.
@@ -47,6 +48,7 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
     """
 
     port: ServicePort
+    listed: tuple[Endpoint, ...]
     serving: tuple[Endpoint, ...]
     usable: tuple[Endpoint, ...]
     selected: tuple[Endpoint, ...]
@@ -62,8 +64,16 @@ class Destination(msgspec.Struct, frozen=True, gc=False):
 
     def serving_endpoint(self, ip: str) -> Endpoint | None:
         """Return a ready or serving endpoint with this IP and any target port, if there is one."""
-        endpoint = _first_at_or_after(self.serving, ip, 0)
-        return endpoint if endpoint is not None and endpoint.ip == ip else None
+        return _with_ip(self.serving, ip)
+
+    def listed_endpoint(self, ip: str) -> Endpoint | None:
+        """Like ``serving_endpoint``, but fall back to an endpoint that isn't serving."""
+        return self.serving_endpoint(ip) or _with_ip(self.listed, ip)
+
+
+def _with_ip(endpoints: tuple[Endpoint, ...], ip: str) -> Endpoint | None:
+    endpoint = _first_at_or_after(endpoints, ip, 0)
+    return endpoint if endpoint is not None and endpoint.ip == ip else None
 
 
 def _first_at_or_after(endpoints: tuple[Endpoint, ...], ip: str, port: int) -> Endpoint | None:
@@ -193,9 +203,10 @@ def _build_destinations(record: ServiceRecord, node: NodeConfig) -> tuple[Destin
         if ejected:
             selection = select(port, record.ejection.apply(port, endpoints), node.name, node.zone)
 
-        # Usually every endpoint is usable, so ``serving`` and ``usable`` can share one tuple.
-        serving = usable
+        # Usually every endpoint is usable, so all three subsets can share one tuple.
+        all_listed = serving = usable
         if len(usable) < len(endpoints):
+            all_listed = endpoints
             serving = tuple(
                 endpoint for endpoint in endpoints if endpoint.ready or endpoint.serving
             )
@@ -203,6 +214,7 @@ def _build_destinations(record: ServiceRecord, node: NodeConfig) -> tuple[Destin
         destinations.append(
             Destination(
                 port=port,
+                listed=all_listed,
                 serving=serving,
                 usable=usable,
                 selected=selection.reachable,

@@ -15,6 +15,7 @@ from tests.support.clock import Clock
 from tests.support.destinations import WEB, A, B, IndexedStore, on
 
 DRAINING = {"ready": False, "serving": True, "terminating": True}
+UNREADY = {"ready": False, "serving": False}
 RED_IS_DEAD = Ejection(frozenset({"red"}), frozenset({"192.0.2.2"}))
 FIRST, SECOND = (("10.1.9.9", port, "10.96.0.1", 80) for port in (40001, 40002))
 #: An endpoint that has ignored a minute of retransmissions by time 0.
@@ -43,7 +44,7 @@ class Services(IndexedStore):
     ("endpoints", "options", "expected"),
     [
         pytest.param([B], {}, True, id="removed"),
-        pytest.param([on("red", A, ready=False, serving=False), B], {}, True, id="unready"),
+        pytest.param([on("red", A, **UNREADY), B], {}, True, id="unready"),
         pytest.param([B], {"sessionAffinity": "ClientIP"}, True, id="affinity"),
         pytest.param([A, B], {}, False, id="ready"),
         pytest.param([on("red", A, **DRAINING), B], {}, False, id="still-serving"),
@@ -72,6 +73,7 @@ def test_ejected_endpoint_is_not_abandoned() -> None:
     [
         pytest.param(FailoverLevel.FULL, [on("red", A), B], "", True, id="dead"),
         pytest.param(FailoverLevel.FULL, [on("red", A)], "", True, id="only-endpoint"),
+        pytest.param(FailoverLevel.FULL, [on("red", A, **UNREADY), B], "", True, id="unready"),
         pytest.param(FailoverLevel.FULL, [on("blue", A), on("red", B)], "", False, id="other-node"),
         pytest.param(FailoverLevel.FULL, [on("red", A), B], "eject", False, id="lowered"),
         pytest.param(FailoverLevel.EJECT, [on("red", A), B], "full", False, id="not-raised"),
