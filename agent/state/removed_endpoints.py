@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 #: Enough time to confirm that a node is dead, which takes about 6 s, and to scan conntrack.
 _RETENTION_SECONDS = 30.0
+#: Bounds the memory that a tenant can use up by constantly replacing its endpoints.
+_MAX_REMOVALS = 20_000
 
 
 class _Removal(NamedTuple):
@@ -61,10 +63,10 @@ class RemovedEndpoints:
         return ips
 
     def expire(self) -> None:
-        """Forget the endpoints that were removed more than 30 seconds ago."""
+        """Forget the endpoints that were removed more than 30 seconds ago, or exceed the limit."""
         while self._removals:
             key, oldest = next(iter(self._removals.items()))
-            if oldest.expires_at > self._clock():
+            if oldest.expires_at > self._clock() and len(self._removals) <= _MAX_REMOVALS:
                 return
             self._forget(key)
 

@@ -70,3 +70,14 @@ def test_expiry_keeps_an_endpoint_that_has_come_back() -> None:
     harness.put()
     harness.put(on("red", A))
     assert harness.nodes_after(30) == {"red"}
+
+
+def test_oldest_removals_are_forgotten_early_if_there_are_too_many(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("agent.state.removed_endpoints._MAX_REMOVALS", 1)
+    harness = Harness()
+    harness.put(on("red", A))
+    harness.put(on("blue", B))
+    harness.put()
+    assert harness.nodes_after(0) == {"blue"}
