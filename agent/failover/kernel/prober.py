@@ -88,8 +88,13 @@ class _Probe(contextlib.ExitStack):
 
         if is_due:
             # Pinging fails without a route or the NET_RAW capability. TCP then decides the result.
-            with contextlib.suppress(OSError):
+            try:
                 self._ping()
+            except OSError as error:
+                # A ping that netfilter dropped on this node, as conntrack does if a pod has used up
+                # its entries or all masqueraded ICMP identifiers, is no evidence.
+                if self._icmp and error.errno == errno.EPERM:
+                    self._errors.add(errno.EPERM)
             if self._attempts or self._icmp is None:
                 self._connect()
             self._next_attempt_at = time.monotonic() + _WAIT_SECONDS[self._attempts]

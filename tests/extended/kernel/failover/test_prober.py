@@ -93,6 +93,13 @@ def test_forged_icmp_errors_do_not_hide_a_reply(namespace: Namespace) -> None:
         assert until(poll) == {target: ProbeResult.REPLIED}
 
 
+def test_ping_that_this_node_drops_is_inconclusive(namespace: Namespace) -> None:
+    chain = "chain output { type filter hook output priority 0; drop; }"
+    namespace.run(["nft", f"table inet egress {{ {chain}; }}"])
+    ips = "127.0.0.1", "::1"
+    assert probe_results(namespace, "accept", *ips) == dict.fromkeys(ips, ProbeResult.NOT_SENT)
+
+
 def test_at_most_200_probes_start_between_two_polls(namespace: Namespace) -> None:
     counted: list[str] = []
     with contextlib.closing(Prober(counted.append)) as prober:
