@@ -60,7 +60,8 @@ class Step(NamedTuple):
 
     Attributes:
         commands: An nft(8) script.
-        service: The Service whose rules or elements the commands add, if any.
+        service: The Service whose rules or elements the commands add. None if several Services may
+            need them, because a rejected Service's remaining steps are skipped.
         parts: Smaller steps that together have the same effect. Empty if the step can't be split.
     """
 
@@ -125,20 +126,21 @@ class StepPlanner:
         ``deletions``.
         """
         owners: dict[Element, Key] = {}
-        entry_chains: dict[str, Key] = {}
+        entry_chains: dict[str, Key | None] = {}
         yield from self._sets(chains.endpoint_maps(sorted(self._new.sets)))
         for key in services:
             content = self._table.services[key]
             owners |= {
                 (name, element): key for name, keys in content.elements.items() for element in keys
             }
-            entry_chains |= {item.name: key for item in content.shared if type(item) is EntryChain}
+            entries = (item for item in content.shared if type(item) is EntryChain)
+            entry_chains |= {entry.name: key if entry.owner else None for entry in entries}
             parts = [*self._sets(content.clients, key), *self._chains(content.chains, key)]
             if parts:
                 yield _join_steps(parts, key)
 
-        for name, key in entry_chains.items():
-            yield from self._chains([name], key)
+        for name, owner in entry_chains.items():
+            yield from self._chains([name], owner)
         for name in self._table.sets_with_reduced_timeout():
             yield Step(f"flush set {self._name} {name}\n")
         yield from self._elements(owners)
@@ -167,7 +169,7 @@ class StepPlanner:
                 commands.declare(chains.declaration(node.family, name))
                 yield Step(commands.text(), service)
 
-    def _chains(self, names: Iterable[str], service: Key) -> Iterator[Step]:
+    def _chains(self, names: Iterable[str], service: Key | None) -> Iterator[Step]:
         """Yield a step to write each of the named chains that is new or has changed."""
         for name in names:
             chain = self._new.chains.get(name)

@@ -21,10 +21,11 @@ from agent.modes.nftables.sync.syncer import NftablesSyncer
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
 from agent.sync.quarantine import INITIAL_BACKOFF_SECONDS
-from tests.support.objects import convert, generated_cluster
+from tests.support.objects import convert, endpoint_slice, generated_cluster, service
 
 if TYPE_CHECKING:
     from agent.sync.family_syncer import SyncResult
+    from tests.support.objects import Object
 
 #: Substrings that identify two Services in an nft script. Some tests make the kernel reject BAD.
 BAD, GOOD = "10.96.0.2 . tcp", "10.96.0.3 . tcp"
@@ -102,6 +103,15 @@ class NftablesNode:
         self.kernel = FakeNft()
         rules = DesiredTable(NodeConfig(Family.V4, "node-1"))
         self.syncer = NftablesSyncer(rules, self.kernel, lambda: self.now)
+
+    def put(self, obj: Object) -> None:
+        """Add or replace a Service or an EndpointSlice in the store."""
+        item = convert(Kind.SERVICE if obj["kind"] == "Service" else Kind.SLICE, obj)
+        if isinstance(item, Service):
+            self.store.put_service(item)
+        else:
+            assert isinstance(item, EndpointSlice)
+            self.store.put_slice(item)
 
     def delete(self, number: int) -> None:
         """Delete the Service at index ``number``, in name order, from the store."""
@@ -242,6 +252,20 @@ def test_sync_split_into_transactions_quarantines_only_the_rejected_service() ->
     assert last.endswith("delete table ip kube-proxy\n")
 
 
+def test_a_shared_chain_is_written_even_if_one_of_its_services_is_rejected() -> None:
+    """The last Service's source range rule is too large. All Services use ``tcp-cluster-2``."""
+    node = NftablesNode()
+    node.kernel.max_size = 12_000
+    ranges = [f"172.16.{n // 100}.{n % 100 * 2}/32" for n in range(1000)]
+    spec: Object = {"type": "LoadBalancer", "loadBalancerSourceRanges": ranges}
+    node.put(service("wide", "10.97.0.1", ingress=["203.0.113.1"], **spec))
+    node.put(endpoint_slice("wide", "10.1.0.1", "10.1.0.2"))
+
+    assert node.syncer.sync(node.store).quarantined.keys() == {Key("default", "wide")}
+    applied = "".join(node.kernel.applied)
+    assert applied.index("add chain ip onenth tcp-cluster-2") < applied.index(GOOD)
+
+
 def test_full_syncs_vary_the_first_round_robin_endpoint() -> None:
     """Over 20 full syncs, each of the two endpoints must come first at least once.
 
@@ -251,9 +275,7 @@ def test_full_syncs_vary_the_first_round_robin_endpoint() -> None:
     node = NftablesNode(1)
     obj, _ = generated_cluster(1, 2)
     obj["metadata"]["annotations"] = {"onenth.dev/algorithm": "round-robin"}
-    service = convert(Kind.SERVICE, obj)
-    assert isinstance(service, Service)
-    node.store.put_service(service)
+    node.put(obj)
     for _ in range(20):
         node.syncer.sync(node.store, full=True)
 
