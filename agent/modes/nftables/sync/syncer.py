@@ -250,12 +250,14 @@ class NftablesSyncer(FamilySyncer):
             actual = listed_content(self._kernel.listing(), self.rules, desired)
             planner = StepPlanner(self.rules, actual, desired)
             rejected: dict[Key, str] = {}
-            self._write_steps(planner.writes(sorted(self.rules.services)), outcome, rejected)
+            try:
+                self._write_steps(planner.writes(sorted(self.rules.services)), outcome, rejected)
+            finally:  # even if a later step failed, or the next sync would start from scratch
+                for key, reason in rejected.items():
+                    self._quarantine(store, key, reason)
             if not rejected:
                 self._write_steps(planner.deletions(), outcome)
                 return
-            for key, reason in rejected.items():
-                self._quarantine(store, key, reason)
 
     def _write_steps(
         self, steps: Iterable[Step], outcome: SyncResult, rejected: dict[Key, str] | None = None

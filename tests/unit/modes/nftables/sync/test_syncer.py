@@ -308,6 +308,18 @@ def test_a_service_that_times_out_on_its_own_is_quarantined() -> None:
     assert GOOD in "".join(node.kernel.applied)
 
 
+def test_two_services_that_time_out_on_their_own_are_both_quarantined() -> None:
+    node = NftablesNode(20)
+    node.kernel.rejected = " . 80 . 0 : 10.1.0.1 "
+    node.kernel.kind = RestoreErrorKind.TOO_SLOW
+    for name, ip in (("first", "10.97.0.1"), ("svc-00010-second", "10.97.0.2")):
+        node.put(service(name, ip))
+        node.put(endpoint_slice(name, "10.1.0.1"))
+
+    quarantined = sync_with_retries(node, 20).quarantined
+    assert [key.name for key in quarantined] == ["first", "svc-00010-second"]
+
+
 def test_no_service_is_blamed_for_a_timeout_that_was_spent_waiting() -> None:
     node = NftablesNode()
     node.kernel.rejected = BAD
