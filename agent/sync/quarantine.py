@@ -64,7 +64,7 @@ class QuarantineEntry(msgspec.Struct, frozen=True):
 
     reason: str  # the error message from iptables-restore or nft
     rejections: int  # number of rejections since the Service changed
-    until: float  # monotonic time of the next retry
+    until: float  # monotonic time of the next retry, or infinity until the backoff starts
     table: str = ""  # the table that contains the rejected rule, if known
     rule: str = ""  # the text of the rejected rule, if known
 
@@ -77,24 +77,29 @@ class Quarantine:
         self._clock = clock
         #: Rejection counts outlive the entries, so that the backoff grows if a retry fails.
         self._rejections: dict[Key, int] = {}
-        self._added: set[Key] = set()
         self._generation = 0
 
-    def add(self, key: Key, reason: str, table: str = "", rule: str = "") -> QuarantineEntry:
+    def add(self, key: Key, reason: str, table: str = "", rule: str = "") -> None:
         """Quarantine a Service. The backoff grows with each rejection until the Service changes."""
         rejections = self._rejections[key] = self._rejections.get(key, 0) + 1
-        until = self._clock() + retry_delay(rejections)
         self.entries[key] = QuarantineEntry(
-            reason=reason, rejections=rejections, until=until, table=table, rule=rule
+            reason=reason, rejections=rejections, until=math.inf, table=table, rule=rule
         )
-        self._added.add(key)
-        return self.entries[key]
 
-    def take_added(self) -> dict[Key, QuarantineEntry]:
-        """Return the entries that were added since the last call, and haven't been released."""
-        added = {key: self.entries[key] for key in sorted(self._added)}
-        self._added.clear()
-        return added
+    def start_backoffs(self) -> dict[Key, QuarantineEntry]:
+        """Start the backoff of the entries that were added since the last call, and return them.
+
+        Call this once a sync has succeeded. If the backoff started at the rejection, it could end
+        during a slow or failing sync, and the retries would leave no time for other Services.
+        """
+        now = self._clock()
+        started = {
+            key: msgspec.structs.replace(entry, until=now + retry_delay(entry.rejections))
+            for key, entry in sorted(self.entries.items())
+            if math.isinf(entry.until)
+        }
+        self.entries |= started
+        return started
 
     def release(self, changed: AbstractSet[Key] = frozenset()) -> set[Key]:
         """Release the Services that are in ``changed`` or due for a retry, and return their keys.
@@ -107,7 +112,6 @@ class Quarantine:
         due = {key for key, entry in self.entries.items() if key in changed or entry.until <= now}
         for key in due:
             del self.entries[key]
-        self._added -= due
         return due
 
     def take_changed(self, store: Store) -> list[ServiceRecord]:

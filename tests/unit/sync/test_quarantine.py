@@ -7,11 +7,16 @@ changed Services and returns those of the released ones.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import pytest
 
 from agent.sync.quarantine import Quarantine, QuarantineEntry
 from tests.support.clock import Clock
 from tests.support.decoded import key
+
+if TYPE_CHECKING:
+    from agent.cluster.objects import Key
 
 A, B = key("a"), key("b")
 
@@ -26,8 +31,22 @@ def quarantine(clock: Clock) -> Quarantine:
     return Quarantine(clock)
 
 
+def reject(quarantine: Quarantine, service: Key, reason: str) -> QuarantineEntry:
+    """Quarantine a Service in a sync that then succeeds."""
+    quarantine.add(service, reason)
+    return quarantine.start_backoffs()[service]
+
+
+def test_backoff_starts_only_when_a_sync_succeeds(quarantine: Quarantine, clock: Clock) -> None:
+    quarantine.add(A, "")
+    clock.now = 500
+
+    assert quarantine.release() == set()
+    assert quarantine.start_backoffs()[A].until == 530
+
+
 def test_service_is_released_once_after_30_seconds(quarantine: Quarantine, clock: Clock) -> None:
-    assert quarantine.add(A, "bad line") == QuarantineEntry("bad line", 1, 130.0)
+    assert reject(quarantine, A, "bad line") == QuarantineEntry("bad line", 1, 130.0)
     assert quarantine.next_due() == 130.0
     assert quarantine.release() == set()
     clock.now = 129.9
@@ -44,7 +63,7 @@ def test_each_rejection_doubles_the_delay_up_to_an_hour(
 ) -> None:
     waits = []
     for _ in range(9):
-        entry = quarantine.add(A, "")
+        entry = reject(quarantine, A, "")
         waits.append(entry.until - clock.now)
         clock.now = entry.until
         quarantine.release()
@@ -56,37 +75,37 @@ def test_delay_does_not_overflow_after_many_rejections(
     quarantine: Quarantine, clock: Clock
 ) -> None:
     for _ in range(2000):
-        entry = quarantine.add(A, "")
+        entry = reject(quarantine, A, "")
 
     assert entry.until - clock.now == 3600
 
 
 def test_change_releases_a_service_and_resets_its_delay(quarantine: Quarantine) -> None:
     """Other Services stay quarantined."""
-    quarantine.add(A, "")
-    quarantine.add(A, "")
-    quarantine.add(B, "")
+    reject(quarantine, A, "")
+    reject(quarantine, A, "")
+    reject(quarantine, B, "")
 
     assert quarantine.release({A, key("other")}) == {A}
     assert quarantine.entries.keys() == {B}
-    assert quarantine.add(A, "").rejections == 1
+    assert reject(quarantine, A, "").rejections == 1
 
 
 def test_change_resets_the_delay_of_a_released_service(
     quarantine: Quarantine, clock: Clock
 ) -> None:
-    quarantine.add(A, "")
+    reject(quarantine, A, "")
     clock.now = 1000
     quarantine.release()
 
     assert quarantine.release({A}) == set()
-    assert quarantine.add(A, "").rejections == 1
+    assert reject(quarantine, A, "").rejections == 1
 
 
 def test_each_service_is_released_at_its_own_time(quarantine: Quarantine, clock: Clock) -> None:
-    quarantine.add(A, "")
+    reject(quarantine, A, "")
     clock.now = 110
-    quarantine.add(B, "")
+    reject(quarantine, B, "")
 
     assert quarantine.next_due() == 130.0
     clock.now = 135

@@ -144,7 +144,7 @@ class IptablesSyncer(FamilySyncer):
         else:
             self._write_changes(outcome)
 
-        outcome.quarantined = self.quarantine.take_added()
+        outcome.quarantined = self.quarantine.start_backoffs()
         self.size_limit.sync_succeeded()
         self._pending.clear()
         self.needs_full = False

@@ -115,7 +115,7 @@ class NftablesSyncer(FamilySyncer):
         elif commands := self.rules.changes():
             self._write_changes(commands, outcome)
 
-        outcome.quarantined = self.quarantine.take_added()
+        outcome.quarantined = self.quarantine.start_backoffs()
         self.size_limit.sync_succeeded()
         self.rules.accept()
         self.needs_full = False
