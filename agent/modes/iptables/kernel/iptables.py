@@ -58,6 +58,8 @@ MIN_DUMP_TIMEOUT = 30.0
 #: commit makes the kernel revalidate all other chains. On legacy, every commit copies the whole
 #: table, so a single transaction is fastest.
 BATCH_SIZES = {Backend.NFT: BATCH_CHARS, Backend.LEGACY: math.inf}
+#: Without these extensions, most Services would be quarantined on a node that looks healthy.
+_LOAD_BALANCING_RULE = "-p tcp -m statistic --mode random --probability 0.5 -j DNAT --to :1"
 _NO_CHAIN = "No chain/target/match by that name"
 #: What iptables prints when it fails with errno 0. The message can be misleading: iptables-nft
 #: 1.8.10 sometimes prints it when the requested chain simply doesn't exist.
@@ -304,7 +306,7 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
         ReadError: A transient error prevented the check.
     """
     missing: dict[Family, str] = {}
-    errors: dict[tuple[Family, str], str] = {}
+    errors: dict[tuple[Family, str], RestoreError | None] = {}
     names = tuple(counters)
     for family in Family:
         iptables = Iptables(tool, family, runner=runner)
@@ -314,8 +316,14 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
             if is_transient(error):
                 raise
             missing[family] = str(error)
-        else:
-            errors |= {(family, name): _counter_error(iptables, name) for name in names}
+            continue
+        failure = _rule_error(iptables, "nat", _LOAD_BALANCING_RULE)
+        if failure and failure.kind is RestoreErrorKind.INPUT:
+            missing[family] = f"the kernel rejected '{_LOAD_BALANCING_RULE}': {failure}"
+            continue
+        for name in names:
+            rule = f"-m nfacct --nfacct-name {name} -j RETURN"
+            errors[family, name] = _rule_error(iptables, "filter", rule)
 
     if len(missing) == len(Family):
         raise HostError(
@@ -328,23 +336,22 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
         families=tuple(family for family in Family if family not in missing),
         missing=missing,
         counters=frozenset(counter for counter, error in errors.items() if not error),
-        uncounted={counter: error for counter, error in errors.items() if error},
+        uncounted={counter: str(error) for counter, error in errors.items() if error},
     )
 
 
-def _counter_error(iptables: Iptables, counter: str) -> str:
-    """Return why rules can't reference an nfacct counter, or "" if they can.
+def _rule_error(iptables: Iptables, table: str, rule: str) -> RestoreError | None:
+    """Return the error from adding a rule, or None if that works.
 
-    This briefly adds a real rule, because ``iptables-restore --test`` doesn't consult the kernel.
+    This briefly adds the rule, because ``iptables-restore --test`` doesn't consult the kernel.
     """
-    rule = f"-A {PROBE_CHAIN} -m nfacct --nfacct-name {counter} -j RETURN"
+    start = f"*{table}\n:{PROBE_CHAIN} - [0:0]\n"
     try:
         iptables.restore(
-            f"*filter\n:{PROBE_CHAIN} - [0:0]\n{rule}\nCOMMIT\n"
-            f"*filter\n-F {PROBE_CHAIN}\n-X {PROBE_CHAIN}\nCOMMIT\n"
+            f"{start}-A {PROBE_CHAIN} {rule}\nCOMMIT\n{start}-X {PROBE_CHAIN}\nCOMMIT\n"
         )
     except RestoreError as error:
         if is_transient(error):
             raise ReadError(str(error)) from error
-        return str(error)
-    return ""
+        return error
+    return None

@@ -120,7 +120,8 @@ def test_nftables_mode_names_the_rejected_expression(host: Host, tmp_path: Path)
 
 def test_iptables_nft_names_the_missing_compat_module(host: Host, tmp_path: Path) -> None:
     agent = host.agent(backend="nft", prefix=without(tmp_path, "match", "target")).launch()
-    assert "the kernel is missing nft_compat" in agent.wait_logged("sync failed")["error"]
+    assert agent.wait() == 3
+    assert "the kernel is missing nft_compat" in " ".join(agent.stderr().split())
 
 
 def test_plan_omits_a_table_that_the_agent_cannot_write(host: Host, tmp_path: Path) -> None:

@@ -322,12 +322,18 @@ def test_listing_without_the_chain_header_is_an_error(output: str) -> None:
 
 def test_unsupported_ip_family_is_skipped_unless_neither_works() -> None:
     unsupported = ToolResult(3, "", "ip6tables: can't initialize: Address family not supported\n")
-    capabilities = probe(NFT, runner=FakeRunner(LISTED, unsupported))
+    capabilities = probe(NFT, runner=FakeRunner(LISTED, SUCCESS, unsupported))
 
     assert capabilities.families == (Family.V4,)
     assert "Address family not supported" in capabilities.missing[Family.V6]
     with pytest.raises(HostError, match="does not work for IPv4 or IPv6"):
         probe(NFT, runner=FakeRunner(unsupported, unsupported))
+
+
+def test_a_kernel_that_cannot_balance_connections_is_refused() -> None:
+    no_match = ToolResult(2, "", "Couldn't load match `statistic'\n")
+    with pytest.raises(HostError, match="-m statistic"):
+        probe(LEGACY, runner=FakeRunner(LISTED, no_match, LISTED, no_match))
 
 
 def test_counter_is_not_used_if_its_probe_fails() -> None:
@@ -336,7 +342,7 @@ def test_counter_is_not_used_if_its_probe_fails() -> None:
     Here, the check fails for IPv4 but succeeds for IPv6.
     """
     no_match = ToolResult(2, "", "Couldn't load match `nfacct'\n")
-    runner = FakeRunner(LISTED, no_match, LISTED, SUCCESS)
+    runner = FakeRunner(LISTED, SUCCESS, no_match, LISTED, SUCCESS, SUCCESS)
     capabilities = probe(LEGACY, runner=runner, counters=["c"])
 
     assert capabilities.counters == {(Family.V6, "c")}
@@ -357,7 +363,9 @@ SHORTAGES = pytest.mark.parametrize(
 
 
 @SHORTAGES
-@pytest.mark.parametrize("before", [(), (LISTED,)], ids=["IP family", "counter"])
+@pytest.mark.parametrize(
+    "before", [(), (LISTED,), (LISTED, SUCCESS)], ids=["IP family", "load balancing", "counter"]
+)
 def test_a_shortage_is_not_mistaken_for_a_missing_feature(
     before: tuple[ToolResult, ...], shortage: ToolResult | Exception
 ) -> None:
