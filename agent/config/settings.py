@@ -138,7 +138,7 @@ class IPTables:
     )
     sync_period: float = setting(
         "--iptables-sync-period",
-        "Maximum interval between checks of the kernel's rules for drift. If a change is pending "
+        "Interval between periodic checks for drift and node problems. If a change is pending "
         "for more than twice this long, /healthz returns 503.",
         "30s",
         POSITIVE_DURATION,

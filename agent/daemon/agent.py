@@ -50,6 +50,7 @@ from agent.kernel import agent_socket
 from agent.kernel.conntrack_cleaner import ConntrackCleaner
 from agent.kernel.subprocess_runner import SubprocessRunner, cpu_seconds_with_children
 from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int
+from agent.kernel.table_monitor import TableMonitor
 from agent.modes.registry import all_modes, configured_mode
 from agent.node_setup.leftovers import list_leftovers
 from agent.serve.file_descriptors import max_listeners, raise_open_files_limit
@@ -186,7 +187,8 @@ class _Agent:
         self._settings = settings = node_settings(config)
 
         self._mode = mode = configured_mode(config, SubprocessRunner())
-        cleanups.callback(mode.close)
+        self._monitor = TableMonitor()
+        cleanups.callback(self._monitor.close)
         self._capabilities = preflight.probe(mode, lambda: signals.stop is not None)
         missing = self._capabilities.missing
         self._families = families = preflight.select_families(config, missing)
@@ -245,6 +247,7 @@ class _Agent:
             self._config,
             self._families,
             runner=SubprocessRunner(),
+            monitor=self._monitor,
             metrics=self._metrics,
             report=self._publish,
             submit=self._events.put,
@@ -333,10 +336,11 @@ class _Agent:
         config = self._config
         runner = CancellableRunner(self._signals, self._watchdog.record_progress)
         measure = functools.partial(self._metrics.measure_transaction, family)
-        periods = SyncPeriods(config.min_sync_period, config.sync_period)
+        syncer = self._mode.syncer(node, runner, measure, self._monitor)
+        periods = SyncPeriods(config.min_sync_period, config.sync_period, syncer.full_sync_period)
         return FamilySync(
             name=family,
-            syncer=self._mode.syncer(node, runner, measure),
+            syncer=syncer,
             scheduler=SyncScheduler(
                 periods, time.monotonic, random.random, cpu_seconds_with_children
             ),

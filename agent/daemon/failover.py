@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
     from agent.config.settings import Config
     from agent.kernel.subprocess_runner import Runner
+    from agent.kernel.table_monitor import TableMonitor
     from agent.kernel.worker import Worker
     from agent.serve.metrics import Metrics
     from agent.state.node_peers import Directory
@@ -66,6 +67,7 @@ class Failover:
         families: Sequence[Family],
         *,
         runner: Runner,
+        monitor: TableMonitor,
         metrics: Metrics,
         report: ReportEvent,
         submit: Callable[[NodesProbed | ConnectionsReset | None], None],
@@ -75,7 +77,7 @@ class Failover:
         self._metrics = metrics
         self._wake = functools.partial(submit, None)
 
-        self._tables = [TableWriter(family, runner, self._wake) for family in families]
+        self._tables = [TableWriter(family, runner, monitor, self._wake) for family in families]
         self._syncers = {
             table.family: TableSyncer(
                 table,
@@ -143,7 +145,7 @@ class Failover:
             self._resetters[event.family].wake()
 
     def step(self) -> None:
-        """Do the next batch of work on the failover tables: updating or verifying their contents.
+        """Do the next batch of work on the failover tables: updating or repairing them.
 
         If work remains, wake the main loop so that it calls this again without waiting.
         """

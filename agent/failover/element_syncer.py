@@ -141,11 +141,6 @@ class ElementSyncer:
         if self._pending:
             self._write(list(islice(self._pending, _SERVICES_PER_STEP)))
 
-    def written(self, name: str) -> set[Element]:
-        """Return what the named set or map should contain, based on the writes so far."""
-        groups = (self._node_elements, *self._written.values())
-        return {element for group in groups for element in group if element[0] == name}
-
     def _hold_changed_node_ips(self) -> set[Key]:
         """Put a hold on load balancer IPs that were just added to or removed from this node.
 

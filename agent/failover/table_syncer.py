@@ -5,13 +5,11 @@ new endpoint. They can bypass the Service's own rules and DNAT that SYN to an *a
 few endpoints that we list for each Service address. The rules are fixed; only set and map elements,
 such as the alternates, change with the Services.
 
-*Drift* is any difference between the kernel's table and what we wrote. An *audit* is a periodic
-check of the elements for drift. Each audit reads only a limited number of elements, so a full pass
-over the sets can take several audits. A *Service sync* is an update of the Services' own rules,
-which are in another table.
+*Drift* is any difference between the kernel's table and what we wrote. Netlink notifications reveal
+it. A *Service sync* is an update of the Services' own rules, which are in another table.
 
 **Service syncs never wait for the table to be rewritten.** nft writes the rules in the background.
-The main loop only reads and writes set elements, and splits long tasks into short steps. If a write
+The main loop only writes set elements, and splits long tasks into short steps. If a write
 fails, we report the error and rewrite the whole table, with backoff. The backoff also grows while
 another program keeps modifying the table.
 
@@ -29,21 +27,22 @@ from typing import TYPE_CHECKING, Protocol
 
 from agent.backoff import backoff_delay
 from agent.errors import KernelError
-from agent.failover import rules, sets
+from agent.failover import rules
 from agent.failover.element_syncer import ElementKernel, ElementSyncer
 from agent.failover.features import Feature, MissingFeatureError
 from agent.state.model import FailoverLevel
 from agent.sync.events import FailoverChecked, FailoverSetsChecked
+from agent.sync.foreign_changes import PrecautionaryRewrite
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from agent.failover.sets import Element
     from agent.state.model import Family
     from agent.sync.events import DestinationsChanged, DestinationsChanging, ReportEvent
+    from agent.sync.foreign_changes import ForeignChanges
 
-#: How often to check the rules for drift. The check is skipped if nothing in nftables has changed.
-_RULE_CHECK_SECONDS = 1.0
+#: Minimum interval between polls for other programs' changes, however often ``step`` is called.
+_POLL_SECONDS = 0.25
 #: How often to check for set overflows, and how long a set is reported as full after one.
 _OVERFLOW_CHECK_SECONDS = 5.0
 _FULL_SECONDS = 60.0
@@ -52,9 +51,6 @@ _MIN_BACKOFF_SECONDS = 0.5
 _MAX_BACKOFF_SECONDS = 60.0
 #: The backoff is reset if the table stays intact for this long.
 _BACKOFF_RESET_SECONDS = 10.0
-#: An audit reads one set per call to ``step``, and stops once it has read this many elements. The
-#: next audit continues with the remaining sets.
-_ELEMENTS_PER_AUDIT = 5000
 
 
 class TableKernel(ElementKernel, Protocol):
@@ -81,20 +77,14 @@ class TableKernel(ElementKernel, Protocol):
     def delete(self) -> None:
         """Delete the table if it exists."""
 
-    def rules_hash(self) -> bytes | None:
-        """Return a hash of the rules, or None if the table is missing or dormant."""
+    def take_changes(self) -> ForeignChanges:
+        """Return what other programs have touched since the last call or ``start_replace``."""
 
-    def elements_of(self, name: str) -> set[Element]:
-        """Return the elements of a set or map that the agent fills."""
+    def has_rules(self) -> bool:
+        """Return whether the table exists, isn't dormant, and has a rule."""
 
     def overflows(self) -> Mapping[str, int]:
         """Map set names to how many packets have found the set full since the table was written."""
-
-    def generation(self) -> int | None:
-        """Return the nftables generation ID, or None if it can't be read.
-
-        The ID increases whenever any table changes.
-        """
 
     def timeouts(self) -> Mapping[str, int]:
         """Return the node's conntrack timeouts in seconds, by TCP state (like ``close_wait``)."""
@@ -138,12 +128,7 @@ class TableSyncer:
         self._missing = (
             {Feature.RAW_SOCKETS} if needs_raw_sockets and not has_raw_sockets else set()
         )
-        self._hash: bytes | None = None
-        self._generation: int | None = None  # nftables generation ID at the last rule check
-        # The nftables generation ID at the start of the latest audit pass over the sets.
-        self._audited_generation: int | None = None
-        self._unaudited: list[str] = []  # names of the sets still to be audited
-        self._audit_budget = 0  # how many more elements the current audit may read
+        self._rewrite = PrecautionaryRewrite()
         self._drift = ""
         self._overflows: Mapping[str, int] = {}
         self._full_until: dict[str, float] = {}  # set name -> when to stop reporting it as full
@@ -182,11 +167,10 @@ class TableSyncer:
             with self._rewrite_on_error():
                 self._elements.write_pending()
                 self._check_overflows()
-                if drift := self._find_drift():
-                    self._invalidate(drift)
+                self._check_for_drift()
         if self._is_writing or (not self.is_intact and self._clock() >= self._write_at):
             self._write()
-        return self.is_intact and (self._elements.has_pending or self._is_auditing)
+        return self.is_intact and self._elements.has_pending
 
     def stop(self) -> None:
         """Delete all alternates at shutdown.
@@ -222,52 +206,24 @@ class TableSyncer:
         self._overflows = overflows
         self._full_until = full_until
 
-    def _find_drift(self) -> str:
-        """Run the drift checks that are due, and describe the drift, or return "" if none is found.
-
-        The rules are checked every second. Set elements, and the node's conntrack timeouts (which
-        are copied into the table), are only checked during audits.
-        """
+    def _check_for_drift(self) -> None:
+        """Run the checks that are due, and schedule a rewrite if one of them calls for it."""
         now = self._clock()
-        if now >= self._check_at:
-            self._check_at = now + _RULE_CHECK_SECONDS
-            generation = self._kernel.generation()
-            if generation != self._generation:
-                self._generation = generation
-                rules_hash = self._kernel.rules_hash()
-                if rules_hash != self._hash:
-                    return "rules changed" if rules_hash else "table missing or dormant"
+        if now < self._check_at:
+            return
+        self._check_at = now + _POLL_SECONDS
 
-        if now >= self._audit_at:
+        changes = self._kernel.take_changes()
+        self._rewrite.is_needed |= changes.is_incomplete
+        if changes.tables or (changes.is_incomplete and not self._kernel.has_rules()):
+            self._invalidate("table changed")
+        elif now >= self._audit_at:
             self._audit_at = now + self._audit_period
+            # The node's conntrack timeouts are copied into the table, and send no notifications.
             if self._kernel.timeouts() != self._timeouts:
-                return "conntrack timeouts changed"
-            self._begin_audit()
-
-        if self._is_auditing:
-            name = self._unaudited.pop()
-            written = self._elements.written(name)
-            self._audit_budget -= len(written)
-            if self._kernel.elements_of(name) != written:
-                return "elements changed"
-        return ""
-
-    def _begin_audit(self) -> None:
-        """Begin an audit, resuming with the sets that the previous audit didn't reach.
-
-        If no sets are left, start a new pass over all of them, unless the generation ID shows that
-        nftables hasn't changed since the last pass began.
-        """
-        self._audit_budget = _ELEMENTS_PER_AUDIT
-        generation = self._kernel.generation()
-        may_have_changed = generation is None or generation != self._audited_generation
-        if not self._unaudited and may_have_changed:
-            self._audited_generation = generation
-            self._unaudited = sets.static_sets(self._level)
-
-    @property
-    def _is_auditing(self) -> bool:
-        return bool(self._unaudited) and self._audit_budget > 0
+                self._invalidate("conntrack timeouts changed")
+            elif self._rewrite.take_due():
+                self._forget_table()  # rewrite it, but don't report drift that may not exist
 
     def _invalidate(self, drift: str) -> None:
         self._forget_table()
@@ -332,19 +288,17 @@ class TableSyncer:
             self._missing -= {Feature.TIMEOUTS, Feature.REJECT}
             self._start_replace()
 
-        # Once nft has finished, record the hash for later drift checks and start filling the sets.
+        # Once nft has finished, start filling the sets.
         if not self.is_intact:
             if not self._is_replaced():
                 return False
-            self._hash = kernel.rules_hash()
-            if self._hash is None:
-                raise KernelError("another program deleted the table after it was written")
             self.is_intact = True
             self._elements.fill_new_table()
         self._elements.write_pending()
         return not self._elements.has_pending
 
     def _start_replace(self) -> None:
+        self._rewrite.is_needed = False
         self._timeouts = self._kernel.timeouts()
         commands = rules.replace_table(
             self._kernel.family,

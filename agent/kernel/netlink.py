@@ -27,7 +27,7 @@ FAMILIES = {Family.V4: socket.AF_INET, Family.V6: socket.AF_INET6}
 #: The protocols that a Service can use, keyed by IANA protocol number.
 PROTOCOLS = {6: "tcp", 17: "udp", 132: "sctp"}
 
-_NETLINK_NETFILTER = 12
+NETLINK_NETFILTER = 12
 _NLM_F_REQUEST = 0x01
 _NLM_F_ACK = 0x04
 _NLM_F_DUMP = 0x300
@@ -39,8 +39,8 @@ _NFNL_MSG_BATCH_BEGIN = 0x10
 _NFNL_MSG_BATCH_END = 0x11
 
 #: ``struct nlmsghdr``: length, type, flags, sequence number and port ID.
-_HEADER = struct.Struct("=IHHII")
-HEADER_SIZE = _HEADER.size
+HEADER = struct.Struct("=IHHII")
+HEADER_SIZE = HEADER.size
 _LENGTH = struct.Struct("=I")
 #: Offset of the low byte of ``nlmsg_flags`` within a header.
 _FLAGS_OFFSET = 6 if sys.byteorder == "little" else 7
@@ -73,7 +73,7 @@ class NetlinkSocket:
     for another reason or gets no reply within ten seconds.
     """
 
-    def __init__(self, protocol: int = _NETLINK_NETFILTER) -> None:
+    def __init__(self, protocol: int = NETLINK_NETFILTER) -> None:
         try:
             self._socket = socket.socket(
                 socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol
@@ -175,10 +175,10 @@ class NetlinkSocket:
             data = self._read(action)
             # The message that ends the dump may share a datagram with the last entries.
             last = _last_message_offset(data)
-            _, last_type, last_flags, _, _ = _HEADER.unpack_from(data, last)
+            _, last_type, last_flags, _, _ = HEADER.unpack_from(data, last)
             # After a concurrent change, the kernel sets NLM_F_DUMP_INTR on the first message of the
             # next chunk or on NLMSG_DONE, so there is no need to check every message.
-            interrupted |= (_HEADER.unpack_from(data)[2] | last_flags) & _NLM_F_DUMP_INTR
+            interrupted |= (HEADER.unpack_from(data)[2] | last_flags) & _NLM_F_DUMP_INTR
             if last_type in {_NLMSG_DONE, _NLMSG_ERROR}:
                 break
             yield data
@@ -213,7 +213,7 @@ class NetlinkSocket:
         """Yield ``(message type, raw message)`` indefinitely. The caller decides when to stop."""
         while True:
             for message in messages(self._read(action)):
-                yield _HEADER.unpack_from(message)[1], message
+                yield HEADER.unpack_from(message)[1], message
 
     def _read(self, action: str) -> bytes:
         """Receive one datagram, which may hold several messages."""
@@ -228,7 +228,7 @@ class NetlinkSocket:
 
 
 def _message(family: int, kind: int, flags: int, body: bytes) -> bytes:
-    header = _HEADER.pack(ATTRIBUTES_OFFSET + len(body), kind, flags, 0, 0)
+    header = HEADER.pack(ATTRIBUTES_OFFSET + len(body), kind, flags, 0, 0)
     return header + family.to_bytes(_NFGENMSG_SIZE, "little") + body
 
 

@@ -1,7 +1,7 @@
-"""Inspect nftables over netlink without parsing rules, and delete or reactivate tables.
+"""Inspect nftables over netlink, and delete or reactivate tables.
 
 ``iptables-nft-save`` prints every rule, which takes seconds for a large table. Listing chain names
-takes a tenth of that, and per-chain hashes tell the caller which chains changed and need rereading.
+takes a tenth of that.
 
 Everything here operates on the calling thread's network namespace. Unless noted otherwise,
 functions raise PrivilegeError without CAP_NET_ADMIN, and NetlinkError if the kernel rejects a
@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import re
 from functools import partial
+from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
 from pyroute2.netlink import NLM_F_REQUEST, nla
@@ -27,11 +27,11 @@ from pyroute2.nftables.main import NFTables
 
 from agent.errors import KernelError, NetlinkError, PrivilegeError, UnsupportedError
 from agent.kernel.netlink import (
-    ATTRIBUTES_OFFSET,
     FAMILIES,
     NetlinkSocket,
     attribute,
     messages,
+    nested_values,
     string,
     values,
 )
@@ -63,6 +63,7 @@ _CHAIN_HOOK = 4
 _CHAIN_POLICY = 5
 _RULE_TABLE = 1
 _RULE_CHAIN = 2
+_RULE_EXPRESSIONS = 4
 _RULE_USERDATA = 7
 _GENERATION_ID = 1
 _SET_TABLE = 1
@@ -74,30 +75,16 @@ _OBJECT_DATA = 4
 _COUNTER_TYPE = 1
 _COUNTER_PACKETS = 2
 _EXPRESSION_NAME = 1
+_EXPRESSION_DATA = 2
+_IMMEDIATE_DATA = 2
 _DATA_VERDICT = 2
 _VERDICT_CODE = 1
+_VERDICT_CHAIN = 2
+_TARGET_NAME = 1
 _LOOKUP_DEST_REGISTER = 3
 _NF_DROP = bytes(4)
 _NFT_JUMP = (-3).to_bytes(4, "big", signed=True)
 _NFT_REG_VERDICT = bytes(4)
-
-#: Matches an encoded counter expression: its name, then 28 bytes with the byte and packet counts.
-_COUNTER = re.compile(re.escape(string(_EXPRESSION_NAME, "counter")) + b".{28}", re.DOTALL)
-#: Offset of ``nlmsg_pid`` in a netlink message. ``_hash`` ignores the headers from this offset on,
-#: because they hold the socket's port ID and the ruleset generation, which vary between dumps.
-_PORT_ID_OFFSET = 12
-#: Matches an encoded NFT_JUMP verdict, and captures the name of the target chain.
-_JUMP = re.compile(
-    re.escape(attribute(_VERDICT_CODE, _NFT_JUMP)) + rb"..\x02\0([^\0]+)\0", re.DOTALL
-)
-#: Matches an encoded rule that may drop packets: one with an NF_DROP verdict, nft's ``reject``,
-#: iptables' ``REJECT``, or a verdict map lookup.
-_DROPS = re.compile(
-    re.escape(attribute(_DATA_VERDICT, attribute(_VERDICT_CODE, _NF_DROP)))
-    + b"|reject\0|REJECT\0|lookup\0.{0,300}"
-    + re.escape(attribute(_LOOKUP_DEST_REGISTER, _NFT_REG_VERDICT)),
-    re.DOTALL,
-)
 
 #: The explanation to show users when ``is_missing`` returns True.
 NO_NFTABLES_MESSAGE = "this kernel has no nf_tables (CONFIG_NF_TABLES)"
@@ -160,7 +147,7 @@ def chain_names(family: Family, table: str) -> set[str]:
         data = channel.dump_all(f"listing chains of {family.value}", FAMILIES[family], _GET_CHAIN)
     wanted = table.encode() + b"\0"
     return {
-        _decode_string(chain[_CHAIN_NAME])
+        decode_string(chain[_CHAIN_NAME])
         for chain in map(values, messages(data))
         if chain.get(_CHAIN_TABLE) == wanted and _CHAIN_NAME in chain
     }
@@ -176,7 +163,7 @@ def base_chain_names(family: Family) -> set[tuple[str, str]]:
         data = channel.dump_all(f"listing chains of {family.value}", FAMILIES[family], _GET_CHAIN)
     chains = (values(message) for message in messages(data) if b"KUBE-" not in message)
     return {
-        (_decode_string(c[_CHAIN_TABLE]), _decode_string(c[_CHAIN_NAME]))
+        (decode_string(c[_CHAIN_TABLE]), decode_string(c[_CHAIN_NAME]))
         for c in chains
         if _CHAIN_HOOK in c
     }
@@ -184,10 +171,10 @@ def base_chain_names(family: Family) -> set[tuple[str, str]]:
 
 def has_active_rules(family: Family, table: str) -> bool:
     """Return whether a table exists, isn't dormant, and has at least one rule in a base chain."""
-    if (False, table) not in active_tables(family):
+    if not has_table(family, table) or is_dormant(family, table):
         return False
     chains = [chain for owner, chain in base_chain_names(family) if owner == table]
-    return any(hashes(family, table, chains).values())
+    return any(jumps(family, table, chain) for chain in chains)
 
 
 def set_names(family: Family, table: str) -> set[str]:
@@ -259,7 +246,7 @@ def activate_table(family: Family, table: str) -> None:
 def can_drop(family: Family, *, ignored: Container[str]) -> bool:
     """Return whether any rule or chain policy in an active table might drop or reject packets.
 
-    This is a quick scan of the encoded rules, which assumes that every verdict map can drop.
+    Every verdict map is assumed to drop packets.
 
     The goal is to detect a firewall, so the scan skips Kubernetes' own rules (``KUBE-*`` chains),
     the ``nat`` table, and the tables in ``ignored``. These table names refer to the ``ip`` and
@@ -276,11 +263,37 @@ def can_drop(family: Family, *, ignored: Container[str]) -> bool:
 
 def _has_dropping_rule(family: int, table: str) -> bool:
     with NetlinkSocket() as channel:
-        for part in channel.dump(f"reading {table}", family, _GET_RULE, string(_RULE_TABLE, table)):
-            for rule in filter(_DROPS.search, messages(part)):
-                if not values(rule)[_RULE_CHAIN].startswith(b"KUBE-"):
-                    return True
+        data = channel.dump_all(f"reading {table}", family, _GET_RULE, string(_RULE_TABLE, table))
+    for rule in map(values, messages(data)):
+        is_foreign = not rule[_RULE_CHAIN].startswith(b"KUBE-")
+        if is_foreign and any(starmap(_may_drop, _expressions(rule))):
+            return True
     return False
+
+
+def _may_drop(name: str, data: dict[int, bytes]) -> bool:
+    match name:
+        case "immediate":
+            return _verdict(data).get(_VERDICT_CODE) == _NF_DROP
+        case "lookup":
+            return data.get(_LOOKUP_DEST_REGISTER) == _NFT_REG_VERDICT
+        case "target":  # an iptables extension
+            return decode_string(data[_TARGET_NAME]) == "REJECT"
+        case _:
+            return name == "reject"
+
+
+def _expressions(rule: dict[int, bytes]) -> Iterator[tuple[str, dict[int, bytes]]]:
+    """Yield the name and attributes of each expression in a rule."""
+    for item in nested_values(rule.get(_RULE_EXPRESSIONS, b"")):
+        expression = values(item, 0)
+        data = values(expression.get(_EXPRESSION_DATA, b""), 0)
+        yield decode_string(expression[_EXPRESSION_NAME]), data
+
+
+def _verdict(immediate: dict[int, bytes]) -> dict[int, bytes]:
+    """Return the verdict attributes of an ``immediate`` expression. Empty if it loads a value."""
+    return values(values(immediate[_IMMEDIATE_DATA], 0).get(_DATA_VERDICT, b""), 0)
 
 
 def _has_dropping_policy(family: int, table: str) -> bool:
@@ -315,7 +328,8 @@ def _list_tables(family: int) -> list[Any]:
     )
 
 
-def _decode_string(value: bytes) -> str:
+def decode_string(value: bytes) -> str:
+    """Decode a NUL-terminated attribute, replacing invalid UTF-8 with backslash escapes."""
     return value.rstrip(b"\0").decode(errors="backslashreplace")
 
 
@@ -331,26 +345,6 @@ def delete_table(family: Family, table: str) -> None:
         channel.commit(action, FAMILIES[family], [(_DELETE_TABLE, string(_TABLE_NAME, table))])
 
 
-def table_hash(family: Family, table: str, base_chains: Iterable[str]) -> bytes | None:
-    """Return a fingerprint of a table's rules and of the hooks and policies of ``base_chains``.
-
-    Returns None if the table is missing or dormant. This reads every rule, so use it only for small
-    tables. Set elements aren't covered, and rules are hashed as described in ``hashes``.
-    """
-    flags = _table_flags(family, table)
-    if flags is None or flags & _DORMANT:
-        return None
-    action = f"reading {family.value} {table}"
-    number = FAMILIES[family]
-    with NetlinkSocket() as channel:
-        rules = channel.dump_all(action, number, _GET_RULE, string(_RULE_TABLE, table))
-        hooks = []
-        for chain in base_chains:
-            if attributes := _get_chain(channel, number, table, chain):
-                hooks += [attributes.get(_CHAIN_HOOK, b""), attributes.get(_CHAIN_POLICY, b"")]
-    return _hash(rules) + b"".join(hooks)
-
-
 def rule_comments(family: Family, table: str) -> dict[str, list[str]]:
     """Map each nonempty chain to its rules' comments, in order, with "" for an uncommented rule.
 
@@ -363,32 +357,18 @@ def rule_comments(family: Family, table: str) -> dict[str, list[str]]:
     for rule in map(values, messages(data)):
         # libnftnl stores a comment as a type byte, a length byte and a NUL-terminated string.
         text = rule.get(_RULE_USERDATA, b"")[2:].partition(b"\0")[0]
-        comments.setdefault(_decode_string(rule[_RULE_CHAIN]), []).append(_decode_string(text))
+        comments.setdefault(decode_string(rule[_RULE_CHAIN]), []).append(decode_string(text))
     return comments
 
 
-def hashes(family: Family, table: str, chains: Iterable[str]) -> dict[str, bytes]:
-    """Map each of ``chains`` that exists to a hash of its rules, or to ``b""`` if it is empty.
-
-    The hash ignores counter values but covers rule handles, so deleting a rule and adding it back
-    changes the hash. Hashes are only comparable within one process.
-    """
-    action = f"reading chains of {family.value} {table}"
-    number = FAMILIES[family]
-    table_attribute = string(_RULE_TABLE, table)
-    by_chain = {}
+def existing_chains(family: Family, table: str, chains: Iterable[str]) -> set[str]:
+    """Return those of ``chains`` that exist. For a sample, this is faster than ``chain_names``."""
     with NetlinkSocket() as channel:
-        for chain in chains:
-            names = table_attribute + string(_RULE_CHAIN, chain)
-            if rules := channel.dump_all(action, number, _GET_RULE, names):
-                by_chain[chain] = _hash(rules)
-            elif _get_chain(channel, number, table, chain):
-                by_chain[chain] = b""
-    return by_chain
+        return {chain for chain in chains if _get_chain(channel, FAMILIES[family], table, chain)}
 
 
-def jumps(family: Family, table: str, chain: str) -> list[str] | None:
-    """Return the jump target of each rule in a chain, with "" for a rule that doesn't jump.
+def jumps(family: Family, table: str, chain: str) -> list[str | None] | None:
+    """Return the jump target of each rule in a chain, with None for a rule that doesn't jump.
 
     Returns None if the chain doesn't exist. This works even if another program has added a native
     nft rule that iptables can't print.
@@ -398,8 +378,14 @@ def jumps(family: Family, table: str, chain: str) -> list[str] | None:
             return None
         names = string(_RULE_TABLE, table) + string(_RULE_CHAIN, chain)
         data = channel.dump_all(f"reading chain {chain}", FAMILIES[family], _GET_RULE, names)
-    matches = map(_JUMP.search, messages(data))
-    return [match[1].decode(errors="backslashreplace") if match else "" for match in matches]
+    return [_jump_target(values(rule)) for rule in messages(data)]
+
+
+def _jump_target(rule: dict[int, bytes]) -> str | None:
+    for name, data in _expressions(rule):
+        if name == "immediate" and _verdict(data).get(_VERDICT_CODE) == _NFT_JUMP:
+            return decode_string(_verdict(data)[_VERDICT_CHAIN])
+    return None
 
 
 def read_counter(families: Iterable[Family], table: str, counter: str) -> float | None:
@@ -434,7 +420,7 @@ def all_counters(channel: NetlinkSocket, family: Family, table: str) -> dict[str
     counters = {}
     for counter in map(values, messages(data)):
         packets = values(counter[_OBJECT_DATA], 0)[_COUNTER_PACKETS]
-        counters[_decode_string(counter[_OBJECT_NAME])] = int.from_bytes(packets, "big")
+        counters[decode_string(counter[_OBJECT_NAME])] = int.from_bytes(packets, "big")
     return counters
 
 
@@ -447,13 +433,3 @@ def _get_chain(channel: NetlinkSocket, family: int, table: str, chain: str) -> d
         if error.number == errno.ENOENT:
             return {}
         raise
-
-
-def _hash(data: bytes) -> bytes:
-    """Hash a rule dump, ignoring counter values and the header fields that vary between dumps.
-
-    The built-in ``hash`` (SipHash) is the fastest option. Its key is random, so results are only
-    comparable within this process.
-    """
-    text = _COUNTER.sub(b"", data.replace(data[_PORT_ID_OFFSET:ATTRIBUTES_OFFSET], b""))
-    return hash(text).to_bytes(8, signed=True)

@@ -61,29 +61,27 @@ _MAX_TRANSACTION_BYTES = 1 << 16
 
 
 class Request(NamedTuple):
-    """An encoded change to one set, built by ``NftSet`` and applied by ``commit``."""
+    """An encoded change to one set, built by ``NftSet`` and applied by ``NetlinkSocket.commit``."""
 
     kind: int
     body: bytes
 
 
-def commit(channel: NetlinkSocket, family: Family, table: str, requests: Iterable[Request]) -> None:
-    """Apply the requests in order, grouped into transactions of about 64 KiB.
+def transactions(requests: Iterable[Request]) -> Iterator[list[Request]]:
+    """Group the requests, in order, into transactions of about 64 KiB.
 
-    A change of a few hundred elements is therefore atomic, but a larger one can fail halfway. Don't
-    reuse the socket after an error.
+    A change of a few hundred elements is therefore atomic, but a larger one can fail halfway.
     """
-    action = f"changing elements of the {family.value} table {table}"
     transaction: list[Request] = []
     size = 0
     for request in requests:
         if transaction and size + len(request.body) > _MAX_TRANSACTION_BYTES:
-            channel.commit(action, FAMILIES[family], transaction)
+            yield transaction
             transaction, size = [], 0
         transaction.append(request)
         size += len(request.body)
     if transaction:
-        channel.commit(action, FAMILIES[family], transaction)
+        yield transaction
 
 
 class NftSet(NamedTuple):

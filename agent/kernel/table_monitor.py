@@ -1,16 +1,15 @@
 """Detect when another program modifies nftables tables, including those of iptables-nft.
 
-The monitor subscribes to the kernel's netlink notifications of ruleset changes. Reading them takes
-microseconds, whereas rereading a table of 50,000 elements takes 0.1 s. A socket filter drops
-notifications about other tables, so they neither cost time nor fill the receive buffer.
+The monitor subscribes to the kernel's netlink notifications of ruleset changes. A socket filter
+drops those about other tables, so they neither cost time nor fill the receive buffer.
 
-The socket is closed while onenth writes a large transaction, because the kernel would allocate a
-page for each element's notification. Afterward, the ruleset's generation ID, which every
-transaction increments, shows whether anyone else wrote in the meantime. If so, we can't tell what
-they changed, so we assume that anything in the watched tables may have changed.
+The socket is closed while onenth writes a large transaction, because the kernel allocates a page
+for each element's notification as long as anyone listens. That is also why the whole agent shares
+one monitor. Afterward, the ruleset's generation ID, which every transaction increments, shows
+whether anyone else wrote in the meantime. If so, their notifications count as lost.
 
-The socket is opened on first use, in the calling thread's network namespace. The message format is
-defined in ``linux/netfilter/nf_tables.h``.
+The socket is opened on first use, in the calling thread's network namespace. Nothing here is
+thread-safe. The message format is defined in ``linux/netfilter/nf_tables.h``.
 """
 
 from __future__ import annotations
@@ -18,33 +17,42 @@ from __future__ import annotations
 import contextlib
 import errno
 import socket
-import sys
-from collections import Counter
-from typing import TYPE_CHECKING
+from collections import defaultdict
+from typing import TYPE_CHECKING, NamedTuple
 
-from agent.kernel.netlink import FAMILIES, HEADER_SIZE, messages, values
-from agent.kernel.nftables_netlink import generation
+from agent import logs
+from agent.kernel.netlink import FAMILIES, HEADER, NETLINK_NETFILTER, messages, values
+from agent.kernel.nftables_netlink import HOOKS, decode_string, generation
 from agent.kernel.table_filter import attach_table_filter
+from agent.sync.foreign_changes import ForeignChanges
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Collection, Iterator
 
     from agent.state.model import Family
 
-_NETLINK_NETFILTER = 12
 _SOL_NETLINK = 270
 _NETLINK_ADD_MEMBERSHIP = 1
 _NFNLGRP_NFTABLES = 7
+_SO_RCVBUFFORCE = 33
+_RECEIVE_BUFFER_BYTES = 4 << 20
+_MAX_DATAGRAM_BYTES = 1 << 18
 #: The socket is closed while onenth writes more than this many lines of rules.
 _MAX_LINES = 5000
-#: The attribute that holds the table name, in every message about a table or its contents.
-_TABLE_ATTRIBUTE = 1
-_NFT_MSG_NEWCHAIN = 3
+
+_NLM_F_EXCL_OR_CREATE = 0x600
+_NFT_MSG_NEWTABLE = 0  # also sent when a table's flags change, such as ``dormant``
+_NFT_MSG_NEWCHAIN = 3  # also sent when a chain is renamed or its policy changes
 _NFT_MSG_DELCHAIN = 5
 _NFT_MSG_NEWRULE = 6
 _NFT_MSG_DELRULE = 8
+_NFT_MSG_NEWSETELEM = 12
+_NFT_MSG_DELSETELEM = 14
+#: The attribute that holds the table name, in every message about a table or its contents.
+_TABLE_ATTRIBUTE = 1
 _NFTA_CHAIN_NAME = 3
 _NFTA_RULE_CHAIN = 2
+_NFTA_SET_ELEM_LIST_SET = 2
 #: Maps each chain or rule message type to the attribute that holds the chain name.
 _CHAIN_ATTRIBUTES = {
     _NFT_MSG_NEWCHAIN: _NFTA_CHAIN_NAME,
@@ -52,39 +60,34 @@ _CHAIN_ATTRIBUTES = {
     _NFT_MSG_NEWRULE: _NFTA_RULE_CHAIN,
     _NFT_MSG_DELRULE: _NFTA_RULE_CHAIN,
 }
-#: Sent when a table is created, and also when its flags change.
-_NFT_MSG_NEWTABLE = 0
-#: Fields of ``struct nlmsghdr``: the message type, and the netlink port ID of the process that made
-#: the change.
-_TYPE = slice(4, 6)
-_WRITER = slice(12, 16)
-_SO_RCVBUFFORCE = 33
-_RECEIVE_BUFFER_BYTES = 4 << 20
-_MAX_DATAGRAM_BYTES = 1 << 18
+
+
+class _Notification(NamedTuple):
+    kind: int  # an ``NFT_MSG_*`` number
+    flags: int
+    writer: int  # the netlink port ID of the process that made the change
+    family: int
+    table: str
+    attributes: dict[int, bytes]
+
+
+class _Received(NamedTuple):
+    datagrams: list[bytes]
+    is_complete: bool
 
 
 class TableMonitor:
-    """Tracks other programs' changes to the given tables, in both IP families. Not thread-safe.
+    """Receives the notifications of both IP families, and passes them to each ``TableWatch``."""
 
-    Attributes:
-        missed: How many times notifications may have been lost, because the receive buffer
-            overflowed or the socket wasn't open.
-    """
-
-    def __init__(self, tables: Collection[str], chain_prefixes: tuple[str, ...] = ("",)) -> None:
-        """Watch ``tables`` for changes.
-
-        ``take_touched`` only reports *watched chains*: those whose names start with one of
-        ``chain_prefixes``. By default, all chains are watched.
-        """
-        self.missed = 0
-        self._tables = {table.encode() + b"\0": table for table in tables}
-        self._prefixes = chain_prefixes
-        self._changes: Counter[int] = Counter()
-        self._touched: dict[int, set[tuple[str, str]]] = {
-            number: set() for number in FAMILIES.values()
-        }
+    def __init__(self) -> None:
+        self._watches: dict[tuple[int, str], TableWatch] = {}
         self._socket: socket.socket | None = None
+        self._has_warned = False
+
+    def add(self, watch: TableWatch, family: Family, tables: Collection[str]) -> None:
+        """Send the notifications about ``tables`` to ``watch``."""
+        self._watches |= {(FAMILIES[family], table): watch for table in tables}
+        self.close()  # the socket's filter is out of date
 
     def close(self) -> None:
         """Stop receiving notifications. Using the monitor again reopens the socket."""
@@ -92,163 +95,169 @@ class TableMonitor:
             self._socket.close()
             self._socket = None
 
-    def changes(self, family: Family) -> int:
-        """Return a counter that increases when another program modifies a watched table.
+    def receive(self) -> _Received:
+        """Drain the socket, opening it if needed."""
+        if self._socket is None:
+            self._open()
+            return _Received([], is_complete=False)
 
-        Lost notifications don't increase it, so check ``missed`` as well.
-        """
-        self._record(self._receive())
-        return self._changes[FAMILIES[family]]
+        datagrams = []
+        is_complete = True
+        while True:
+            try:
+                datagrams.append(self._socket.recv(_MAX_DATAGRAM_BYTES))
+            except BlockingIOError:
+                return _Received(datagrams, is_complete)
+            except OSError as error:
+                is_complete = False
+                if error.errno != errno.ENOBUFS:  # after an overflow, queued data is still valid
+                    self.close()
+                    return _Received(datagrams, is_complete)
 
-    def take_touched(self, family: Family) -> set[tuple[str, str]]:
-        """Return ``(table, chain)`` for each chain that others modified since the last call.
+    def _open(self) -> None:
+        try:
+            self._socket = _subscribe({table for _, table in self._watches})
+        except OSError as error:
+            if not self._has_warned:
+                text = "cannot monitor nftables for changes, checking the rules periodically"
+                logs.get().warning(text, error=str(error))
+        self._has_warned = self._socket is None
 
-        An empty chain name means that anything in the table may have changed: either notifications
-        were lost, or the change wasn't specific to a chain.
-        """
-        self._record(self._receive())
-        touched = self._touched[FAMILIES[family]]
-        self._touched[FAMILIES[family]] = set()
-        return touched
+    def dispatch(self, received: _Received) -> None:
+        """Pass the result of ``receive`` to the watches that it concerns."""
+        for datagram in received.datagrams:
+            for notification in map(_parse, messages(datagram)):
+                if watch := self._watches.get((notification.family, notification.table)):
+                    watch.record(notification)
+        if not received.is_complete:
+            for watch in self._watches.values():
+                watch.record_loss()
+
+
+class TableWatch:
+    """Collects other programs' changes to some of one IP family's tables.
+
+    Args:
+        chain_prefixes: For tables that are shared with other programs, how the names of the chains
+            to report begin. By default, the tables are ours alone, and every change is reported in
+            ``ForeignChanges.tables``.
+        dynamic_sets: The sets that packets fill. Changes to their elements aren't reported.
+    """
+
+    def __init__(
+        self,
+        monitor: TableMonitor,
+        family: Family,
+        tables: Collection[str],
+        chain_prefixes: tuple[str, ...] = (),
+        dynamic_sets: Collection[str] = (),
+    ) -> None:
+        self._monitor = monitor
+        self._prefixes = chain_prefixes
+        self._dynamic_sets = dynamic_sets
+        self._changes = ForeignChanges()
+        #: The latest changes, which may include our own, by the writer's port ID.
+        self._recent = defaultdict[int, ForeignChanges](ForeignChanges)
+        monitor.add(self, family, tables)
+
+    def take_changes(self) -> ForeignChanges:
+        """Return what other programs have touched since the last call."""
+        self._settle()
+        changes = self._changes
+        self._changes = ForeignChanges()
+        return changes
 
     @contextlib.contextmanager
     def writing(self, lines: int, transactions: int = 1) -> Iterator[None]:
-        """Wrap one run of nft or iptables-restore, so that onenth's own changes aren't reported.
+        """Wrap a write to the watched tables, so that it isn't reported as a foreign change.
 
         If the block raises, anything that it committed is treated as another program's change.
 
         Args:
             lines: The number of input lines. The socket is closed during a large write.
-            transactions: How many transactions the run will commit.
+            transactions: How many transactions the write will commit.
         """
         before = generation()
-        self._record(self._receive())
+        self._settle()
         is_large = lines > _MAX_LINES
         if is_large:
-            self.close()
+            self._monitor.close()
+        committed = 0
         try:
             yield
-        except BaseException:
-            if is_large:
-                self._open()
-                if before is None or generation() != before:
-                    self._record([None])
-            raise
-        if is_large:
-            self._open()
+            committed = transactions
+        finally:
+            # If the generation ID rose by exactly the number of our own transactions, nobody else
+            # wrote, so it doesn't matter what the notifications say or whether any were lost.
+            received = self._monitor.receive()
+            if before is None or generation() != before + committed:
+                self._monitor.dispatch(received)
+                if committed and not is_large:
+                    self.discard_own_write()
 
-        # If the generation ID rose by exactly the number of our own transactions, nobody else
-        # wrote, and the notifications can be discarded.
-        datagrams = [None, *self._receive()] if is_large else self._receive()
-        if before is None or generation() != before + transactions:
-            self._record(datagrams, includes_own=not is_large)
+    def discard_own_write(self) -> None:
+        """Discard the changes since ``take_changes`` or ``writing``, if one process made them all.
 
-    def _open(self) -> None:
-        monitor = socket.socket(
-            socket.AF_NETLINK,
-            socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK,
-            _NETLINK_NETFILTER,
-        )
-        # The filter is only an optimization, since _parse also skips unwatched tables.
-        with contextlib.suppress(OSError):
-            attach_table_filter(monitor, self._tables.values())
-        # Without CAP_NET_ADMIN in the initial user namespace, the buffer keeps its default size.
-        with contextlib.suppress(OSError):
-            monitor.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
-        try:
-            monitor.bind((0, 0))  # the kernel sends no notifications to an unbound socket
-            monitor.setsockopt(_SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP, _NFNLGRP_NFTABLES)
-        except OSError:
-            monitor.close()
-        else:
-            self._socket = monitor
-
-    def _receive(self) -> list[bytes | None]:
-        """Drain the socket, opening it if needed. A None item marks possibly lost notifications."""
-        datagrams: list[bytes | None] = []
-        if self._socket is None:
-            self._open()
-            datagrams.append(None)
-        while self._socket is not None:
-            try:
-                datagrams.append(self._socket.recv(_MAX_DATAGRAM_BYTES))
-            except BlockingIOError:
-                break
-            except OSError as error:
-                datagrams.append(None)
-                if error.errno != errno.ENOBUFS:  # after an overflow, queued data is still valid
-                    self.close()
-        return datagrams
-
-    def _record(self, datagrams: Iterable[bytes | None], *, includes_own: bool = False) -> None:
-        """Update the change counters and the modified chains from a batch of notifications.
-
-        ``includes_own`` means that the batch includes notifications about onenth's own write. In
-        that case, if a single process made all the changes to watched chains, we assume that it was
-        our nft or iptables-restore, and ignore its changes.
+        We don't know the port ID of our nft or iptables-restore, but it is one of the writers.
         """
-        by_writer: dict[tuple[bytes, int], set[tuple[str, str]]] = {}
-        for data in datagrams:
-            if data is None:
-                self._record_loss()
-            elif self._may_touch(data):
-                for writer, family, table, chain in self._parse(data):
-                    touched = by_writer.setdefault((writer, family), set())
-                    if chain is not None and (not chain or chain.startswith(self._prefixes)):
-                        touched.add((table, chain))
-            elif any(table in data for table in self._tables):
-                # The datagram mentions a watched table, but no watched chain. To avoid parsing it
-                # just for its IP family, count a change in both families.
-                self._changes.update(self._touched.keys())
+        self._monitor.dispatch(self._monitor.receive())
+        if len(self._recent) == 1:
+            self._recent.clear()
 
-        writers = {writer for (writer, _), touched in by_writer.items() if touched}
-        own = writers if includes_own and len(writers) == 1 else set()
-        for (writer, family), touched in by_writer.items():
-            if writer not in own:
-                self._changes[family] += 1
-                self._touched[family] |= touched
+    def _settle(self) -> None:
+        """Attribute all changes so far to other programs."""
+        self._monitor.dispatch(self._monitor.receive())
+        while self._recent:
+            self._changes.update(self._recent.popitem()[1])
 
-    def _may_touch(self, data: bytes) -> bool:
-        """Cheaply check whether a datagram might concern a watched chain or a table's flags."""
-        if any(prefix.encode() in data for prefix in self._prefixes):
-            return True
-        return any(_message_type(message) == _NFT_MSG_NEWTABLE for message in messages(data))
+    def record_loss(self) -> None:
+        """Note that notifications may have been lost."""
+        self._changes.is_incomplete = True
 
-    def _record_loss(self) -> None:
-        self.missed += 1
-        for touched in self._touched.values():
-            touched.update((table, "") for table in self._tables.values())
+    def record(self, notification: _Notification) -> None:
+        """Note a change to one of the watched tables."""
+        kind, flags, writer, _, table, attributes = notification
+        is_element = kind in {_NFT_MSG_NEWSETELEM, _NFT_MSG_DELSETELEM}
+        if is_element and decode_string(attributes[_NFTA_SET_ELEM_LIST_SET]) in self._dynamic_sets:
+            return
 
-    def _parse(self, data: bytes) -> Iterator[tuple[bytes, int, str, str | None]]:
-        """Yield ``(writer's port ID, family, table, chain)`` for each message on a watched table.
+        if not self._prefixes or kind == _NFT_MSG_NEWTABLE:
+            self._recent[writer].tables.add(table)
+        elif kind in _CHAIN_ATTRIBUTES:
+            chain = decode_string(attributes.get(_CHAIN_ATTRIBUTES[kind], b""))
+            if chain.startswith(self._prefixes):
+                self._recent[writer].chains.add((table, chain))
 
-        If a message isn't about a chain or rule (a set update, for example), ``chain`` is:
-
-        - "", meaning "any chain", if all chains are watched. NFT_MSG_NEWTABLE also gives "",
-          because a table flag such as ``dormant`` affects every chain.
-        - None, meaning "no watched chain", otherwise.
-        """
-        for message in messages(data):
-            family = message[HEADER_SIZE]
-            attributes = values(message)
-            table = self._tables.get(attributes.get(_TABLE_ATTRIBUTE, b""))
-            if table and family in self._touched:
-                yield (
-                    message[_WRITER],
-                    family,
-                    table,
-                    self._chain(_message_type(message), attributes),
-                )
-
-    def _chain(self, kind: int, attributes: dict[int, bytes]) -> str | None:
-        if kind in _CHAIN_ATTRIBUTES:
-            return (
-                attributes.get(_CHAIN_ATTRIBUTES[kind], b"").rstrip(b"\0").decode(errors="replace")
-            )
-        watches_all_chains = "" in self._prefixes
-        return "" if kind == _NFT_MSG_NEWTABLE or watches_all_chains else None
+            # A rename carries only the new name, so it could be one of our chains. Before Linux
+            # 5.15, notifications have no flags, which makes every new chain look like a rename.
+            is_update = kind == _NFT_MSG_NEWCHAIN and not flags & _NLM_F_EXCL_OR_CREATE
+            if is_update and chain not in HOOKS:
+                self._recent[writer].is_incomplete = True
 
 
-def _message_type(message: bytes) -> int:
-    """Return a message's ``NFT_MSG_*`` type, without the subsystem ID in the high byte."""
-    return int.from_bytes(message[_TYPE], sys.byteorder) & 0xFF
+def _subscribe(tables: Collection[str]) -> socket.socket:
+    """Return a nonblocking socket for notifications about ``tables``, or raise OSError."""
+    monitor = socket.socket(
+        socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_NETFILTER
+    )
+    # The filter is only an optimization, since ``dispatch`` also skips unwatched tables.
+    with contextlib.suppress(OSError):
+        attach_table_filter(monitor, tables)
+    # Without CAP_NET_ADMIN in the initial user namespace, the buffer keeps its default size.
+    with contextlib.suppress(OSError):
+        monitor.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
+    try:
+        monitor.bind((0, 0))  # the kernel sends no notifications to an unbound socket
+        monitor.setsockopt(_SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP, _NFNLGRP_NFTABLES)
+    except OSError:
+        monitor.close()
+        raise
+    return monitor
+
+
+def _parse(message: bytes) -> _Notification:
+    _, message_type, flags, _, writer = HEADER.unpack_from(message)
+    kind = message_type & 0xFF  # the high byte is the subsystem
+    attributes = values(message)
+    table = decode_string(attributes.get(_TABLE_ATTRIBUTE, b""))
+    return _Notification(kind, flags, writer, message[HEADER.size], table, attributes)

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from agent.kernel.subprocess_runner import Runner
+    from agent.kernel.table_monitor import TableMonitor
     from agent.state.model import Family, NodeConfig, Proxy, SocketAddress
     from agent.state.node import KernelFacts
     from agent.sync.family_syncer import FamilySyncer, Measure
@@ -98,11 +99,13 @@ class ProxyMode(Protocol):
         For example, iptables mode records which nfacct counters are available.
         """
 
-    def syncer(self, node: NodeConfig, runner: Runner, measure: Measure) -> FamilySyncer:
+    def syncer(
+        self, node: NodeConfig, runner: Runner, measure: Measure, monitor: TableMonitor
+    ) -> FamilySyncer:
         """Create the syncer, which keeps the kernel's rules for ``node.family`` up to date.
 
-        The syncer runs binaries through ``runner``, and times the phases of a sync with
-        ``measure``.
+        The syncer runs binaries through ``runner``, times the phases of a sync with ``measure``,
+        and learns of other programs' changes from ``monitor``.
         """
 
     def packet_counters(
@@ -112,9 +115,6 @@ class ProxyMode(Protocol):
 
         The function returns the total packet count for ``families``, or None if it can't be read.
         """
-
-    def close(self) -> None:
-        """Release the syncers' resources, such as sockets. The rules stay in the kernel."""
 
     def firewall_version(self, families: Sequence[Family]) -> int | None:
         """Return an opaque number that changes whenever other programs' firewall rules change.

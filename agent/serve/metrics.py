@@ -278,7 +278,8 @@ class Metrics(MetricSet):
     def _declare_audits(self) -> None:
         self.audit_rounds = self._counter(
             "onenth_audit_rounds_total",
-            "Total number of audits of the kernel's rules, by result.",
+            "Total number of checks for drift, by result. Each audit period counts as one, even if"
+            " no rules had to be read.",
             ip_family=self._families,
             result=("same", "different", "failed"),
         )

@@ -288,6 +288,8 @@ class Reporter:
         outcome = event.outcome
         now = self.health.wall()
         self.metrics.measure_duration(family, event.seconds, full=outcome.full)
+        if outcome.follows_loss:
+            self._families[family].reasons["change notifications were lost"] += 1
         self._record(
             log.info,
             "synced",

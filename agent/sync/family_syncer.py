@@ -7,6 +7,7 @@ Service whose rules the kernel rejects is *quarantined*: left without rules and 
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from collections.abc import Set as AbstractSet
@@ -47,6 +48,8 @@ class SyncResult(msgspec.Struct):
     quarantined: dict[Key, QuarantineEntry] = {}
     #: What this sync deleted of a previous proxy's state, such as kube-proxy's nftables table.
     leftovers: tuple[str, ...] = ()
+    #: Whether this sync rewrote a table that may have changed while notifications were lost.
+    follows_loss: bool = False
 
 
 class Drift(msgspec.Struct, frozen=True):
@@ -102,6 +105,9 @@ class FamilySyncer(ABC):
             find stale entries for Services that have since been deleted, so pairs that are still in
             use may be omitted.
     """
+
+    #: Seconds between full syncs that run without a particular reason.
+    full_sync_period = math.inf
 
     def __init__(self, clock: Callable[[], float], measure: Measure) -> None:
         self.needs_full = True

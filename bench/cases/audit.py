@@ -1,97 +1,94 @@
 """Measure an audit in iptables mode: the periodic check of the kernel's rules for drift.
 
-On the nft backend, netlink notifications tell the agent when another program changes any rules. If
-there were no such changes, the audit ends early. Otherwise, it hashes a sample of the chains and
-compares the hashes with those recorded when the chains were synced.
+On the nft backend, netlink notifications tell the agent which chains other programs change, so an
+audit reads a sample of the chains only after a change that can't be attributed. On legacy, it
+always does, and the agent spaces the audits out to limit their CPU time.
 """
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING
 
+from agent.kernel.subprocess_runner import cpu_seconds_with_children
 from agent.modes.iptables.kernel.backend_choice import Backend
+from agent.modes.iptables.rules.ruleset import RuleSet
+from agent.modes.iptables.sync.syncer import IptablesSyncer
 from bench import limits
-from bench.harness import objects
-from bench.harness.empty_testbed import EmptyTestbed, store, syncer
+from bench.harness.empty_testbed import VIEW, EmptyTestbed, store, syncer
 from bench.harness.figures import Figure
-from bench.harness.scale import SERVICES
 from bench.harness.timing import median, time_call
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from agent.state.store import Store
     from bench.harness.scale import Scale
 
 _MS_PER_SECOND = 1000.0
 _ROUNDS = 9
-#: Number of audits needed to cover every chain. Each samples at least 5% of the chains, but the
-#: sample size is rounded down, so 20 audits may not be enough.
-_AUDITS_PER_PASS = 21
-_LEGACY_ENDPOINTS = 5
+#: The simulated time over which the share of a core is measured on legacy.
+_LEGACY_SECONDS = 600
 
 
 def measure(scale: Scale) -> Iterator[Figure]:
-    """Measure the CPU time of an audit, with and without rule changes by other programs."""
+    """Measure the CPU time of an audit on nft, and the share of a core that they use on legacy."""
     size = f"{scale.services} x {scale.endpoints}"
+    state = store(scale.services, scale.endpoints)
     with EmptyTestbed(Backend.NFT) as testbed:
         writer = syncer(testbed.kernel, Backend.NFT)
-        state = store(scale.services, scale.endpoints)
         testbed.call(writer.sync, state)
-
-        def rounds(count: int, *, foreign_changes: bool) -> list[float]:
-            cpu_ms = []
-            for number in range(count):
-                if foreign_changes:
-                    _add_foreign_rule(testbed, number)
-                differences, spent = time_call(writer.audit, tidy=False)
-                if differences:
-                    raise RuntimeError(f"the audit found {differences}")
-                cpu_ms.append(spent.cpu * _MS_PER_SECOND)
-            return cpu_ms
-
-        def figure(scenario: str, count: int, *, foreign_changes: bool) -> Figure:
-            cpu_ms = testbed.call(rounds, count, foreign_changes=foreign_changes)
+        for scenario, change in (
+            ("foreign changes", _write_foreign_chain),
+            ("unattributed change", rename_foreign_chain),
+        ):
+            testbed.call(change, testbed)
+            cpu_ms = [testbed.call(_audit, writer) * _MS_PER_SECOND for _ in range(_ROUNDS)]
             name = f"audit, nft, {size}, {scenario}"
-            return Figure(name, median(cpu_ms), "ms", details={"ms": cpu_ms})
+            yield Figure(name, median(cpu_ms), "ms", details={"ms": cpu_ms})
 
-        yield figure("no foreign changes", _ROUNDS, foreign_changes=False)
-        yield figure("foreign changes, first pass", _AUDITS_PER_PASS, foreign_changes=True)
-        yield figure("foreign changes", _ROUNDS, foreign_changes=True)
-        testbed.call(writer.sync, state, full=True)
-        yield figure("foreign changes, after a full sync", _ROUNDS, foreign_changes=True)
     if not scale.quick:
-        yield _legacy()
+        with EmptyTestbed(Backend.LEGACY) as testbed:
+            share, cpu = testbed.call(_legacy_share, testbed, state)
+        name = f"audits, legacy, {size}, share of a core"
+        yield Figure(name, share, "x", limits.AUDIT_LEGACY_SHARE, note=f"{cpu:.2f} s per audit")
 
 
-def _legacy() -> Figure:
-    """Compare reading the rules with python-iptables and with iptables-save, on iptables-legacy.
+def _legacy_share(testbed: EmptyTestbed, state: Store) -> tuple[float, float]:
+    """Return the share of a core that audits use if they are always due, and the seconds for one.
 
-    Audits alternate between the two methods. One Service's endpoints change before each audit.
+    The syncer's clock skips the idle time between audits.
     """
-    name = f"audit, legacy, {SERVICES} x {_LEGACY_ENDPOINTS}, python-iptables vs. iptables-save"
-    spent: dict[bool, list[float]] = {True: [], False: []}
-    with EmptyTestbed(Backend.LEGACY) as testbed:
-        writer = syncer(testbed.kernel, Backend.LEGACY)
-        state = store(SERVICES, _LEGACY_ENDPOINTS)
-        writer.prepare(state)
-        testbed.call(writer.sync, state)
-        testbed.call(writer.audit)  # the first audit after a full sync reads everything
+    skipped = 0.0
 
-        for number, has_library in enumerate([True, False] * _ROUNDS):
-            pods = objects.pods_of(number + 1, _LEGACY_ENDPOINTS)
-            state.put_slice(objects.decoded_slice(objects.endpoint_slice(number, pods)))
-            testbed.call(writer.sync, state)
-            testbed.kernel.has_library = has_library
-            drift, cost = testbed.call(time_call, writer.audit)
-            if drift or testbed.kernel.has_library != has_library:
-                raise RuntimeError(f"the audit failed: {drift}")
-            spent[has_library].append(cost.cpu * _MS_PER_SECOND)
+    def clock() -> float:
+        return time.monotonic() + skipped
 
-    library, text = median(spent[True]), median(spent[False])
-    note = f"{library:.0f} ms vs. {text:.0f} ms of CPU"
-    return Figure(name, library / text, "x", limits.AUDIT_LEGACY_SHARE, note=note)
+    writer = IptablesSyncer(
+        RuleSet(VIEW), testbed.kernel, clock, cpu_clock=cpu_seconds_with_children
+    )
+    writer.sync(state)
+    started = clock()
+    cpu = []
+    while skipped < _LEGACY_SECONDS:
+        cpu.append(_audit(writer))
+        skipped += 1
+    return sum(cpu) / (clock() - started), max(cpu)
 
 
-def _add_foreign_rule(testbed: EmptyTestbed, number: int) -> None:
-    """Add a chain and a rule, as another program would."""
-    testbed.bare(f"*filter\n:OTHERS-{number} - [0:0]\n-A OTHERS-{number} -j RETURN\nCOMMIT\n")
+def _audit(writer: IptablesSyncer) -> float:
+    """Run an audit, and return its CPU time in seconds."""
+    drift, spent = time_call(writer.audit, tidy=False)
+    if drift:
+        raise RuntimeError(f"the audit found {drift}")
+    return spent.cpu
+
+
+def _write_foreign_chain(testbed: EmptyTestbed) -> None:
+    testbed.bare("*filter\n:OTHERS - [0:0]\n-A OTHERS -j RETURN\nCOMMIT\n")
+
+
+def rename_foreign_chain(testbed: EmptyTestbed) -> None:
+    """Rename another program's chain. The notification doesn't say which chain it was."""
+    _write_foreign_chain(testbed)
+    testbed.bare("*filter\n-E OTHERS RENAMED\nCOMMIT\n")

@@ -12,6 +12,7 @@ import itertools
 from typing import TYPE_CHECKING
 
 from agent.modes.iptables.kernel.backend_choice import Backend
+from bench.cases.audit import rename_foreign_chain
 from bench.harness import objects
 from bench.harness.empty_testbed import EmptyTestbed, store, syncer
 from bench.harness.figures import Figure
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from bench.harness.scale import Scale
 
 _SERVICES, _ENDPOINTS, _SIZE_RATIO = 20_000, 5, 4
-_CHANGES, _AUDITS = 5, 3
+_CHANGES = 5
 #: Yields numbers for replacement pods. A pod's number determines its IP. Both iptables backends are
 #: measured on the same cached Services, so they share this counter. Otherwise, the second run would
 #: repeat the first run's updates, which would no longer change anything.
@@ -53,7 +54,7 @@ def measure(_scale: Scale) -> Iterator[Figure]:
             ("first", "first sync", True),
             ("again", "later full sync", True),
             ("endpoint", "one endpoint", False),
-            ("audit", "audit, foreign changes", True),
+            ("audit", "audit, unattributed change", True),
         ):
             seconds, baseline = getattr(large, step), getattr(small, step)
             growth = seconds / baseline / (_SIZE_RATIO if grows else 1)
@@ -85,6 +86,6 @@ def _kernel_steps(
         pods = [*objects.pods_of(number, _ENDPOINTS)[1:], next(_UNUSED_PODS)]
         state.put_slice(objects.decoded_slice(objects.endpoint_slice(number, pods)))
         changes.append(time_call(lambda: writer.sync(state))[1].cpu)
-    testbed.bare("*filter\n:OTHERS - [0:0]\nCOMMIT\n")
-    rounds = [time_call(writer.audit)[1].cpu for _ in range(_AUDITS)]
-    return _StepTimes(compiled, first.cpu, again.cpu, median(changes), median(rounds))
+    rename_foreign_chain(testbed)
+    _, audit = time_call(writer.audit)
+    return _StepTimes(compiled, first.cpu, again.cpu, median(changes), audit.cpu)

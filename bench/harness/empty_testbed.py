@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar
 
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.kernel.table_monitor import TableMonitor
+from agent.kernel.table_monitor import TableMonitor, TableWatch
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool, installed
-from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables, table_monitor
+from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.modes.nftables.kernel.program import Nft
@@ -27,6 +27,7 @@ from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
 from agent.state.model import DetectLocal, Family, NodeConfig
 from agent.state.store import Store
+from agent.sync.foreign_changes import ForeignChanges
 from agent.testbed.namespaces import Namespace, owned_name
 from bench.harness import objects
 from tests.support.fakes.kernel_wrapper import KernelWrapper
@@ -69,13 +70,13 @@ class EmptyTestbed:
         lock = {"XTABLES_LOCKFILE": str(Path(self._directory.name, "lock"))}
         self.environment = dict(os.environ) | lock
         self.runner = SubprocessRunner(self.environment)
-        self._monitor = table_monitor()
+        self.monitor = TableMonitor()
         self.kernel = Iptables(
             self.tool,
             Family.V4,
             runner=self.runner,
             timeout=TIMEOUT,
-            monitor=self._monitor,
+            monitor=self.monitor,
         )
         self.namespace = Namespace(owned_name("bench"))
 
@@ -90,7 +91,7 @@ class EmptyTestbed:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._monitor.close()
+        self.monitor.close()
         self.namespace.close(grace=1.0)
         self._directory.cleanup()
 
@@ -153,7 +154,7 @@ def nftables_syncer(testbed: EmptyTestbed) -> tuple[NftablesSyncer, list[str]]:
         applied.append(commands)
         yield
 
-    kernel = Nft(Path("nft"), Family.V4, testbed.runner, TableMonitor([TABLE]))
+    kernel = Nft(Family.V4, testbed.runner, TableWatch(testbed.monitor, Family.V4, [TABLE]))
     rules = DesiredTable(VIEW)
     return NftablesSyncer(rules, kernel, time.monotonic, measure=record), applied
 
@@ -182,6 +183,8 @@ class Recording(KernelWrapper):
 class NoKernel:
     """A kernel stub that discards all rules, to measure the CPU time of the agent alone."""
 
+    has_notifications = True
+
     def restore(self, text: str) -> None:
         """Discard the input."""
 
@@ -197,9 +200,9 @@ class NoKernel:
         """Report that the chain exists but has no rules."""
         return []
 
-    def hashes(self, _table: str, _chains: object) -> dict[str, bytes] | None:
-        """Return None, which means that this kernel can't hash the contents of chains."""
-        return None
+    def save_chains(self, table: str, _chains: object) -> str:
+        """Return iptables-save output for an empty table."""
+        return self.save(table)
 
     def is_dormant(self, _table: str) -> bool:
         """Report that the table isn't disabled by nftables' ``dormant`` flag."""
@@ -208,6 +211,6 @@ class NoKernel:
     def wake(self, _table: str) -> None:
         """Do nothing, since the stub never has a dormant table to reactivate."""
 
-    def foreign_changes(self) -> int | None:
+    def take_changes(self) -> ForeignChanges:
         """Report no changes by other programs."""
-        return 0
+        return ForeignChanges()

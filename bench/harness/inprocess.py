@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from agent.cluster.source import Event
     from agent.config.settings import Config
     from agent.kernel.subprocess_runner import Runner
+    from agent.kernel.table_monitor import TableMonitor
     from agent.modes.iptables.kernel.backend_choice import Backend
     from agent.modes.iptables.sync.kernel_interface import Kernel
     from agent.state.model import FailoverLevel
@@ -62,13 +63,14 @@ _FACTS = KernelFacts(addresses=(f"{objects.NODE_IP}/24",))
 
 
 class FailoverSetup(NamedTuple):
-    """A controller's ``--failover`` setting, and the subprocess runner with which to run nft.
+    """A controller's ``--failover`` setting, and the means to run nft and monitor its table.
 
     The controller maintains the failover table, but doesn't start failover's monitoring threads.
     """
 
     level: FailoverLevel
     runner: Runner
+    monitor: TableMonitor
 
     def config(self) -> Config:
         """Return the agent's default configuration with ``failover`` set to ``level``."""
@@ -109,6 +111,7 @@ class InProcessController:
             failover.config(),
             families,
             runner=failover.runner,
+            monitor=failover.monitor,
             metrics=metrics,
             report=self._report,
             submit=lambda _event: self._woken.set(),

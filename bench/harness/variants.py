@@ -61,7 +61,8 @@ class VariantNode:
         is_nftables = mode == "nftables"
         writer = nftables_syncer(testbed)[0] if is_nftables else syncer(testbed.kernel, Backend.NFT)
         self._writer = writer
-        self._agent = InProcessController(writer, FailoverSetup(level, testbed.runner), algorithm)
+        failover = FailoverSetup(level, testbed.runner, testbed.monitor)
+        self._agent = InProcessController(writer, failover, algorithm)
         self._agent.start()
         stack.callback(testbed.call, self._agent.stop)
 

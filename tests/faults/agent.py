@@ -15,7 +15,7 @@ from agent.cli.main import main
 from agent.cluster import api_source, node_directory
 from agent.failover import element_syncer, node_detector, table_syncer
 from agent.failover.kernel import writer as failover_writer
-from agent.modes.iptables.kernel import iptables, legacy_hashes
+from agent.modes.iptables.kernel import iptables
 from agent.nft import runner as nft_runner
 from agent.sync import quarantine
 from tests.faults import broken
@@ -48,7 +48,6 @@ def shorten_timeouts() -> None:
         (agent.daemon.agent, "WatchSettings", watch_settings),
         (agent.modes.iptables.mode, "Iptables", make_iptables),
         (nft_runner, "TIMEOUT", TOOL_TIMEOUT),
-        (legacy_hashes, "_TIMEOUT", TOOL_TIMEOUT),
         (quarantine, "INITIAL_BACKOFF_SECONDS", 1.0),
         (failover_writer, "TIMEOUT", TOOL_TIMEOUT),
         (table_syncer, "_MAX_BACKOFF_SECONDS", 1.0),

@@ -32,7 +32,8 @@ def _replace(owner: object, name: str, function: Callable[..., Any]) -> None:
 
 def _forgets_to_repair() -> None:
     """Disable drift detection in iptables mode, so outside changes to the rules go undetected."""
-    _replace(audit.Audit, "run", lambda _: [])
+    _replace(audit.Audit, "check_changes", lambda _: [])
+    _replace(audit.Audit, "check_sample", lambda _: [])
 
 
 def _loses_failed_changes() -> None:
@@ -54,7 +55,7 @@ def _loses_failed_changes() -> None:
 
 def _forgets_to_repair_nftables() -> None:
     """Disable drift detection in nftables mode."""
-    _replace(NftablesSyncer, "audit", lambda _: [])
+    _replace(NftablesSyncer, "audit_changes", lambda _: [])
 
 
 def _loses_failed_changes_nftables() -> None:

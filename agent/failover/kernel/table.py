@@ -39,12 +39,8 @@ class FailoverTable:
 
     def elements(self) -> set[Element]:
         """Return the elements of all static sets: those filled by the agent, not by rules."""
-        return set().union(*map(self.elements_of, sets.STATIC_SETS))
-
-    def elements_of(self, name: str) -> set[Element]:
-        """Return the elements of one of the ``sets.STATIC_SETS``, as ``(name, fields)`` pairs."""
         with NetlinkSocket() as sock:
-            return {(name, fields) for fields in self._set(name).read(sock)}
+            return {(name, key) for name in sets.STATIC_SETS for key in self._set(name).read(sock)}
 
     def counter(self, name: str) -> float | None:
         """Return the number of packets that a named counter has seen since the table was written.

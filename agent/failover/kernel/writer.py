@@ -13,14 +13,15 @@ from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING
 
 from agent.errors import KernelError, ToolMissingError
-from agent.failover import rules, sets
+from agent.failover import sets
 from agent.failover.features import Feature, MissingFeatureError
 from agent.failover.kernel.table import FailoverTable
 from agent.kernel import nftables_netlink, nftables_sets, sysctl
-from agent.kernel.netlink import NetlinkSocket
+from agent.kernel.netlink import FAMILIES, NetlinkSocket
+from agent.kernel.table_monitor import TableWatch
 from agent.kernel.tool_failures import MISSING_MODULE
 from agent.nft.runner import NftRunner, cause_of, is_installed, unsupported_expression
-from agent.state.model import FAILOVER_TABLE, FailoverLevel
+from agent.state.model import FAILOVER_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -28,7 +29,9 @@ if TYPE_CHECKING:
     from agent.failover.sets import Element, SetKey
     from agent.kernel.nftables_sets import Request
     from agent.kernel.subprocess_runner import Runner, ToolResult
+    from agent.kernel.table_monitor import TableMonitor
     from agent.state.model import Family
+    from agent.sync.foreign_changes import ForeignChanges
 
 #: Timeout for one run of nft, in seconds.
 TIMEOUT = 20.0
@@ -54,22 +57,25 @@ class TableWriter(FailoverTable):
     nft runs in a background thread, which calls ``wake`` when it finishes.
     """
 
-    def __init__(self, family: Family, runner: Runner, wake: Callable[[], None]) -> None:
+    def __init__(
+        self, family: Family, runner: Runner, monitor: TableMonitor, wake: Callable[[], None]
+    ) -> None:
         super().__init__(family)
         self._runner = runner
+        dynamic = {each.name for added in sets.DYNAMIC_SETS.values() for each in added}
+        self._watch = TableWatch(monitor, family, [FAILOVER_TABLE], dynamic_sets=dynamic)
         self._wake = wake
         self._replaced: Future[None] = Future()
         # Keep the socket open between writes. Closing it blocks until the kernel has freed the
         # deleted elements, which takes longer than a whole sync.
         self._socket: NetlinkSocket | None = None
-        chains = rules.chains(family, FailoverLevel.FULL)
-        self._base_chains = [name for name, chain in chains.items() if chain.hook]
 
     def start_replace(self, commands: str) -> None:
         """Start applying an ``nft --file`` script as one transaction, in the background.
 
         Poll ``is_replaced`` for the result.
         """
+        self._watch.take_changes()  # they are about to be overwritten
         replaced = self._replaced = Future[None]()
         replaced.set_running_or_notify_cancel()
 
@@ -95,6 +101,7 @@ class TableWriter(FailoverTable):
         if not self._replaced.done():
             return False
         self._replaced.result()
+        self._watch.discard_own_write()
         return True
 
     def change(self, *, added: Collection[Element], removed: Collection[Element]) -> None:
@@ -118,16 +125,14 @@ class TableWriter(FailoverTable):
             counters = nftables_netlink.all_counters(sock, self.family, FAILOVER_TABLE)
         return {name: counters.get(sets.overflow_counter(name), 0) for name in sets.ESSENTIAL_SETS}
 
-    def rules_hash(self) -> bytes | None:
-        """Return a hash of the rules, or None if the table is missing or dormant."""
-        return nftables_netlink.table_hash(self.family, FAILOVER_TABLE, self._base_chains)
+    def take_changes(self) -> ForeignChanges:
+        """Return what other programs have touched since the last call or ``start_replace``."""
+        return self._watch.take_changes()
 
-    def generation(self) -> int | None:
-        """Return the nftables generation ID, which increases whenever any table changes.
-
-        Returns None instead of raising if it can't be read.
-        """
-        return nftables_netlink.generation()
+    def has_rules(self) -> bool:
+        """Return whether the table exists, isn't dormant, and has a rule."""
+        is_dormant = nftables_netlink.is_dormant(self.family, FAILOVER_TABLE)
+        return not is_dormant and bool(nftables_netlink.rule_comments(self.family, FAILOVER_TABLE))
 
     def timeouts(self) -> dict[str, int]:
         """Return the node's conntrack timeouts in seconds, by TCP state (like ``close_wait``)."""
@@ -154,8 +159,10 @@ class TableWriter(FailoverTable):
             raise _nft_error(finished, commands)
 
     def _commit(self, requests: Iterable[Request]) -> None:
-        with self._open_socket() as sock:
-            nftables_sets.commit(sock, self.family, FAILOVER_TABLE, requests)
+        action = f"changing elements of the {self.family.value} table {FAILOVER_TABLE}"
+        for transaction in nftables_sets.transactions(requests):
+            with self._open_socket() as sock, self._watch.writing(lines=len(transaction)):
+                sock.commit(action, FAMILIES[self.family], transaction)
 
     @contextlib.contextmanager
     def _open_socket(self) -> Iterator[NetlinkSocket]:

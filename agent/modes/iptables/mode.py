@@ -17,11 +17,11 @@ import msgspec
 from agent import logs
 from agent.errors import HostError, InspectionError, KernelError
 from agent.kernel import ipvs, nfacct, nftables_netlink
-from agent.kernel.subprocess_runner import is_transient
+from agent.kernel.subprocess_runner import cpu_seconds_with_children, is_transient
 from agent.modes.interface import Capabilities, InstalledServices
 from agent.modes.iptables.kernel import backend_choice, leftovers
 from agent.modes.iptables.kernel.backend_choice import SERVICES_JUMP, Backend, Tool
-from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables, probe, table_monitor
+from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables, probe
 from agent.modes.iptables.kernel.localnet import write_guard
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.ruleset import RuleSet
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     from agent.config.settings import Config
     from agent.kernel.subprocess_runner import Runner
+    from agent.kernel.table_monitor import TableMonitor
     from agent.state.model import NodeConfig
     from agent.state.node import KernelFacts
     from agent.sync.family_syncer import Measure
@@ -64,7 +65,6 @@ class IptablesMode:
         self._config = config
         self._runner = runner
         self._known_tool: Tool | None = None
-        self._monitor = table_monitor()
         #: The nfacct counters that rules can reference, as (IP family, name). Set by ``probe``.
         self._counters: frozenset[tuple[Family, str]] = frozenset()
 
@@ -168,10 +168,12 @@ class IptablesMode:
             return is_transient(error)  # if so, the counter most likely still exists
         return True
 
-    def syncer(self, node: NodeConfig, runner: Runner, measure: Measure) -> IptablesSyncer:
+    def syncer(
+        self, node: NodeConfig, runner: Runner, measure: Measure, monitor: TableMonitor
+    ) -> IptablesSyncer:
         """Create the syncer that programs the chains for ``node.family`` in the chosen backend."""
         tool = self.tool()
-        kernel = Iptables(tool, node.family, runner=runner, monitor=self._monitor)
+        kernel = Iptables(tool, node.family, runner=runner, monitor=monitor)
         rules = RuleSet(node, self._config.dispatch)
         return IptablesSyncer(
             rules,
@@ -179,7 +181,7 @@ class IptablesMode:
             time.monotonic,
             batch_characters=BATCH_SIZES[tool.backend],
             measure=measure,
-            take_touched=kernel.take_touched,
+            cpu_clock=cpu_seconds_with_children,
         )
 
     def packet_counters(self, families: Sequence[Family]) -> dict[str, Callable[[], float | None]]:
@@ -189,10 +191,6 @@ class IptablesMode:
             for family, counter in self._counters
             if family in families
         }
-
-    def close(self) -> None:
-        """Stop monitoring the tables for changes by other programs."""
-        self._monitor.close()
 
     def firewall_version(self, families: Sequence[Family]) -> int | None:
         """Return a hash of the iptables-legacy firewall, or None if it has no DROP or REJECT.

@@ -19,7 +19,7 @@ from agent.kernel.netlink import NetlinkSocket
 from agent.kernel.nftables_netlink import active_tables, can_drop, has_table, read_counter
 from agent.kernel.nftables_sets import NftSet
 from agent.kernel.sysctl import routes_localnet
-from agent.kernel.table_monitor import TableMonitor
+from agent.kernel.table_monitor import TableWatch
 from agent.modes.interface import Capabilities, InstalledServices
 from agent.modes.nftables.kernel import calico, program
 from agent.modes.nftables.kernel.guard_table import write_guard_table
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from agent.config.settings import Config
     from agent.kernel.subprocess_runner import Runner
+    from agent.kernel.table_monitor import TableMonitor
     from agent.state.model import NodeConfig
     from agent.state.node import KernelFacts
     from agent.sync.family_syncer import Measure
@@ -57,7 +58,6 @@ class NftablesMode:
 
     def __init__(self, _config: Config, runner: Runner) -> None:
         self._runner = runner
-        self._monitor: TableMonitor | None = None
 
     def require_programs(self) -> None:
         """Raise ToolMissingError if nft is not installed."""
@@ -86,10 +86,12 @@ class NftablesMode:
         """Return ``facts`` unchanged, as this mode's rules use no optional kernel features."""
         return facts
 
-    def syncer(self, node: NodeConfig, runner: Runner, measure: Measure) -> NftablesSyncer:
+    def syncer(
+        self, node: NodeConfig, runner: Runner, measure: Measure, monitor: TableMonitor
+    ) -> NftablesSyncer:
         """Create the syncer for ``node.family``, and start monitoring the table for changes."""
-        self._monitor = self._monitor or TableMonitor([TABLE])
-        kernel = program.Nft(find_program(), node.family, runner, monitor=self._monitor)
+        watch = TableWatch(monitor, node.family, [TABLE])
+        kernel = program.Nft(node.family, runner, watch)
         keeps_marker = calico.needs_marker(node.family)
         if keeps_marker:
             calico.warn_of_reboot(node.family)
@@ -100,11 +102,6 @@ class NftablesMode:
     def packet_counters(self, families: Sequence[Family]) -> dict[str, Callable[[], float | None]]:
         """Return a reader for this mode's only counter: packets that conntrack deems invalid."""
         return {COUNTER_INVALID: functools.partial(read_counter, families, TABLE, COUNTER_INVALID)}
-
-    def close(self) -> None:
-        """Stop monitoring the table for changes by other programs. The rules stay in place."""
-        if self._monitor:
-            self._monitor.close()
 
     def firewall_version(self, families: Sequence[Family]) -> int | None:
         """Return a number that changes whenever the node's firewall rules may have changed.

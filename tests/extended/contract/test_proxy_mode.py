@@ -28,6 +28,7 @@ from agent.diagnostics.trace.packet import Host, Packet
 from agent.diagnostics.trace.result import PathEnd
 from agent.diagnostics.trace.tracer import trace
 from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.kernel.table_monitor import TableMonitor
 from agent.modes.registry import MODES
 from agent.node_setup.leftovers import list_leftovers
 from agent.state.model import DetectLocal, Family
@@ -64,8 +65,11 @@ class Node:
         facts = KernelFacts(addresses=(f"{NODE_IP}/24",))
         facts = self.call(lambda: self.mode.kernel_facts(V4, facts))
         self.settings = node_config(V4, node_settings(self.config), NodeInfo(ips=(NODE_IP,)), facts)
+        self.monitor = TableMonitor()
         self.syncer = self.call(
-            lambda: self.mode.syncer(self.settings, SubprocessRunner(), contextlib.nullcontext)
+            lambda: self.mode.syncer(
+                self.settings, SubprocessRunner(), contextlib.nullcontext, self.monitor
+            )
         )
 
     def call(self, function: Callable[[], T]) -> T:
@@ -95,7 +99,7 @@ def empty(request: pytest.FixtureRequest, namespace: Namespace) -> Iterator[Node
     """A node with no rules yet, parametrized over the proxy modes."""
     node = Node(namespace, request.param)
     yield node
-    node.mode.close()
+    node.monitor.close()
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ from agent.diagnostics.registry import configured_reader
 from agent.diagnostics.trace.packet import Host, Packet
 from agent.diagnostics.trace.tracer import trace
 from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
+from agent.kernel.table_monitor import TableMonitor
 from agent.modes.registry import MODES
 from agent.state.model import Algorithm, Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
@@ -88,10 +89,11 @@ class SmallBufferNode:
         self.store = Store(NODE)
         for number in range(1, SERVICES + 1):
             self.put(number, range(3))
+        self.monitor = TableMonitor()
         self.syncer = self.new_syncer()
 
     def new_syncer(self) -> FamilySyncer:
-        return self.mode.syncer(self.settings, self.runner, contextlib.nullcontext)
+        return self.mode.syncer(self.settings, self.runner, contextlib.nullcontext, self.monitor)
 
     def put(
         self, number: int, pods: range, affinity: str = "None", algorithm: Algorithm | None = None
@@ -140,7 +142,7 @@ def node(request: pytest.FixtureRequest, namespace: Namespace) -> Iterator[Small
     """Yield a node that hasn't synced yet, once for each proxy mode."""
     created = namespace.call(SmallBufferNode, request.param)
     yield created
-    created.mode.close()
+    created.monitor.close()
 
 
 def test_split_transactions_produce_the_desired_rules(

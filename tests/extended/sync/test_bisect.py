@@ -20,6 +20,7 @@ from agent.modes.iptables.sync.kernel_interface import Kernel
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
+from agent.sync.foreign_changes import ForeignChanges
 from agent.sync.quarantine import rejected_items
 from tests.support.decoded import NODE, endpoint_slice, key, service
 
@@ -143,8 +144,8 @@ class RejectingKernel(Kernel):
     def chain(self, table: str, chain: str) -> list[str] | None:  # noqa: ARG002
         return []
 
-    def hashes(self, table: str, chains: Collection[str]) -> dict[str, bytes] | None:  # noqa: ARG002
-        return None
+    def save_chains(self, table: str, chains: Collection[str]) -> str:  # noqa: ARG002
+        return self.save(table)
 
     def is_dormant(self, table: str) -> bool:  # noqa: ARG002
         return False
@@ -152,8 +153,10 @@ class RejectingKernel(Kernel):
     def wake(self, table: str) -> None:
         pass
 
-    def foreign_changes(self) -> int | None:
-        return None
+    has_notifications = False
+
+    def take_changes(self) -> ForeignChanges:
+        return ForeignChanges()
 
 
 @pytest.fixture(scope="module")

@@ -121,7 +121,6 @@ class ControllerHarness:
         self.kernels = {family: FakeKernel(family) for family in Family}
         #: Tests add ``(table, chain)`` here to simulate a netlink notification that another
         #: program has modified the chain.
-        self.touched: dict[Family, set[tuple[str, str]]] = {family: set() for family in Family}
         self.leftovers = {family: FakeLeftovers() for family in Family}
         self.settings = NodeSettings(name=NODE, **settings)
         self.store = Store(NODE)
@@ -140,18 +139,8 @@ class ControllerHarness:
         def clock() -> float:
             return self.now
 
-        def take_touched() -> set[tuple[str, str]]:
-            touched = self.touched[family]
-            self.touched[family] = set()
-            return touched
-
         view = node_config(family, self.settings, NodeInfo(), self.facts)
-        syncer = IptablesSyncer(
-            RuleSet(view, self._layout),
-            self.kernels[family],
-            clock,
-            take_touched=take_touched,
-        )
+        syncer = IptablesSyncer(RuleSet(view, self._layout), self.kernels[family], clock)
         scheduler = SyncScheduler(self.periods, clock, lambda: 0.0)
         triggers, takeover = PendingTriggerTimes(EPOCH), Takeover(self.leftovers[family])
         return FamilySync(family, syncer, scheduler, triggers, takeover)

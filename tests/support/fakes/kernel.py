@@ -10,12 +10,12 @@ section fails, the earlier ones stay committed.
 
 from __future__ import annotations
 
-import hashlib
 import re
 from typing import TYPE_CHECKING
 
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.state.model import Family
+from agent.sync.foreign_changes import ForeignChanges
 from tests.support.fakes.kernel_transaction import (
     BUILT_IN,
     Fault,
@@ -37,6 +37,8 @@ class FakeKernel:
         on_commit: Called with the table's name each time ``restore`` commits a table.
         faults: Patterns of input lines to reject even though they are valid.
         counters: The names of the nfacct counters that exist, and that rules may therefore use.
+        changes: What the next ``take_changes`` returns. Tampering doesn't add to it.
+        has_notifications: Set this to limit audits to what ``changes`` calls for.
     """
 
     def __init__(self, family: Family = Family.V4, *, backend: str = "nft") -> None:
@@ -56,8 +58,8 @@ class FakeKernel:
         self._fail_next: list[RestoreErrorKind] = []
         self._fail_reads = 0
         self._stop_after: tuple[int, RestoreErrorKind] | None = None
-        self._foreign = 0  # number of simulated changes by other programs
-        self._written: dict[tuple[str, str], int] = {}  # how often each chain was written
+        self.changes = ForeignChanges()
+        self.has_notifications = False
 
     # Faults ------------------------------------------------------------------------------
 
@@ -143,22 +145,8 @@ class FakeKernel:
             return None
         return [f"-A {chain} {rule.text()}".rstrip() for rule in rules]
 
-    def hashes(self, table: str, chains: Collection[str]) -> dict[str, bytes] | None:
-        """Map each of ``chains`` that exists to a hash of its rules.
-
-        Rewriting a chain changes its hash, even if the rules are identical, because the real nft
-        hashes include rule handles. With the legacy backend, the agent hashes only the nat table,
-        so this returns None for other tables.
-        """
-        if self.legacy and table != "nat":
-            return None
-        self._maybe_fail_read()
-        digests = {}
-        for chain in set(chains) & self._tables[table].keys():
-            serial = self._written.get((table, chain), 0)
-            text = "\n".join([str(serial), *(rule.text() for rule in self._tables[table][chain])])
-            digests[chain] = hashlib.sha256(text.encode()).digest()
-        return digests
+    def save_chains(self, table: str, chains: Collection[str]) -> str:  # noqa: ARG002 (as on legacy)
+        return self.save(table)
 
     def is_dormant(self, table: str) -> bool:  # noqa: ARG002 (required by the Kernel protocol)
         """Return False. The nftables ``dormant`` flag is only tested against a real kernel."""
@@ -167,12 +155,9 @@ class FakeKernel:
     def wake(self, table: str) -> None:
         raise AssertionError(f"table {table} is not dormant")
 
-    def foreign_changes(self) -> int | None:
-        """Count the simulated changes by other programs.
-
-        Returns None with the legacy backend, which has no change notifications.
-        """
-        return None if self.legacy else self._foreign
+    def take_changes(self) -> ForeignChanges:
+        changes, self.changes = self.changes, ForeignChanges()
+        return changes
 
     # Inspection and tampering ------------------------------------------------------------
 
@@ -188,13 +173,11 @@ class FakeKernel:
 
     def flush(self, table: str) -> None:
         """Empty all chains of a table, as another program's ``iptables -F`` does."""
-        self._foreign += 1
         for rules in self._tables[table].values():
             rules.clear()
 
     def wipe(self, table: str) -> None:
         """Empty a table and delete its chains, as ``iptables -F`` and ``iptables -X`` do."""
-        self._foreign += 1
         self._tables[table] = {chain: [] for chain in BUILT_IN[table]}
 
     def tamper(self, table: str, *lines: str) -> None:
@@ -205,7 +188,6 @@ class FakeKernel:
         """
         text = "\n".join([f"*{table}", *lines, "COMMIT", ""])
         faults, self.faults = self.faults, []
-        self._foreign += 1
         for part in self._transactions(text):
             self._commit(part)
         self.faults = faults
@@ -219,9 +201,6 @@ class FakeKernel:
 
     def _commit(self, part: TableTransaction) -> None:
         self._tables[part.table] = part.chains
-        for chain in part.written:
-            at = (part.table, chain)
-            self._written[at] = self._written.get(at, 0) + 1
 
     def _transactions(self, text: str) -> Iterator[TableTransaction]:
         """Yield an uncommitted transaction for each table section of the restore input.

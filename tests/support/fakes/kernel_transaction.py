@@ -62,7 +62,6 @@ class TableTransaction:
 
     Attributes:
         chains: The modified copy of the table.
-        written: The chains that got a new rule, plus those created or flushed by a ``:CHAIN`` line.
     """
 
     def __init__(
@@ -79,7 +78,6 @@ class TableTransaction:
         self.chains = {chain: list(rules) for chain, rules in chains.items()}
         self.family = family
         self.legacy = legacy
-        self.written: set[str] = set()
         self._faults = faults
         self._counters = counters
         self._pending: list[tuple[int, Callable[[], None]]] = []
@@ -168,7 +166,6 @@ class TableTransaction:
             if not 0 <= index <= len(rules):
                 raise RuleError("Index of insertion too big.")
             rules.insert(index, rule)
-            self.written.add(chain)
             self._lines[chain, rule] = number
             if self._counter_is_missing(rule) and not self.legacy:
                 # nft looks up the nfacct counter when the rule is added, so a missing counter is an
@@ -185,7 +182,6 @@ class TableTransaction:
         return self.chains[name]
 
     def _create_or_flush(self, name: str) -> None:
-        self.written.add(name)
         self.chains[name] = []
 
     def _create(self, name: str) -> None:

@@ -16,7 +16,8 @@ class KernelWrapper:
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self.chains = kernel.chains
-        self.foreign_changes = kernel.foreign_changes
+        self.take_changes = kernel.take_changes
+        self.has_notifications = kernel.has_notifications
         self.is_dormant = kernel.is_dormant
         self.wake = kernel.wake
 
@@ -29,5 +30,5 @@ class KernelWrapper:
     def chain(self, table: str, chain: str) -> list[str] | None:
         return self._kernel.chain(table, chain)
 
-    def hashes(self, table: str, chains: Collection[str]) -> dict[str, bytes] | None:
-        return self._kernel.hashes(table, chains)
+    def save_chains(self, table: str, chains: Collection[str]) -> str:  # noqa: ARG002
+        return self.save(table)

@@ -7,8 +7,7 @@ called *alternates*.
 A *sync* is an update of the Service's own rules. Even in the middle of a sync, every alternate must
 be an endpoint that those rules could select.
 
-*Drift* is a difference between the kernel's table and what it should contain. An *audit* is a
-periodic check of the table's set and map elements for drift.
+*Drift* is a difference between the kernel's table and what it should contain.
 
 ``harness.put`` creates or replaces a Service, by default at 10.96.0.1:80, and runs a sync. A, B and
 C are endpoint IPs.
@@ -26,13 +25,14 @@ from agent.failover.element_syncer import HOLD_SECONDS
 from agent.failover.elements import all_elements
 from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
 from agent.failover.table_syncer import TableSyncer
-from agent.state.model import FailoverLevel, Family
+from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 from agent.sync.events import (
     DestinationsChanged,
     DestinationsChanging,
     FailoverChecked,
     FailoverSetsChecked,
 )
+from agent.sync.foreign_changes import ForeignChanges
 from tests.support.clock import Clock
 from tests.support.destinations import WEB, A, B, C, IndexedStore
 
@@ -53,7 +53,7 @@ class FakeTable:
         hangs: While true, replacing the table doesn't finish.
         writes: The time of each attempt to replace the table.
         changes: The number of calls to ``change``.
-        reads: How many times the ``retry-tcp`` set has been read.
+        foreign: What the next ``take_changes`` returns.
     """
 
     family = Family.V4
@@ -70,7 +70,7 @@ class FakeTable:
         self._commands = ""
         self.writes: list[float] = []
         self.changes = 0
-        self.reads = 0
+        self.foreign = ForeignChanges()
 
     def start_replace(self, commands: str) -> None:
         self.writes.append(self._clock())
@@ -99,18 +99,20 @@ class FakeTable:
         self.text = ""
         self.present = set()
 
-    def rules_hash(self) -> bytes | None:
-        return self.text.encode() or None
+    def tamper(self) -> None:
+        """Empty the rules and keep the elements, as another program's ``nft flush table`` does."""
+        self.text = ""
+        self.foreign.tables.add(FAILOVER_TABLE)
 
-    def elements_of(self, name: str) -> set[Element]:
-        self.reads += name == "retry-tcp"
-        return {element for element in self.present if element[0] == name}
+    def take_changes(self) -> ForeignChanges:
+        changes, self.foreign = self.foreign, ForeignChanges()
+        return changes
+
+    def has_rules(self) -> bool:
+        return bool(self.text)
 
     def overflows(self) -> dict[str, int]:
         return dict(self.counters)
-
-    def generation(self) -> int:
-        return hash((self.text, len(self.writes), frozenset(self.present)))
 
     def timeouts(self) -> dict[str, int]:
         return dict(self.sysctls)
@@ -197,9 +199,7 @@ def test_changes_write_only_elements_that_differ(harness: Harness) -> None:
 @pytest.mark.parametrize(
     ("attribute", "value", "seconds", "drift"),
     [
-        ("text", "", 1, "table missing or dormant"),
-        ("text", "other rules", 1, "rules changed"),
-        ("present", set(), AUDIT_PERIOD, "elements changed"),
+        ("foreign", ForeignChanges(tables={FAILOVER_TABLE}), 1, "table changed"),
         ("sysctls", {"established": 5}, AUDIT_PERIOD, "conntrack timeouts changed"),
     ],
 )
@@ -213,25 +213,30 @@ def test_drift_is_repaired(
     assert f"established: {harness.table.sysctls['established']} " in harness.table.text
 
 
-def test_audit_reads_no_elements_while_no_table_changes(harness: Harness) -> None:
-    harness.advance(10 * AUDIT_PERIOD)
-    assert harness.table.reads == 1
-
-
-def test_sets_of_a_large_table_are_spread_over_several_audits(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An audit reads a limited number of elements, and the next audit continues from there.
-
-    With a limit of 1, each audit stops after one nonempty set. The test removes an element from
-    ``retry-tcp``, which is read after three nonempty maps, so only the fourth audit notices.
-    """
-    monkeypatch.setattr("agent.failover.table_syncer._ELEMENTS_PER_AUDIT", 1)
-    harness.table.present.remove(("retry-tcp", ("10.96.0.1", 80)))
-    harness.advance(3 * AUDIT_PERIOD)
-    assert not harness.is_complete()
-    harness.advance(AUDIT_PERIOD)
+def test_flush_whose_notifications_were_lost_is_repaired_immediately(harness: Harness) -> None:
+    harness.table.delete()
+    harness.table.foreign.is_incomplete = True
+    harness.advance(1)
     assert harness.is_complete()
+
+
+def test_lost_notifications_cause_one_rewrite_that_is_not_reported_as_drift(
+    harness: Harness,
+) -> None:
+    harness.table.foreign.is_incomplete = True
+    harness.advance(10 * AUDIT_PERIOD)
+    assert harness.events[1:] == [FailoverChecked(Family.V4)]
+
+
+def test_table_stays_in_use_between_rewrites_while_notifications_keep_getting_lost(
+    harness: Harness,
+) -> None:
+    """After the first write, the table is rewritten in the first, third and seventh audit."""
+    for _ in range(300):
+        harness.table.foreign.is_incomplete = True
+        harness.advance(1)
+        assert harness.is_complete()
+    assert len(harness.table.writes) == 4
 
 
 def test_failed_element_update_rewrites_the_table_immediately(harness: Harness) -> None:
@@ -255,9 +260,9 @@ def test_failures_are_reported_and_retried_with_backoff() -> None:
     assert harness.events[-1] == FailoverChecked(Family.V4)
 
 
-def test_repairs_slow_down_while_another_program_keeps_deleting_the_table(harness: Harness) -> None:
+def test_repairs_slow_down_while_another_program_keeps_changing_the_table(harness: Harness) -> None:
     for _ in range(240):
-        harness.table.delete()
+        harness.table.tamper()
         harness.advance(0.5)
     assert len(harness.table.writes) <= 10
 
@@ -298,7 +303,7 @@ def test_repair_after_a_failed_sync_does_not_restore_alternates(harness: Harness
     """
     harness.sync_fails = True
     harness.put(B, C)
-    harness.table.delete()
+    harness.table.tamper()
     harness.advance(5)
     assert harness.table.text
     assert harness.alternates() == set()
@@ -362,7 +367,7 @@ def test_alternates_of_an_earlier_agent_are_deleted_before_the_first_sync() -> N
 def test_table_has_no_alternates_while_nft_hangs_and_is_current_afterwards(
     harness: Harness,
 ) -> None:
-    harness.table.text = "other rules"
+    harness.table.tamper()
     harness.table.hangs = True
     harness.advance(5)
     harness.put(B, C)

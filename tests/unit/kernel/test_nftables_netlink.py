@@ -15,26 +15,11 @@ from agent.kernel.netlink import attribute, string
 from agent.state.model import Family
 
 TABLE, OTHER_TABLE = string(1, "nat"), string(1, "filter")
-HANDLE, POSITION = attribute(3, bytes(7), b"\x09"), attribute(6, bytes(7), b"\x08")
 
 
 def message(*attributes: bytes) -> bytes:
     body = b"".join((bytes(4), *attributes))
     return struct.pack("=IHHII", 16 + len(body), 0xA06, 2, 1, 0) + body
-
-
-def counter(packets: int) -> bytes:
-    """Encode a ``counter`` expression with the given packet count and a byte count of zero."""
-    counts = attribute(1, bytes(8)) + attribute(2, packets.to_bytes(8, "big"))
-    return attribute(1, string(1, "counter"), attribute(2, counts, nested=True), nested=True)
-
-
-def rule(
-    *attributes: bytes, packets: int = 0, expression: bytes = b"....", chain: str = "ONE"
-) -> bytes:
-    """Build a message for a nat table rule that has a counter and one opaque ``expression``."""
-    expressions = attribute(4, counter(packets), attribute(1, expression), nested=True)
-    return message(TABLE, string(2, chain), *attributes, expressions)
 
 
 class FakeNetlinkSocket:
@@ -54,23 +39,6 @@ class FakeNetlinkSocket:
 
     def dump_all(self, _: str, __: int, ___: int, ____: bytes = b"") -> bytes:
         return b"".join(self.replies)
-
-
-def digest(monkeypatch: pytest.MonkeyPatch, *replies: bytes) -> bytes | None:
-    """Return the hash of the nat chain ONE when the kernel dumps the given rule messages."""
-    monkeypatch.setattr(nftables_netlink, "NetlinkSocket", FakeNetlinkSocket(*replies))
-    return nftables_netlink.hashes(Family.V4, "nat", ["ONE"]).get("ONE")
-
-
-def test_chain_hash_depends_on_rules_but_not_on_counters(monkeypatch: pytest.MonkeyPatch) -> None:
-    first = digest(monkeypatch, rule(HANDLE), rule(HANDLE, POSITION))
-
-    assert first is not None
-    assert digest(monkeypatch, rule(HANDLE, packets=7), rule(HANDLE, POSITION)) == first
-    assert (
-        digest(monkeypatch, rule(HANDLE), rule(HANDLE, POSITION, expression=b"other...")) != first
-    )
-    assert digest(monkeypatch, rule(HANDLE)) != first
 
 
 def chain(*attributes: bytes) -> bytes:

@@ -2,12 +2,11 @@
 
 Such modifications are called *drift*, and drift that keeps coming back is reported as a *conflict*.
 Besides checking all rules in an *audit* every 30 seconds, the agent reacts to netlink
-notifications. The tests simulate one by adding ``(table, chain)`` to ``harness.touched``.
+notifications. The tests simulate one by adding to the fake kernel's ``changes``.
 """
 
 from __future__ import annotations
 
-from agent.modes.iptables.kernel.legacy_monitor import LegacyMonitor, TableSize
 from agent.sync.events import Audited, ConflictChanged, FlowsChanged
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, ControllerHarness
@@ -28,7 +27,7 @@ def seconds_until_repair(harness: ControllerHarness) -> float:
     The clock advances in steps of 0.5 s, so an immediate repair is reported as 0.5.
     """
     harness.kernels[V4].flush("nat")
-    harness.touched[V4].add(("nat", "KUBE-SERVICES"))
+    harness.kernels[V4].changes.chains.add(("nat", "KUBE-SERVICES"))
     started = harness.now
     while ENDPOINT not in harness.nat():
         harness.later(0.5)
@@ -88,40 +87,16 @@ def test_a_flushed_endpoint_chain_is_detected_immediately() -> None:
     harness = synced_harness()
     (chain,) = (name for name in harness.kernels[V4].rules("nat") if name.startswith("KUBE-SEP"))
     harness.kernels[V4].tamper("nat", f"-F {chain}")
-    harness.touched[V4].add(("nat", chain))
+    harness.kernels[V4].changes.chains.add(("nat", chain))
     harness.later(0.5)
 
     assert [drift.chain for drift in harness.notes.of(Audited)[0][1]] == [chain]
 
 
 def test_lost_notifications_without_drift_cause_no_sync() -> None:
-    """Losing netlink notifications causes no sync as long as the rules turn out to be intact.
-
-    The test simulates the loss with an empty chain name, which stands for the whole table.
-    """
     harness = synced_harness()
     before = harness.restores()
-    harness.touched[V4].update({("nat", ""), ("filter", ""), ("mangle", "")})
+    harness.kernels[V4].changes.is_incomplete = True
     harness.later(0.5)
 
     assert (harness.restores(), harness.notes.of(Audited)) == (before, [])
-
-
-def test_a_legacy_table_that_keeps_shrinking_is_reported_every_three_seconds() -> None:
-    """iptables-legacy sends no notifications, so the agent polls the size of each table.
-
-    It reports a table that shrank as possibly modified, but limits the rate of those reports.
-    """
-    now = 0
-
-    def read(table: str) -> TableSize:
-        return TableSize(1000 - now if table == "nat" else 1000, is_flushed=False)
-
-    monitor = LegacyMonitor(read, lambda: now)
-    reports = []
-    while now < 8:
-        if monitor.take_touched():
-            reports.append(now)
-        now += 1
-
-    assert reports == [1, 4, 7]

@@ -18,11 +18,9 @@ import time
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from agent import logs
 from agent.errors import (
     DumpTimeoutError,
     HostError,
-    KernelError,
     ReadError,
     RestoreError,
     RestoreErrorKind,
@@ -32,13 +30,18 @@ from agent.errors import (
 from agent.kernel import nftables_netlink
 from agent.kernel.nftables_netlink import HOOKS
 from agent.kernel.subprocess_runner import is_timeout, is_transient, stderr_excerpt
-from agent.kernel.table_monitor import TableMonitor
-from agent.modes.iptables.kernel import legacy_hashes, restore_errors
+from agent.kernel.table_monitor import TableWatch
+from agent.modes.iptables.kernel import restore_errors
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool
 from agent.modes.iptables.kernel.legacy_monitor import LegacyMonitor, read_size
-from agent.modes.iptables.kernel.save_by_chain import is_incompatible, read_incompatible_chain
+from agent.modes.iptables.kernel.save_by_chain import (
+    is_incompatible,
+    read_incompatible_chain,
+    save_chains,
+)
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.state.model import Family
+from agent.sync.foreign_changes import ForeignChanges
 from agent.sync.quarantine import RetryTimer
 from agent.sync.size_limit import BATCH_CHARS
 
@@ -46,6 +49,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from agent.kernel.subprocess_runner import Runner, ToolResult
+    from agent.kernel.table_monitor import TableMonitor
 
 #: Timeout for one iptables command in seconds, including the wait for the xtables lock. A
 #: transaction normally takes about two seconds.
@@ -60,6 +64,8 @@ MIN_DUMP_TIMEOUT = 30.0
 BATCH_SIZES = {Backend.NFT: BATCH_CHARS, Backend.LEGACY: math.inf}
 #: Without these extensions, most Services would be quarantined on a node that looks healthy.
 _LOAD_BALANCING_RULE = "-p tcp -m statistic --mode random --probability 0.5 -j DNAT --to :1"
+#: On nft, listing more than this many chains takes about as long as dumping a large table.
+_MAX_LISTED_CHAINS = 10_000
 _NO_CHAIN = "No chain/target/match by that name"
 #: What iptables prints when it fails with errno 0. The message can be misleading: iptables-nft
 #: 1.8.10 sometimes prints it when the requested chain simply doesn't exist.
@@ -77,11 +83,6 @@ class IptablesFeatures:
     uncounted: dict[tuple[Family, str], str]  # why each remaining counter can't be referenced
 
 
-def table_monitor() -> TableMonitor:
-    """Create a monitor that detects other programs' changes to KUBE-* and built-in chains."""
-    return TableMonitor(("filter", "nat", "mangle"), chain_prefixes=("KUBE-", *HOOKS))
-
-
 class Iptables:
     """Reads and writes the rules of one backend and IP family.
 
@@ -97,22 +98,30 @@ class Iptables:
         runner: Runner,
         lock_wait: int = 5,  # seconds to wait for the xtables lock (legacy only)
         timeout: float = TIMEOUT,
-        monitor: TableMonitor | None = None,  # shared by both families; None disables monitoring
+        monitor: TableMonitor | None = None,  # None disables monitoring, on either backend
     ) -> None:
         self.tool = tool
         self.family = family
-        #: Whether ``hashes`` may use the python-iptables library, which only supports legacy.
-        self.has_library = tool.backend is Backend.LEGACY
         self._runner = runner
         self._wait_args = ("-w", str(lock_wait))
         self._timeout = timeout
         self._dump_retries = defaultdict[str, RetryTimer](lambda: RetryTimer(time.monotonic))
         self._dump_seconds = defaultdict[str, float](float)  # duration of each table's last dump
-        self._monitor = monitor if tool.backend is Backend.NFT else None
-        self._legacy_monitor: LegacyMonitor | None = None
-        if monitor and tool.backend is Backend.LEGACY:
-            read = functools.partial(read_size, family)
-            self._legacy_monitor = LegacyMonitor(read, time.monotonic)
+        self._watch: TableWatch | LegacyMonitor | None = None
+        if monitor and tool.backend is Backend.NFT:
+            tables = ("filter", "nat", "mangle")
+            self._watch = TableWatch(monitor, family, tables, chain_prefixes=("KUBE-", *HOOKS))
+        elif monitor:
+            self._watch = LegacyMonitor(functools.partial(read_size, family))
+
+    @property
+    def has_notifications(self) -> bool:
+        """Whether ``take_changes`` reports every change, or else says that it is incomplete."""
+        return isinstance(self._watch, TableWatch)
+
+    def take_changes(self) -> ForeignChanges:
+        """Return what other programs are known to have touched since the last call."""
+        return self._watch.take_changes() if self._watch else ForeignChanges()
 
     def restore(self, text: str) -> None:
         """Apply ``text`` with ``iptables-restore --noflush``.
@@ -126,11 +135,9 @@ class Iptables:
 
     def _writing(self, text: str) -> contextlib.AbstractContextManager[None]:
         """Return a context in which writing ``text`` isn't reported as another program's change."""
-        if self._monitor:
-            return self._monitor.writing(text.count("\n"), transactions=text.count("\nCOMMIT"))
-        if self._legacy_monitor:
-            return self._legacy_monitor.writing()
-        return contextlib.nullcontext()
+        if isinstance(self._watch, TableWatch):
+            return self._watch.writing(text.count("\n"), transactions=text.count("\nCOMMIT"))
+        return self._watch.writing() if self._watch else contextlib.nullcontext()
 
     def _restore_or_raise(self, text: str) -> None:
         result = self._run_restore(text)
@@ -173,6 +180,20 @@ class Iptables:
         return text
 
     @as_read_error()
+    def save_chains(self, table: str, chains: Collection[str]) -> str:
+        """Like ``save``, but leave out the chains other than ``chains`` if that is faster."""
+        if self.tool.backend is Backend.LEGACY or len(chains) > _MAX_LISTED_CHAINS:
+            return self.save(table)
+        return save_chains(
+            self.tool.command(self.family, "-restore"),
+            self.family,
+            self._runner,
+            table=table,
+            names=nftables_netlink.existing_chains(self.family, table, chains),
+            timeout=MIN_DUMP_TIMEOUT,
+        )
+
+    @as_read_error()
     def save_all(self) -> str:
         """Return the ``iptables-save`` output for all existing tables."""
         return self.tool.save(self.family, self._runner, timeout=self._timeout)
@@ -182,54 +203,8 @@ class Iptables:
         """Return the names of a table's chains, avoiding a slow rule dump where possible."""
         if self.tool.backend is Backend.NFT:
             return nftables_netlink.chain_names(self.family, table)
-        # On legacy, ``hashes`` lists every chain if it is given no chain names.
-        if names := self.hashes(table, ()):
-            return set(names)
         lines = self.save(table).splitlines()
         return {line[1:].split(" ", 1)[0] for line in lines if line.startswith(":")}
-
-    @as_read_error()
-    def hashes(self, table: str, chains: Collection[str]) -> dict[str, bytes] | None:
-        """Map each of ``chains`` that exists to a hash of its rules, ignoring counters.
-
-        On nft, any table can be hashed. On legacy, this returns None for tables other than nat,
-        because they are small enough to read in full. It also returns None for the legacy nat table
-        if python-iptables is missing or has ever failed.
-        """
-        if self.tool.backend is Backend.NFT:
-            return nftables_netlink.hashes(self.family, table, chains)
-        if table != "nat" or not self.has_library:
-            return None
-        try:
-            return legacy_hashes.hashes(
-                family=self.family, table=table, chains=chains, runner=self._runner
-            )
-        except KernelError as error:
-            self.has_library = False
-            logs.get().warning(
-                "cannot read rules with python-iptables, using iptables-legacy-save",
-                family=self.family.value,
-                error=str(error),
-            )
-            return None
-
-    def foreign_changes(self) -> int | None:
-        """Return a counter that increases whenever another program may have changed the rules.
-
-        Returns None on legacy, which has no change notifications, or if monitoring is disabled.
-        """
-        if self._monitor is None:
-            return None
-        return self._monitor.changes(self.family) + self._monitor.missed
-
-    def take_touched(self) -> set[tuple[str, str]]:
-        """Return ``(table, chain)`` for each chain that other programs changed since the last call.
-
-        An empty chain name means that the table changed, but we don't know which of its chains.
-        """
-        if self._monitor:
-            return self._monitor.take_touched(self.family)
-        return self._legacy_monitor.take_touched() if self._legacy_monitor else set()
 
     @as_read_error()
     def is_dormant(self, table: str) -> bool:

@@ -1,9 +1,7 @@
 """Detect other programs' changes to iptables-legacy tables by polling the table sizes.
 
 The legacy backend has no change notifications, but querying a table's size takes only microseconds.
-Change reports are rate-limited, because each one triggers an expensive *audit*: the agent copies
-the table out of the kernel and compares it with the expected rules. A change that doesn't affect
-the size goes unnoticed until the next periodic audit.
+A change that doesn't affect the size goes unnoticed until a periodic audit finds it.
 
 Sizes come from the ``IPT_SO_GET_INFO`` socket option, which returns a ``struct ipt_getinfo`` (see
 ``linux/netfilter_ipv4/ip_tables.h``). IPv6 uses the same option number and struct layout.
@@ -13,13 +11,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import math
 import socket
 import struct
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.kernel.netlink import FAMILIES
 from agent.state.model import Family
+from agent.sync.foreign_changes import ForeignChanges
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -34,10 +32,6 @@ _IPT_SO_GET_INFO = 64
 #: the offset of each hook's policy, the number of entries, and the size in bytes.
 _INFO = struct.Struct("=32sI5I5III")
 _OUTPUT_HOOK = 3
-#: Minimum seconds between two change reports for the same table. A table that shrank may have been
-#: flushed, so it is reported sooner than one that grew.
-_SHRINK_INTERVAL_SECONDS = 3.0
-_GROWTH_INTERVAL_SECONDS = 30.0
 
 
 class TableSize(NamedTuple):
@@ -75,36 +69,23 @@ def read_size(family: Family, table: str) -> TableSize | None:
 class LegacyMonitor:
     """Watches one IP family's filter and nat tables for size changes.
 
-    Args:
-        read: Returns the size of the named table, or None if it can't be read.
-        clock: Returns monotonic time in seconds.
+    ``read`` returns the size of the named table, or None if it can't be read.
     """
 
-    def __init__(self, read: Callable[[str], TableSize | None], clock: Callable[[], float]) -> None:
+    def __init__(self, read: Callable[[str], TableSize | None]) -> None:
         self._read = read
-        self._clock = clock
         self._sizes: dict[str, int] = {}
-        # Maps each table with an unreported change to its minimum report interval, in seconds.
-        self._pending: dict[str, float] = {}
-        self._reported_at = dict.fromkeys(_TABLES, -math.inf)
+        self._changes = ForeignChanges()
 
-    def take_touched(self) -> set[tuple[str, str]]:
-        """Return ``(table, "")`` for each table that changed, once its rate limit allows a report.
+    def take_changes(self) -> ForeignChanges:
+        """Return the tables that other programs have resized since the last call.
 
-        Callers expect ``(table, chain)`` pairs. The chain is always "", because a table's size
-        doesn't reveal which chain changed.
+        If a table seems to have been flushed, its OUTPUT chain is reported too.
         """
         self._poll_sizes()
-        now = self._clock()
-        due = [
-            table
-            for table, interval in self._pending.items()
-            if now >= self._reported_at[table] + interval
-        ]
-        for table in due:
-            del self._pending[table]
-            self._reported_at[table] = now
-        return {(table, "") for table in due}
+        changes = self._changes
+        self._changes = ForeignChanges()
+        return changes
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
@@ -119,15 +100,15 @@ class LegacyMonitor:
             if current := self._read(table):
                 self._sizes[table] = current.size
                 if current.is_flushed:
-                    self._pending[table] = _SHRINK_INTERVAL_SECONDS
+                    self._changes.chains.add((table, "OUTPUT"))
 
     def _poll_sizes(self) -> None:
-        """Read the current sizes, and queue a report for each table whose size has changed."""
         for table in _TABLES:
             if current := self._read(table):
-                before = self._sizes.get(table, 0)
+                before = self._sizes.get(table, current.size)
                 self._sizes[table] = current.size
-                if current.size < before:
-                    self._pending[table] = _SHRINK_INTERVAL_SECONDS
-                elif current.size > before > 0:
-                    self._pending.setdefault(table, _GROWTH_INTERVAL_SECONDS)
+                if current.size != before:
+                    self._changes.tables.add(table)
+                    # A firewall that reloads its rules may already have refilled OUTPUT.
+                    if current.is_flushed or current.size < before / 2:
+                        self._changes.chains.add((table, "OUTPUT"))

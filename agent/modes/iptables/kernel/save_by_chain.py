@@ -1,4 +1,4 @@
-"""Dump tables that ``iptables-nft-save`` refuses to print.
+"""Dump a selection of chains, or a table that ``iptables-nft-save`` refuses to print.
 
 If another program adds a single native nftables rule that iptables can't represent, iptables-nft
 refuses to dump the whole table. Listing chains individually with ``-S`` fails only for the chain
@@ -18,7 +18,7 @@ from agent.modes.iptables.syntax.rule import Comment, rule
 from agent.modes.iptables.syntax.tokenizer import quote
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from agent.kernel.subprocess_runner import Runner, ToolResult
     from agent.state.model import Family
@@ -66,6 +66,27 @@ def save_by_chain(
     counters: bool = False,
     timeout: float,
 ) -> str:
+    """Dump ``table``, or by default all iptables tables that have chains, with ``save_chains``."""
+    tables = {name: chain_names(family, name) for name in ((table,) if table else _TABLES)}
+    return "".join(
+        save_chains(
+            restore, family, runner, table=name, names=chains, counters=counters, timeout=timeout
+        )
+        for name, chains in tables.items()
+        if chains
+    )
+
+
+def save_chains(
+    restore: Sequence[str],
+    family: Family,
+    runner: Runner,
+    *,
+    table: str,
+    names: Collection[str],
+    counters: bool = False,
+    timeout: float,
+) -> str:
     """Return a dump in ``iptables-save`` format, built by listing each chain separately.
 
     Chains that iptables can't list are approximated by ``read_incompatible_chain``.
@@ -74,7 +95,8 @@ def save_by_chain(
         restore: The argv prefix that runs ``iptables-restore`` for ``family``.
         family: The IP family to dump.
         runner: Runs the command.
-        table: The table to dump, or "" for all iptables tables that have chains.
+        table: The table that has the chains.
+        names: The chains to list. Each one that doesn't exist costs another process.
         counters: Whether to include each rule's packet and byte counts.
         timeout: The time limit for each process, in seconds.
 
@@ -82,41 +104,30 @@ def save_by_chain(
         KernelError: A netlink request failed, or the command couldn't start or timed out.
         ReadError: The command failed for a reason other than an incompatible or missing chain.
     """
+    lines = [f"*{table}\n"]
+    remaining = sorted(chain for chain in names if _LISTABLE.fullmatch(chain))
+    unlistable = sorted(chain for chain in names if not _LISTABLE.fullmatch(chain))
 
-    def list_chains(name: str, chains: Sequence[str]) -> ToolResult:
-        commands = "".join(f"-S {quote(chain)}{' -v' if counters else ''}\n" for chain in chains)
-        text = f"*{name}\n{commands}COMMIT\n"
-        return runner.run([*restore, "--noflush"], stdin=text, timeout=timeout)
+    # iptables-restore exits at the first chain that it can't list. Set that chain aside, and resume
+    # with the next one.
+    while remaining:
+        batch = remaining[:_MAX_CHAINS_PER_PROCESS]
+        commands = "".join(f"-S {quote(chain)}{' -v' if counters else ''}\n" for chain in batch)
+        text = f"*{table}\n{commands}COMMIT\n"
+        result = runner.run([*restore, "--noflush"], stdin=text, timeout=timeout)
+        chains = _CHAIN.split(result.out)[1:]
+        if _INCOMPATIBLE_RULE in result.err:
+            chains.pop()  # only partially printed
+        lines += [_to_save_format(chain, counters=counters) for chain in chains]
+        remaining = remaining[len(chains) :]
+        is_complete = len(chains) == len(batch)
+        if not (is_complete or is_incompatible(result) or _NO_CHAIN.search(result.err)):
+            raise ReadError(f"cannot list the chains of table {table}: {result.err.strip()}")
+        if not is_complete:
+            unlistable.append(remaining.pop(0))
 
-    lines = []
-    tables = (table,) if table else _TABLES
-    for name in tables:
-        names = sorted(chain_names(family, name))
-        if not names:
-            continue
-        lines.append(f"*{name}\n")
-        remaining = [chain for chain in names if _LISTABLE.fullmatch(chain)]
-        unlistable = [chain for chain in names if not _LISTABLE.fullmatch(chain)]
-
-        # iptables-restore exits at the first chain that it can't list. Set that chain aside, and
-        # resume with the next one.
-        while remaining:
-            batch = remaining[:_MAX_CHAINS_PER_PROCESS]
-            result = list_chains(name, batch)
-            chains = _CHAIN.split(result.out)[1:]
-            if _INCOMPATIBLE_RULE in result.err:
-                chains.pop()  # only partially printed
-            lines += [_to_save_format(chain, counters=counters) for chain in chains]
-            remaining = remaining[len(chains) :]
-            is_complete = len(chains) == len(batch)
-            if not (is_complete or is_incompatible(result) or _NO_CHAIN.search(result.err)):
-                raise ReadError(f"cannot list the chains of table {name}: {result.err.strip()}")
-            if not is_complete:
-                unlistable.append(remaining.pop(0))
-
-        lines += [_save_unlistable_chain(family, name, chain) for chain in unlistable]
-        lines.append("COMMIT\n")
-    return "".join(lines)
+    lines += [_save_unlistable_chain(family, table, chain) for chain in unlistable]
+    return "".join([*lines, "COMMIT\n"])
 
 
 def _to_save_format(chain: str, *, counters: bool) -> str:

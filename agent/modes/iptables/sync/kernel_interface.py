@@ -6,9 +6,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
+
+if TYPE_CHECKING:
+    from agent.sync.foreign_changes import ForeignChanges
 
 
 class TableUpdate(msgspec.Struct):
@@ -88,17 +91,14 @@ class Kernel(Protocol):
             DumpTimeoutError: This dump or a recent one timed out.
         """
 
+    def save_chains(self, table: str, chains: Collection[str]) -> str:
+        """Like ``save``, but chains other than ``chains`` may be left out."""
+
     def chains(self, table: str) -> set[str]:
         """Return the names of the table's chains."""
 
     def chain(self, table: str, chain: str) -> list[str] | None:
         """Return the chain's rules as ``-A CHAIN ...`` lines, or None if it does not exist."""
-
-    def hashes(self, table: str, chains: Collection[str]) -> dict[str, bytes] | None:
-        """Map each of ``chains`` that exists to a hash of its rules, ignoring packet counters.
-
-        Returns None if the iptables backend can't provide hashes.
-        """
 
     def is_dormant(self, table: str) -> bool:
         """Return whether the table has the nftables ``dormant`` flag, so that packets bypass it."""
@@ -106,8 +106,9 @@ class Kernel(Protocol):
     def wake(self, table: str) -> None:
         """Reactivate a dormant table."""
 
-    def foreign_changes(self) -> int | None:
-        """Return a counter that increases whenever another program may have modified a table.
+    @property
+    def has_notifications(self) -> bool:
+        """Whether ``take_changes`` reports every change, or else says that it is incomplete."""
 
-        Returns None if the iptables backend can't detect changes.
-        """
+    def take_changes(self) -> ForeignChanges:
+        """Return what other programs are known to have touched since the last call."""

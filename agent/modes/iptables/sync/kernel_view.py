@@ -70,7 +70,7 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     tables: dict[str, dict[str, tuple[str, ...]]] = {}
     for table in ("filter", "nat"):
         try:
-            tables[table] = read_table(kernel, table, desired[table])
+            tables[table] = parse_table(kernel.save(table), table, desired[table])
         except DumpTimeoutError as error:
             view.dump_error = error
             tables[table] = _read_built_in_chains(kernel, table, rules.node)
@@ -104,7 +104,7 @@ def _rejects(
 
     iptables-save formats rules differently than we do. Each rule that is equivalent to a desired
     one is converted back to our format, so that the planner can compare plain strings. Parsing is
-    slow, so it is skipped for the rules of correct chains, which ``read_table`` has converted.
+    slow, so it is skipped for the rules of correct chains, which ``parse_table`` has converted.
     """
     ours = {text for texts in desired.values() for text in texts}
     rejects = {root: set(rules_below(actual, root, ours)) for root in DISPATCH_CHAINS}
@@ -148,10 +148,10 @@ def _is_dispatch_chain(name: str) -> bool:
     return name in {chain_names.SERVICES, chain_names.NODEPORTS} or chain_names.is_tree_chain(name)
 
 
-def read_table(
-    kernel: Kernel, table: str, desired: Mapping[str, Sequence[str]], *, skip_others: bool = False
+def parse_table(
+    dump: str, table: str, desired: Mapping[str, Sequence[str]], *, skip_others: bool = False
 ) -> dict[str, tuple[str, ...]]:
-    """Map each chain in a table to its rules, without the ``-A CHAIN`` prefix.
+    """Map each chain in a table's dump to its rules, without ``-A CHAIN``, or raise ReadError.
 
     If a chain is equivalent to its entry in ``desired``, the strings from ``desired`` are returned
     instead of the iptables-save output, which saves memory. With ``skip_others``, chains that
@@ -160,7 +160,7 @@ def read_table(
     saved = SaveOutput()
     rules = dict[str, tuple[str, ...]]()
     try:
-        for chain in stream_save(kernel.save(table), saved):
+        for chain in stream_save(dump, saved):
             if chain.name in desired or not skip_others:
                 printed = (*rules.get(chain.name, ()), *[entry.text for entry in chain.entries])
                 texts = desired.get(chain.name, ())

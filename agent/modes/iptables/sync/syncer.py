@@ -59,8 +59,12 @@ class IptablesSyncer(FamilySyncer):
         batch_characters: The size of the batches in which large updates are written. Infinity is
             meant for iptables-legacy, where every transaction copies the whole table.
         measure: Given the input of an iptables-restore run, returns a context manager to time it.
-        take_touched: Returns the chains that other programs have modified since the last call.
+        cpu_clock: Returns the CPU seconds used so far, including by child processes. Defaults to
+            ``clock``.
     """
+
+    #: A full sync writes only differences, so it is harmless to run one every hour.
+    full_sync_period = 3600.0
 
     def __init__(
         self,
@@ -70,7 +74,7 @@ class IptablesSyncer(FamilySyncer):
         *,
         batch_characters: float = math.inf,
         measure: Measure = contextlib.nullcontext,
-        take_touched: Callable[[], set[ChainId]] = set,
+        cpu_clock: Callable[[], float] | None = None,
     ) -> None:
         super().__init__(clock, measure)
         self.size_limit = SizeLimit(batch_characters)
@@ -78,14 +82,12 @@ class IptablesSyncer(FamilySyncer):
         rules.quarantined = self.quarantine.entries.keys()
         self.kernel = kernel
         self.planner = Planner(rules)
-        self._take_touched = take_touched
         self._pending: set[Key] = set()
-        self._written: dict[str, set[str]] = {}  # chains written by this partial sync, by table
         self._deletion_retry = RetryTimer(clock)
         self._tree_retry = RetryTimer(clock)
         self._retry_dump_at = math.inf
         self._starting_points = StartingPoints(rules, restarts_all=math.isinf(batch_characters))
-        self._audit = Audit(kernel, self.planner)
+        self._audit = Audit(kernel, self.planner, clock, cpu_clock or clock)
 
     @property
     def node(self) -> NodeConfig:
@@ -128,13 +130,11 @@ class IptablesSyncer(FamilySyncer):
             ReadError: The kernel's rules could not be read.
         """
         outcome = SyncResult(full or self.needs_full)
-        foreign_changes = self.kernel.foreign_changes()
         if outcome.full:
-            self._take_touched()  # discard: a full sync checks every chain anyway
+            self._audit.reset()
             self.rules.allow_tree(allowed=not self._tree_retry.is_waiting)
         self.prepare(store)
 
-        self._written = {}
         self.needs_full = True  # stays set if this sync raises
         outcome.services = len(self._pending)
         if outcome.full:
@@ -148,17 +148,15 @@ class IptablesSyncer(FamilySyncer):
         self.size_limit.sync_succeeded()
         self._pending.clear()
         self.needs_full = False
-        self._audit.learn(None if outcome.full else self._written, foreign_changes)
         return outcome
 
     def audit(self) -> list[Drift]:
         """Check a different sample of chains for drift each time. Raises ReadError on failure."""
-        return self._audit.run()
+        return self._audit.check_changes() or self._audit.check_sample()
 
     def audit_changes(self) -> list[Drift]:
         """Check the chains that other programs have modified. Raises ReadError if a read fails."""
-        touched = self._take_touched()
-        return self._audit.run_on(touched) if touched else []
+        return self._audit.check_changes()
 
     def due_at(self) -> float:
         """Return the ``clock`` time at which to retry whatever the last full sync had to skip.
@@ -364,8 +362,6 @@ class IptablesSyncer(FamilySyncer):
             raise
         for update in updates:
             outcome.lines[update.table] = outcome.lines.get(update.table, 0) + update.size
-            if not outcome.full:
-                self._written.setdefault(update.table, set()).update(update.chains)
 
     def _run(self, text: str, outcome: SyncResult) -> None:
         outcome.transactions += 1

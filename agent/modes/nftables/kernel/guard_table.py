@@ -13,10 +13,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.modes.nftables.kernel.program import Nft
 from agent.modes.nftables.rules.chains import GUARD_TABLE, loopback_guard
-from agent.nft.runner import find_program
-from agent.state.model import Family
+from agent.nft.runner import NftRunner
 
 if TYPE_CHECKING:
     from agent.kernel.subprocess_runner import Runner
@@ -36,4 +34,4 @@ def write_guard_table(runner: Runner) -> None:
         hook = f" {{ {chain.hook} ; }}" if chain.hook else ""
         lines.append(f"add chain {table} {name}{hook}")
         lines += [f"add rule {table} {name} {rule}" for rule in chain.rules]
-    Nft(find_program(), Family.V4, runner).apply("\n".join([*lines, ""]))
+    NftRunner(runner).write("\n".join([*lines, ""]), table=table)

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from agent.kernel.subprocess_runner import Runner
-    from agent.kernel.table_monitor import TableMonitor
+    from agent.kernel.table_monitor import TableWatch
+    from agent.sync.foreign_changes import ForeignChanges
 
 #: Matches a verdict map key in nft output: ``10.96.0.1 . tcp . 443``, or ``tcp . 30080`` for a node
 #: port. Captures the IP (if any), the protocol and the port.
@@ -70,7 +71,8 @@ def probe(runner: Runner) -> NftFeatures:
     missing: dict[Family, str] = {}
     for family in Family:
         try:
-            Nft(program, family, runner).check(_probe_commands(NodeConfig(family, "")))
+            commands = _probe_commands(NodeConfig(family, ""))
+            nft.write(commands, table=f"{family.nft_name} {TABLE}", check=True)
         except RestoreError as error:
             if is_transient(error):
                 raise KernelError(str(error)) from error
@@ -101,26 +103,19 @@ def _probe_commands(node: NodeConfig) -> str:
 class Nft:
     """Reads and writes one IP family's ``onenth`` table. Implements ``NftablesKernel``.
 
-    Methods that read from the kernel raise ReadError on failure. ``monitor`` watches for changes
-    that other programs make to the table. Without a monitor, ``foreign_changes`` and
-    ``missed_changes`` always return 0.
+    Methods that read from the kernel raise ReadError on failure.
     """
 
-    def __init__(
-        self, program: Path, family: Family, runner: Runner, monitor: TableMonitor | None = None
-    ) -> None:
-        self._nft = NftRunner(runner, program)
+    def __init__(self, family: Family, runner: Runner, watch: TableWatch) -> None:
+        self._nft = NftRunner(runner)
         self._table = f"{family.nft_name} {TABLE}"
         self._family = family
         self._runner = runner
-        self._monitor = monitor
+        self._watch = watch
 
     def apply(self, commands: str) -> None:
         """Apply an nft script in one transaction. Raises RestoreError on failure."""
-        if self._monitor is None:
-            self._nft.write(commands, table=self._table)
-            return
-        with self._monitor.writing(lines=commands.count("\n")):
+        with self._watch.writing(lines=commands.count("\n")):
             self._nft.write(commands, table=self._table)
 
     def check(self, commands: str) -> None:
@@ -165,13 +160,9 @@ class Nft:
         with as_read_error():
             return nftables_netlink.has_active_rules(self._family, TABLE)
 
-    def foreign_changes(self) -> int:
-        """Return a counter that increases whenever another program modifies the table."""
-        return self._monitor.changes(self._family) if self._monitor else 0
-
-    def missed_changes(self) -> int:
-        """Return how many times netlink change notifications were lost."""
-        return self._monitor.missed if self._monitor else 0
+    def take_changes(self) -> ForeignChanges:
+        """Return what other programs have touched since the last call."""
+        return self._watch.take_changes()
 
 
 def list_table(family: Family, runner: Runner, name: str = TABLE) -> str:

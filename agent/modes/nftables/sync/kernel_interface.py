@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
+    from agent.sync.foreign_changes import ForeignChanges
+
 
 class ExistingTable(NamedTuple):
     """The names of the chains and sets (including maps) in the kernel's copy of onenth's table."""
@@ -42,11 +44,5 @@ class NftablesKernel(Protocol):
     def has_rules(self) -> bool:
         """Return whether the table exists, isn't dormant, and has a rule in a base chain."""
 
-    def foreign_changes(self) -> int:
-        """Return a counter that increases whenever another program modifies the table."""
-
-    def missed_changes(self) -> int:
-        """Return a counter that increases whenever netlink change notifications are lost.
-
-        The lost notifications may or may not have been about this table.
-        """
+    def take_changes(self) -> ForeignChanges:
+        """Return what other programs have touched since the last call."""

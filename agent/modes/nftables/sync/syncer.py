@@ -22,6 +22,7 @@ from agent.errors import RestoreError, RestoreErrorKind
 from agent.modes.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE, TABLE
 from agent.modes.nftables.sync.steps import Step, StepPlanner, listed_content, skeleton
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, RuleStatistics, SyncResult
+from agent.sync.foreign_changes import PrecautionaryRewrite
 from agent.sync.quarantine import rejected_items
 from agent.sync.size_limit import MIN_TRANSACTION_CHARS
 
@@ -57,16 +58,12 @@ class NftablesSyncer(FamilySyncer):
         super().__init__(clock, measure)
         self.rules = rules
         rules.quarantined = self.quarantine.entries.keys()
-        # The counter of other programs' changes to the table, as of the start of the last
-        # successful full sync. None until a full sync has succeeded.
-        self._foreign_changes: int | None = None
-        self._foreign_changes_at_start = 0  # the same counter at the start of the current sync
         self._kernel = kernel
         self._keeps_marker = keeps_marker
-        self._replaced_kube_proxy = False
-        self._missed_changes = 0
-        # How many times netlink change notifications had been lost when ``audit_changes`` checked.
-        self._checked_misses = 0
+        self._is_first_sync = True  # until one succeeds
+        self._is_modified = False  # by another program, since the last full sync began
+        self._needs_flush_check = False
+        self._rewrite = PrecautionaryRewrite()
 
     @property
     def node(self) -> NodeConfig:
@@ -97,21 +94,12 @@ class NftablesSyncer(FamilySyncer):
             ReadError: The kernel's table could not be read.
         """
         outcome = SyncResult(full or self.needs_full)
-        foreign_changes = self._foreign_changes_at_start = self._kernel.foreign_changes()
-        missed_changes = self._kernel.missed_changes()
         self.rules.update(self.quarantine.take_changed(store))
 
         self.needs_full = True  # until this attempt has succeeded
         outcome.services = len(self.rules.pending)
         if outcome.full:
-            # A full sync resets the round-robin counters, so pick new starting endpoints to avoid
-            # always favoring the same ones. The first sync skips this, because starting endpoints
-            # were just picked when the Services were compiled.
-            if self._foreign_changes is not None:
-                self.rules.restart_round_robins(store)
-            self._replace(store, outcome)
-            self._foreign_changes = foreign_changes
-            self._missed_changes = missed_changes
+            self._write_everything(store, outcome)
         elif commands := self.rules.changes():
             self._write_changes(commands, outcome)
 
@@ -122,35 +110,51 @@ class NftablesSyncer(FamilySyncer):
         return outcome
 
     def audit(self) -> list[Drift]:
-        """Report drift if another program has modified the table since the last full sync.
-
-        Changes are detected through netlink notifications. If notifications were lost, a change may
-        have gone unnoticed, so request a full sync (``needs_full``) without reporting drift.
-        """
-        if self._kernel.foreign_changes() == self._foreign_changes:
-            self.needs_full |= self._kernel.missed_changes() != self._missed_changes
-            return []
-        return [Drift(self._qualified_name(TABLE), "", "changed")]
+        """Like ``audit_changes``, but also request a full sync if notifications were lost."""
+        drift = self.audit_changes()
+        self.needs_full |= self._rewrite.take_due()
+        return drift
 
     def audit_changes(self) -> list[Drift]:
-        """Like ``audit``, but don't request a full sync just because notifications were lost.
+        """Report drift if another program has modified the table since the last full sync.
 
-        The agent stops listening during a large sync, so it loses the notifications for any other
-        program's concurrent writes. A full sync after every loss could therefore loop forever.
-        Instead, this method only checks that the table still has active rules, and leaves the full
-        sync to the periodic ``audit``.
+        After notifications were lost, this only checks that the table wasn't flushed.
         """
-        if self._kernel.foreign_changes() != self._foreign_changes:
+        self._poll()
+        if self._is_modified:
             return [Drift(self._qualified_name(TABLE), "", "changed")]
+        if self._needs_flush_check and not self._kernel.has_rules():
+            return [Drift(self._qualified_name(TABLE), "", "missing")]
+        self._needs_flush_check = False
+        return []
 
-        missed = self._kernel.missed_changes()
-        is_checked = missed in {self._missed_changes, self._checked_misses}
-        self._checked_misses = missed
-        if is_checked or self._kernel.has_rules():
-            return []
-        return [Drift(self._qualified_name(TABLE), "", "missing")]
+    def _poll(self) -> None:
+        changes = self._kernel.take_changes()
+        self._is_modified |= bool(changes.tables)
+        if changes.is_incomplete:
+            self._needs_flush_check = self._rewrite.is_needed = True
 
     # Writing -----------------------------------------------------------------------------
+
+    def _write_everything(self, store: Store, outcome: SyncResult) -> None:
+        # A full sync resets the round-robin counters, so pick new starting endpoints to avoid
+        # always favoring the same ones. The first sync skips this, because starting endpoints were
+        # just picked when the Services were compiled.
+        if not self._is_first_sync:
+            self.rules.restart_round_robins(store)
+
+        self._kernel.take_changes()  # they are about to be overwritten
+        self._is_modified = False
+        self._replace(store, outcome)
+        self._is_first_sync = False
+
+        # Notifications are lost whenever another program commits anything during a large write. If
+        # this sync made up for an earlier loss, settle for the flush check, or a busy node would
+        # rewrite its table forever.
+        outcome.follows_loss = self._rewrite.is_needed
+        self._poll()
+        if outcome.follows_loss:
+            self._rewrite.is_needed = False
 
     def _apply(self, commands: str, outcome: SyncResult) -> None:
         outcome.transactions += 1
@@ -186,7 +190,7 @@ class NftablesSyncer(FamilySyncer):
     def _replace(self, store: Store, outcome: SyncResult) -> None:
         """Replace the table's entire content. The first time, also delete kube-proxy's table."""
         takeover = ""
-        if not self._replaced_kube_proxy and self._kernel.has_kube_proxy_table():
+        if self._is_first_sync and self._kernel.has_kube_proxy_table():
             takeover = self._delete_commands(KUBE_PROXY_TABLE)
 
         try:
@@ -203,14 +207,13 @@ class NftablesSyncer(FamilySyncer):
             if commands := takeover + self._marker_commands():
                 self._apply(commands, outcome)
 
-        self._replaced_kube_proxy = True
         if takeover:
             outcome.leftovers = (f"nftables table {self._qualified_name(KUBE_PROXY_TABLE)}",)
 
     def _replace_atomically(self, store: Store, takeover: str, outcome: SyncResult) -> bool:
         """Replace the content in one transaction. Return False if that is too large."""
         existing = self._kernel.existing()
-        if self._foreign_changes is None and existing.sets:  # left by a previous agent process
+        if self._is_first_sync and existing.sets:  # left by a previous agent process
             self.inherited_udp |= self._kernel.udp_destinations()
 
         # If the commands are rejected, first try recreating the table. If that is rejected too,
@@ -343,7 +346,8 @@ class NftablesSyncer(FamilySyncer):
             if rejection.kind is RestoreErrorKind.INPUT:
                 return {step.service: rejection.stderr.strip()}
             # The Service is too large to dry-run. Blame it unless another program has interfered.
-            if self._kernel.foreign_changes() == self._foreign_changes_at_start:
+            self._poll()
+            if not self._is_modified:
                 return {step.service: error.stderr.strip()}
         raise error
 

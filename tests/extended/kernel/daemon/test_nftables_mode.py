@@ -156,20 +156,6 @@ def test_affinity_sets_remember_10000_clients_and_have_a_size_limit(host: Host) 
     assert [clients["size"] for clients in sets] == [65_535] * 3
 
 
-def test_agent_repairs_a_changed_chain_policy_and_a_dormant_table(host: Host) -> None:
-    """A drop policy and the dormant flag each break Service traffic without changing any rule."""
-    host.agent(*SHORT_SYNC_PERIOD, backend=NFTABLES).start()
-
-    def is_repaired() -> bool:
-        listed = host.namespace.run(["nft", "list", "ruleset"]).stdout
-        return "policy drop" not in listed and "dormant" not in listed
-
-    host.namespace.run(["nft", "add chain ip onenth filter-forward { policy drop; }"])
-    until(is_repaired)
-    host.namespace.run(["nft", "add table ip onenth { flags dormant; }"])
-    until(is_repaired)
-
-
 def test_agent_replaces_a_table_with_conflicting_declarations(host: Host) -> None:
     """A set already exists with a different type, as if another onenth version had declared it.
 

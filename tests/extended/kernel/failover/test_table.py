@@ -27,13 +27,14 @@ from agent.failover.kernel.table import FailoverTable
 from agent.failover.kernel.writer import TableWriter
 from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.kernel.table_monitor import TableMonitor
 from agent.state.model import FailoverLevel, Family
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.support import objects, programs
 from tests.support.netns.endpoints import REFUSED, failures, retransmissions, send_packets
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, count_packets
 from tests.support.netns.forked import run_onenth
-from tests.support.netns.running import HOST_IPS, NFTABLES, flows, iptables
+from tests.support.netns.running import NFTABLES, flows, iptables
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -230,7 +231,7 @@ def test_rules_report_each_essential_set_if_it_is_full() -> None:
         service = cluster.service(endpoints)
         plain = cluster.service(cluster.endpoints(2))
         cluster.select(service, refusing)
-        table = TableWriter(Family.V4, SubprocessRunner(), lambda: None)
+        table = TableWriter(Family.V4, SubprocessRunner(), TableMonitor(), lambda: None)
         cluster.callback(table.close)
         present = cluster.node.call(table.elements)
         cluster.agent.stop()  # or the agent would undo the test's changes to the table
@@ -254,7 +255,7 @@ def test_rules_report_a_full_set_that_hides_a_stalled_connection(name: str) -> N
     with FailoverCluster(NFTABLES, "eject") as cluster:
         (dead,) = cluster.endpoints(1)
         service = cluster.service([dead])
-        table = TableWriter(Family.V4, SubprocessRunner(), lambda: None)
+        table = TableWriter(Family.V4, SubprocessRunner(), TableMonitor(), lambda: None)
         cluster.callback(table.close)
         present = cluster.node.call(table.elements)
         cluster.agent.stop()  # or the agent would undo the test's changes to the table
@@ -304,26 +305,6 @@ def test_full_set_never_causes_an_unmasqueraded_retry() -> None:
             with cluster.connect(round_robin, 1, path) as clients:
                 until(lambda: retransmissions(clients.sockets[0]) >= 2)
             assert unmasqueraded() == 0, name
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        f"delete table {TABLE}",
-        f"flush chain {TABLE} refusal",
-        f"add table {TABLE} {{ flags dormant; }}",
-        f"flush set {TABLE} retry-tcp",
-        f"flush map {TABLE} alternate-1",
-    ],
-)
-def test_drift_is_repaired(host: Host, command: str) -> None:
-    host.api.put(*WEB)
-    agent = host.agent("--iptables-sync-period", "1s").start()
-    until(lambda: all(ip in listing(host.namespace) for ip in ("10.96.0.1", HOST_IPS[V4])))
-    intact = listing(host.namespace)
-    host.namespace.run(["nft", command])
-    agent.wait_logged("failover table was modified, restoring it")
-    until(lambda: listing(host.namespace) == intact)
 
 
 def with_fake_nft(directory: Path, commands: str, mode: int = 0o755) -> list[str]:

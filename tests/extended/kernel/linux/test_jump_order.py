@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.kernel.table_monitor import TableMonitor
 from agent.modes.iptables.kernel import backend_choice
 from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.modes.iptables.kernel.iptables import Iptables, table_monitor
+from agent.modes.iptables.kernel.iptables import Iptables
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
@@ -21,7 +22,6 @@ from agent.sync.family_syncer import Drift
 from tests.support.decoded import NODE, endpoint_slice, service
 
 if TYPE_CHECKING:
-    from agent.kernel.table_monitor import TableMonitor
     from agent.testbed.namespaces import Namespace
 
 FOREIGN_RULE = "-s 192.0.2.1/32 -j ACCEPT"
@@ -33,7 +33,7 @@ def test_reordered_jumps_are_repaired_atomically(backend: Backend, namespace: Na
 
     No jump may be missing at any point during the repair.
     """
-    with contextlib.closing(table_monitor()) as monitor:
+    with contextlib.closing(TableMonitor()) as monitor:
         namespace.call(_reorder_and_repair, backend, monitor)
 
 

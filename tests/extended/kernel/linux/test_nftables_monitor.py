@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import time
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
-from agent.kernel.table_monitor import TableMonitor
+from agent.kernel.table_monitor import TableMonitor, TableWatch
 from agent.modes.nftables.kernel.program import Nft
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
@@ -52,8 +51,8 @@ def test_only_changes_to_the_onenth_table_are_drift(
             namespace.run(["nft", command])
             return result
 
-    with contextlib.closing(TableMonitor(["onenth"])) as monitor:
-        kernel = Nft(Path("nft"), Family.V4, InterferingRunner(), monitor)
+    with contextlib.closing(TableMonitor()) as monitor:
+        kernel = Nft(Family.V4, InterferingRunner(), TableWatch(monitor, Family.V4, ["onenth"]))
         syncer = NftablesSyncer(DesiredTable(NodeConfig(Family.V4, "")), kernel, time.monotonic)
         namespace.call(syncer.sync, store(services, 10))
 

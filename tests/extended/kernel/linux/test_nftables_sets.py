@@ -7,12 +7,19 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.errors import NetlinkError
-from agent.kernel.netlink import NetlinkSocket
-from agent.kernel.nftables_sets import NftSet, SetKey, commit
+from agent.kernel.netlink import FAMILIES, NetlinkSocket
+from agent.kernel.nftables_sets import NftSet, Request, SetKey, transactions
 from agent.state.model import Family
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from agent.testbed.namespaces import Namespace
+
+
+def commit(channel: NetlinkSocket, family: Family, table: str, requests: Iterable[Request]) -> None:
+    for transaction in transactions(requests):
+        channel.commit(f"changing elements of {table}", FAMILIES[family], transaction)
 
 
 @pytest.mark.parametrize(

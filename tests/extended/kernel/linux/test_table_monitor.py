@@ -7,22 +7,44 @@ notifications, so onenth reads the size of the table instead.
 from __future__ import annotations
 
 import contextlib
+import errno
+import socket
 from typing import TYPE_CHECKING
 
 import pytest
+from structlog.testing import capture_logs
 
-from agent.kernel.table_monitor import TableMonitor
-from agent.modes.iptables.kernel.iptables import table_monitor
+from agent.kernel.table_monitor import TableMonitor, TableWatch
 from agent.modes.iptables.kernel.legacy_monitor import read_size
 from agent.state.model import Family
+from agent.sync.foreign_changes import ForeignChanges
+from tests.support.netns.other_programs import restore
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
     from agent.testbed.namespaces import Namespace
 
 
-def test_large_set_in_another_table_is_ignored(namespace: Namespace, tmp_path: Path) -> None:
+@pytest.fixture
+def monitor() -> Iterator[TableMonitor]:
+    with contextlib.closing(TableMonitor()) as created:
+        yield created
+
+
+def watch_nat(namespace: Namespace, monitor: TableMonitor, family: Family) -> TableWatch:
+    """Create a nat table with a chain named KUBE-SEP-A, and start watching the KUBE-* chains."""
+    table = f"{family.nft_name} nat"
+    namespace.run(["nft", f"add table {table}; add chain {table} KUBE-SEP-A"])
+    watch = TableWatch(monitor, family, ["nat"], chain_prefixes=("KUBE-",))
+    namespace.call(watch.take_changes)
+    return watch
+
+
+def test_large_set_in_another_table_is_ignored(
+    namespace: Namespace, monitor: TableMonitor, tmp_path: Path
+) -> None:
     """The monitor filters out notifications about tables that it doesn't watch.
 
     Without the filter, adding 150,000 set elements would overflow the monitor's socket buffer.
@@ -32,16 +54,15 @@ def test_large_set_in_another_table_is_ignored(namespace: Namespace, tmp_path: P
     file.write_text(
         f"table ip other {{ set s {{ type ipv4_addr; elements = {{ {addresses} }}; }}; }}"
     )
-    with contextlib.closing(TableMonitor(["onenth"])) as monitor:
-        before = namespace.call(monitor.changes, Family.V4), monitor.missed
-        namespace.run(["nft", "--file", str(file)])
+    watch = watch_nat(namespace, monitor, Family.V4)
+    namespace.run(["nft", "--file", str(file)])
 
-        assert (monitor.changes(Family.V4), monitor.missed) == before
+    assert watch.take_changes() == ForeignChanges()
 
 
 @pytest.mark.parametrize(("family", "ip"), [(Family.V4, "ip"), (Family.V6, "ip6")])
 def test_change_is_detected_after_changes_to_other_tables(
-    namespace: Namespace, family: Family, ip: str
+    namespace: Namespace, monitor: TableMonitor, family: Family, ip: str
 ) -> None:
     """The monitor finds a change to onenth's chain at the end of a batch of unrelated changes.
 
@@ -49,14 +70,55 @@ def test_change_is_detected_after_changes_to_other_tables(
     isn't reported.
     """
     others = "".join(f"add chain ip other c{number}; " for number in range(20))
-    own = f"add chain {ip} nat DOCKER; add chain {ip} nat KUBE-SEP-A"
-    # Create the table before monitoring starts, or its creation would be reported too.
-    namespace.run(["nft", f"add table {ip} nat"])
-    with contextlib.closing(table_monitor()) as monitor:
-        namespace.call(monitor.take_touched, family)
-        namespace.run(["nft", f"add table ip other; {others}{own}"])
+    own = f"add chain {ip} nat DOCKER; add chain {ip} nat KUBE-SEP-B"
+    watch = watch_nat(namespace, monitor, family)
+    namespace.run(["nft", f"add table ip other; {others}{own}"])
 
-        assert monitor.take_touched(family) == {("nat", "KUBE-SEP-A")}
+    assert watch.take_changes() == ForeignChanges(chains={("nat", "KUBE-SEP-B")})
+
+
+def test_chains_that_another_program_writes_with_iptables_are_ignored(
+    namespace: Namespace, monitor: TableMonitor
+) -> None:
+    """Creating, rewriting and deleting a chain, as Calico does, isn't mistaken for a rename."""
+    watch = watch_nat(namespace, monitor, Family.V4)
+    for last in ("-A cali-a -j RETURN", "-A cali-a -j ACCEPT", "-X cali-a"):
+        restore(namespace, "nft", "nat", ":cali-a - [0:0]", last)
+
+    assert watch.take_changes() == ForeignChanges()
+
+
+def test_own_write_is_not_reported_to_any_watch_even_if_it_overflows_the_socket(
+    namespace: Namespace, monitor: TableMonitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.kernel.table_monitor._RECEIVE_BUFFER_BYTES", 4096)
+    other = TableWatch(monitor, Family.V4, ["other"])
+    watch = watch_nat(namespace, monitor, Family.V4)
+    other.take_changes()
+
+    def write() -> None:
+        with watch.writing(lines=500):
+            restore(namespace, "nft", "nat", *["-A KUBE-SEP-A -j RETURN"] * 500)
+
+    namespace.call(write)
+
+    assert (watch.take_changes(), other.take_changes()) == (ForeignChanges(), ForeignChanges())
+
+
+def test_monitor_that_cannot_be_opened_warns_once_and_reports_losses_until_it_can(
+    namespace: Namespace, monitor: TableMonitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    watch = TableWatch(monitor, Family.V4, ["onenth"])
+    with monkeypatch.context() as patch, capture_logs() as logged:
+        patch.setattr(socket, "socket", fail)
+        losses = [watch.take_changes().is_incomplete for _ in range(2)]
+    losses += [namespace.call(watch.take_changes).is_incomplete for _ in range(2)]
+
+    assert losses == [True, True, True, False]
+    assert [line["log_level"] for line in logged] == ["warning"]
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from __future__ import annotations
 import pytest
 
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
+from agent.modes.iptables.kernel.legacy_monitor import LegacyMonitor, TableSize
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.audit import interleave_namespaces, sample_size
 from agent.modes.iptables.sync.syncer import IptablesSyncer
@@ -86,11 +87,6 @@ class AuditedNode:
         rules = RuleSet(NodeConfig(Family.V4, NODE))
         self.syncer = IptablesSyncer(rules, self.kernel, lambda: self.now)
         self.syncer.sync(self.store)
-        if backend == "legacy" and services > 1:
-            # These tests need every audit to take a sample. With the legacy backend, the first
-            # audit would instead check all chains, to cache their hashes for later audits. Prevent
-            # that by making hashes unavailable.
-            self.kernel.hashes = lambda *_: None  # type: ignore[method-assign]
 
     def drift_after_full_sync(self) -> list[Drift]:
         self.syncer.sync(self.store, full=True)
@@ -226,10 +222,9 @@ def flush_endpoint_chains(node: AuditedNode) -> None:
     node.kernel.tamper("nat", *(f"-F {chain}" for chain in chains))
 
 
-@pytest.mark.parametrize("backend", ["nft", "legacy"])
-def test_successive_samples_cover_all_services(backend: str) -> None:
+def test_successive_samples_cover_all_services() -> None:
     """With 150 Services (300 chains), each audit samples 48%, so three audits cover them all."""
-    node = AuditedNode(backend, services=150)
+    node = AuditedNode("legacy", services=150)
     flush_endpoint_chains(node)
     first, second, third = drifted_services(node), drifted_services(node), drifted_services(node)
 
@@ -238,11 +233,10 @@ def test_successive_samples_cover_all_services(backend: str) -> None:
     assert len(first | second | third) == 150
 
 
-@pytest.mark.parametrize("backend", ["nft", "legacy"])
-def test_sample_advances_after_a_failed_read(backend: str) -> None:
+def test_sample_advances_after_a_failed_read() -> None:
     """An unreadable chain must not block the audit of the other chains."""
-    node = AuditedNode(backend, services=150)
-    control = AuditedNode(backend, services=150)
+    node = AuditedNode("legacy", services=150)
+    control = AuditedNode("legacy", services=150)
     for each in (node, control):
         flush_endpoint_chains(each)
     first = drifted_services(control)
@@ -255,9 +249,8 @@ def test_sample_advances_after_a_failed_read(backend: str) -> None:
     assert first.isdisjoint(second)
 
 
-@pytest.mark.parametrize("backend", ["nft", "legacy"])
-def test_each_sample_covers_all_namespaces_equally(backend: str) -> None:
-    node = AuditedNode(backend, services=150, namespaces=3)
+def test_each_sample_covers_all_namespaces_equally() -> None:
+    node = AuditedNode("legacy", services=150, namespaces=3)
     flush_endpoint_chains(node)
 
     for _ in range(2):
@@ -265,10 +258,9 @@ def test_each_sample_covers_all_namespaces_equally(backend: str) -> None:
         assert [by_namespace.count(namespace) for namespace in ("n0", "n1", "n2")] == [24, 24, 24]
 
 
-@pytest.mark.parametrize("backend", ["nft", "legacy"])
-def test_deleting_a_service_does_not_restart_the_sampling(backend: str) -> None:
+def test_deleting_a_service_does_not_restart_the_sampling() -> None:
     """If the last Service in a sample is deleted, the next audit still resumes after it."""
-    node = AuditedNode(backend, services=150)
+    node = AuditedNode("legacy", services=150)
     flush_endpoint_chains(node)
     first = drifted_services(node)
     last = max(first)
@@ -310,3 +302,89 @@ def test_audit_checks_shared_chains_without_services(node: AuditedNode) -> None:
     assert node.syncer.audit() == []
     node.kernel.flush("filter")
     assert node.syncer.audit() != []
+
+
+def notified_node(services: int) -> AuditedNode:
+    """Return a node whose kernel announces changes, as with iptables-nft."""
+    node = AuditedNode("nft", services=services)
+    node.kernel.has_notifications = True
+    return node
+
+
+def test_nothing_is_read_while_no_chain_of_ours_is_touched() -> None:
+    node = notified_node(services=1)
+    node.kernel.changes.chains.add(("filter", "KUBE-ROUTER-INPUT"))
+    node.kernel.fail_reads(1)
+
+    assert node.syncer.audit() == []
+
+
+def test_touched_chain_of_no_service_is_a_stray() -> None:
+    node = notified_node(services=1)
+    stray = "KUBE-SVC-AAAAAAAAAAAAAAAA"
+    node.kernel.tamper("nat", f":{stray} - [0:0]")
+    node.kernel.changes.chains.add(("nat", stray))
+
+    assert node.syncer.audit_changes() == [Drift("nat", stray, "stray")]
+
+
+@pytest.mark.parametrize(("losses", "rounds"), [(1, 1), (2, 2), (3, 2)])
+def test_every_chain_is_audited_after_the_last_loss_and_then_audits_stop(
+    losses: int, rounds: int
+) -> None:
+    """A round over 600 Services takes three audits. A loss during a round calls for one more."""
+    node = notified_node(services=600)
+    flush_endpoint_chains(node)
+    found: list[str] = []
+    for number in range(10):
+        node.kernel.changes.is_incomplete = number < losses
+        found += drifted_services(node)
+
+    assert (len(set(found)), len(found)) == (600, 600 * rounds)
+
+
+def slow_down_dumps(node: AuditedNode, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Make each dump of nat take a second, and return a list that collects the dumped tables."""
+    dumped = []
+    save = node.kernel.save
+
+    def slow_save(table: str) -> str:
+        dumped.append(table)
+        node.now += table == "nat"
+        return save(table)
+
+    monkeypatch.setattr(node.kernel, "save", slow_save)
+    return dumped
+
+
+@pytest.mark.parametrize(("services", "dumps"), [(600, 3), (2, 10)])
+def test_audits_of_a_large_legacy_node_are_spaced_out(
+    monkeypatch: pytest.MonkeyPatch, services: int, dumps: int
+) -> None:
+    """At 2.5% of a core, an audit that takes a second can run every 40 seconds."""
+    node = AuditedNode("legacy", services=services)
+    dumped = slow_down_dumps(node, monkeypatch)
+    for now in range(0, 100, 10):
+        node.now = now
+        node.syncer.audit()
+
+    assert dumped.count("nat") == dumps
+
+
+def test_constant_resizing_is_checked_sparingly_but_a_flush_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = AuditedNode("legacy")
+    dumped = slow_down_dumps(node, monkeypatch)
+    size = TableSize(1000, is_flushed=False)
+    monitor = LegacyMonitor(lambda _table: size)
+    monkeypatch.setattr(node.kernel, "take_changes", monitor.take_changes)
+    for now in range(0, 60, 2):
+        node.now = now
+        size = TableSize(1000 - now, is_flushed=False)
+        node.syncer.audit_changes()
+    node.kernel.flush("nat")
+    size = TableSize(900, is_flushed=True)
+
+    assert node.syncer.audit_changes() == [Drift("nat", "OUTPUT", "no jump")]
+    assert dumped.count("nat") == 2

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.modes.iptables.rules.ruleset import RuleSet
-from agent.modes.iptables.sync.kernel_view import read_table
+from agent.modes.iptables.sync.kernel_view import parse_table
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
@@ -162,7 +162,7 @@ class FixedDumpKernel(KernelWrapper):
 
 
 def test_reading_a_table_does_not_copy_the_desired_rules() -> None:
-    """``read_table`` reuses the desired rules' strings when the kernel has equivalent rules.
+    """``parse_table`` reuses the desired rules' strings when the kernel has equivalent rules.
 
     Peak memory therefore stays below the size of the 10,000-rule dump, which is about 280 KB.
     """
@@ -172,9 +172,11 @@ def test_reading_a_table_does_not_copy_the_desired_rules() -> None:
         *(f"-A C{n} -s 10.0.{n}.{m}/32 -j X" for n in range(100) for m in range(100)),
     )
 
+    dump = kernel.save("nat")
+
     tracemalloc.start()
     try:
-        rules = read_table(kernel, "nat", desired)
+        rules = parse_table(dump, "nat", desired)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -184,10 +186,11 @@ def test_reading_a_table_does_not_copy_the_desired_rules() -> None:
 
 
 def test_rules_of_a_chain_are_collected_from_the_whole_table() -> None:
-    """``read_table`` finds all of chain A's rules, even with a rule of chain B between them."""
+    """``parse_table`` finds all of chain A's rules, even with a rule of chain B between them."""
     kernel = FixedDumpKernel(":A - [0:0]", ":B - [0:0]", "-A A -j X", "-A B -j Y", "-A A -j Z")
+    dump = kernel.save("nat")
 
-    assert read_table(kernel, "nat", {"A": ("-j X",)}) == {"A": ("-j X", "-j Z"), "B": ("-j Y",)}
+    assert parse_table(dump, "nat", {"A": ("-j X",)}) == {"A": ("-j X", "-j Z"), "B": ("-j Y",)}
 
 
 @pytest.mark.parametrize(

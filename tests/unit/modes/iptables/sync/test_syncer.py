@@ -650,7 +650,6 @@ def test_unparsable_rule_does_not_stop_syncs_or_audits(text: str, chain: str) ->
             has_extra_rule = lines is not None and (table, name) == ("filter", chain)
             return [*(lines or ()), f"-A {chain} {text}"] if has_extra_rule else lines
 
-    # Use legacy so that the audit parses the filter rules. With nft, it can compare hashes instead.
     node = IptablesNode(backend="legacy")
     node.put("web", 1, "10.0.0.1")
     node.sync()

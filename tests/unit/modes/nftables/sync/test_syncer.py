@@ -20,6 +20,7 @@ from agent.modes.nftables.sync.kernel_interface import ExistingTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
+from agent.sync.foreign_changes import ForeignChanges
 from agent.sync.quarantine import INITIAL_BACKOFF_SECONDS
 from tests.support.objects import convert, endpoint_slice, generated_cluster, service
 
@@ -44,7 +45,7 @@ class FakeNft:
         self.checked: list[str] = []
         self.rejected = ""
         self.kind = RestoreErrorKind.INPUT
-        self.foreign = self.missed = 0
+        self.changes = ForeignChanges()
         self.kube_proxy = False
         self.is_flushed = False
         self.max_size = 1_000_000  # maximum transaction size, in characters
@@ -79,11 +80,9 @@ class FakeNft:
     def has_rules(self) -> bool:
         return not self.is_flushed
 
-    def foreign_changes(self) -> int:
-        return self.foreign
-
-    def missed_changes(self) -> int:
-        return self.missed
+    def take_changes(self) -> ForeignChanges:
+        changes, self.changes = self.changes, ForeignChanges()
+        return changes
 
 
 class NftablesNode:
@@ -210,7 +209,7 @@ def test_audit_reports_foreign_changes_until_the_next_full_sync() -> None:
     node = NftablesNode()
     node.syncer.sync(node.store)
     same = node.syncer.audit()
-    node.kernel.foreign += 1
+    node.kernel.changes.tables.add("onenth")
     different = node.syncer.audit()
     node.delete(0)
     node.syncer.sync(node.store)
@@ -221,6 +220,48 @@ def test_audit_reports_foreign_changes_until_the_next_full_sync() -> None:
     assert [drift.table for drift in different] == ["ip onenth"]
     assert still_different == different
     assert node.syncer.audit() == []
+
+
+def audits_that_rewrite(node: NftablesNode, *, keeps_losing: bool) -> list[int]:
+    """Run 50 audits, and return the numbers of those that asked for a full sync."""
+    numbers = []
+    for number in range(50):
+        node.kernel.changes.is_incomplete |= keeps_losing
+        assert node.syncer.audit() == []
+        if node.syncer.needs_full:
+            numbers.append(number)
+            node.syncer.sync(node.store)
+    return numbers
+
+
+def test_rewrites_back_off_while_notifications_keep_getting_lost() -> None:
+    node = NftablesNode()
+    node.syncer.sync(node.store)
+
+    assert audits_that_rewrite(node, keeps_losing=True) == [0, 2, 6, 14, 30, 46]
+
+
+def test_table_is_rewritten_once_if_each_write_loses_notifications(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """This happens in a large cluster if another program commits to its own tables all the time."""
+    node = NftablesNode()
+
+    def apply(_commands: str) -> None:
+        node.kernel.changes.is_incomplete = True
+
+    monkeypatch.setattr(node.kernel, "apply", apply)
+    node.syncer.sync(node.store)
+
+    assert audits_that_rewrite(node, keeps_losing=False) == [0]
+
+
+def test_flush_whose_notifications_were_lost_is_found_without_an_audit() -> None:
+    node = NftablesNode()
+    node.syncer.sync(node.store)
+    node.kernel.is_flushed = node.kernel.changes.is_incomplete = True
+
+    assert [drift.what for drift in node.syncer.audit_changes()] == ["missing"]
 
 
 def test_quarantining_a_service_does_not_delete_the_table() -> None:

@@ -1,0 +1,54 @@
+"""What is known about other programs' changes to our tables, and what to do if that is too little.
+
+"Drift" in ARCHITECTURE.md describes the policy that the proxy modes and failover share.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from agent.backoff import backoff_delay
+
+#: The longest backoff between two precautionary rewrites, in audit periods.
+_MAX_REWRITE_PERIODS = 16
+
+
+class ForeignChanges(msgspec.Struct):
+    """What other programs have touched in one IP family. Our rules there may still be intact."""
+
+    chains: set[tuple[str, str]] = set()  # as (table, chain)
+    tables: set[str] = set()  # tables with a change that isn't specific to a chain
+    #: Whether anything else may have changed too, for example because notifications were lost.
+    is_incomplete: bool = False
+
+    def update(self, other: ForeignChanges) -> None:
+        """Add the changes in ``other``."""
+        self.chains |= other.chains
+        self.tables |= other.tables
+        self.is_incomplete |= other.is_incomplete
+
+
+class PrecautionaryRewrite:
+    """Decides when to rewrite a table that may have changed while notifications were lost.
+
+    The first rewrite is due at the next audit. If losses continue, the rewrites back off.
+    """
+
+    def __init__(self) -> None:
+        self.is_needed = False  # set this after a loss, and clear it when the table is rewritten
+        self._rewrites = 0
+        self._audits_to_wait = 0.0
+
+    def take_due(self) -> bool:
+        """Return whether to rewrite the table now. Call this once per audit period."""
+        self._audits_to_wait -= 1
+        if self._audits_to_wait > 0:
+            return False
+        if not self.is_needed:
+            self._rewrites = 0
+            return False
+        self._audits_to_wait = backoff_delay(
+            self._rewrites, initial=2, maximum=_MAX_REWRITE_PERIODS
+        )
+        self._rewrites += 1
+        return True
