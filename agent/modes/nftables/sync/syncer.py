@@ -216,22 +216,23 @@ class NftablesSyncer(FamilySyncer):
         if self._is_first_sync and existing.sets:  # left by a previous agent process
             self.inherited_udp |= self._kernel.udp_destinations()
 
-        # If the commands are rejected, first try recreating the table. If that is rejected too,
-        # quarantine the offending Services and start over.
-        commands = self.rules.full_sync_commands(existing.chains, existing.sets)
+        # If the commands are rejected, first try recreating the table: another program or onenth
+        # version may have left a set whose declaration conflicts with ours. If that is rejected
+        # too, quarantine the offending Services and start over.
+        recreates = False
         while True:
+            if recreates:
+                commands = self._delete_commands(TABLE) + self.rules.full_sync_commands()
+            else:
+                commands = self.rules.full_sync_commands(existing.chains, existing.sets)
             try:
                 return self._apply_if_small(takeover + self._marker_commands() + commands, outcome)
             except RestoreError as error:
                 if error.kind is not RestoreErrorKind.INPUT:
                     raise
-                if commands.startswith(self._delete_commands(TABLE)):
+                if recreates:
                     self._quarantine_rejected(store, error)
-                    commands = self.rules.full_sync_commands(existing.chains, existing.sets)
-                else:
-                    # Another program or onenth version may have left a set whose declaration
-                    # conflicts with ours. Recreating the table removes that set.
-                    commands = self._delete_commands(TABLE) + self.rules.full_sync_commands()
+                recreates = not recreates
 
     # Writing in steps --------------------------------------------------------------------
 
@@ -386,12 +387,13 @@ class NftablesSyncer(FamilySyncer):
             except RestoreError as rejection:
                 if rejection.kind is not RestoreErrorKind.INPUT:
                     raise
-                reasons[services[0] if len(services) == 1 else None] = rejection.stderr.strip()
+                if len(services) == 1:
+                    reasons[services[0]] = rejection.stderr.strip()
                 return False
             accepted[:] = tried
             return True
 
-        reasons: dict[Key | None, str] = {}
+        reasons: dict[Key, str] = {}
         services = sorted(self.rules.services)
         rejected = rejected_items(services, accepts) if services and accepts([]) else []
         if not rejected:
