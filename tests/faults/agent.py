@@ -15,7 +15,7 @@ from agent.cli.main import main
 from agent.cluster import api_source, node_directory
 from agent.failover import element_syncer, node_detector, table_syncer
 from agent.failover.kernel import writer as failover_writer
-from agent.modes.iptables.kernel import iptables
+from agent.modes.iptables.kernel import backend_choice, iptables
 from agent.nft import runner as nft_runner
 from agent.sync import quarantine
 from tests.faults import broken
@@ -44,9 +44,12 @@ def shorten_timeouts() -> None:
         healthy_after=1.0,
     )
     make_iptables = functools.partial(iptables.Iptables, lock_wait=LOCK_WAIT, timeout=TOOL_TIMEOUT)
+    save = functools.partialmethod(backend_choice.Tool.save, timeout=TOOL_TIMEOUT)
     for module, name, value in (
         (agent.daemon.agent, "WatchSettings", watch_settings),
         (agent.modes.iptables.mode, "Iptables", make_iptables),
+        (backend_choice.Tool, "save", save),
+        (backend_choice, "_SAVE_TIMEOUT_SECONDS", TOOL_TIMEOUT),
         (nft_runner, "TIMEOUT", TOOL_TIMEOUT),
         (quarantine, "INITIAL_BACKOFF_SECONDS", 1.0),
         (failover_writer, "TIMEOUT", TOOL_TIMEOUT),
