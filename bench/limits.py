@@ -39,18 +39,15 @@ AGENT_RSS = {
 
 # Full syncs in iptables mode
 
-#: A factor that relaxes the limits for nft, where a full sync also reads back and hashes every
-#: chain for later audits. Allowing 1.5 s for hashing on top of a 2.75 s sync gives 4.25 / 2.75.
-_HASHING_FACTOR = 1.55
 #: Minimum speedup of a first sync over a single restore on nft, at 2,000 Services. The time for a
 #: single restore grows more than quadratically, so the speedup is lower in a quick run.
-FIRST_SYNC_SPEEDUP = 15 / _HASHING_FACTOR
-FIRST_SYNC_SPEEDUP_QUICK = 5 / _HASHING_FACTOR
+FIRST_SYNC_SPEEDUP = 15.0
+FIRST_SYNC_SPEEDUP_QUICK = 5.0
 #: A first sync on nft, relative to a single restore on legacy. With five times as many Services,
 #: the restore takes 8 to 12 times as long but the sync only 5 to 6 times. The ratio is therefore
 #: higher in the smaller cluster of a quick run.
-FIRST_SYNC_OVER_LEGACY = 3 * _HASHING_FACTOR
-FIRST_SYNC_OVER_LEGACY_QUICK = 4.5 * _HASHING_FACTOR
+FIRST_SYNC_OVER_LEGACY = 3.0
+FIRST_SYNC_OVER_LEGACY_QUICK = 4.5
 #: A first sync on legacy, relative to a bare restore of the same input. Before writing, the agent
 #: spends a fixed 5 to 10 ms reading the existing tables. The limit is higher in a quick run, where
 #: that cost is a larger share of the 0.2 s sync.
@@ -95,10 +92,9 @@ CHURN_CPU = 1.8
 
 # Audits and verify
 
-#: An audit on legacy that reads the rules with python-iptables, relative to one that uses
-#: iptables-save. The goal is at most 0.41 s per audit, roughly half of the 0.75 s measured with
-#: iptables-save. A quick run skips this comparison, because loading the library would dominate.
-AUDIT_LEGACY_SHARE = 1 / 2
+#: The share of a core that audits use on a large legacy node. The agent spaces them out according
+#: to their CPU time, so this holds on any machine.
+AUDIT_LEGACY_SHARE = 0.05
 #: ``onenth verify``, relative to iptables-save, which is the minimum cost of reading the rules.
 #: Results range from 2.15 to 2.55, depending on the machine.
 VERIFY_OVER_SAVE = 3.0
