@@ -58,6 +58,11 @@ class ToolResult(NamedTuple):
     out: str
     err: str
 
+    @property
+    def last_error_line(self) -> str:
+        """The last line of stderr, such as a Python exception, or else the exit status."""
+        return self.err.strip().rpartition("\n")[2] or f"exit status {self.status}"
+
 
 class Runner(Protocol):
     """The interface for running a command to completion and capturing its output."""

@@ -15,7 +15,7 @@ from agent.cli.main import main
 from agent.cluster import api_source, node_directory
 from agent.failover import element_syncer, node_detector, table_syncer
 from agent.failover.kernel import writer as failover_writer
-from agent.modes.iptables.kernel import backend_choice, iptables
+from agent.modes.iptables.kernel import backend_choice, iptables, legacy_chains
 from agent.nft import runner as nft_runner
 from agent.sync import quarantine
 from tests.faults import broken
@@ -51,6 +51,7 @@ def shorten_timeouts() -> None:
         (backend_choice.Tool, "save", save),
         (backend_choice, "_SAVE_TIMEOUT_SECONDS", TOOL_TIMEOUT),
         (nft_runner, "TIMEOUT", TOOL_TIMEOUT),
+        (legacy_chains, "_TIMEOUT_SECONDS", TOOL_TIMEOUT),
         (quarantine, "INITIAL_BACKOFF_SECONDS", 1.0),
         (failover_writer, "TIMEOUT", TOOL_TIMEOUT),
         (table_syncer, "_MAX_BACKOFF_SECONDS", 1.0),

@@ -22,6 +22,8 @@ from agent.modes.interface import Capabilities, InstalledServices
 from agent.modes.iptables.kernel import backend_choice, leftovers
 from agent.modes.iptables.kernel.backend_choice import SERVICES_JUMP, Backend, Tool
 from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables, probe
+from agent.modes.iptables.kernel.legacy_chains import legacy_tables
+from agent.modes.iptables.kernel.legacy_monitor import TableSize, read_size
 from agent.modes.iptables.kernel.localnet import write_guard
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.ruleset import RuleSet
@@ -67,6 +69,8 @@ class IptablesMode:
         self._known_tool: Tool | None = None
         #: The nfacct counters that rules can reference, as (IP family, name). Set by ``probe``.
         self._counters: frozenset[tuple[Family, str]] = frozenset()
+        #: The size of each legacy nat table when it was last found to have no Service rules.
+        self._clean_legacy_sizes: dict[Family, TableSize | None] = {}
 
     def require_programs(self) -> None:
         """Raise ToolMissingError if neither backend is installed."""
@@ -201,7 +205,7 @@ class IptablesMode:
         """
         rules: list[str] = []
         for family in families:
-            tables = sorted(leftovers.legacy_tables(family) - {"nat"})
+            tables = sorted(legacy_tables(family) - {"nat"})
             tools = (
                 [tool for tool in self.tools if tool.backend is Backend.LEGACY] if tables else []
             )
@@ -234,7 +238,7 @@ class IptablesMode:
         """Return whether PREROUTING leads to a Service's rules in either backend's nat table."""
         for tool in self.tools:
             iptables = Iptables(tool, family, runner=self._runner)
-            if not leftovers.has_nat_table(tool, family) or iptables.is_dormant("nat"):
+            if not tool.has_table(family, "nat") or iptables.is_dormant("nat"):
                 continue
             jumps = iptables.chain("nat", "PREROUTING") or ()
             if any(rule.endswith(f" -j {chain_names.SERVICES}") for rule in jumps):
@@ -245,7 +249,7 @@ class IptablesMode:
 
     def installed_services(self, family: Family) -> InstalledServices:
         """Extract the Service addresses and endpoint IPs from a dump of the backend in use."""
-        if not any(leftovers.has_rules(tool, family, self._runner) for tool in self.tools):
+        if not any(self._has_rules(tool, family) for tool in self.tools):
             return InstalledServices(set(), set())
         saved = self.save([family])
         rules = canonical_addresses(saved.texts[saved.tool.backend, family])
@@ -266,11 +270,33 @@ class IptablesMode:
             return
         for tool in self.tools:
             iptables = Iptables(tool, family, runner=self._runner)
-            if Proxy.EITHER in proxies and leftovers.has_rules(tool, family, self._runner):
+            if Proxy.EITHER in proxies and self._has_rules(tool, family):
                 remove = functools.partial(leftovers.remove_replaced_rules, iptables)
                 yield Leftover(f"iptables rules ({tool.backend.value})", remove)
             elif has_ipvs:  # IPVS mode's IP sets can't be deleted while rules reference them
                 yield Leftover("", functools.partial(leftovers.remove_ipvs_chains, iptables))
+
+    def _has_rules(self, tool: Tool, family: Family) -> bool:
+        """Return whether a backend's nat table contains KUBE-SERVICES or any per-Service chain.
+
+        If the table can't be read, this raises KernelError. On legacy, which needs CAP_NET_RAW, it
+        does so only for a transient error, and returns False otherwise.
+        """
+        if tool.backend is Backend.NFT:
+            return leftovers.has_service_chains(tool.chains(family, ["nat"], self._runner))
+        if not tool.has_table(family, "nat"):
+            return False
+
+        # The main loop checks for leftovers periodically, and loading python-iptables would block
+        # it for 0.3 s each time. Service rules can't have appeared unless the size has changed.
+        size = read_size(family, "nat")
+        if (family, size) in self._clean_legacy_sizes.items():
+            return False
+        chains = backend_choice.readable_chains(tool, family, ["nat"], self._runner)
+        if leftovers.has_service_chains(chains):
+            return True
+        self._clean_legacy_sizes[family] = size
+        return False
 
     def cleanup(self, *, backend: str | None, dry_run: bool) -> list[CleanupResult]:
         """Remove the proxy's chains and jumps from ``backend``, or from both backends if None."""

@@ -14,7 +14,7 @@ Read errors are ignored unless they are transient, and nft is the default if no 
 kernel without nf_tables, ``auto`` always picks legacy.
 
 On legacy, reading a table by name creates it, and its hooks then slow down every packet. Detection
-therefore dumps whichever legacy tables already exist instead of naming one.
+therefore only reads legacy tables that already exist.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from __future__ import annotations
 import dataclasses
 import enum
 import errno
+import functools
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent import logs
 from agent.errors import (
     PRIVILEGE_REMEDY,
     HostError,
@@ -42,17 +44,16 @@ from agent.errors import (
 from agent.kernel import nftables_netlink
 from agent.kernel.subprocess_runner import Runner, ToolResult, find, is_timeout, is_transient
 from agent.kernel.tool_failures import find_cause
+from agent.modes.iptables.kernel.legacy_chains import legacy_chains, legacy_tables
 from agent.modes.iptables.kernel.save_by_chain import is_incompatible, save_by_chain
 from agent.modes.iptables.rules import chain_names
 from agent.state.model import Family
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
     from pathlib import Path
 
-_HINT = re.compile(r"^:(?:KUBE-IPTABLES-HINT|KUBE-KUBELET-CANARY)", re.MULTILINE)
-_SERVICES = re.compile(r"^:KUBE-SERVICES ", re.MULTILINE)
-_NAT = re.compile(r"^\*nat$(?P<body>.*?)^COMMIT$", re.MULTILINE | re.DOTALL)
+_HINT_CHAINS = {"KUBE-IPTABLES-HINT", "KUBE-KUBELET-CANARY"}
 #: Matches a nat table jump to KUBE-SERVICES in iptables-save output. Jumps with ``--ctstate`` are
 #: excluded because they belong to the filter table, which also has a KUBE-SERVICES chain.
 SERVICES_JUMP = re.compile(
@@ -84,6 +85,13 @@ class Backend(enum.Enum):
         return f"xtables-{self.value}-multi"
 
 
+#: The tables to search for a hint chain, in order of precedence.
+_HINT_TABLES = {
+    Backend.NFT: ("mangle",),
+    Backend.LEGACY: ("mangle", "nat", "filter", "raw", "security"),
+}
+
+
 @dataclasses.dataclass(frozen=True)
 class Tool:
     """A backend's installed binary, with its absolute path and version (such as ``1.8.9``)."""
@@ -99,6 +107,34 @@ class Tool:
         """
         name = "iptables" if family is Family.V4 else "ip6tables"
         return str(self.path), name + verb
+
+    def has_table(self, family: Family, table: str) -> bool:
+        """Return whether a table exists, without creating it. Raises KernelError on failure."""
+        if self.backend is Backend.NFT:
+            return nftables_netlink.has_table(family, table)
+        return table in legacy_tables(family)
+
+    def chains(self, family: Family, tables: Iterable[str], runner: Runner) -> set[str]:
+        """Return the names of all chains in ``tables``, skipping tables that don't exist.
+
+        nft is queried over netlink. Legacy is read with python-iptables, or dumped if that fails.
+
+        Raises:
+            KernelError: A netlink request failed, or a privilege is missing.
+            ReadError: The dump failed too.
+        """
+        existing = [table for table in tables if self.has_table(family, table)]
+        if not existing:
+            return set()
+        if self.backend is Backend.NFT:
+            return {name for t in existing for name in nftables_netlink.chain_names(family, t)}
+
+        try:
+            return legacy_chains(family, existing, runner)
+        except KernelError as error:
+            dump = "".join(self.save(family, runner, table=table) for table in existing)
+            _warn_of_fallback(family, str(error))
+            return declared_chains(dump)
 
     def save(
         self,
@@ -144,6 +180,22 @@ class Tool:
         if any(phrase in result.err for phrase in _UNSUPPORTED_ERRORS):
             raise UnsupportedFamilyError(text)
         raise ReadError(text)
+
+
+def declared_chains(dump: str) -> set[str]:
+    """Return the names of the chains in iptables-save output."""
+    # Avoid splitlines(), which also splits at characters such as U+2028 that other programs can put
+    # in chain names.
+    return {line[1:].partition(" ")[0] for line in dump.split("\n") if line.startswith(":")}
+
+
+@functools.lru_cache(maxsize=16)  # chains are listed periodically, so log each reason only once
+def _warn_of_fallback(family: Family, reason: str) -> None:
+    logs.get().warning(
+        "cannot list chains with python-iptables, using iptables-legacy-save",
+        family=family.value,
+        error=reason,
+    )
 
 
 def _failure_message(argv: Sequence[str], backend: Backend, result: ToolResult) -> str:
@@ -212,11 +264,9 @@ def choose(wanted: str, runner: Runner) -> BackendChoice:
     if nftables_netlink.is_missing():
         return BackendChoice(Backend.LEGACY, nftables_netlink.NO_NFTABLES_MESSAGE, tools)
 
-    for backend in (Backend.NFT, Backend.LEGACY):
+    for backend, tables in _HINT_TABLES.items():
         for family in Family:
-            if _HINT.search(
-                _try_save(tool=tools[backend], family=family, table="mangle", runner=runner)
-            ):
+            if _HINT_CHAINS & readable_chains(tools[backend], family, tables, runner):
                 reason = f"the kubelet's hint chain is in its {family.value} tables"
                 return BackendChoice(backend, reason, tools)
     return BackendChoice(Backend.NFT, "no kubelet hint chain in either backend", tools)
@@ -229,7 +279,7 @@ def require_other_backend_empty(choice: BackendChoice, runner: Runner) -> None:
     """
     other = choice.backend.other
     for family in Family:
-        if has_service_chains(choice.tools[other], family, runner):
+        if chain_names.SERVICES in readable_chains(choice.tools[other], family, ["nat"], runner):
             raise OtherBackendError(
                 f"the {family.value} nat table of iptables-{other.value} already contains"
                 f" KUBE-SERVICES, but backend {choice.backend.value} was chosen"
@@ -239,16 +289,24 @@ def require_other_backend_empty(choice: BackendChoice, runner: Runner) -> None:
             )
 
 
-def has_service_chains(
-    tool: Tool | None, family: Family, runner: Runner, chains: re.Pattern[str] = _SERVICES
-) -> bool:
-    """Return whether the dump of a backend's nat table matches the ``chains`` pattern.
+def readable_chains(
+    tool: Tool | None, family: Family, tables: Iterable[str], runner: Runner
+) -> set[str]:
+    """Like ``Tool.chains``, but treat a backend that is unreadable or not installed as empty.
 
-    The default pattern looks for KUBE-SERVICES. Returns False if ``tool`` is None (not installed)
-    or the table can't be read, but raises KernelError if the reason is transient.
+    Raises:
+        KernelError: The listing failed for a transient reason other than a timeout, so the tables
+            may well have chains.
     """
-    nat = _NAT.search(_try_save(tool=tool, family=family, table="nat", runner=runner))
-    return nat is not None and chains.search(nat["body"]) is not None
+    if tool is None:
+        return set()
+    try:
+        return tool.chains(family, tables, runner)
+    except (KernelError, ReadError) as error:
+        # On a busy node, dumps can time out for good, which must not keep the agent from starting.
+        if is_transient(error) and not is_timeout(error):
+            raise KernelError(str(error)) from error
+        return set()
 
 
 def _find_tool(backend: Backend, runner: Runner) -> Tool | None:
@@ -258,34 +316,6 @@ def _find_tool(backend: Backend, runner: Runner) -> Tool | None:
     result = runner.run([str(path), "iptables", "--version"], timeout=_VERSION_TIMEOUT_SECONDS)
     # For example "iptables v1.8.9 (legacy)".
     return Tool(backend, path, result.out.partition(" v")[2].partition(" ")[0])
-
-
-def _try_save(tool: Tool | None, family: Family, table: str, runner: Runner) -> str:
-    """Return a best-effort dump that includes ``table``, or "" if nothing can be read.
-
-    On legacy, this dumps all existing tables, and keeps the partial output of a failed command.
-
-    Raises:
-        KernelError: The dump failed for a transient reason other than a timeout, so the table may
-            well have rules.
-    """
-    if tool is None:
-        return ""
-    try:
-        if tool.backend is Backend.NFT:
-            return tool.save(family, runner, table=table)
-        argv = tool.command(family, "-save")
-        result = runner.run(argv, timeout=_SAVE_TIMEOUT_SECONDS)
-    except (KernelError, ReadError) as error:
-        # On a busy node, dumps can time out for good, which must not keep the agent from starting.
-        if is_transient(error) and not is_timeout(error):
-            raise KernelError(str(error)) from error
-        return ""
-
-    failure = KernelError(_failure_message(argv, tool.backend, result))
-    if result.status != 0 and is_transient(failure):
-        raise failure
-    return result.out
 
 
 class SavedBackends(NamedTuple):

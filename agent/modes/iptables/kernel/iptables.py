@@ -32,7 +32,7 @@ from agent.kernel.nftables_netlink import HOOKS
 from agent.kernel.subprocess_runner import is_timeout, is_transient, stderr_excerpt
 from agent.kernel.table_monitor import TableWatch
 from agent.modes.iptables.kernel import restore_errors
-from agent.modes.iptables.kernel.backend_choice import Backend, Tool
+from agent.modes.iptables.kernel.backend_choice import Backend, Tool, declared_chains
 from agent.modes.iptables.kernel.legacy_monitor import LegacyMonitor, read_size
 from agent.modes.iptables.kernel.save_by_chain import (
     is_incompatible,
@@ -201,10 +201,11 @@ class Iptables:
     @as_read_error()
     def chains(self, table: str) -> set[str]:
         """Return the names of a table's chains, avoiding a slow rule dump where possible."""
-        if self.tool.backend is Backend.NFT:
-            return nftables_netlink.chain_names(self.family, table)
-        lines = self.save(table).splitlines()
-        return {line[1:].split(" ", 1)[0] for line in lines if line.startswith(":")}
+        names = self.tool.chains(self.family, [table], self._runner)
+        if not names and self.tool.backend is Backend.LEGACY:
+            # The table may exist after all, because only root can list the legacy tables.
+            return declared_chains(self.save(table))
+        return names
 
     @as_read_error()
     def is_dormant(self, table: str) -> bool:

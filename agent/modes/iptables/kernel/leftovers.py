@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.errors import ParseError, ReadError, RestoreError, UnsupportedFamilyError
-from agent.kernel import nftables_netlink
-from agent.modes.iptables.kernel.backend_choice import Backend, has_service_chains
 from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.sync.kernel_interface import restore_input
@@ -23,58 +19,25 @@ from agent.modes.iptables.sync.removal import (
 )
 from agent.modes.iptables.sync.update_writer import UpdateWriter
 from agent.modes.iptables.syntax.save_parser import parse_save
-from agent.state.model import Family
 from agent.sync.size_limit import SizeLimit
 from agent.sync.takeover import CleanupResult
 from agent.text import pluralize
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from agent.kernel.subprocess_runner import Runner
     from agent.modes.iptables.kernel.backend_choice import Tool
     from agent.modes.iptables.rules.dispatch import ChainId
-
-#: Matches the declaration of KUBE-SERVICES or a per-Service chain in a dump. An interrupted cleanup
-#: can leave per-Service chains behind after KUBE-SERVICES is gone.
-_SERVICE_CHAINS = re.compile(rf"\n:(KUBE-SERVICES|{chain_names.SERVICE_CHAIN.pattern}) ")
-#: Files that list the iptables-legacy tables in this thread's network namespace.
-_LEGACY_TABLES = {
-    Family.V4: Path("/proc/thread-self/net/ip_tables_names"),
-    Family.V6: Path("/proc/thread-self/net/ip6_tables_names"),
-}
+    from agent.state.model import Family
 
 
-def legacy_tables(family: Family) -> set[str]:
-    """Return the names of the existing iptables-legacy tables, or an empty set if unknown.
+def has_service_chains(chains: Collection[str]) -> bool:
+    """Return whether a nat table's ``chains`` include KUBE-SERVICES or any per-Service chain.
 
-    Reading a missing legacy table by name creates it, so call this first to see if it exists.
+    An interrupted cleanup can leave per-Service chains behind after KUBE-SERVICES is gone.
     """
-    try:
-        return set(_LEGACY_TABLES[family].read_text("ascii").split())
-    except (FileNotFoundError, PermissionError):  # like iptables-legacy, the file requires root
-        return set()
-
-
-def has_nat_table(tool: Tool, family: Family) -> bool:
-    """Return whether a backend's nat table exists, without creating it or loading its module."""
-    if tool.backend is Backend.NFT:
-        return nftables_netlink.has_table(family, "nat")
-    return "nat" in legacy_tables(family)
-
-
-def has_rules(tool: Tool, family: Family, runner: Runner) -> bool:
-    """Return whether a backend's nat table contains KUBE-SERVICES or any per-Service chain.
-
-    If the table can't be read, this raises KernelError. On legacy, it does so only for a transient
-    error, and returns False otherwise.
-    """
-    if not has_nat_table(tool, family):
-        return False
-    if tool.backend is Backend.NFT:
-        chains = nftables_netlink.chain_names(family, "nat")
-        return chain_names.SERVICES in chains or any(map(chain_names.is_service_chain, chains))
-    return has_service_chains(tool, family, runner, chains=_SERVICE_CHAINS)
+    return chain_names.SERVICES in chains or any(map(chain_names.is_service_chain, chains))
 
 
 def remove_replaced_rules(iptables: Iptables) -> None:

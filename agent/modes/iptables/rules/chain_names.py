@@ -38,7 +38,7 @@ CANARY = "KUBE-PROXY-CANARY"
 PROBE_CHAIN = "KUBE-PROXY-PROBE"
 
 #: Matches per-Service chains. A name with the same prefix but no hash belongs to another program.
-SERVICE_CHAIN = re.compile(r"KUBE-(?:SVC|SVL|EXT|FW|SEP)-[A-Z2-7]{16}")
+_SERVICE_CHAIN = re.compile(r"KUBE-(?:SVC|SVL|EXT|FW|SEP)-[A-Z2-7]{16}")
 _TREE_HASH_CHARS = 14  # the 28-character limit minus the length of the TREE prefix
 _TREE_CHAIN = re.compile(rf"{TREE}[A-Z2-7]{{{_TREE_HASH_CHARS}}}")
 
@@ -72,4 +72,4 @@ def is_tree_chain(chain: str) -> bool:
 
 def is_service_chain(chain: str) -> bool:
     """Return whether the name is that of a Service port's SVC, SVL, EXT, FW or SEP chain."""
-    return SERVICE_CHAIN.fullmatch(chain) is not None
+    return _SERVICE_CHAIN.fullmatch(chain) is not None

@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 INJECTION = "$(touch /tmp/owned);`id`|sh -c 'x' -j ACCEPT\n-A INPUT -j ACCEPT"
-#: The arguments that a subprocess may be given. The first few are for a Python helper, which reads
-#: iptables-legacy rules with python-iptables.
+#: The arguments that a subprocess may be given. The first few are for a Python helper, which lists
+#: iptables-legacy chains with python-iptables.
 ALLOWED_ARGUMENTS = re.compile(
-    rf"{ROOT}/agent/modes/iptables/kernel/legacy_hashes_program\.py|{sysconfig.get_path('purelib')}|-I|IPv[46]|"
+    rf"{ROOT}/agent/modes/iptables/kernel/legacy_chains_program\.py|-I|IPv[46]|"
     r"ip6?tables(-save|-restore)?|--version|--noflush|--counters|--file|-|-w|5|-[tSLnc]"
     r"|filter|nat|mangle|raw|INPUT|FORWARD|OUTPUT|PREROUTING|POSTROUTING|KUBE-PROXY-CANARY|KUBE-FIREWALL"
 )

@@ -14,9 +14,8 @@ import pytest
 from agent.errors import OtherBackendError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel import backend_choice
-from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.state.model import Family
-from tests.support.netns.running import NamespaceRunner, legacy_tables
+from agent.modes.iptables.kernel.backend_choice import Backend, BackendChoice
+from tests.support.netns.running import legacy_tables
 
 if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace
@@ -30,14 +29,19 @@ def new_chain(namespace: Namespace, backend: Backend, command: str, table: str, 
 
 def chosen_backend(namespace: Namespace, wanted: str = "auto") -> Backend:
     """Return the backend that onenth chooses when ``iptables.backend`` is set to ``wanted``."""
-    return backend_choice.choose(wanted, NamespaceRunner(namespace)).backend
+    return namespace.call(backend_choice.choose, wanted, SubprocessRunner()).backend
+
+
+def choose_and_check(namespace: Namespace, wanted: str = "auto") -> BackendChoice:
+    """Choose a backend and look for conflicts in the other one, as the agent does at startup."""
+    choice = namespace.call(backend_choice.choose, wanted, SubprocessRunner())
+    namespace.call(backend_choice.require_other_backend_empty, choice, SubprocessRunner())
+    return choice
 
 
 def test_empty_node_selects_nft_without_creating_tables(namespace: Namespace) -> None:
     """Merely reading a legacy table by name creates it, so detection has to avoid doing that."""
-    runner = NamespaceRunner(namespace)
-    choice = backend_choice.choose("auto", runner)
-    backend_choice.require_other_backend_empty(choice, runner)
+    choice = choose_and_check(namespace)
 
     assert choice.backend is Backend.NFT
     assert choice.reason == "no kubelet hint chain in either backend"
@@ -83,8 +87,8 @@ def test_nft_hint_wins_over_a_legacy_hint(namespace: Namespace) -> None:
 def test_a_legacy_hint_counts_in_any_table(namespace: Namespace) -> None:
     """The kubelet puts its hint in the mangle table, but on legacy a hint in nat counts too.
 
-    Reading the legacy mangle table by name would create it, so onenth searches a dump of all
-    existing tables instead.
+    Reading the legacy mangle table by name would create it, so onenth searches only the
+    existing tables.
     """
     new_chain(namespace, Backend.LEGACY, "iptables", "nat", "KUBE-KUBELET-CANARY")
 
@@ -105,12 +109,9 @@ def test_stale_legacy_rules_do_not_affect_the_choice(namespace: Namespace) -> No
     """The nft hint wins, and the leftover legacy KUBE-SERVICES chain is reported as a conflict."""
     new_chain(namespace, Backend.LEGACY, "iptables", "nat", "KUBE-SERVICES")
     new_chain(namespace, Backend.NFT, "iptables", "mangle", "KUBE-IPTABLES-HINT")
-    runner = NamespaceRunner(namespace)
-    choice = backend_choice.choose("auto", runner)
 
-    assert choice.backend is Backend.NFT
     with pytest.raises(OtherBackendError, match="onenth cleanup --backend legacy"):
-        backend_choice.require_other_backend_empty(choice, runner)
+        choose_and_check(namespace)
 
 
 @COMMANDS
@@ -119,11 +120,9 @@ def test_services_in_the_other_backend_prevent_startup(
     namespace: Namespace, backend: Backend, command: str
 ) -> None:
     new_chain(namespace, backend.other, command, "nat", "KUBE-SERVICES")
-    runner = NamespaceRunner(namespace)
-    choice = backend_choice.choose(backend.value, runner)
 
     with pytest.raises(OtherBackendError, match=f"set iptables.backend to {backend.other.value}"):
-        backend_choice.require_other_backend_empty(choice, runner)
+        choose_and_check(namespace, backend.value)
 
 
 @pytest.mark.parametrize("backend", Backend)
@@ -134,12 +133,8 @@ def test_unrelated_chains_in_the_other_backend_do_not_conflict(
     new_chain(namespace, backend.other, "iptables", "filter", "KUBE-SERVICES")
     new_chain(namespace, backend.other, "iptables", "nat", "KUBE-SERVICES-OF-ANOTHER")
     new_chain(namespace, backend, "iptables", "nat", "KUBE-SERVICES")
-    runner = NamespaceRunner(namespace)
 
-    backend_choice.require_other_backend_empty(backend_choice.choose(backend.value, runner), runner)
-    assert backend_choice.has_service_chains(
-        backend_choice.installed(runner)[backend], Family.V4, runner
-    )
+    assert choose_and_check(namespace, backend.value).backend is backend
 
 
 def test_configured_backend_overrides_hints(namespace: Namespace) -> None:

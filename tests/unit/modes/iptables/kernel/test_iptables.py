@@ -376,12 +376,12 @@ def test_a_shortage_is_not_mistaken_for_a_missing_feature(
 
 
 @SHORTAGES
-@pytest.mark.parametrize("tool", [NFT, LEGACY], ids=["nft", "legacy"])
 def test_a_shortage_is_not_mistaken_for_an_empty_backend(
-    tool: Tool, shortage: ToolResult | Exception
+    monkeypatch: pytest.MonkeyPatch, shortage: ToolResult | Exception
 ) -> None:
+    monkeypatch.setattr(backend_choice, "legacy_tables", lambda _: {"nat"})
     with pytest.raises(KernelError):
-        backend_choice.has_service_chains(tool, Family.V4, FakeRunner(shortage))
+        backend_choice.readable_chains(LEGACY, Family.V4, ["nat"], FakeRunner(shortage, shortage))
 
 
 @pytest.mark.parametrize(
@@ -428,30 +428,16 @@ def test_error_names_the_package_if_no_backend_is_installed(
         backend_choice.installed(FakeRunner())
 
 
-def test_backend_defaults_to_nft_if_detection_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        backend_choice, "find", lambda name: Path("/x") / name if "nft" in name else None
-    )
-    version = ToolResult(0, "iptables v1.8.9 (nf_tables)\n", "")
-    runner = FakeRunner(version, ToolResult(1, "", "broken"), ToolTimeoutError("hung"))
-
-    assert backend_choice.choose("auto", runner).backend is Backend.NFT
-    assert runner.results == []
-
-
-def test_backend_detection_uses_the_output_of_a_failed_save(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("failure", [ToolResult(1, "", "broken"), ToolTimeoutError("hung")])
+def test_an_unreadable_backend_counts_as_empty(
+    monkeypatch: pytest.MonkeyPatch, failure: ToolResult | Exception
 ) -> None:
-    """Detection looks for the backend that has the kubelet's KUBE-KUBELET-CANARY chain.
+    """Both python-iptables and the dump fail."""
+    monkeypatch.setattr(backend_choice, "legacy_tables", lambda _: {"nat"})
+    runner = FakeRunner(failure, failure)
 
-    The chain counts even if iptables-save fails after printing it.
-    """
-    monkeypatch.setattr(backend_choice, "find", lambda name: Path("/x") / name)
-    version = ToolResult(0, "iptables v1.8.9 (legacy)\n", "")
-    hint = ToolResult(1, "*mangle\n:KUBE-KUBELET-CANARY - [0:0]\n", "and then it broke")
-    runner = FakeRunner(version, version, SUCCESS, SUCCESS, hint)
-
-    assert backend_choice.choose("auto", runner).backend is Backend.LEGACY
+    assert backend_choice.readable_chains(LEGACY, Family.V4, ["nat"], runner) == set()
+    assert runner.results == []
 
 
 @pytest.mark.parametrize(
