@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import tempfile
 import time
 from pathlib import Path
@@ -174,7 +173,7 @@ class _Demo:
         started = time.monotonic()
         with self._log.open("w", encoding="utf-8") as log:
             self._agent = self._bed.start(
-                self._bed.node, argv, stdout=log, stderr=subprocess.STDOUT, env=environment
+                self._bed.node, argv, stdout=log, stderr=log, env=environment
             )
         self._wait("the agent is not ready", self._is_ready)
         self._console.out(f"  ready after {time.monotonic() - started:.1f} s")

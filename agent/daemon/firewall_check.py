@@ -16,8 +16,7 @@ import msgspec
 
 from agent import logs
 from agent.errors import InspectionError, KernelError
-from agent.kernel.child_process import ChildProcess
-from agent.kernel.subprocess_runner import PYTHON_MODULE
+from agent.kernel.subprocess_runner import NICE, PYTHON_MODULE, ChildProcess, python_environment
 from agent.kernel.worker import Worker
 from agent.node_checks.firewall_query import (
     FirewallRequest,
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
     from agent.state.model import Family
     from agent.sync.events import ReportEvent, SyncEvent
 
-_TRACE_COMMAND = (*PYTHON_MODULE, "agent.diagnostics.commands.firewalls")
+_TRACE_COMMAND = (NICE, "-n19", *PYTHON_MODULE, "agent.diagnostics.commands.firewalls")
 #: The only environment variables that the child inherits. Others may hold settings or secrets.
 _INHERITED_ENV_VARS = (
     "PATH",
@@ -155,16 +154,15 @@ class FirewallCheck(Worker):
         request = msgspec.json.encode(FirewallRequest(roles))
         env = {name: os.environ[name] for name in _INHERITED_ENV_VARS if name in os.environ}
         try:
-            self._process = ChildProcess(_TRACE_COMMAND, env, niceness=19)
+            self._process = ChildProcess(_TRACE_COMMAND, python_environment(env))
             if self.is_stopping:  # ``interrupt`` may have run before the process existed
                 self._process.kill()
-            result = self._process.wait(request.decode(), timeout=_TRACE_TIMEOUT_SECONDS)
+            result = self._process.wait(stdin=request.decode(), timeout=_TRACE_TIMEOUT_SECONDS)
             return msgspec.json.decode(result.out, type=FirewallResponse)
         except KernelError as error:
             raise InspectionError(str(error)) from error
         except msgspec.DecodeError as error:
-            reason = result.err.strip().rpartition("\n")[2]
-            raise InspectionError(reason or "the check was killed") from error
+            raise InspectionError(result.last_error_line) from error
 
     def _publish(self, blocking_rules: dict[Family, dict[str, str]]) -> None:
         for family in self._families:

@@ -1,4 +1,4 @@
-"""Run binaries such as iptables and nft with a timeout, a minimal environment and no shell.
+"""Run child processes, such as iptables, nft or part of onenth, with a timeout and no shell.
 
 Each child runs in its own session, so a signal sent to the agent's process group, such as Ctrl-C,
 doesn't interrupt a rule update. The agent lets the child finish before shutting down.
@@ -6,6 +6,7 @@ doesn't interrupt a rule update. The agent lets the child finish before shutting
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import resource
@@ -32,6 +33,8 @@ _INHERITED_VARIABLES = ("XTABLES_LOCKFILE", "XTABLES_LIBDIR")
 #: The command prefix for running a Python module. Without ``-P``, Python would import from the
 #: working directory first, where other users may be able to create files.
 PYTHON_MODULE = (sys.executable, "-P", "-m")
+#: The program that lowers a command's priority, so that the command doesn't delay syncs.
+NICE = "/usr/bin/nice"
 #: The ``strerror`` messages for EAGAIN, EINTR and ENOMEM, after which a retry may succeed.
 TRANSIENT_ERRORS = (
     "Resource temporarily unavailable",
@@ -79,7 +82,7 @@ class Runner(Protocol):
 
 
 class SubprocessRunner:
-    """Runs programs as child processes, in the network namespace of the calling thread."""
+    """Runs programs with a minimal environment, in the network namespace of the calling thread."""
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         self._environment = {"PATH": _PATH, "LC_ALL": "C", "LANG": "C"} | {
@@ -88,14 +91,29 @@ class SubprocessRunner:
 
     def run(self, argv: Sequence[str], *, stdin: str = "", timeout: float) -> ToolResult:
         """Run a command as described in ``Runner.run``, escaping invalid UTF-8 in its output."""
+        process = ChildProcess(argv, self._environment, directory="/")
+        return process.wait(stdin=stdin, timeout=timeout)
+
+
+class ChildProcess:
+    """A running program, for callers that need to choose its environment or to kill it early.
+
+    The process starts immediately, with ``environment`` as its entire environment. ``directory`` is
+    its working directory, by default our own. Errors are raised as described in ``Runner.run``.
+    """
+
+    def __init__(
+        self, argv: Sequence[str], environment: Mapping[str, str], *, directory: str | None = None
+    ) -> None:
+        self._argv = argv
         try:
-            process = subprocess.Popen(
+            self._process = subprocess.Popen(
                 argv,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                env=self._environment,
-                cwd="/",
+                env=environment,
+                cwd=directory,
                 start_new_session=True,
                 encoding="utf-8",
                 errors="backslashreplace",
@@ -103,15 +121,23 @@ class SubprocessRunner:
         except OSError as error:
             raise _start_error(argv[0], error) from error
 
-        with process:
+    def wait(self, *, stdin: str = "", timeout: float) -> ToolResult:
+        """Send ``stdin``, and wait up to ``timeout`` seconds for the process to exit. Call once."""
+        with self._process as process:
             try:
                 out, err = process.communicate(stdin, timeout)
             except BaseException as error:
-                os.killpg(process.pid, signal.SIGKILL)  # also kills its children
+                self.kill()
                 if isinstance(error, subprocess.TimeoutExpired):
-                    raise _timeout_error(argv, process.pid, timeout) from error
+                    raise _timeout_error(self._argv, process.pid, timeout) from error
                 raise
         return ToolResult(process.returncode, out, err)
+
+    def kill(self) -> None:
+        """Kill the process and its children, unless it has exited. Safe to call from any thread."""
+        if self._process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):  # ``wait`` has just reaped it
+                os.killpg(self._process.pid, signal.SIGKILL)
 
 
 def _timeout_error(argv: Sequence[str], pid: int, timeout: float) -> ToolTimeoutError:

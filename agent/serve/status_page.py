@@ -24,8 +24,7 @@ from urllib.parse import unquote
 import msgspec
 from aiohttp import hdrs, web
 
-from agent.kernel.child_process import ChildProcess
-from agent.kernel.subprocess_runner import PYTHON_MODULE
+from agent.kernel.subprocess_runner import NICE, PYTHON_MODULE, ChildProcess, python_environment
 from agent.serve.responses import JSON, TEXT, Document, header, text
 
 if TYPE_CHECKING:
@@ -35,7 +34,9 @@ if TYPE_CHECKING:
 
     from agent.serve.agent_status import Status
 
-_ONENTH = (*PYTHON_MODULE, "agent")
+_ONENTH = (NICE, "-n10", *PYTHON_MODULE, "agent")
+#: A backstop: a command is normally killed sooner, when the HTTP server cancels its request.
+_COMMAND_TIMEOUT_SECONDS = 120.0
 _TOP = ("top", "--once", "--interval=0", "--sort=name", "--output=json")
 #: Minimum time for which the output of ``onenth top`` is cached, in seconds.
 _MIN_CACHE_SECONDS = 1.0
@@ -120,10 +121,10 @@ class _CommandRunner:
         # Don't pass on the agent's ONENTH_* variables. With them, the command might connect to the
         # API server and list every object, which is expensive.
         environment = {name: value for name, value in os.environ.items() if "ONENTH_" not in name}
-        process = ChildProcess([*_ONENTH, *command], environment, niceness=10)
-        waiting = asyncio.wrap_future(self._waiter.submit(process.wait))
+        process = ChildProcess([*_ONENTH, *command], python_environment(environment))
+        finished = self._waiter.submit(process.wait, timeout=_COMMAND_TIMEOUT_SECONDS)
         try:
-            status, output, errors = await asyncio.shield(waiting)
+            status, output, errors = await asyncio.shield(asyncio.wrap_future(finished))
         finally:
             process.kill()  # if the request was cancelled
 

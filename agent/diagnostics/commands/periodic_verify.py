@@ -18,8 +18,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from agent import __version__, logs
 from agent.errors import KernelError
-from agent.kernel.child_process import ChildProcess
-from agent.kernel.subprocess_runner import PYTHON_MODULE
+from agent.kernel.subprocess_runner import PYTHON_MODULE, ChildProcess, python_environment
 from agent.serve.http_server import HttpServer
 from agent.serve.metrics_route import metrics_route
 from agent.serve.responses import text
@@ -51,7 +50,7 @@ def check(argv: Sequence[str], timeout: float = CHECK_TIMEOUT_SECONDS) -> dict[s
         RuntimeError: The command couldn't start, exceeded ``timeout`` seconds or printed no report.
     """
     try:
-        result = ChildProcess(argv, os.environ).wait(timeout=timeout)
+        result = ChildProcess(argv, python_environment(os.environ)).wait(timeout=timeout)
         report = json.loads(result.out)
     except ValueError as error:
         raise RuntimeError(result.err.strip()[-1000:] or "verify printed no report") from error

@@ -82,7 +82,7 @@ def metrics(periodic: PeriodicVerifier) -> dict[str, float]:
         (command_printing("no json"), "verify printed no report"),
         (command_printing("[]"), "verify printed no report"),
         (["/nowhere/onenth"], "No such file"),
-        ([sys.executable, "-c", "import time; time.sleep(60)"], "timed out after 0.5 seconds"),
+        ([sys.executable, "-c", "import time; time.sleep(60)"], "did not exit within 0.5 s"),
     ],
 )
 def test_a_check_without_a_report_is_an_error(argv: list[str], reason: str) -> None:
