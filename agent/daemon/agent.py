@@ -229,7 +229,7 @@ class _Agent:
             max_sockets=max_listeners(raise_open_files_limit()),
         )
         self._conntrack = ConntrackCleaner(self._metrics.measure_conntrack_pass)
-        self._firewalls = FirewallCheck(modes, families, self._publish, period=config.sync_period)
+        self._firewalls = FirewallCheck(modes, families, events.put, period=config.sync_period)
         self._failover = self._make_failover()
         cleanups.callback(self._failover.close)
 

@@ -28,11 +28,11 @@ from agent.node_checks.firewall_query import (
 from agent.sync.events import DestinationsChanged, FirewallsChecked, HealthPortsChanged, Synced
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from agent.modes.interface import ProxyMode
     from agent.state.model import Family
-    from agent.sync.events import ReportEvent, SyncEvent
+    from agent.sync.events import SyncEvent
 
 _TRACE_COMMAND = (NICE, "-n19", *PYTHON_MODULE, "agent.diagnostics.commands.firewalls")
 #: The only environment variables that the child inherits. Others may hold settings or secrets.
@@ -55,7 +55,7 @@ _FAILURE_EVENT = "cannot check firewalls, retrying"
 class FirewallCheck(Worker):
     """A thread that checks the firewalls at most once every ``period`` seconds.
 
-    Results are passed to ``report`` as one ``FirewallsChecked`` event per IP family.
+    Results are queued for the main loop with ``submit``, as one event per IP family.
     """
 
     cpu_share = 0.01  # the thread and the child process may each use 1% of a core
@@ -64,14 +64,14 @@ class FirewallCheck(Worker):
         self,
         modes: Sequence[ProxyMode],
         families: Sequence[Family],
-        report: ReportEvent,
+        submit: Callable[[FirewallsChecked], None],
         *,
         period: float,
     ) -> None:
         super().__init__("firewalls", _FAILURE_EVENT)
         self._modes = modes
         self._families = families
-        self._report = report
+        self._submit = submit
         self._period = max(period, _MIN_PERIOD_SECONDS)
 
         # Written by the main thread in ``observe``, and read by the worker thread.
@@ -166,4 +166,4 @@ class FirewallCheck(Worker):
 
     def _publish(self, blocking_rules: dict[Family, dict[str, str]]) -> None:
         for family in self._families:
-            self._report(FirewallsChecked(family, blocking_rules.get(family, {})))
+            self._submit(FirewallsChecked(family, blocking_rules.get(family, {})))

@@ -152,7 +152,7 @@ class Controller:
 
     # Events ------------------------------------------------------------------------------
 
-    def handle(self, event: Event | events.NodesProbed | events.ConnectionsReset) -> None:
+    def handle(self, event: Event | events.WorkerEvent) -> None:
         """Apply a queued event, and request any sync that it needs. ``step`` runs the sync.
 
         Raises:
@@ -163,7 +163,7 @@ class Controller:
                 raise SourceFailedError(event) from event.error
             case events.NodesProbed():
                 self._eject(event)
-            case events.ConnectionsReset():
+            case events.ConnectionsReset() | events.FirewallsChecked():
                 self.report(event)
             case _ if event.kind is Kind.SERVICE_CIDR:
                 self._handle_service_cidr(event)

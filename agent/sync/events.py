@@ -294,6 +294,8 @@ SyncEvent = (
     | FailoverSetsChecked
     | ConnectionsReset
 )
+#: The results that worker threads queue for the main loop.
+WorkerEvent = NodesProbed | ConnectionsReset | FirewallsChecked
 #: Passes an event to its observers. It must not block.
 ReportEvent = Callable[[SyncEvent], None]
 
@@ -302,8 +304,4 @@ class Observer(Protocol):
     """A part of the agent that reacts to events."""
 
     def observe(self, event: SyncEvent) -> None:
-        """Handle an event, or ignore it if it is irrelevant. Must not block.
-
-        ``FirewallsChecked`` is delivered on the worker thread that produced it. All other events
-        are delivered on the main loop's thread.
-        """
+        """Handle an event, or ignore it if it is irrelevant. Runs in the main loop: don't block."""
