@@ -20,9 +20,8 @@ from functools import partial
 from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
-from pyroute2.netlink import NLM_F_REQUEST, nla
 from pyroute2.netlink.nfnetlink import nfgen_msg
-from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETOBJ, NFT_MSG_GETTABLE, NFTSocket
+from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETTABLE, NFTSocket
 from pyroute2.nftables.main import NFTables
 
 from agent.errors import KernelError, NetlinkError, PrivilegeError, UnsupportedError
@@ -49,7 +48,6 @@ _GET_CHAIN = _SUBSYSTEM | 4
 _GET_RULE = _SUBSYSTEM | 7
 _GET_SET = _SUBSYSTEM | 10
 _GET_GENERATION = _SUBSYSTEM | 16
-_NEW_OBJECT = _SUBSYSTEM | 18
 _GET_OBJECT = _SUBSYSTEM | 19
 
 _TABLE_NAME = 1
@@ -91,25 +89,6 @@ NO_NFTABLES_MESSAGE = "this kernel has no nf_tables (CONFIG_NF_TABLES)"
 _IPTABLES_TABLES = ("raw", "mangle", "filter", "security")
 #: The netfilter IP hooks, spelled like iptables' built-in chains.
 HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
-
-
-class _CounterMessage(nfgen_msg):
-    """The layout of a named counter message, which pyroute2 doesn't define."""
-
-    nla_map = (
-        ("NFTA_OBJ_UNSPEC", "none"),
-        ("NFTA_OBJ_TABLE", "asciiz"),
-        ("NFTA_OBJ_NAME", "asciiz"),
-        ("NFTA_OBJ_TYPE", "be32"),
-        ("NFTA_OBJ_DATA", "Counts"),
-    )
-
-    class Counts(nla):
-        nla_map = (
-            ("NFTA_COUNTER_UNSPEC", "none"),
-            ("NFTA_COUNTER_BYTES", "be64"),
-            ("NFTA_COUNTER_PACKETS", "be64"),
-        )
 
 
 def is_missing() -> bool:
@@ -393,23 +372,11 @@ def read_counter(families: Iterable[Family], table: str, counter: str) -> float 
 
     Families in which the counter can't be read are skipped. Returns None if that leaves none.
     """
-
-    def read(sock: NFTSocket) -> int:
-        sock.register_policy(_NEW_OBJECT, _CounterMessage)
-        request = _CounterMessage()
-        request["attrs"] = [
-            ("NFTA_OBJ_TABLE", table),
-            ("NFTA_OBJ_NAME", counter),
-            ("NFTA_OBJ_TYPE", _COUNTER_TYPE),
-        ]
-        (reply,) = sock.request_get(request, NFT_MSG_GETOBJ, NLM_F_REQUEST)
-        return int(reply.get_nested("NFTA_OBJ_DATA", "NFTA_COUNTER_PACKETS"))
-
-    packets = []
+    tables = []
     for family in families:
-        open_socket = partial(NFTSocket, nfgen_family=FAMILIES[family])
-        with contextlib.suppress(NetlinkError, PrivilegeError):
-            packets.append(query(f"reading counter {counter}", open_socket, read))
+        with contextlib.suppress(KernelError), NetlinkSocket() as channel:
+            tables.append(all_counters(channel, family, table))
+    packets = [counters[counter] for counters in tables if counter in counters]
     return float(sum(packets)) if packets else None
 
 
