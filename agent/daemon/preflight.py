@@ -20,6 +20,7 @@ from agent.errors import (
 )
 from agent.kernel import ipvs_addresses
 from agent.kernel.facts import FactsReader
+from agent.kernel.interface_addresses import IPVS_INTERFACE, has_interface
 from agent.kernel.subprocess_runner import SubprocessRunner, is_transient
 from agent.kernel.sysctl import (
     ROUTE_LOCALNET,
@@ -165,7 +166,7 @@ def prepare_to_leave_ipvs_mode() -> None:
     connections use a node IP instead, and warns about behavior that differs from ipvs mode. The
     agent deletes the interface later, once nothing depends on it.
     """
-    if not ipvs_addresses.has_interface():
+    if not has_interface(IPVS_INTERFACE):
         return
 
     for effect, remedy in _IPVS_MIGRATION_EFFECTS:

@@ -6,7 +6,9 @@ import time
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from agent.kernel.route_table import has_cilium
+from agent import logs
+from agent.errors import KernelError
+from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface
 from agent.node_checks.findings import FindingKind
 from agent.node_checks.kernel_queries import LIVE_KERNEL
 from agent.node_checks.kernel_settings import (
@@ -75,10 +77,16 @@ class KernelCheck:
         """Check every IP family and report the results, or do nothing if no check is due yet."""
         if time.monotonic() < self._next_check_at:
             return
+        try:
+            self._check_all()
+        except (KernelError, OSError) as error:  # usually a lack of file descriptors
+            logs.get().warning("cannot check kernel settings, retrying", error=str(error))
+            self._next_check_at = time.monotonic() + _CHECK_INTERVAL_SECONDS
 
+    def _check_all(self) -> None:
         # Cilium load-balances pod traffic to cluster IPs itself, bypassing our rules. Look for it
         # on every check, because it often starts after the agent.
-        if has_cilium():
+        if has_interface(CILIUM_INTERFACE):
             self._report(CiliumFound())
 
         problems: set[object] = set()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from agent import logs
 from agent.errors import NetlinkError
-from agent.kernel.interface_addresses import list_node_addresses
+from agent.kernel.interface_addresses import node_cidrs
 from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int, routes_localnet
 from agent.state.node import KernelFacts
 
@@ -33,7 +33,7 @@ class FactsReader:
         The usual cause is a lack of file descriptors, which would make every sysctl look unset.
         """
         try:
-            self._last = self._read_sysctls(addresses=list_node_addresses())
+            self._last = self._read_sysctls(addresses=node_cidrs())
         except NetlinkError as error:
             logs.get().warning("cannot read node addresses", error=str(error))
         return self._last

@@ -1,22 +1,29 @@
-"""Look up this node's IP addresses, and the IPs and bridge ports of pods attached to a bridge."""
+"""Look up this node's IP addresses, and the IPs and bridge ports of pods attached to a bridge.
+
+Addresses are listed with our own netlink client. Failover polls them every second, and pyroute2 is
+too slow to decode one for every pod's veth. The message format is defined in ``linux/if_addr.h``.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import ipaddress
 import socket
+import struct
+import sys
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pyroute2 import IPRoute, NetlinkError
-from pyroute2.netlink import NETLINK_ROUTE, nlmsg
-from pyroute2.netlink.nlsocket import NetlinkSocket
-from pyroute2.netlink.rtnl import RTM_GETADDR, RTM_GETLINK, RTM_NEWADDR, RTM_NEWLINK
-from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
+from pyroute2.netlink import NETLINK_ROUTE
+from pyroute2.netlink.nlsocket import NetlinkSocket as Pyroute2Socket
+from pyroute2.netlink.rtnl import RTM_GETLINK, RTM_NEWLINK
 from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
-from agent.errors import KernelError
+from agent.errors import KernelError, error_from_errno
+from agent.kernel.netlink import HEADER_SIZE, NetlinkSocket, attribute, messages, values
 from agent.kernel.pyroute2_query import as_text, query
 from agent.kernel.route_table import read_routes
 from agent.state.addresses import canonical_addresses
@@ -27,40 +34,86 @@ if TYPE_CHECKING:
 
 #: kube-proxy's ipvs mode adds the addresses of all Services to this interface.
 IPVS_INTERFACE = "kube-ipvs0"
+#: Cilium creates this interface in every mode.
+CILIUM_INTERFACE = "cilium_host"
+
+_RTM_GETADDR = 22
+#: ``struct ifaddrmsg``: the family, prefix length, flags and scope (skipped), and interface index.
+_IFADDRMSG = struct.Struct("=BBxxI")
+#: A request's interface index. ``NetlinkSocket`` fills in the preceding fields.
+_ANY_INTERFACE = bytes(4)
+_IFA_ADDRESS = 1
+_IFA_LOCAL = 2
+_IFA_TARGET_NETNSID = 10
 
 
-class _NamespaceAddresses(nlmsg):
-    """An RTM_GETADDR request for the addresses in another network namespace.
+class InterfaceAddress(NamedTuple):
+    """An IP in canonical notation, with its prefix length and the index of its interface."""
 
-    pyroute2's own message class declares the namespace ID as a string, but it must be an integer.
-    """
+    ip: str
+    prefix_length: int
+    interface: int
 
-    fields = ifaddrmsg.fields
-    nla_map = ((10, "IFA_TARGET_NETNSID", "int32"),)
+    @property
+    def cidr(self) -> str:
+        """The address in the form ``192.0.2.7/24``."""
+        return f"{self.ip}/{self.prefix_length}"
 
 
-def list_addresses() -> tuple[str, ...]:
-    """Return the sorted IPv4 and IPv6 addresses of all interfaces, in the form ``192.0.2.7/24``.
+def interface_names() -> dict[int, str]:
+    """Map the index of each interface to its name. Raises KernelError on failure."""
+    try:
+        return dict(socket.if_nameindex())
+    except OSError as error:
+        raise error_from_errno("listing interfaces", error.errno or errno.EIO) from error
+
+
+def has_interface(name: str) -> bool:
+    """Return whether an interface exists. Raises KernelError if the interfaces can't be listed."""
+    return name in interface_names().values()
+
+
+def list_addresses(namespace: int | None = None) -> list[InterfaceAddress]:
+    """Return the IPv4 and IPv6 addresses of all interfaces.
+
+    ``namespace`` is the ID of the network namespace to read, by default the calling thread's.
 
     Raises:
-        NetlinkError: The netlink request failed.
+        KernelError: The netlink request failed.
     """
-    cidrs = query("listing addresses", IPRoute, lambda sock: _cidrs(sock.get_addr()))
-    return tuple(sorted(cidrs))
+    body = _ANY_INTERFACE
+    if namespace is not None:
+        body += attribute(_IFA_TARGET_NETNSID, namespace.to_bytes(4, sys.byteorder, signed=True))
+    with NetlinkSocket(socket.NETLINK_ROUTE) as channel:
+        if namespace is not None:
+            channel.enable_dump_filters()
+        dump = channel.dump_all("listing addresses", socket.AF_UNSPEC, _RTM_GETADDR, body)
+
+    addresses = []
+    for message in messages(dump):
+        family, prefix_length, interface = _IFADDRMSG.unpack_from(message, HEADER_SIZE)
+        if family in {socket.AF_INET, socket.AF_INET6}:
+            attributes = values(message, HEADER_SIZE + _IFADDRMSG.size)
+            # On a point-to-point link, IFA_ADDRESS is the peer's address.
+            packed = attributes.get(_IFA_LOCAL) or attributes[_IFA_ADDRESS]
+            ip = canonical_addresses(socket.inet_ntop(family, packed))
+            addresses.append(InterfaceAddress(ip, prefix_length, interface))
+    return addresses
 
 
-def list_node_addresses() -> tuple[str, ...]:
+def list_node_addresses() -> list[InterfaceAddress]:
     """Like ``list_addresses``, but omit the Service IPs on ``kube-ipvs0``.
 
     When onenth replaces kube-proxy in ipvs mode, that interface stays until the last IPVS
     connection ends.
     """
+    names = interface_names()
+    return [item for item in list_addresses() if names.get(item.interface) != IPVS_INTERFACE]
 
-    def read(sock: IPRoute) -> set[str]:
-        indexes = {index for index, name in socket.if_nameindex() if name == IPVS_INTERFACE}
-        return _cidrs(message for message in sock.get_addr() if message["index"] not in indexes)
 
-    return tuple(sorted(query("listing addresses", IPRoute, read)))
+def node_cidrs() -> tuple[str, ...]:
+    """Return the result of ``list_node_addresses`` as sorted CIDRs, such as ``192.0.2.7/24``."""
+    return tuple(sorted({address.cidr for address in list_node_addresses()}))
 
 
 def pod_networks(bridge: str) -> set[str]:
@@ -86,10 +139,10 @@ def port_without_hairpin(bridge: str, ip: str) -> str:
     the lookup fails.
     """
 
-    def read(sock: NetlinkSocket) -> str:
+    def read(sock: Pyroute2Socket) -> str:
         for pod, port in _ports_of(sock, socket.if_nametoindex(bridge)).items():
             is_off = port.get(("linkinfo", "slave_data", "IFLA_BRPORT_MODE")) == 0
-            if is_off and any(cidr.startswith(f"{ip}/") for cidr in _addresses_in(sock, pod)):
+            if is_off and any(address.ip == ip for address in list_addresses(pod)):
                 return as_text(port.get("ifname"))
         return ""
 
@@ -99,33 +152,27 @@ def port_without_hairpin(bridge: str, ip: str) -> str:
         return ""
 
 
-def _open_filtering_socket() -> NetlinkSocket:
+def _open_filtering_socket() -> Pyroute2Socket:
     """Open an rtnetlink socket for dumps with kernel-side filters, which ``IPRoute`` can't send."""
-    sock = NetlinkSocket(family=NETLINK_ROUTE, strict_check=True)
-    sock.register_policy({RTM_NEWLINK: ifinfmsg, RTM_NEWADDR: ifaddrmsg})
+    sock = Pyroute2Socket(family=NETLINK_ROUTE, strict_check=True)
+    sock.register_policy({RTM_NEWLINK: ifinfmsg})
     return sock
 
 
-def _read_pod_networks(sock: NetlinkSocket, bridge: int) -> set[str]:
+def _read_pod_networks(sock: Pyroute2Socket, bridge: int) -> set[str]:
     cidrs: set[str] = set()
     pods = set(_ports_of(sock, bridge))
     read_on_link = partial(_on_link_routes, pods=pods)
     routes = query("looking up namespaces", IPRoute, read_on_link) if pods else {}
     for pod in pods:
-        for cidr in _addresses_in(sock, pod):
-            ip = ipaddress.ip_interface(cidr).ip
+        for address in list_addresses(pod):
+            ip = ipaddress.ip_address(address.ip)
             on_link = (route.network for route in routes.get(pod, ()) if ip in route.network)
-            cidrs |= {cidr, *(f"{ip}/{network.prefixlen}" for network in on_link)}
+            cidrs |= {address.cidr, *(f"{ip}/{network.prefixlen}" for network in on_link)}
     return cidrs
 
 
-def _addresses_in(sock: NetlinkSocket, namespace: int) -> set[str]:
-    request = _NamespaceAddresses()
-    request["attrs"] = [("IFA_TARGET_NETNSID", namespace)]
-    return _cidrs(sock.nlm_request(request, RTM_GETADDR))
-
-
-def _ports_of(sock: NetlinkSocket, bridge: int) -> dict[int, Any]:
+def _ports_of(sock: Pyroute2Socket, bridge: int) -> dict[int, Any]:
     """Return a bridge's ports as netlink link messages, keyed by the veth peer's namespace ID."""
     request = ifinfmsg()
     request["attrs"] = [("IFLA_MASTER", bridge)]
@@ -164,13 +211,3 @@ def _one_process_per_namespace() -> Iterable[Path]:
         with contextlib.suppress(OSError):  # the process has exited
             processes.setdefault((process / "net/route").stat().st_ino, process)
     return processes.values()
-
-
-def _cidrs(messages: Iterable[Any]) -> set[str]:
-    cidrs = set()
-    for message in messages:
-        if message["family"] in {socket.AF_INET, socket.AF_INET6}:
-            # On a point-to-point link IFA_ADDRESS is the peer's, and IFA_LOCAL this node's.
-            address = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
-            cidrs.add(f"{canonical_addresses(address)}/{message['prefixlen']}")
-    return cidrs

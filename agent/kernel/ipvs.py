@@ -28,11 +28,12 @@ from agent.errors import (
     LeftoverError,
     NetlinkError,
 )
-from agent.kernel.interface_addresses import IPVS_INTERFACE
-from agent.kernel.ipvs_addresses import has_interface, reasons_to_keep
+from agent.kernel.interface_addresses import IPVS_INTERFACE, has_interface, list_addresses
+from agent.kernel.ipvs_addresses import reasons_to_keep
 from agent.kernel.netlink import FAMILIES
 from agent.kernel.pyroute2_query import as_text, query
 from agent.kernel.sysctl import NODE_PORTS
+from agent.state.addresses import canonical_addresses
 from agent.state.model import Family
 from agent.sync.takeover import Leftover
 
@@ -69,11 +70,11 @@ def leftovers(family: Family, *, keep_connections: bool) -> Iterator[Leftover]:
     a connection.
 
     Raises:
-        KernelError: The IP sets can't be listed.
+        KernelError: The IP sets or the interfaces can't be listed.
     """
     for name in ip_sets(family):
         yield Leftover(f"IP set {name}", partial(_destroy_set, name))
-    if has_interface():
+    if has_interface(IPVS_INTERFACE):
         remove = partial(_remove_virtual_servers, family, keep_connections=keep_connections)
         yield Leftover(f"interface {IPVS_INTERFACE} with its virtual servers", remove)
 
@@ -83,7 +84,7 @@ def _remove_virtual_servers(family: Family, *, keep_connections: bool) -> None:
     try:
         with IPRoute() as route:
             (index,) = route.link_lookup(ifname=IPVS_INTERFACE)
-            addresses = {item.get_attr("IFA_ADDRESS") for item in route.get_addr(index=index)}
+            addresses = {item.ip for item in list_addresses() if item.interface == index}
             if keep_connections and has_connection(_CONNECTIONS, addresses):
                 return
             if not delete_virtual_servers(FAMILIES[family], addresses):
@@ -158,7 +159,7 @@ def _parse_virtual_server(line: str) -> tuple[str, int]:
     address, port = line.split()[3:5]
     packed = bytes.fromhex(address.strip("[]").replace(":", ""))
     family = socket.AF_INET if len(packed) == 4 else socket.AF_INET6
-    return socket.inet_ntop(family, packed), int(port, 16)  # same IP notation as pyroute2
+    return socket.inet_ntop(family, packed), int(port, 16)
 
 
 def delete_virtual_servers(family: int, addresses: Container[str]) -> int:
@@ -191,6 +192,7 @@ def delete_virtual_servers(family: int, addresses: Container[str]) -> int:
     return other_family_count
 
 
-def _belongs_to_kube_proxy(address: str, port: int, addresses: Container[str]) -> bool:
+def _belongs_to_kube_proxy(address: str | None, port: int, addresses: Container[str]) -> bool:
     """Return whether a virtual server is on a Service IP or in the default node port range."""
-    return address in addresses or port in NODE_PORTS
+    is_service_ip = address is not None and canonical_addresses(address) in addresses
+    return is_service_ip or port in NODE_PORTS

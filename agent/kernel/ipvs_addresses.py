@@ -18,7 +18,12 @@ from typing import TYPE_CHECKING, Any
 
 from pyroute2 import IPRoute, NetlinkError
 
-from agent.kernel.interface_addresses import IPVS_INTERFACE, list_addresses, list_node_addresses
+from agent.kernel.interface_addresses import (
+    IPVS_INTERFACE,
+    InterfaceAddress,
+    list_addresses,
+    list_node_addresses,
+)
 from agent.kernel.listeners import list_listeners
 from agent.kernel.netlink import FAMILIES
 from agent.kernel.pyroute2_query import query
@@ -41,11 +46,6 @@ _STRICT_ARP = {1, 2, 8}
 _NO_INTERFACE = "*"
 #: RT_TABLE_LOCAL and RT_SCOPE_HOST (linux/rtnetlink.h).
 _LOCAL_ROUTE = {"table": 255, "scope": 254, "type": "local"}
-
-
-def has_interface() -> bool:
-    """Return whether ``kube-ipvs0`` exists in the calling thread's network namespace."""
-    return any(name == IPVS_INTERFACE for _, name in socket.if_nameindex())
 
 
 def reasons_to_keep() -> list[str]:
@@ -129,12 +129,12 @@ def _delete_kernel_route(sock: IPRoute, route: dict[str, Any]) -> None:
 
 def _node_and_service_addresses() -> tuple[set[_Address], list[_Address]]:
     """Return the node's own IPs, and the Service IPs: those found only on ``kube-ipvs0``."""
-    node_ips = _parse_non_link_local_ips(list_node_addresses())
-    return node_ips, sorted(_parse_non_link_local_ips(list_addresses()) - node_ips, key=int)
+    node_ips = _non_link_local_ips(list_node_addresses())
+    return node_ips, sorted(_non_link_local_ips(list_addresses()) - node_ips, key=int)
 
 
-def _parse_non_link_local_ips(cidrs: Iterable[str]) -> set[_Address]:
-    ips = (ipaddress.ip_address(cidr.partition("/")[0]) for cidr in cidrs)
+def _non_link_local_ips(addresses: Iterable[InterfaceAddress]) -> set[_Address]:
+    ips = (ipaddress.ip_address(address.ip) for address in addresses)
     return {ip for ip in ips if not ip.is_link_local}
 
 

@@ -28,6 +28,8 @@ FAMILIES = {Family.V4: socket.AF_INET, Family.V6: socket.AF_INET6}
 PROTOCOLS = {6: "tcp", 17: "udp", 132: "sctp"}
 
 NETLINK_NETFILTER = 12
+_SOL_NETLINK = 270
+_NETLINK_GET_STRICT_CHK = 12
 _NLM_F_REQUEST = 0x01
 _NLM_F_ACK = 0x04
 _NLM_F_DUMP = 0x300
@@ -95,6 +97,13 @@ class NetlinkSocket:
     def close(self) -> None:
         """Close the socket, discarding any unread replies."""
         self._socket.close()
+
+    def enable_dump_filters(self) -> None:
+        """Make the kernel honor the attributes of rtnetlink dump requests (since Linux 4.20)."""
+        try:
+            self._socket.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
+        except OSError as error:
+            raise error_from_errno("enabling dump filters", error.errno or errno.EIO) from error
 
     def commit(self, action: str, family: int, requests: Sequence[tuple[int, bytes]]) -> None:
         """Apply one or more nftables changes, given as ``(kind, body)``, in a single transaction.

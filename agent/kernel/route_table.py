@@ -86,9 +86,9 @@ def virtual_interfaces() -> set[str]:
 
 def list_tunnels() -> list[Tunnel]:
     """Return the VXLAN interfaces. Raises NetlinkError."""
-    names = dict(socket.if_nameindex())
 
     def read(sock: IPRoute) -> list[Tunnel]:
+        names = dict(socket.if_nameindex())
         links = (link for link in sock.get_links() if link.get(("linkinfo", "kind")) == "vxlan")
         settings = {as_text(link.get("ifname")): link.get(("linkinfo", "data")) for link in links}
         return [
@@ -102,11 +102,6 @@ def list_tunnels() -> list[Tunnel]:
         ]
 
     return query("listing tunnels", IPRoute, read)
-
-
-def has_cilium() -> bool:
-    """Return whether the ``cilium_host`` interface exists. Cilium creates it in every mode."""
-    return any(name == "cilium_host" for _, name in socket.if_nameindex())
 
 
 def list_neighbors(family: Family) -> list[str]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from pyroute2 import IPRoute
 
 from agent.errors import KernelError, NetlinkError
+from agent.kernel.interface_addresses import interface_names
 from agent.kernel.netlink import ATTRIBUTES_OFFSET, FAMILIES, NetlinkSocket, attribute, values
 from agent.kernel.pyroute2_query import query
 from agent.state.addresses import canonical_addresses
@@ -37,7 +38,7 @@ _RTA_PREFSRC = 7
 
 def egress_interfaces(addresses: Iterable[str]) -> dict[str, str | None]:
     """Map each destination IP to its outgoing interface's name, or to None if there is no route."""
-    names = dict(socket.if_nameindex())
+    names = interface_names()
     with NetlinkSocket(socket.NETLINK_ROUTE) as channel:
         indexes = {ip: _route_to(channel, ip).get(_RTA_OIF, b"") for ip in addresses}
     return {ip: names.get(int.from_bytes(index, sys.byteorder)) for ip, index in indexes.items()}

@@ -40,8 +40,9 @@ from agent.diagnostics.trace.packet import Packet, ip_of, split_endpoint
 from agent.diagnostics.trace.result import Condition, Effect, Outcome, PathEnd, Trace
 from agent.diagnostics.trace.tracer import TraceLimitError, trace
 from agent.errors import InspectionError, ParseError
+from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface
 from agent.kernel.listeners import has_listener
-from agent.kernel.route_table import has_cilium, list_tunnels
+from agent.kernel.route_table import list_tunnels
 from agent.node_checks.kernel_settings import ForwardedClient, check_bridges, check_kernel_settings
 from agent.node_checks.pod_routes import check_pod_routes
 from agent.state.addresses import contains, is_loopback
@@ -117,7 +118,7 @@ class Explainer:
         self._node_name = node_name
         self._node_addresses = node.host.addresses
         self._pods = pods_of_node(node, rules.in_use, cluster.objects if cluster else None)
-        self._has_cilium = node.kernel is not None and has_cilium()
+        self._has_cilium = node.kernel is not None and has_interface(CILIUM_INTERFACE)
         self._tunnels = list_tunnels() if node.kernel else []
         self._node_ip = node_address(self._services, node.host)
         addresses = node.host.addresses | {self._node_ip}

@@ -8,7 +8,6 @@ instead, because parsing a large cluster's rules takes a lot of memory. The subp
 from __future__ import annotations
 
 import os
-import socket
 import sys
 import time
 from typing import TYPE_CHECKING
@@ -22,6 +21,7 @@ from agent.diagnostics.commands.node_facts import this_node
 from agent.diagnostics.trace.result import RuleLocation
 from agent.diagnostics.trace.tracer import TraceLimitError
 from agent.errors import HostError, InspectionError, KernelError, ParseError
+from agent.kernel.interface_addresses import interface_names
 from agent.node_checks.firewall_query import (
     FirewallRequest,
     FirewallResponse,
@@ -70,7 +70,7 @@ def find_blocking_rules(
         services=rules.services,
         chains=rules.base_chains(),
         host=node.host,
-        interfaces=[name for _, name in socket.if_nameindex()] if node.kernel else [],
+        interfaces=list(interface_names().values()) if node.kernel else [],
         endpoints=[endpoint.ip for endpoint in rules.in_use.endpoints()],
         health_ports=ports.health_checks,
         load_balancer_ports=ports.load_balancers,

@@ -10,7 +10,7 @@ from agent.diagnostics.checks.local_pods import Links, local_pods
 from agent.diagnostics.checks.sender import Pod, example_address
 from agent.diagnostics.trace.packet import Host
 from agent.errors import InspectionError, KernelError
-from agent.kernel.interface_addresses import list_addresses, list_node_addresses
+from agent.kernel.interface_addresses import list_addresses, node_cidrs
 from agent.kernel.route_table import list_neighbors, virtual_interfaces
 from agent.kernel.routes import source_ip_for
 from agent.kernel.sysctl import (
@@ -26,8 +26,6 @@ from agent.state.addresses import parse_cidr
 from agent.state.node import KernelFacts
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from agent.diagnostics.commands.actual_state import RuleSource
     from agent.diagnostics.commands.objects import Objects
     from agent.diagnostics.reader_interface import ActualRules
@@ -54,13 +52,13 @@ def this_node(options: RuleSource) -> NodeFacts:
     Raises:
         InspectionError: The node's IPs can't be listed.
     """
+    given_ips = frozenset(cidr.partition("/")[0] for cidr in options.addresses)
     if options.file:
-        host = Host(_without_prefixes(options.addresses))
-        return NodeFacts(host, KernelFacts(addresses=options.addresses))
+        return NodeFacts(Host(given_ips), KernelFacts(addresses=options.addresses))
 
     try:
-        cidrs = (*list_addresses(), *options.addresses)
-        node_cidrs = (*list_node_addresses(), *options.addresses)
+        ips = frozenset(address.ip for address in list_addresses())
+        cidrs = (*node_cidrs(), *options.addresses)
     except KernelError as error:
         raise InspectionError(str(error)) from error
 
@@ -69,9 +67,9 @@ def this_node(options: RuleSource) -> NodeFacts:
         # An unprivileged agent can't enable route_localnet, so it omits the rules that need it.
         localnet=is_settable(ROUTE_LOCALNET, 1),
         route_localnet=routes_localnet(),
-        addresses=node_cidrs,
+        addresses=cidrs,
     )
-    host = Host(_without_prefixes(cidrs), LIVE_KERNEL.route, source_ip_for)
+    host = Host(ips | given_ips, LIVE_KERNEL.route, source_ip_for)
     return NodeFacts(host, facts, LIVE_KERNEL)
 
 
@@ -93,7 +91,3 @@ def pods_of_node(node: NodeFacts, rules: ActualRules, objects: Objects | None) -
         return pods
     ranges = filter(None, map(parse_cidr, objects.node.pod_cidrs))
     return [Pod(example_address(cidr)) for family, cidr in ranges if family is rules.family]
-
-
-def _without_prefixes(cidrs: Sequence[str]) -> frozenset[str]:
-    return frozenset(cidr.partition("/")[0] for cidr in cidrs)

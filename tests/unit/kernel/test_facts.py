@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 def test_running_out_of_file_descriptors_changes_no_fact(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(facts, "read_int", lambda _name: 1)
-    monkeypatch.setattr(facts, "list_node_addresses", lambda: ("192.0.2.10/24",))
+    monkeypatch.setattr(facts, "node_cidrs", lambda: ("192.0.2.10/24",))
     reader = facts.FactsReader(localnet=True)
     before = reader.read()
 
     monkeypatch.setattr(facts, "read_int", lambda _name: None)
     shortage = NetlinkError("Too many open files", errno.EMFILE)
-    monkeypatch.setattr(facts, "list_node_addresses", Mock(side_effect=shortage))
+    monkeypatch.setattr(facts, "node_cidrs", Mock(side_effect=shortage))
 
     assert reader.read() == before

@@ -21,9 +21,9 @@ def test_addresses_of_all_interfaces_are_listed(namespace: Namespace) -> None:
     namespace.run(["ip", "link", "add", "name", "left", "type", "veth", "peer", "name", "right"])
     namespace.run(["ip", "address", "add", "198.51.100.1", "peer", "198.51.100.2", "dev", "left"])
 
-    assert namespace.call(list_addresses) == tuple(
-        sorted(["127.0.0.1/8", "::1/128", "192.0.2.7/24", "2001:db8::7/64", "198.51.100.1/32"])
-    )
+    cidrs = {address.cidr for address in namespace.call(list_addresses)}
+
+    assert cidrs == {"127.0.0.1/8", "::1/128", "192.0.2.7/24", "2001:db8::7/64", "198.51.100.1/32"}
 
 
 def test_only_the_pods_on_the_bridge_are_listed(make_namespace: Callable[[], Namespace]) -> None:

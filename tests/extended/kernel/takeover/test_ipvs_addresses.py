@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.kernel.ipvs_addresses import has_interface, prefer_node_address, reasons_to_keep
+from agent.kernel.interface_addresses import has_interface
+from agent.kernel.ipvs_addresses import prefer_node_address, reasons_to_keep
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.connections import DialTarget, dial
@@ -99,7 +100,7 @@ def test_interface_stays_until_the_node_has_another_route(
         ]
         before = list(map(ask, connections))
         ip(node, "route add 10.96.0.0/16 dev eth0", "route add fd00:96::/112 dev eth0")
-        until(lambda: not node.call(has_interface), what=agent.recent_log)
+        until(lambda: not node.call(has_interface, "kube-ipvs0"), what=agent.recent_log)
         after = list(map(ask, connections))
         new = dial(node, {address: DialTarget(address, 80) for address in CLUSTER_IPS})
 
