@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from agent.diagnostics.iptables.mode_reader import IptablesReader
 from agent.diagnostics.nftables.mode_reader import NftablesReader
-from agent.kernel.kube_proxy_mode import running_kube_proxy_mode
+from agent.kernel.kube_proxy_mode import detect_kube_proxy
 from agent.modes.registry import all_modes, configured_mode, proxy_rank
 from agent.state.model import Family, Proxy
 
@@ -49,12 +49,12 @@ def detect_reader(config: Config, families: Sequence[Family], runner: Runner) ->
         HostError: The process doesn't have the privileges to read the rules.
     """
     readers = all_readers(config, runner)
-    kube_proxy_mode = running_kube_proxy_mode()
+    kube_proxy = detect_kube_proxy()
     by_rank: dict[tuple[int, ...], ModeReader] = {}
     for reader in reversed(readers):  # check iptables last, as it is the slowest to query
         mode = reader.mode
         proxies = mode.proxies(families)
-        if Proxy.ONENTH in proxies and kube_proxy_mode is None:
+        if Proxy.ONENTH in proxies and not kube_proxy.is_running:
             return reader
-        by_rank |= {proxy_rank(proxy, mode.name, kube_proxy_mode): reader for proxy in proxies}
+        by_rank |= {proxy_rank(proxy, mode.name, kube_proxy): reader for proxy in proxies}
     return by_rank[min(by_rank)] if by_rank else readers[0]

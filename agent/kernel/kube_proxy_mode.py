@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from agent.kernel.agent_socket import kube_proxy_is_running
 from agent.kernel.local_http import LocalHttpError, fetch, local_url
 
@@ -10,16 +12,20 @@ _TIMEOUT_SECONDS = 1.0
 _MAX_MODE_NAME_BYTES = 32
 
 
-def running_kube_proxy_mode() -> str | None:
-    """Return the mode that kube-proxy reports at ``/proxyMode``, such as ``iptables``.
+class KubeProxy(NamedTuple):
+    """Whether kube-proxy is running, and its mode (such as ``iptables``) if that is known."""
 
-    Returns None if kube-proxy isn't running, and an empty string if it is running but can't be
-    queried at its default metrics address.
-    """
+    is_running: bool
+    mode: str | None = None
+
+
+def detect_kube_proxy() -> KubeProxy:
+    """Look for kube-proxy, and ask ``/proxyMode`` at its default metrics address for its mode."""
     if not kube_proxy_is_running():
-        return None
+        return KubeProxy(is_running=False)
     try:
         _, body = fetch(local_url(_METRICS_ADDRESS), "/proxyMode", _TIMEOUT_SECONDS)
     except LocalHttpError:
-        return ""
-    return body[:_MAX_MODE_NAME_BYTES].decode(errors="replace").strip()
+        return KubeProxy(is_running=True)
+    mode = body[:_MAX_MODE_NAME_BYTES].decode(errors="replace").strip()
+    return KubeProxy(is_running=True, mode=mode)

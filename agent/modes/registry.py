@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from agent.config.settings import Config
+    from agent.kernel.kube_proxy_mode import KubeProxy
     from agent.kernel.subprocess_runner import Runner
     from agent.modes.interface import ProxyMode
 
@@ -33,7 +34,7 @@ def all_modes(config: Config, runner: Runner) -> list[ProxyMode]:
     return [create(config, runner) for create in MODES.values()]
 
 
-def proxy_rank(proxy: Proxy, mode: str, kube_proxy_mode: str | None) -> tuple[int, ...]:
+def proxy_rank(proxy: Proxy, mode: str, kube_proxy: KubeProxy) -> tuple[int, ...]:
     """Return a sort key for deciding which proxy is in use when a node has rules from several.
 
     The lowest key wins. If kube-proxy is running, we assume that it has replaced onenth, and rank
@@ -43,7 +44,7 @@ def proxy_rank(proxy: Proxy, mode: str, kube_proxy_mode: str | None) -> tuple[in
     Args:
         proxy: The proxy that wrote the rules.
         mode: The proxy mode that the rules belong to.
-        kube_proxy_mode: The running kube-proxy's mode, "" if unknown, or None if it isn't running.
+        kube_proxy: The state of kube-proxy on this node.
     """
-    is_replaced = kube_proxy_mode is not None and proxy is Proxy.ONENTH
-    return is_replaced, mode != kube_proxy_mode, list(Proxy).index(proxy)
+    is_replaced = kube_proxy.is_running and proxy is Proxy.ONENTH
+    return is_replaced, mode != kube_proxy.mode, list(Proxy).index(proxy)

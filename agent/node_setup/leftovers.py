@@ -18,7 +18,7 @@ from agent.failover.kernel.table import FailoverTable
 from agent.failover.rules import table_name
 from agent.kernel import ipvs
 from agent.kernel.agent_socket import kube_proxy_is_running
-from agent.kernel.kube_proxy_mode import running_kube_proxy_mode
+from agent.kernel.kube_proxy_mode import detect_kube_proxy
 from agent.modes import registry
 from agent.state.model import Family, Proxy
 from agent.sync.takeover import Leftover, LeftoverList
@@ -91,24 +91,22 @@ def unused_proxies(config: Config, runner: Runner, known: Mapping[str, set[Proxy
     Raises:
         HostError: A privilege is missing.
     """
-    kube_proxy_mode = running_kube_proxy_mode()
+    kube_proxy = detect_kube_proxy()
     modes = {
         proxy: mode.name
         for mode in registry.all_modes(config, runner)
         for proxy in known.get(mode.name) or mode.proxies(tuple(Family))
     }
-    in_use = min(
-        modes, key=lambda p: registry.proxy_rank(p, modes[p], kube_proxy_mode), default=None
-    )
+    in_use = min(modes, key=lambda p: registry.proxy_rank(p, modes[p], kube_proxy), default=None)
 
-    if in_use is None or (in_use is Proxy.KUBE_PROXY and kube_proxy_mode is None):
+    if in_use is None or (in_use is Proxy.KUBE_PROXY and not kube_proxy.is_running):
         return {Proxy.KUBE_PROXY}
     unused = set(Proxy) - {in_use}
-    if kube_proxy_mode is None and in_use is Proxy.ONENTH:
+    if not kube_proxy.is_running and in_use is Proxy.ONENTH:
         # onenth's nftables table exists, but the agent may have since switched to iptables mode.
         # Any iptables rules could therefore be the ones in use, so keep them too.
         return unused - (modes.keys() & {Proxy.EITHER})
-    if kube_proxy_mode is not None and kube_proxy_mode != modes[in_use]:
+    if kube_proxy.is_running and kube_proxy.mode != modes[in_use]:
         # kube-proxy is running, but its mode is unknown or doesn't match the rules that we found.
         # Keep all rules that could be kube-proxy's.
         return unused - (modes.keys() - {Proxy.ONENTH})

@@ -19,7 +19,7 @@ from agent.diagnostics.failover.saved_table import parse_table
 from agent.diagnostics.reader_interface import ActualRules, Dump
 from agent.diagnostics.registry import all_readers
 from agent.errors import InspectionError, LeftoverError
-from agent.kernel.kube_proxy_mode import running_kube_proxy_mode
+from agent.kernel.kube_proxy_mode import KubeProxy, detect_kube_proxy
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
 from agent.node_setup.leftovers import list_leftovers
@@ -62,20 +62,19 @@ class FamilyRules(msgspec.Struct, frozen=True):
 
     Attributes:
         by_mode: One ruleset for each proxy mode that was read, iptables first.
-        kube_proxy_mode: The mode of the kube-proxy running on the node. Empty if its mode is
-            unknown, or None if it isn't running or the rules come from a dump.
+        kube_proxy: The state of kube-proxy on the node. For a dump, it counts as not running.
         saved_failover: The ``onenth-failover`` nftables table, if the rules come from a dump that
             includes it.
     """
 
     by_mode: tuple[ActualRules, ...]
-    kube_proxy_mode: str | None = None
+    kube_proxy: KubeProxy = KubeProxy(is_running=False)
     saved_failover: ActualTable | None = None
 
     @property
     def in_use(self) -> ActualRules:
         """The ruleset of the active proxy, or the first ruleset if no proxy has any rules."""
-        return rules_in_use(self.by_mode, self.kube_proxy_mode)
+        return rules_in_use(self.by_mode, self.kube_proxy)
 
     @property
     def family(self) -> Family:
@@ -97,7 +96,7 @@ class FamilyRules(msgspec.Struct, frozen=True):
         return [chain for rules in self.by_mode for chain in rules.base_chains()]
 
 
-def rules_in_use(candidates: Sequence[ActualRules], kube_proxy_mode: str | None) -> ActualRules:
+def rules_in_use(candidates: Sequence[ActualRules], kube_proxy: KubeProxy) -> ActualRules:
     """Return the active proxy's ruleset, or the first candidate if no proxy has any rules.
 
     Several candidates can contain rules from onenth or kube-proxy, for example after a mode switch.
@@ -107,9 +106,7 @@ def rules_in_use(candidates: Sequence[ActualRules], kube_proxy_mode: str | None)
 
     def rank(rules: ActualRules) -> tuple[int, ...]:
         services = rules.services
-        proxy_rank = registry.proxy_rank(
-            services.proxy or Proxy.EITHER, rules.mode, kube_proxy_mode
-        )
+        proxy_rank = registry.proxy_rank(services.proxy or Proxy.EITHER, rules.mode, kube_proxy)
         return not services.is_attached, *proxy_rank
 
     with_proxy = (rules for rules in candidates if rules.services.proxy)
@@ -168,9 +165,9 @@ def _read_kernel(readers: Sequence[ModeReader], families: Sequence[Family]) -> l
         if results := reader.read(families, known):
             known += results
             families = [rules.family for rules in results]  # skip families the kernel doesn't have
-    kube_proxy_mode = running_kube_proxy_mode()
+    kube_proxy = detect_kube_proxy()
     return [
-        FamilyRules(tuple(rules for rules in known if rules.family is family), kube_proxy_mode)
+        FamilyRules(tuple(rules for rules in known if rules.family is family), kube_proxy)
         for family in families
     ]
 

@@ -56,7 +56,7 @@ def read_actual_and_desired(
 def _mode_in_use(actual: Sequence[FamilyRules], config: Config) -> str:
     """Return the active proxy's mode, or the configured mode if no proxy has any rules."""
     with_proxy = [rules.in_use for rules in actual if rules.services.proxy]
-    return rules_in_use(with_proxy, actual[0].kube_proxy_mode).mode if with_proxy else config.mode
+    return rules_in_use(with_proxy, actual[0].kube_proxy).mode if with_proxy else config.mode
 
 
 def families_in_use(

@@ -333,7 +333,7 @@ class Explainer:
         """
         if destination.is_health_check:
             return None
-        can_have_table = self._kernel is not None and self._rules.kube_proxy_mode is None
+        can_have_table = self._kernel is not None and not self._rules.kube_proxy.is_running
         if not destination.service or not (self._failover or can_have_table):
             return None
 

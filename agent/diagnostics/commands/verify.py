@@ -336,7 +336,7 @@ def _check_failover(
     level: FailoverLevel | None,
     notes: _Notes,
 ) -> tuple[Finding, ...]:
-    if rules.kube_proxy_mode is not None or not (table or node.kernel):
+    if rules.kube_proxy.is_running or not (table or node.kernel):
         # Skip the check if kube-proxy is running: any failover table is then a leftover, which
         # _check_leftovers reports. Also skip it for a dump without a failover table, since the user
         # may have dumped only the Service rules.
@@ -472,8 +472,8 @@ def _check_leftovers(
     # Also report the leftovers that 'cleanup --leftovers' won't remove because it can't be sure
     # that they are unused. For those, suggest restarting the proxy, which removes other modes'
     # rules at startup.
-    kube_proxy_mode = actual[0].kube_proxy_mode
-    in_use = rules_in_use([rules.in_use for rules in actual], kube_proxy_mode)
+    kube_proxy = actual[0].kube_proxy
+    in_use = rules_in_use([rules.in_use for rules in actual], kube_proxy)
     if in_use.services.proxy and in_use.services.proxy not in unused:
         others, warnings = find_leftovers(options, config.with_mode(in_use.mode))
         notes.not_checked += warnings
