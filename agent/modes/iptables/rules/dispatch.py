@@ -78,6 +78,14 @@ class _SortedRule(NamedTuple):
     rule: OwnedRule
 
 
+class _Group(NamedTuple):
+    """The rules that share a key prefix, as a slice of a root chain's sorted rules."""
+
+    keys: range  # every key with that prefix
+    start: int
+    stop: int
+
+
 class _Chain(NamedTuple):
     """The contents of a root or branch chain.
 
@@ -218,48 +226,53 @@ class Dispatch:
         returned.
         """
         entries = self._entries[place]
-        outdated = self._outdated[place]
-        built: dict[ChainId, _Chain] = {}
-
-        differing_bits = 0  # bits in which the first and the last key differ
-        if stop - start > MAX_CHAIN_RULES and chain.depth < MAX_DEPTH:
-            differing_bits = entries[start].key ^ entries[stop - 1].key
-        if not differing_bits:
+        is_too_long = stop - start > MAX_CHAIN_RULES
+        can_split = is_too_long and entries[start].key != entries[stop - 1].key
+        if not can_split or chain.depth >= MAX_DEPTH:
             chain.rules.extend([entry.rule for entry in entries[start:stop]])
-            return built
+            return {}
 
-        # Group the rules by key prefix, up to and including the first hex digit that differs.
-        shift = (differing_bits.bit_length() - 1) // _DIGIT_BITS * _DIGIT_BITS
-        bits = address_bits + _DIGIT_BITS + _PORT_BITS - shift
+        built: dict[ChainId, _Chain] = {}
         depth = chain.depth + 1
-        while start < stop:
-            prefix = entries[start].key >> shift
-            low = prefix << shift
-            high = (prefix + 1) << shift
-            end = bisect_left(entries, high, start, stop, key=_KEY)
-            if end - start <= MAX_INLINE_RULES:
-                chain.rules.extend([entry.rule for entry in entries[start:end]])
-            else:
-                target, jump = _jump(place, address_bits, bits, prefix % (1 << bits), depth)
-                chain.rules.append((None, jump))
-                chain.targets.append(target)
-                has_changed = bisect_left(outdated, low) < bisect_left(outdated, high)
-                if has_changed or target not in self._chains:
-                    built[target] = _Chain([], [], depth)
-                    built |= self._fill(built[target], place, address_bits, start, end)
-            start = end
+        for group in _split(entries, start, stop):
+            if group.stop - group.start <= MAX_INLINE_RULES:
+                chain.rules.extend([entry.rule for entry in entries[group.start : group.stop]])
+                continue
+            target, jump = _jump(place, address_bits, group.keys, depth)
+            chain.rules.append((None, jump))
+            chain.targets.append(target)
+            if target not in self._chains or self._has_changed(place, group.keys):
+                built[target] = _Chain([], [], depth)
+                built |= self._fill(built[target], place, address_bits, group.start, group.stop)
         return built
+
+    def _has_changed(self, place: DispatchChain, keys: range) -> bool:
+        """Return whether a rule with one of ``keys`` was added or removed since the last build."""
+        outdated = self._outdated[place]
+        return bisect_left(outdated, keys.start) < bisect_left(outdated, keys.stop)
+
+
+def _split(entries: list[_SortedRule], start: int, stop: int) -> Iterator[_Group]:
+    """Group ``entries[start:stop]`` by the first hex digit in which their keys differ."""
+    differing_bits = entries[start].key ^ entries[stop - 1].key
+    free_bits = (differing_bits.bit_length() - 1) // _DIGIT_BITS * _DIGIT_BITS
+    while start < stop:
+        prefix = entries[start].key >> free_bits
+        keys = range(prefix << free_bits, (prefix + 1) << free_bits)
+        end = bisect_left(entries, keys.stop, start, stop, key=_KEY)
+        yield _Group(keys, start, end)
+        start = end
 
 
 @functools.lru_cache(maxsize=8192)
-def _jump(
-    place: DispatchChain, address_bits: int, bits: int, value: int, depth: int
-) -> tuple[ChainId, str]:
-    """Return the ID of the branch for a key prefix, and the text of the rule that jumps to it.
+def _jump(place: DispatchChain, address_bits: int, keys: range, depth: int) -> tuple[ChainId, str]:
+    """Return the ID of the branch for ``keys``, which share a prefix, and the rule to jump to it.
 
-    The prefix is ``bits`` long and equal to ``value``. ``address_bits`` is 0 for node port rules,
-    which don't match on an IP.
+    ``address_bits`` is the width of the IP in the keys. Node port rules have no IP, so it is 0.
     """
+    free_bits = (keys.stop - keys.start).bit_length() - 1
+    bits = address_bits + _DIGIT_BITS + _PORT_BITS - free_bits  # the length of the prefix
+    value = (keys.start >> free_bits) % (1 << bits)  # the prefix, without _NO_ADDRESS
     kind = "address" if address_bits else "port"
     path = f"{kind} {value:x}/{bits} depth {depth}"
     name = chain_names.tree_chain(f"{place.table}/{place.chain}", path)
