@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from agent.diagnostics.checks.explain_target import ServiceDestination
-    from agent.diagnostics.checks.service_index import ServiceIndex
+    from agent.diagnostics.checks.service_index import DispatchEntry, ServiceIndex
     from agent.diagnostics.failover.actual_table import ActualTable
 
 
@@ -76,35 +76,54 @@ def effective_level(
     if table.is_dormant:
         return EffectiveLevel(none, none, f"the {FAILOVER_TABLE} table is dormant", tuple(ejected))
 
-    protocol = destination.protocol
-    is_service_ip = any(
-        entry.address == destination.address for entry in entries if not entry.is_node_port
-    )
-    address = destination.address if is_service_ip else ""
-    level = table.level_at(protocol, address, destination.port)
-
-    # level_at() returns "eject" for both "eject" and "full". The destination is really at "full" if
-    # the node is, unless the Service's annotation caps it at "eject".
-    if level is FailoverLevel.EJECT and allowed is not level:
-        level = table.level
-
+    level = _look_up_level(table, destination, entries, allowed)
     usable = endpoints + len(ejected)
     reason = ""
     if has_affinity and _affinity_prevents_ejection(table.level, allowed) and usable > 1:
         reason = "only level full ejects endpoints of a Service with session affinity"
     elif level < table.level:
+        protocol = destination.protocol
         reason = _why_lower(level, table.level, protocol, endpoints=usable, allowed=allowed)
 
-    # Report that an address refuses all connections only if every endpoint has refused one.
+    notes = _refusal_notes(table, destination, endpoints)
+    return EffectiveLevel(str(level), str(table.level), reason, tuple(ejected), notes)
+
+
+def _look_up_level(
+    table: ActualTable,
+    destination: ServiceDestination,
+    entries: Iterable[DispatchEntry],
+    allowed: FailoverLevel | None,
+) -> FailoverLevel:
+    """Return a destination's level, given the ``entries`` of its Service port."""
+    service_ips = {entry.address for entry in entries if not entry.is_node_port}
+    if destination.address in service_ips:
+        level = table.service_ip_level(destination.protocol, destination.address, destination.port)
+    else:
+        level = table.node_port_level(destination.protocol, destination.port)
+
+    # The table lists "full" as "eject". The destination is really at "full" if the node is, unless
+    # the Service's annotation caps it at "eject".
+    if level is FailoverLevel.EJECT and allowed is not FailoverLevel.EJECT:
+        return table.level
+    return level
+
+
+def _refusal_notes(
+    table: ActualTable, destination: ServiceDestination, endpoints: int
+) -> tuple[str, ...]:
+    """Return a note for each of a destination's IPs at which all endpoints refused a connection."""
+    if destination.protocol != "tcp":
+        return ()
     refusing_endpoints = Counter((ip, port) for ip, port, _ in table.refusals.endpoints)
-    refusing = [
+    matches_any_ip = not destination.address  # a node port
+    return tuple(
         f"{bracketed(ip)}:{port} refuses all connections from this node: check that the endpoints"
         f" listen on the target port at their {table.family.value} address"
         for ip, port in sorted(table.refusals.destinations)
-        if (protocol, port) == ("tcp", destination.port) and destination.address in {ip, ""}
+        if port == destination.port and (matches_any_ip or ip == destination.address)
         if refusing_endpoints[ip, port] >= endpoints
-    ]
-    return EffectiveLevel(str(level), str(table.level), reason, tuple(ejected), tuple(refusing))
+    )
 
 
 def with_notes(

@@ -78,15 +78,16 @@ def kinds(findings: Iterable[Finding]) -> list[tuple[str, str]]:
 def test_correct_table_reports_its_level_and_has_no_findings(level: FailoverLevel) -> None:
     """The table's contents reveal its overall failover level, and that of each Service address.
 
-    ``level_at`` returns ``eject`` for an address at level ``full``. It can't tell the two levels
+    The table reports ``eject`` for an address at level ``full``. It can't tell the two levels
     apart, because both list their addresses in the same nftables sets.
     """
     table = correct_table(level)
 
     assert table.level is level
     destination_level = min(level, FailoverLevel.EJECT)
-    assert table.level_at("tcp", WEB, 80) is table.level_at("tcp", "", 30080) is destination_level
-    assert table.level_at("udp", WEB, 80) is FailoverLevel.NONE
+    assert table.service_ip_level("tcp", WEB, 80) is destination_level
+    assert table.node_port_level("tcp", 30080) is destination_level
+    assert table.service_ip_level("udp", WEB, 80) is FailoverLevel.NONE
     assert [*compare_rules(table), *compare_elements(table, destinations(web_store()), ())] == []
 
 
