@@ -61,6 +61,7 @@ test: ## run the unit tests and, as root, send real packets (TESTS=paths for a s
 lint: ## check types, imports, style, spelling and security
 	@hack/setup.sh lint
 	@$(BIN)/ruff check .
+	@$(BIN)/ruff check --quiet --preview --select PLC2701 .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports --no-cache

@@ -3,7 +3,7 @@
 mutmut imports everything once, runs all tests to learn which functions each test calls (the "stats"
 run), and then forks for every mutant. Each fork would inherit import-time values and cached results
 from the unmutated code. A cached function would also appear to be called only by the first test
-that uses it. This plugin therefore clears the caches, and reimports the project when needed.
+that uses it. This plugin therefore clears the caches, and starts a new Python when needed.
 
 It also disables mutmut's wall-clock timeout, so that results don't depend on machine load. mutmut's
 CPU time limit still stops a mutant that loops forever.
@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import functools
 import os
+import subprocess
 import sys
 from typing import TYPE_CHECKING
 
 import pytest
-from _pytest.config import _prepareconfig
+from mutmut.configuration import config as mutmut_config
 from mutmut.mutation import trampoline
 from mutmut.runners.harness import PytestRunner
 from mutmut.state import state
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 _called_at_import: set[str] = set()
 isolation.register_timeout = lambda **_: None
 # Make mutmut read the active mutant's name only from its own variable, never from os.environ.
+trampoline.set_mutant_under_test(os.environ.get("MUTANT_UNDER_TEST"))
 trampoline.get_mutant_under_test = lambda: trampoline._mutant_under_test or ""
 _run_tests = PytestRunner.run_tests
 _collected: list[pytest.Session] = []
@@ -40,13 +42,16 @@ def _run_collected(runner: PytestRunner, *, mutant_name: str | None, tests: Iter
 
     The unit tests of the mutated module run first, then those of its package, then the rest.
     Collecting tests takes longer than running them, so all mutants reuse one pytest session. Only a
-    mutant whose code runs at import time gets a fresh pytest run.
+    mutant whose code runs at import time gets a new process.
     """
-    if mutant_name is None or _is_called_at_import(mutant_name):
+    if mutant_name is None:
         code: int = _run_tests(runner, mutant_name=mutant_name, tests=tests)
         if not code and not _collected:
-            _collected.append(_collect(runner))
+            _collected.append(_collect())
         return code
+    if _is_called_at_import(mutant_name):
+        argv = [sys.executable, "-m", "pytest", *_pytest_arguments()]
+        return int(subprocess.run(argv, cwd="mutants", check=False).returncode != 0)
     _clear_caches()
     session = _collected[0]
     _, *packages, module, _ = mutant_name.split(".")
@@ -63,11 +68,23 @@ def _run_collected(runner: PytestRunner, *, mutant_name: str | None, tests: Iter
     return int(session.testsfailed > 0)
 
 
-def _collect(runner: PytestRunner) -> pytest.Session:
+def _pytest_arguments() -> list[str]:
+    settings = mutmut_config()
+    selection = settings.pytest_add_cli_args_test_selection
+    return [
+        "--rootdir=.",
+        "--import-mode=importlib",
+        "-x",
+        "-s",
+        *selection,
+        *settings.pytest_add_cli_args,
+    ]
+
+
+def _collect() -> pytest.Session:
     """Create a pytest session and collect its tests without running them."""
-    selection, more = runner._pytest_add_cli_args_test_selection, runner._pytest_add_cli_args
     with change_cwd("mutants"):
-        config = _prepareconfig(["--rootdir=.", "-x", "-s", *selection, *more])
+        config = pytest.Config.fromdictargs({}, _pytest_arguments())
         config._do_configure()
         config.pluginmanager.unregister(name="terminalreporter")
         session = pytest.Session.from_config(config)
@@ -92,19 +109,16 @@ def _is_called_at_import(mutant_name: str) -> bool:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests() -> None:
-    """Clear the caches, and force a reimport of the project if the mutant runs at import time."""
-    if _is_called_at_import(os.environ.get("MUTANT_UNDER_TEST", "")):
-        for name in [name for name in sys.modules if name.startswith(("agent.", "tests."))]:
-            if name not in {"tests.mutants", __name__}:
-                del sys.modules[name]
+    """Clear the caches before each pytest run."""
     _clear_caches()
 
 
 def _clear_caches() -> None:
-    for name in [name for name in sys.modules if name.startswith("agent.")]:
-        for value in vars(sys.modules[name]).values():
-            if isinstance(value, functools._lru_cache_wrapper):
-                value.cache_clear()
+    for name, module in list(sys.modules.items()):  # noqa: TID251  only read
+        if name.startswith("agent."):
+            for value in vars(module).values():
+                if isinstance(value, functools._lru_cache_wrapper):
+                    value.cache_clear()
 
 
 def pytest_collection_finish() -> None:

@@ -38,11 +38,13 @@ if TYPE_CHECKING:
     from tests.support.fakes.exec_cluster import ExecCluster
 
 #: A script that simulates macOS by removing Linux-only modules and APIs, then runs the plugin.
-#: Setting a ``sys.modules`` entry to None makes importing that module fail.
 WITHOUT_LINUX = """
 import os, select, socket, sys
-for name in ("iptc", "pyroute2", "agent.kernel", "agent.failover.kernel", "agent.modes"):
-    sys.modules[name] = None
+class LinuxOnly:
+    def find_spec(self, name, path, target=None):
+        if name in ("iptc", "pyroute2", "agent.kernel", "agent.failover.kernel", "agent.modes"):
+            raise ModuleNotFoundError(name)
+sys.meta_path.insert(0, LinuxOnly())
 for module, names in {
     os: "sched_getaffinity eventfd memfd_create pidfd_open pipe2 setns unshare O_PATH",
     select: "epoll",

@@ -7,8 +7,8 @@ A node without a usable response is reported as *unchecked*. Exit code 1 means t
 
 from __future__ import annotations
 
+import builtins
 import json
-import sys
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -393,12 +393,15 @@ def test_ctrl_c_while_importing_the_api_client_exits_with_130(
     By default, Click would then exit with 1, which would wrongly signal a finding.
     """
 
-    class Interrupted:
-        def __getattr__(self, name: str) -> None:
+    real_import = builtins.__import__
+
+    def interrupted_import(name: str, *arguments: Any, **options: Any) -> object:
+        if name == "agent.plugin.api.agent_runner":
             raise KeyboardInterrupt
+        return real_import(name, *arguments, **options)
 
     with monkeypatch.context() as patch:
-        patch.setitem(sys.modules, "agent.plugin.api.agent_runner", Interrupted())
+        patch.setattr(builtins, "__import__", interrupted_import)
         result = kubectl_onenth(cluster, "verify")
 
     assert result.exit_code == 130
