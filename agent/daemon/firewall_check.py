@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import logs
-from agent.errors import InspectionError, KernelError
+from agent.errors import InspectionError, KernelError, ReadError
 from agent.kernel.subprocess_runner import NICE, PYTHON_MODULE, ChildProcess, python_environment
 from agent.kernel.worker import Worker
 from agent.node_checks.firewall_query import (
@@ -82,7 +82,7 @@ class FirewallCheck(Worker):
         # Identifies the rules as of the last successful trace, so that we can tell if they changed.
         self._checked: object = None
         self._next_trace_at = 0.0
-        self._last_error = ""  # remembered to avoid logging the same error repeatedly
+        self._last_error: str | None = None  # remembered to avoid logging it repeatedly
         self._process: ChildProcess | None = None
         self.wake()
 
@@ -115,22 +115,25 @@ class FirewallCheck(Worker):
         return self._period
 
     def _check(self) -> None:
-        """Run a trace if the node has a firewall and any rules have changed since the last trace.
+        """Run a trace if the node has a firewall and any rules have changed since the last one."""
+        try:
+            versions = firewall_versions(self._modes, self._families)
+        except ReadError:  # assume that there is a firewall, and that it has changed
+            self._checked = None
+            self._trace_if_due()
+            return
 
-        Traces are also spaced out to keep their average CPU usage within ``cpu_share``.
-        """
-        versions = firewall_versions(self._modes, self._families)
-        if versions is None:  # no other program has a rule that can drop packets
+        state = versions, dict(self._sync_counts)
+        if not versions:
             self._checked = None
             self._publish({})
-            return
+        elif state != self._checked and self._trace_if_due():
+            self._checked = state
 
-        # ``versions`` changes whenever the firewall rules do. It is empty if they couldn't be read,
-        # in which case we assume that they changed.
-        state = versions, dict(self._sync_counts)
-        is_unchanged = bool(versions) and state == self._checked
-        if is_unchanged or time.monotonic() < self._next_trace_at:
-            return
+    def _trace_if_due(self) -> bool:
+        """Run a trace unless that would exceed ``cpu_share``. Return whether it gave a result."""
+        if time.monotonic() < self._next_trace_at:
+            return False
         try:
             response = self._trace()
         except InspectionError as error:
@@ -138,12 +141,12 @@ class FirewallCheck(Worker):
             if str(error) != self._last_error and not self.is_stopping:
                 logs.get().warning(_FAILURE_EVENT, error=str(error))
             self._last_error = str(error)
-            return
+            return False
 
-        self._checked = state
-        self._last_error = ""
+        self._last_error = None
         self._next_trace_at = time.monotonic() + response.cpu_seconds / self.cpu_share
         self._publish(response.blocking_rules)
+        return True
 
     def _trace(self) -> FirewallResponse:
         """Run the child process. Raises InspectionError if it fails."""

@@ -132,24 +132,24 @@ def pod_networks(bridge: str) -> set[str]:
         return set()
 
 
-def port_without_hairpin(bridge: str, ip: str) -> str:
+def port_without_hairpin(bridge: str, ip: str) -> str | None:
     """Return the name of the bridge port for the pod with this IP, if its hairpin mode is off.
 
-    Returns "" if hairpin mode is on, ``bridge`` isn't a Linux bridge, no port leads to the IP, or
-    the lookup fails.
+    Returns None if hairpin mode is on, ``bridge`` isn't a Linux bridge, no port leads to the IP,
+    or the lookup fails.
     """
 
-    def read(sock: Pyroute2Socket) -> str:
+    def read(sock: Pyroute2Socket) -> str | None:
         for pod, port in _ports_of(sock, socket.if_nametoindex(bridge)).items():
             is_off = port.get(("linkinfo", "slave_data", "IFLA_BRPORT_MODE")) == 0
             if is_off and any(address.ip == ip for address in list_addresses(pod)):
                 return as_text(port.get("ifname"))
-        return ""
+        return None
 
     try:
         return query(f"listing the ports of {bridge}", _open_filtering_socket, read)
     except KernelError:
-        return ""
+        return None
 
 
 def _open_filtering_socket() -> Pyroute2Socket:

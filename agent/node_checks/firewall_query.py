@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.config.click_options import default_config
-from agent.errors import HostError, KernelError, ReadError
+from agent.errors import ReadError, as_read_error
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.registry import all_modes
 from agent.state.model import Family
@@ -62,24 +62,23 @@ def load_balancer_node_ports(ports: Iterable[ServicePort]) -> frozenset[int]:
     return frozenset(port.node_port for port in ports if port.node_port and port.load_balancer_ips)
 
 
-def firewall_versions(
-    modes: Sequence[ProxyMode], families: Sequence[Family]
-) -> tuple[int | None, ...] | None:
-    """Return an opaque value that changes whenever other programs' firewall rules change.
+def firewall_versions(modes: Sequence[ProxyMode], families: Sequence[Family]) -> dict[str, int]:
+    """Map the name of each mode that sees a firewall to a number that changes with its rules.
 
-    Returns None if there is no firewall, meaning no rules that can drop packets. Returns an empty
-    tuple for "unknown": the rules couldn't be read, for example because they changed mid-read.
+    A firewall is any other program's rule that can drop packets. With iptables-legacy, the nat
+    table and the KUBE-* chains are ignored.
 
-    With iptables-legacy, the nat table and the KUBE-* chains are ignored.
+    Raises:
+        ReadError: The rules couldn't be read, for example because they changed mid-read.
     """
-    try:
-        versions = tuple(mode.firewall_version(families) for mode in modes)
-    except (HostError, KernelError, ReadError):
-        return ()
-    return None if all(version is None for version in versions) else versions
+    with as_read_error():
+        versions = {mode.name: mode.firewall_version(families) for mode in modes}
+    return {name: version for name, version in versions.items() if version is not None}
 
 
 def has_firewall(family: Family) -> bool:
     """Return whether another program's rules could drop packets, or True if that is unknown."""
-    modes = all_modes(default_config(), SubprocessRunner())
-    return firewall_versions(modes, [family]) is not None
+    try:
+        return bool(firewall_versions(all_modes(default_config(), SubprocessRunner()), [family]))
+    except ReadError:
+        return True

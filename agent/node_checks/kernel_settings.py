@@ -56,7 +56,7 @@ class KernelQueries(msgspec.Struct, frozen=True):
             full. Each is named after its endpoint's chain.
         route_table: Returns an IP family's routes.
         port_without_hairpin: Given a bridge and a pod IP, returns the pod's bridge port if its
-            hairpin mode is off, and "" otherwise.
+            hairpin mode is off, and None otherwise.
     """
 
     setting: Callable[[str], int | None]
@@ -65,7 +65,7 @@ class KernelQueries(msgspec.Struct, frozen=True):
     pod_networks: Callable[[str], set[str]]
     full_affinity_lists: Callable[[], set[str]]
     route_table: Callable[[Family], list[Route]]
-    port_without_hairpin: Callable[[str, str], str]
+    port_without_hairpin: Callable[[str, str], str | None]
 
     def route(self, address: str) -> str | None:
         """Return the outgoing interface for an IP, or None if there is no route."""

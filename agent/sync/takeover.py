@@ -27,12 +27,12 @@ _CONFLICT_THRESHOLD = 3
 class Leftover(NamedTuple):
     """A kernel object left behind by a proxy, and the function that removes it.
 
-    ``name`` is shown to the user, as in ``nftables table ip kube-proxy``. An entry with an empty
+    ``name`` is shown to the user, as in ``nftables table ip kube-proxy``. An entry without a
     name isn't reported: it only prepares for removing later entries, for example by deleting the
     rules that still reference a leftover IP set.
     """
 
-    name: str
+    name: str | None
     remove: Callable[[], None]
 
 

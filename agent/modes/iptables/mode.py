@@ -274,7 +274,7 @@ class IptablesMode:
                 remove = functools.partial(leftovers.remove_replaced_rules, iptables)
                 yield Leftover(f"iptables rules ({tool.backend.value})", remove)
             elif has_ipvs:  # IPVS mode's IP sets can't be deleted while rules reference them
-                yield Leftover("", functools.partial(leftovers.remove_ipvs_chains, iptables))
+                yield Leftover(None, functools.partial(leftovers.remove_ipvs_chains, iptables))
 
     def _has_rules(self, tool: Tool, family: Family) -> bool:
         """Return whether a backend's nat table contains KUBE-SERVICES or any per-Service chain.

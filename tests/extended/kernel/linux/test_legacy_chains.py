@@ -74,7 +74,7 @@ def test_leftovers_are_listed_again_only_after_the_table_changes(namespace: Name
     lister = Lister(namespace)
     mode = IptablesMode(default_config(), lister)
 
-    def find_leftovers() -> list[str]:
+    def find_leftovers() -> list[str | None]:
         return [leftover.name for leftover in mode.leftovers(Family.V4, {Proxy.EITHER})]
 
     before = [namespace.call(find_leftovers) for _ in range(3)]
