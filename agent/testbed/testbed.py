@@ -74,12 +74,11 @@ _FORWARDING = {"ipv4/ip_forward": 1, "ipv6/conf/all/forwarding": 1}
 
 @dataclasses.dataclass(frozen=True)
 class Pod:
-    """A simulated pod with its own network namespace. ``remote`` means that it is on node-2."""
+    """A simulated pod with its own network namespace."""
 
     name: str
     namespace: Namespace
     ips: Pair
-    remote: bool = False
 
 
 class Testbed(contextlib.ExitStack):
@@ -210,7 +209,7 @@ class Testbed(contextlib.ExitStack):
                 *_address_commands("eth0", (v4, v6), _FULL_PREFIX),
                 *(f"route add default via {gateway} dev eth0 onlink" for gateway in gateways),
             )
-            pods.append(Pod(name, namespace, (v4, v6), remote=label == "remote"))
+            pods.append(Pod(name, namespace, (v4, v6)))
         return tuple(pods)
 
     def _catch_signals(self) -> None:

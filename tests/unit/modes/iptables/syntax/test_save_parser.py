@@ -152,7 +152,7 @@ def test_second_quoted_string_of_a_rule_may_contain_a_newline() -> None:
     text = f"*nat\n:X - [0:0]\n-A X {rule}\nCOMMIT\n"
 
     assert parse_save(text) == {"nat": {"X": [rule]}}
-    assert _entry_tuples(read_save(text).tables["nat"]["X"].entries) == [(rule, 3, 0, 0)]
+    assert _entry_tuples(read_save(text).tables["nat"]["X"].entries) == [(rule, 3, 0)]
 
 
 def test_comment_that_looks_like_a_rule_is_not_a_second_rule() -> None:
@@ -185,7 +185,7 @@ def test_insert_creates_an_undeclared_built_in_chain() -> None:
         ("X", ""),
         ("OUTPUT", "ACCEPT"),
     ]
-    assert _entry_tuples(dump["OUTPUT"].entries) == [("-j RETURN", 4, 0, 0), ("-j X", 3, 0, 0)]
+    assert _entry_tuples(dump["OUTPUT"].entries) == [("-j RETURN", 4, 0), ("-j X", 3, 0)]
     for text, why in (
         ("*nat\n-I y -j DROP\nCOMMIT\n", "line 2: unexpected '-I y"),
         ("*nat\n-I Y-Z -j DROP\nCOMMIT\n", "line 2: unexpected '-I Y-Z"),
@@ -219,18 +219,18 @@ COMMIT
 """
 
 
-def _entry_tuples(entries: list[Entry]) -> list[tuple[str, int, int, int]]:
-    """Return each rule's ``(text, line, packets, bytes)``.
+def _entry_tuples(entries: list[Entry]) -> list[tuple[str, int, int]]:
+    """Return each rule's ``(text, line, packets)``.
 
     Also assert that the rule numbers run 1, 2, 3 and so on.
     """
     assert [entry.number for entry in entries] == [*range(1, len(entries) + 1)]
-    return [(entry.text, entry.line, entry.packets, entry.bytes) for entry in entries]
+    return [(entry.text, entry.line, entry.packets) for entry in entries]
 
 
 def _policies_and_rules(
     dump: SaveOutput,
-) -> dict[str, dict[str, tuple[str, list[tuple[str, int, int, int]]]]]:
+) -> dict[str, dict[str, tuple[str, list[tuple[str, int, int]]]]]:
     """Convert a dump to ``{table: {chain: (policy, rule tuples)}}`` for easy comparison."""
     return {
         table: {
@@ -248,13 +248,13 @@ def test_non_adjacent_rules_of_a_chain_are_collected_in_order() -> None:
             "X": (
                 "",
                 [
-                    ("-j A", 4, 0, 0),
-                    ("", 5, 0, 0),
-                    ("-j C", 7, 0, 0),
-                    ('--c "\n"', 8, 0, 0),
+                    ("-j A", 4, 0),
+                    ("", 5, 0),
+                    ("-j C", 7, 0),
+                    ('--c "\n"', 8, 0),
                 ],
             ),
-            "Y": ("", [("-j B", 6, 0, 0)]),
+            "Y": ("", [("-j B", 6, 0)]),
         }
     }
 
@@ -264,11 +264,11 @@ def test_policies_counters_lines_remarks_and_generator_are_parsed() -> None:
 
     assert _policies_and_rules(dump) == {
         "filter": {
-            "X": ("", [("-j C", 13, 0, 0), ("-j A", 8, 0, 0), ("", 9, 0, 0)]),
-            "INPUT": ("DROP", [('-m comment --comment "a\nb" -j X', 10, 5, 300)]),
-            "OUTPUT": ("ACCEPT", [("", 12, 6, 400)]),
+            "X": ("", [("-j C", 13, 0), ("-j A", 8, 0), ("", 9, 0)]),
+            "INPUT": ("DROP", [('-m comment --comment "a\nb" -j X', 10, 5)]),
+            "OUTPUT": ("ACCEPT", [("", 12, 6)]),
         },
-        "raw": {"X": ("", [("-j B", 18, 0, 0)])},
+        "raw": {"X": ("", [("-j B", 18, 0)])},
     }
     assert dump.remarks == ['Warning: "odd', "note"]
     assert dump.generator == "iptables-save v1.8.9 (nf_tables)"
