@@ -215,7 +215,7 @@ def _connection_state(values: list[str], packet: PacketAtHook) -> bool | None:
     if not packet.has_connection:
         states = {"INVALID"}
     elif state.tracked:
-        states = {packet.packet.state}
+        states = {"NEW"}
     else:
         states = {"UNTRACKED"}
     if state.endpoint:
@@ -267,9 +267,9 @@ def _contains_port(values: list[str], port: int) -> bool | None:
     return False
 
 
-def _tcp_flags(values: list[str], packet: PacketAtHook) -> bool | None:
+def _tcp_flags(values: list[str], _packet: PacketAtHook) -> bool | None:
     """Evaluate ``--tcp-flags MASK FLAGS`` for a new connection, whose packet has only SYN set."""
-    if packet.packet.state != "NEW" or len(values) != 2:
+    if len(values) != 2:
         return None
     mask = values[0].split(",")
     flags = values[1].split(",")
@@ -293,7 +293,7 @@ _OPTIONS: dict[str, Callable[[list[str], PacketAtHook], Probability]] = {
     # --ports also matches on the source port, which is unknown, so a miss is inconclusive.
     "--ports": lambda values, p: _contains_port(values, p.state.port) or None,
     "--tcp-flags": _tcp_flags,
-    "--syn": lambda _values, packet: 1 if packet.packet.state == "NEW" else None,
+    "--syn": _always,
     "--mark": _mark,
     "--match-set": _ip_set,
     "--state": _connection_state,

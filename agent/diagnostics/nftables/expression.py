@@ -261,7 +261,7 @@ def _payload(payload: Payload, at_hook: PacketAtHook) -> Value:
     if payload.protocol not in {"th", packet.protocol, "ether", "vlan"}:
         raise MissingFieldError
     if payload.field == "flags":
-        return FLAGS["syn"] if packet.state == "NEW" else None
+        return FLAGS["syn"]
     return state.port if payload.field == "dport" else None
 
 
@@ -283,13 +283,12 @@ def _meta(key: str, at_hook: PacketAtHook) -> Value:
 def _conntrack_value(wanted: ConntrackKey, at_hook: PacketAtHook) -> Value:
     packet = at_hook.packet
     state = at_hook.state
-    has_connection = at_hook.has_connection and packet.state != "INVALID"
     if wanted.key == "state":
-        if not has_connection:
+        if not at_hook.has_connection:
             return FLAGS["invalid"]
-        return FLAGS[packet.state.lower() if state.tracked else "untracked"]
+        return FLAGS["new" if state.tracked else "untracked"]
 
-    if not (has_connection and state.tracked):
+    if not (at_hook.has_connection and state.tracked):
         raise MissingFieldError
     if wanted.direction != "original":
         return None

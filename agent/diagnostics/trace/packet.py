@@ -12,7 +12,7 @@ from agent.state.model import Family
 
 
 class Packet(msgspec.Struct, frozen=True):
-    """The packet to trace, normally the first of a connection, before any rule has modified it.
+    """The packet to trace: the first of a connection, before any rule has modified it.
 
     The source IP and the incoming interface can be left partly unspecified, so that one trace
     covers a whole class of clients.
@@ -23,7 +23,6 @@ class Packet(msgspec.Struct, frozen=True):
         interface: The incoming interface. Empty for a locally generated packet, or None if unknown.
         avoids: If the interface is unknown, patterns that it is known not to match, like ``veth+``.
         interface_prefix: If the interface is unknown, a prefix that its name is known to have.
-        state: The conntrack state.
         source_avoids: If not None, the source IP is treated as unknown, except that it is outside
             these CIDRs.
         is_example: Whether ``source`` is a placeholder rather than a specific client's IP. If so, a
@@ -38,7 +37,6 @@ class Packet(msgspec.Struct, frozen=True):
     interface: str | None = ""
     avoids: tuple[str, ...] = ()
     interface_prefix: str = ""
-    state: str = "NEW"
     mark: int = 0
     source_avoids: tuple[str, ...] | None = None
     is_example: bool = True

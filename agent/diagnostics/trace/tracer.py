@@ -120,8 +120,7 @@ class _Tracer:
 
     def run(self) -> Trace:
         packet = self._packet
-        tracked = packet.state != "UNTRACKED"
-        state = PacketState(packet.destination, packet.port, packet.mark, tracked=tracked)
+        state = PacketState(packet.destination, packet.port, packet.mark)
         packets = {state: Fraction(1)}
 
         if packet.interface == "":
@@ -223,12 +222,11 @@ class _Tracer:
         - The nat chains at INPUT and POSTROUTING, once it has been SNATed.
         - All nat chains, once it has looped back through ``lo``.
         """
-        is_new = state.tracked and self._packet.state in {"NEW", "RELATED"}
         if hook in {"INPUT", "POSTROUTING"}:
             translated = bool(state.masqueraded or state.source)
         else:
             translated = bool(state.endpoint)
-        return is_new and not self._has_looped_back and not translated
+        return state.tracked and not self._has_looped_back and not translated
 
     def _at_hook(self, chain: BaseChain, state: PacketState) -> PacketAtHook:
         """Work out the packet's interfaces at a base chain, and whether conntrack has seen it."""

@@ -156,18 +156,6 @@ def test_tree_and_flat_layout_give_the_same_outcomes() -> None:
         )
 
 
-def test_established_connections_skip_the_nat_table() -> None:
-    (outcome,) = trace(PROXY_RULES, packet("10.96.0.1", state="ESTABLISHED"), HOST).default_outcomes
-
-    assert (outcome.end, outcome.endpoint) == (PathEnd.PASSED, "")
-
-
-def test_invalid_packets_are_dropped() -> None:
-    (outcome,) = trace(PROXY_RULES, packet("10.64.0.1", state="INVALID"), HOST).default_outcomes
-
-    assert str(outcome.by) == "filter KUBE-FORWARD rule 1"
-
-
 def test_packet_from_the_node_to_itself_enters_through_loopback() -> None:
     """After OUTPUT and POSTROUTING, the packet traverses INPUT, where ``-i lo`` matches it."""
     rules = tables("-A INPUT -i lo -p tcp -m tcp --dport 22 -j DROP")
