@@ -414,7 +414,7 @@ def delete(family: Family, stale: Sequence[ConntrackEntry]) -> int:
     """
     action = f"deleting {family.value} conntrack entries"
     with NetlinkSocket() as sock:
-        errors = sock.request_batch(
+        _, errors = sock.query_batch(
             action, FAMILIES[family], _DELETE, _request_bodies(family, stale)
         )
     _raise_unless_enoent(action, errors)

@@ -127,32 +127,19 @@ class NetlinkSocket:
 
     def request(self, action: str, family: int, kind: int, body: bytes = b"") -> list[bytes]:
         """Send one request and return the reply messages, excluding the final ACK."""
-        self._send(action, _message(family, kind, _NLM_F_REQUEST | _NLM_F_ACK, body))
-        replies: list[bytes] = []
-        for message_type, message in self._receive(action):
-            if message_type == _NLMSG_ERROR:
-                _raise_on_error(action, message)
-                break
-            replies.append(message)
+        replies, errors = self.query_batch(action, family, kind, [body])
+        if errors:
+            raise error_from_errno(action, errors[0])
         return replies
-
-    def request_batch(
-        self, action: str, family: int, kind: int, bodies: Sequence[bytes]
-    ) -> list[int]:
-        """Send independent requests in one write, returning the errno of each rejected one.
-
-        Rejections don't raise. Each queues an error message in the socket's receive buffer, so
-        limit a batch to a few hundred requests.
-        """
-        return self.query_batch(action, family, kind, bodies)[1]
 
     def query_batch(
         self, action: str, family: int, kind: int, bodies: Sequence[bytes]
     ) -> tuple[list[bytes], list[int]]:
         """Send independent requests in one write, and return ``(reply messages, errnos)``.
 
-        A rejected request adds an errno instead of raising. All replies must fit in the socket's
-        receive buffer, so limit a batch to a few dozen requests. ``bodies`` must not be empty.
+        A rejected request adds an errno instead of raising. All replies and errors must fit in the
+        socket's receive buffer, so limit a batch to a few dozen lookups or a few hundred deletions.
+        ``bodies`` must not be empty.
         """
         first = b"".join(_message(family, kind, _NLM_F_REQUEST, body) for body in bodies[:-1])
         self._send(action, first + _message(family, kind, _NLM_F_REQUEST | _NLM_F_ACK, bodies[-1]))

@@ -141,7 +141,7 @@ def test_a_kernel_error_raises_the_matching_exception(
     ask: Callable[..., list[bytes]], number: int, kind: type[Exception]
 ) -> None:
     with pytest.raises(kind) as caught:
-        ask(message(ERROR, status(number)))
+        ask(message(ERROR, status(number) + message(ENTRY, flags=5)))  # it echoes the request
 
     assert getattr(caught.value, "number", number) == number
 
@@ -163,7 +163,7 @@ def test_a_batch_returns_the_errors_of_its_requests() -> None:
     gone = message(ERROR, status(errno.ENOENT) + request)
     netlink = netlink_receiving(gone + gone, message(ERROR, status(0) + last))
 
-    assert netlink.request_batch("deleting", 0, ENTRY, [b"...."] * 4) == [errno.ENOENT] * 2
+    assert netlink.query_batch("deleting", 0, ENTRY, [b"...."] * 4) == ([], [errno.ENOENT] * 2)
 
 
 @pytest.mark.parametrize(
