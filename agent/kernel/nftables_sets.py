@@ -26,6 +26,7 @@ from agent.kernel.netlink import (
     values,
 )
 from agent.state.addresses import canonical_addresses
+from agent.sync.size_limit import SizeLimit
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -72,16 +73,7 @@ def transactions(requests: Iterable[Request]) -> Iterator[list[Request]]:
 
     A change of a few hundred elements is therefore atomic, but a larger one can fail halfway.
     """
-    transaction: list[Request] = []
-    size = 0
-    for request in requests:
-        if transaction and size + len(request.body) > _MAX_TRANSACTION_BYTES:
-            yield transaction
-            transaction, size = [], 0
-        transaction.append(request)
-        size += len(request.body)
-    if transaction:
-        yield transaction
+    return SizeLimit(_MAX_TRANSACTION_BYTES).batches(requests, lambda request: len(request.body))
 
 
 class NftSet(NamedTuple):
