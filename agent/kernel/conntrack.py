@@ -216,20 +216,14 @@ def established_dnat(family: Family) -> Iterator[tuple[tuple[str, str, int], tup
 
 
 def all_dnat(family: Family) -> Iterator[tuple[bytes, tuple[str, str, int], str]]:
-    """Stream ``(key, destination, endpoint)`` for each DNAT entry, whatever its state.
+    """Stream ``(identity, destination, endpoint)`` for each DNAT entry, whatever its state.
 
-    The key is the entry's raw original and reply tuples, which identify it across dumps. The
-    destination is ``(protocol, IP, port)``, and the endpoint is an ``ip:port`` string.
+    The destination is ``(protocol, IP, port)``, and the endpoint is an ``ip:port`` string.
     """
-    end = ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size
     for entry in connections(family):
         if entry.destination != entry.endpoint:
             endpoint = Endpoint(*entry.endpoint).address
-            yield (
-                entry.message[ATTRIBUTES_OFFSET:end],
-                (entry.protocol, *entry.destination),
-                endpoint,
-            )
+            yield identity(family, entry), (entry.protocol, *entry.destination), endpoint
 
 
 def unanswered_without_dnat(family: Family) -> Iterator[ConntrackEntry]:
@@ -241,32 +235,18 @@ def unanswered_without_dnat(family: Family) -> Iterator[ConntrackEntry]:
             yield connection
 
 
-def unanswered_tcp_dnat(family: Family) -> Iterator[ConntrackEntry]:
-    """Stream the TCP DNAT entries that haven't seen a reply from their endpoint."""
-    return _dnat_entries(family, "tcp", replied=False)
+def identity(family: Family, entry: ConntrackEntry) -> bytes:
+    """Return an entry's raw original and reply tuples, which identify it across dumps."""
+    return entry.message[ATTRIBUTES_OFFSET : ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size]
 
 
-def unanswered_dnat(family: Family) -> Iterator[tuple[bytes, ConntrackEntry]]:
-    """Stream ``(key, entry)`` for each DNAT entry that hasn't seen a reply.
-
-    The key identifies the entry across dumps, as in ``all_dnat``.
-    """
-    end = ATTRIBUTES_OFFSET + _TUPLE_LAYOUTS[family][0].size
-    for entry in _dnat_entries(family, replied=False):
-        yield entry.message[ATTRIBUTES_OFFSET:end], entry
-
-
-def _dnat_entries(family: Family, protocol: str = "", *, replied: bool) -> Iterator[ConntrackEntry]:
+def dnat_entries(family: Family, protocol: str = "", *, replied: bool) -> Iterator[ConntrackEntry]:
+    """Stream the DNAT entries that have seen a reply (even if since closed), or that haven't."""
     mask = _DST_NAT | _SEEN_REPLY
     body = _status_filter(mask if replied else _DST_NAT, mask=mask)
     for entry in connections(family, protocol, body):
         if entry.destination != entry.endpoint and _has_seen_reply(entry.message) == replied:
             yield entry
-
-
-def replied_dnat(family: Family) -> Iterator[ConntrackEntry]:
-    """Stream the TCP, UDP and SCTP DNAT entries that have seen a reply, even if since closed."""
-    return _dnat_entries(family, replied=True)
 
 
 def tcp_dnat(family: Family) -> Iterator[ConntrackEntry]:

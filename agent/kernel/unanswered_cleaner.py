@@ -97,7 +97,7 @@ class UnansweredCleaner(Worker):
 
         started = time.monotonic()
         deleted = 0
-        entries = filter(is_stale, conntrack.unanswered_tcp_dnat(family))
+        entries = filter(is_stale, conntrack.dnat_entries(family, "tcp", replied=False))
         while waiting := list(islice(entries, _MAX_WAITING)):
             if not self.sleep_unless_stopped(_GRACE_SECONDS):
                 break

@@ -24,11 +24,11 @@ from agent.errors import KernelError
 from agent.kernel import sysctl
 from agent.kernel.conntrack import (
     client_of,
+    dnat_entries,
     established_dnat,
-    replied_dnat,
+    identity,
     seconds_left,
     tcp_state,
-    unanswered_dnat,
 )
 
 if TYPE_CHECKING:
@@ -130,7 +130,7 @@ def _unanswered(family: Family) -> Iterator[tuple[SocketAddress, SocketAddress, 
     False if the connection has been idle for over ``_RECENT_SECONDS``. It is also False if the
     endpoint recently replied to other clients but not to this one, which suggests a NetworkPolicy.
     """
-    before = {identity for identity, _ in unanswered_dnat(family)}
+    before = {identity(family, entry) for entry in dnat_entries(family, replied=False)}
     if not before:
         return
 
@@ -139,10 +139,11 @@ def _unanswered(family: Family) -> Iterator[tuple[SocketAddress, SocketAddress, 
     time.sleep(_REPLY_WAIT_SECONDS)
     entries = [
         entry
-        for identity, entry in unanswered_dnat(family)
+        for entry in dnat_entries(family, replied=False)
         # For TCP, require SYN_SENT. If conntrack first sees a connection after its handshake, it
         # also marks the entry as unreplied, even though the endpoint accepted the connection.
-        if identity in before and (entry.protocol != "tcp" or tcp_state(entry) == "syn_sent")
+        if identity(family, entry) in before
+        and (entry.protocol != "tcp" or tcp_state(entry) == "syn_sent")
     ]
 
     served = _served_clients(family, {entry.endpoint for entry in entries}, timeouts)
@@ -165,7 +166,7 @@ def _served_clients(
 ) -> dict[tuple[str, int], set[str]]:
     """Map each of the endpoints that has replied recently to the client IPs it replied to."""
     served: dict[tuple[str, int], set[str]] = {}
-    for entry in replied_dnat(family) if endpoints else ():
+    for entry in dnat_entries(family, replied=True) if endpoints else ():
         if entry.endpoint in endpoints and _is_recent(entry, timeouts):
             served.setdefault(entry.endpoint, set()).add(client_of(family, entry)[0])
     return served

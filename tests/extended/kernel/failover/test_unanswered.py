@@ -27,22 +27,24 @@ def test_connection_established_during_the_cleanup_survives(
 
     Deleting the entries based on that stale list would break the established connections.
     """
-    list_entries = conntrack.unanswered_tcp_dnat
+    list_entries = conntrack.dnat_entries
     with FailoverCluster(NFTABLES, "none") as cluster:
         draining, successor = cluster.endpoints(2)
         service = cluster.service([draining])
         draining.filter("tcp flags == syn drop")
         with cluster.connect(service, 3) as clients:
 
-            def list_then_complete_handshakes(family: Family) -> list[conntrack.ConntrackEntry]:
-                entries = list(list_entries(family))
+            def list_then_complete_handshakes(
+                family: Family, protocol: str, *, replied: bool
+            ) -> list[conntrack.ConntrackEntry]:
+                entries = list(list_entries(family, protocol, replied=replied))
                 assert len(entries) >= 3
                 draining.filter()
                 assert clients.wait() == {draining.ip: 3}
                 cluster.set_endpoints(service, [successor])
                 return entries
 
-            monkeypatch.setattr(conntrack, "unanswered_tcp_dnat", list_then_complete_handshakes)
+            monkeypatch.setattr(conntrack, "dnat_entries", list_then_complete_handshakes)
             cleaner = UnansweredCleaner(lambda *_: None, fast_open_connections)
             cleaner.update(IndexedStore().put(successor.ip, ip=service.address()[0]), is_first=True)
             cluster.node.call(cleaner.step)
