@@ -12,7 +12,6 @@ import re
 import time
 from typing import TYPE_CHECKING
 
-from agent import logs
 from agent.errors import LeftoverError, ToolMissingError
 from agent.kernel import nftables_netlink
 from agent.kernel.netlink import NetlinkSocket
@@ -73,10 +72,7 @@ class NftablesMode:
 
     def probe(self) -> Capabilities:
         """Detect and log the usable IP families. Raises HostError if there are none."""
-        nft = program.probe(self._runner)
-        families = [family.value for family in nft.families]
-        logs.get().info("nftables", version=nft.version, path=str(nft.program), families=families)
-        return Capabilities(version=nft.version, description=nft.version, missing=nft.missing)
+        return program.probe(self._runner)
 
     def write_loopback_guard(self) -> None:
         """Write the table that drops packets from other hosts to 127.0.0.0/8."""

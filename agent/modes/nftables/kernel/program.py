@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import platform
 import re
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
+from agent import logs
 from agent.errors import (
     HostError,
     KernelError,
@@ -17,6 +18,7 @@ from agent.errors import (
 )
 from agent.kernel import nftables_netlink
 from agent.kernel.subprocess_runner import is_transient
+from agent.modes.interface import Capabilities
 from agent.modes.nftables.kernel import calico
 from agent.modes.nftables.rules.chains import (
     NODE_PORTS,
@@ -31,8 +33,6 @@ from agent.state.addresses import canonical_addresses
 from agent.state.model import Family, NodeConfig
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from agent.kernel.subprocess_runner import Runner
     from agent.kernel.table_monitor import TableWatch
     from agent.sync.foreign_changes import ForeignChanges
@@ -42,17 +42,8 @@ if TYPE_CHECKING:
 DESTINATION = re.compile(r"(?:([\da-f.:]+) \. )?\b(tcp|udp|sctp) \. (\d+)")
 
 
-class NftFeatures(NamedTuple):
-    """The node's nft binary and the IP families that it supports, as detected at startup."""
-
-    program: Path
-    version: str
-    families: tuple[Family, ...]  # the usable IP families
-    missing: dict[Family, str]  # nft's error message for each unusable IP family
-
-
-def probe(runner: Runner) -> NftFeatures:
-    """Detect which IP families support nftables mode by running ``nft --check`` on a sample table.
+def probe(runner: Runner) -> Capabilities:
+    """Detect and log the usable IP families by running ``nft --check`` on a sample table.
 
     Raises:
         ToolMissingError: nft is not installed.
@@ -66,7 +57,6 @@ def probe(runner: Runner) -> NftFeatures:
             " set mode to iptables"
         )
 
-    program = nft.program
     version = nft.version()
     missing: dict[Family, str] = {}
     for family in Family:
@@ -85,8 +75,9 @@ def probe(runner: Runner) -> NftFeatures:
             " Linux 5.13, with the kernel options listed in docs/reference/compatibility.md."
             " Check these requirements, or set mode to iptables"
         )
-    families = tuple(family for family in Family if family not in missing)
-    return NftFeatures(program=program, version=version, families=families, missing=missing)
+    families = [family.value for family in Family if family not in missing]
+    logs.get().info("nftables", version=version, path=str(nft.program), families=families)
+    return Capabilities(version=version, description=version, missing=missing)
 
 
 def _probe_commands(node: NodeConfig) -> str:
