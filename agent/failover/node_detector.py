@@ -32,7 +32,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from agent.backoff import backoff_delay
-from agent.failover.probes import ProbeResult
 from agent.state.ejection import NodeState
 from agent.sync.rate_limit import RateLimit
 
@@ -84,6 +83,17 @@ _OVERDUE_SECONDS = 0.5
 #: outage.
 _LOOKUP_BACKOFF_SECONDS = 10.0
 _MAX_LOOKUPS = 4
+
+
+class ProbeResult(enum.Enum):
+    """The outcome of probing one IP address."""
+
+    #: The target sent an echo reply, a SYN-ACK or an RST.
+    REPLIED = enum.auto()
+    #: The probe timed out, or the network reported the target as unreachable.
+    NO_REPLY = enum.auto()
+    #: A local error, such as running out of file descriptors. This says nothing about the target.
+    NOT_SENT = enum.auto()
 
 
 class _Event(enum.Enum):

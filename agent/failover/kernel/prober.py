@@ -19,9 +19,9 @@ import struct
 import time
 from typing import TYPE_CHECKING
 
+from agent.failover.node_detector import ProbeResult
 from agent.failover.packets import echo_request
 from agent.failover.probe_rules import PROBE_PRIORITY
-from agent.failover.probes import ProbeResult
 from agent.kernel.netlink import FAMILIES
 from agent.state.model import Family
 

@@ -12,7 +12,7 @@ import pytest
 from scapy.layers.inet import ICMP, IP
 
 from agent.failover.kernel.prober import Prober
-from agent.failover.probes import ProbeResult
+from agent.failover.node_detector import ProbeResult
 from tests.support.netns.endpoints import send_packets
 from tests.support.wait import until
 
