@@ -11,12 +11,8 @@ from __future__ import annotations
 
 import http.client
 from http import HTTPStatus
-from typing import TYPE_CHECKING
 
 from agent.cluster.source import ApiError, WatchEndReason
-
-if TYPE_CHECKING:
-    from agent.cluster.objects import Kind
 
 
 class UnreachableError(ApiError):
@@ -44,13 +40,6 @@ class MalformedResponseError(ApiError):
     """The response is truncated, too large, or not a valid list or watch event."""
 
     watch_end = WatchEndReason.MALFORMED
-
-
-class ClosedWatchError(ApiError):
-    """The server ended a watch long before its timeout, without an error."""
-
-    def __init__(self, kind: Kind) -> None:
-        super().__init__(f"the API server closed the {kind.value} watch early")
 
 
 class VersionAheadError(ApiError):

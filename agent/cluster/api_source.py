@@ -46,7 +46,6 @@ import msgspec
 from agent import logs
 from agent.backoff import backoff_delay
 from agent.cluster.api_errors import (
-    ClosedWatchError,
     StatusError,
     UnreachableError,
     VersionAheadError,
@@ -317,7 +316,8 @@ class _Reflector:
         if watch_failed:
             if not self._can_skip_relist(failure):
                 self._version = ""
-            self._back_off(event, failure or ClosedWatchError(self.kind))
+            closed_early = ApiError(f"the API server closed the {self.kind.value} watch early")
+            self._back_off(event, failure or closed_early)
         elif self._needs_version_check:
             self._log.info(event, error=str(failure or ""), relist=False)
             first = self._settings.backoff_first
