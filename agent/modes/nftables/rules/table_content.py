@@ -128,10 +128,7 @@ class DesiredTable:
 
     def _compile(self, record: ServiceRecord, *, keeps_slots: bool = True) -> None:
         key = record.key
-        family = self.node.family
-        ports = record.service_ports(family)
-        endpoints = record.endpoints(family)
-        by_port = [(port, endpoints.get((port.port_name, port.protocol), ())) for port in ports]
+        by_port = record.ports_with_endpoints(self.node.family)
 
         total = sum(len(port_endpoints) for _, port_endpoints in by_port)
         self.total_endpoints += total - self._endpoints.pop(key, 0)
