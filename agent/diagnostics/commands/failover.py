@@ -26,6 +26,7 @@ from agent.failover.elements import element_text
 from agent.failover.sets import NODE_IPS
 from agent.kernel.agent_socket import agent_is_running
 from agent.kernel.local_http import LocalHttpError, fetch, local_url
+from agent.serve.agent_status import FamilyStatus
 from agent.state.addresses import is_loopback
 from agent.state.destinations import Destinations
 from agent.state.model import FAILOVER_TABLE, FailoverLevel
@@ -44,16 +45,8 @@ if TYPE_CHECKING:
 _TIMEOUT_SECONDS = 3.0
 
 
-class _AgentFamily(msgspec.Struct, rename="camel"):
-    """One IP family's failover fields in the agent's ``/statusz`` response."""
-
-    family: str
-    failover: str = "none"
-    failover_error: str = ""
-
-
 class _AgentStatus(msgspec.Struct):
-    families: list[_AgentFamily]
+    families: list[FamilyStatus]
 
 
 class FailoverCheck(NamedTuple):
@@ -170,7 +163,7 @@ def check_missing_table(
     level = str(given_level or FailoverLevel.NONE)
     if status is not None:
         matching = (entry for entry in status.families if entry.family == family.value)
-        agent = next(matching, _AgentFamily(family.value))
+        agent = next(matching, FamilyStatus(family.value, failover=str(FailoverLevel.NONE)))
         if error := agent.failover_error:
             return FailoverCheck(warnings=(f"{family.value} failover is unavailable: {error}",))
         level = agent.failover
