@@ -14,6 +14,16 @@ from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int, routes_localnet
 from agent.state.node import KernelFacts
 
 
+def read_facts(addresses: tuple[str, ...], *, localnet: bool) -> KernelFacts:
+    """Read the sysctls, and combine them with the node's ``addresses`` (CIDRs) and ``localnet``."""
+    return KernelFacts(
+        tcp_liberal=bool(read_int(TCP_BE_LIBERAL)),
+        localnet=localnet,
+        route_localnet=routes_localnet(),
+        addresses=addresses,
+    )
+
+
 class FactsReader:
     """Reads ``KernelFacts``, remembering them in case a later read fails.
 
@@ -24,7 +34,7 @@ class FactsReader:
 
     def __init__(self, *, localnet: bool) -> None:
         self._localnet = localnet
-        self._last = self._read_sysctls(addresses=())
+        self._last = read_facts((), localnet=localnet)
 
     def read(self) -> KernelFacts:
         """Return the current facts.
@@ -33,15 +43,7 @@ class FactsReader:
         The usual cause is a lack of file descriptors, which would make every sysctl look unset.
         """
         try:
-            self._last = self._read_sysctls(addresses=node_cidrs())
+            self._last = read_facts(node_cidrs(), localnet=self._localnet)
         except NetlinkError as error:
             logs.get().warning("cannot read node addresses", error=str(error))
         return self._last
-
-    def _read_sysctls(self, *, addresses: tuple[str, ...]) -> KernelFacts:
-        return KernelFacts(
-            tcp_liberal=bool(read_int(TCP_BE_LIBERAL)),
-            localnet=self._localnet,
-            route_localnet=routes_localnet(),
-            addresses=addresses,
-        )

@@ -10,15 +10,13 @@ from agent.diagnostics.checks.local_pods import Links, local_pods
 from agent.diagnostics.checks.sender import Pod, example_address
 from agent.diagnostics.trace.packet import Host
 from agent.errors import InspectionError, KernelError
+from agent.kernel.facts import read_facts
 from agent.kernel.interface_addresses import list_addresses, node_cidrs
 from agent.kernel.route_table import list_neighbors, virtual_interfaces
 from agent.kernel.routes import source_ip_for
 from agent.kernel.sysctl import (
     ROUTE_LOCALNET,
-    TCP_BE_LIBERAL,
     is_settable,
-    read_int,
-    routes_localnet,
 )
 from agent.node_checks.kernel_queries import LIVE_KERNEL
 from agent.node_checks.kernel_settings import KernelQueries
@@ -62,13 +60,8 @@ def this_node(options: RuleSource) -> NodeFacts:
     except KernelError as error:
         raise InspectionError(str(error)) from error
 
-    facts = KernelFacts(
-        tcp_liberal=bool(read_int(TCP_BE_LIBERAL)),
-        # An unprivileged agent can't enable route_localnet, so it omits the rules that need it.
-        localnet=is_settable(ROUTE_LOCALNET, 1),
-        route_localnet=routes_localnet(),
-        addresses=cidrs,
-    )
+    # An unprivileged agent can't enable route_localnet, so it omits the rules that need it.
+    facts = read_facts(cidrs, localnet=is_settable(ROUTE_LOCALNET, 1))
     host = Host(ips | given_ips, LIVE_KERNEL.route, source_ip_for)
     return NodeFacts(host, facts, LIVE_KERNEL)
 
