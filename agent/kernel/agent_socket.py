@@ -13,7 +13,7 @@ import contextlib
 import socket
 from typing import TYPE_CHECKING
 
-from agent.kernel.listeners import listening_users, socket_rows
+from agent.kernel.listeners import list_listeners, socket_rows
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,4 +52,5 @@ def kube_proxy_is_running() -> bool:
 
     The agent uses the same ports by default, so a listener alone doesn't imply kube-proxy.
     """
-    return 0 in listening_users(*_KUBE_PROXY_PORTS) and not agent_is_running()
+    root_ports = {listener.port for listener in list_listeners("tcp") if listener.uid == 0}
+    return not root_ports.isdisjoint(_KUBE_PROXY_PORTS) and not agent_is_running()

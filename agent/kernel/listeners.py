@@ -39,11 +39,6 @@ def list_listeners(*protocols: str) -> Iterator[Listener]:
                 yield Listener(_parse_proc_ip(address), int(port, 16), protocol, int(uid))
 
 
-def listening_users(*ports: int) -> set[int]:
-    """Return the UIDs that own a socket listening on any of the given TCP ports, on any IP."""
-    return {listener.uid for listener in list_listeners("tcp") if listener.port in ports}
-
-
 def listeners_at(protocol: str, ip: str, port: int) -> list[Listener]:
     """Return the listening sockets that could receive a ``tcp`` or ``udp`` packet for an address.
 
