@@ -263,7 +263,7 @@ def _version(path: Path) -> tuple[int, ...]:
 
 
 class ManifestSource:
-    """An ``ObjectSource`` that polls manifests and sends a full list of each kind that changed.
+    """A source that polls manifests and sends a full list of each kind that changed.
 
     Args:
         paths: The files and directories to watch.

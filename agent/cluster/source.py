@@ -11,14 +11,11 @@ piling up in memory.
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple
 
 import msgspec
 
 from agent.cluster.objects import Key, Kind, Object
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: How long a watch must stay open to be considered successful, as in client-go's reflector.
 MIN_WATCH_SECONDS = 1.0
@@ -68,16 +65,6 @@ class SourceFailed(msgspec.Struct, frozen=True):
 
 
 Event = ListReplaced | Upserted | Deleted | ObjectRejected | SourceFailed
-
-
-class ObjectSource(Protocol):
-    """A producer of object events, which it delivers from its own background threads."""
-
-    def start(self, put: Callable[[Event], None]) -> None:
-        """Start the background threads, which call ``put`` with each event."""
-
-    def stop(self) -> None:
-        """Stop calling ``put``."""
 
 
 class SourceError(Exception):

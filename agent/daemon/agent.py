@@ -31,7 +31,6 @@ from agent.cluster.event_recorder import EventRecorder
 from agent.cluster.manifest_source import ManifestSource, check_watchable
 from agent.cluster.node_directory import NodeDirectory
 from agent.cluster.source import (
-    ObjectSource,
     SourceError,
     WatchObserver,
 )
@@ -309,7 +308,9 @@ class _Agent:
         metrics.health_check_ports_failing.read_from(lambda: len(self._health_ports.failed))
         return metrics
 
-    def _make_source(self, client: Client | None, observer: WatchObserver) -> ObjectSource:
+    def _make_source(
+        self, client: Client | None, observer: WatchObserver
+    ) -> ApiSource | ManifestSource:
         name = self._settings.name
         needs_cidrs = self._mode.uses_service_cidrs
         if client is None:
