@@ -40,8 +40,8 @@ from agent.config.config_file import ONENTH, read_file
 from agent.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslation, IpvsValue
 from agent.config.settings import IPVS, MODE_ALGORITHMS, NONE
 from agent.config.unused_settings import unused_settings
-from agent.config.value_types import as_text, split_host_port
-from agent.state.addresses import WILDCARDS
+from agent.config.value_types import as_text
+from agent.state.addresses import WILDCARDS, split_endpoint
 from agent.state.model import Family
 from agent.text import normalize_flag
 
@@ -407,7 +407,7 @@ def _check_conflicts(values: dict[str, Any]) -> None:
         raise click.UsageError(f"detectLocalMode {mode} requires {parameter}")
 
     # The health and metrics servers can't share a port on overlapping addresses.
-    servers = [split_host_port(values[key]) for key in _IPV6_DEFAULTS if values[key]]
+    servers = [split_endpoint(values[key]) for key in _IPV6_DEFAULTS if values[key]]
     hosts = {host for host, _ in servers}
     ports = {port for _, port in servers}
     same_address = len(hosts) == 1 or hosts.intersection(WILDCARDS.values())

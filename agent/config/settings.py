@@ -30,9 +30,8 @@ from agent.config.value_types import (
     cidrs,
     cidrs_and_keywords,
     host_port,
-    split_host_port,
 )
-from agent.state.addresses import WILDCARDS
+from agent.state.addresses import WILDCARDS, split_endpoint
 from agent.state.algorithms import AlgorithmPolicy
 from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, Family
 from agent.state.node import ALL, LOCALHOST, PRIMARY, NodeSettings, is_explicit_loopback
@@ -430,7 +429,7 @@ def address_policy(config: Config, api_server: Iterable[tuple[str, int]] = ()) -
     health and metrics ports, and the API server's ``(IP, port)`` pairs given in ``api_server``.
     """
     servers = filter(None, (config.healthz_bind_address, config.metrics_bind_address))
-    own_ports = [split_host_port(address)[1] for address in servers]
+    own_ports = [split_endpoint(address)[1] for address in servers]
     return AddressPolicy(
         external=_allowed_cidrs(config.allowed_external_ips),
         load_balancer=_allowed_cidrs(config.allowed_load_balancer_ips),

@@ -160,12 +160,6 @@ def as_text(value: object) -> str:
     return str(getattr(value, "value", value))  # unwrap enum members
 
 
-def split_host_port(address: str) -> tuple[str, int]:
-    """Split a validated address: ``[::1]:10249`` becomes ``("::1", 10249)``."""
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)
-
-
 def host_port(default_port: int, port_option: str) -> ValueType:
     """Return a parameter type for a listen address, normalized to ``IP:port``.
 

@@ -7,9 +7,8 @@ import http.client
 import os
 from urllib.parse import urlsplit
 
-from agent.config.value_types import split_host_port
 from agent.kernel.listeners import listeners_at
-from agent.state.addresses import bracketed
+from agent.state.addresses import bracketed, split_endpoint
 
 _LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  nothing is bound here
 #: Longer response bodies are truncated.
@@ -32,7 +31,7 @@ def local_url(address: str) -> str:
         LocalHttpError: An untrusted user would receive the request. Anyone can bind the port while
             it is free, so that listener could be impersonating the server.
     """
-    host, port = split_host_port(address)
+    host, port = split_endpoint(address)
     ip = _LOOPBACK_FOR_WILDCARD.get(host, host)
     for listener in listeners_at("tcp", ip, port):
         if not is_trusted(listener.uid):

@@ -24,12 +24,11 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from agent import logs
-from agent.config.value_types import split_host_port
 from agent.serve.connection_pool import BACKLOG, ConnectionPool
 from agent.serve.file_descriptors import move_above_reserved_fds
 from agent.serve.responder import Responder
 from agent.serve.responses import text
-from agent.state.addresses import WILDCARDS
+from agent.state.addresses import WILDCARDS, split_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -245,7 +244,7 @@ class HttpServer(HttpThread):
         super().__init__(f"serve-{name}", limits)
         self.name = name
         self._address = address
-        self._listener = Listener(None, *split_host_port(address))
+        self._listener = Listener(None, *split_endpoint(address))
         self._routes = routes
         self._hard_fail = hard_fail
 

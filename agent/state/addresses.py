@@ -177,6 +177,19 @@ def is_loopback(ip: str) -> bool:
     return ip == "::1" or ip.startswith("127.")
 
 
+def split_endpoint(text: str) -> tuple[str, int]:
+    """Split ``ip:port`` or ``[ip]:port``. A missing or non-numeric port is returned as 0."""
+    if text.startswith("["):
+        address, _, port = text[1:].partition("]")
+        port = port.removeprefix(":")
+    elif text.count(":") == 1:
+        address, _, port = text.partition(":")
+    else:
+        address = text
+        port = ""
+    return address, int(port) if port.isdecimal() else 0
+
+
 def bracketed(address: str) -> str:
     """Format an IP for use in ``host:port``: ``10.0.0.1`` or ``[fd00::1]``."""
     return f"[{address}]" if ":" in address else address

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.diagnostics.trace.packet import ip_of, split_endpoint
-from agent.state.addresses import bracketed
+from agent.diagnostics.trace.packet import ip_of
+from agent.state.addresses import bracketed, split_endpoint
 from agent.state.model import Algorithm
 
 if TYPE_CHECKING:

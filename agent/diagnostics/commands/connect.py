@@ -19,7 +19,7 @@ from agent.diagnostics.checks.connections import (
     ConnectResult,
     DnsResponse,
 )
-from agent.diagnostics.trace.packet import split_endpoint
+from agent.state.addresses import split_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

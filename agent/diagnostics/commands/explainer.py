@@ -36,7 +36,7 @@ from agent.diagnostics.commands.explanation import ExplainQuery, Explanation
 from agent.diagnostics.commands.ip_sets import is_in_ip_set
 from agent.diagnostics.commands.node_facts import pods_of_node
 from agent.diagnostics.failover.effective_level import EffectiveLevel, effective_level, with_notes
-from agent.diagnostics.trace.packet import Packet, ip_of, split_endpoint
+from agent.diagnostics.trace.packet import Packet, ip_of
 from agent.diagnostics.trace.result import Condition, Effect, Outcome, PathEnd, Trace
 from agent.diagnostics.trace.tracer import TraceLimitError, trace
 from agent.errors import InspectionError, ParseError
@@ -45,7 +45,7 @@ from agent.kernel.listeners import has_listener
 from agent.kernel.route_table import list_tunnels
 from agent.node_checks.kernel_settings import ForwardedClient, check_bridges, check_kernel_settings
 from agent.node_checks.pod_routes import check_pod_routes
-from agent.state.addresses import contains, is_loopback
+from agent.state.addresses import contains, is_loopback, split_endpoint
 from agent.state.model import Algorithm, Family
 from agent.state.services import INVALID_ANNOTATION
 from agent.state.topology import select

@@ -18,9 +18,9 @@ from agent.diagnostics.iptables.desired_from_rules import infer_node_config
 from agent.diagnostics.iptables.rule_index import name_hash, port_algorithm
 from agent.diagnostics.iptables.tables import find_match, target_name
 from agent.diagnostics.iptables.target_effects import NO_OP_TARGETS
-from agent.diagnostics.trace.packet import split_endpoint
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.syntax.rule import Source
+from agent.state.addresses import split_endpoint
 from agent.state.model import Proxy
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ import enum
 
 import msgspec
 
-from agent.diagnostics.trace.packet import PacketState, split_endpoint
+from agent.diagnostics.trace.packet import PacketState
 from agent.diagnostics.trace.result import Effect
-from agent.state.addresses import bracketed
+from agent.state.addresses import bracketed, split_endpoint
 from agent.state.model import Family
 
 #: Mask that covers all 32 bits of the packet mark.

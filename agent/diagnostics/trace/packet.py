@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.state.addresses import is_loopback, mask_and_value
+from agent.state.addresses import is_loopback, mask_and_value, split_endpoint
 from agent.state.model import Family
 
 
@@ -140,19 +140,6 @@ class PacketAtHook(msgspec.Struct, frozen=True):
     incoming: str | None
     outgoing: str | None
     has_connection: bool = True
-
-
-def split_endpoint(text: str) -> tuple[str, int]:
-    """Split ``ip:port`` or ``[ip]:port``. A missing or non-numeric port is returned as 0."""
-    if text.startswith("["):
-        address, _, port = text[1:].partition("]")
-        port = port.removeprefix(":")
-    elif text.count(":") == 1:
-        address, _, port = text.partition(":")
-    else:
-        address = text
-        port = ""
-    return address, int(port) if port.isdecimal() else 0
 
 
 def ip_of(endpoint: str) -> str:

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from agent.config.click_options import SETTINGS
 from agent.config.loader import load, settings_options
-from agent.config.value_types import as_text, format_duration, parse_duration, split_host_port
+from agent.config.value_types import as_text, format_duration, parse_duration
+from agent.state.addresses import split_endpoint
 
 if TYPE_CHECKING:
     from agent.config.loader import LoadedConfig
@@ -137,8 +138,8 @@ def test_error_for_an_invalid_value_names_the_flag_and_the_problem(
 
 def test_a_bind_address_is_split_into_host_and_port() -> None:
     """An IPv6 host is returned without its brackets."""
-    assert split_host_port("0.0.0.0:10256") == ("0.0.0.0", 10256)
-    assert split_host_port("[::1]:10249") == ("::1", 10249)
+    assert split_endpoint("0.0.0.0:10256") == ("0.0.0.0", 10256)
+    assert split_endpoint("[::1]:10249") == ("::1", 10249)
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.diagnostics.checks.connections import Connection, ConnectResult, ConnectTarget
-from agent.diagnostics.trace.packet import split_endpoint
 from agent.plugin.objects.service_facts import PortSpec, ServiceEndpoint
+from agent.state.addresses import split_endpoint
 from agent.text import unique
 
 if TYPE_CHECKING:

@@ -16,11 +16,11 @@ import pytest
 from agent.diagnostics.iptables.evaluator import base_chains
 from agent.diagnostics.iptables.tables import Tables, read_tables
 from agent.diagnostics.trace import tracer
-from agent.diagnostics.trace.packet import Host, Packet, split_endpoint
+from agent.diagnostics.trace.packet import Host, Packet
 from agent.diagnostics.trace.result import Condition, Outcome, PathEnd, Step, Trace
 from agent.diagnostics.trace.tracer import BUDGET, TraceLimitError
 from agent.errors import ParseError
-from agent.state.addresses import contains
+from agent.state.addresses import contains, split_endpoint
 from agent.state.model import Family
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved
 from tests.support.paths import DATA
