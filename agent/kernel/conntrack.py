@@ -33,14 +33,13 @@ from agent.kernel.netlink import (
     ATTRIBUTES_OFFSET,
     FAMILIES,
     NESTED,
-    PROTOCOLS,
     NetlinkSocket,
     attribute,
     messages,
     values,
 )
 from agent.state.addresses import canonical_addresses
-from agent.state.model import Endpoint, Family
+from agent.state.model import PROTOCOL_NUMBERS, Endpoint, Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -101,7 +100,7 @@ _TCP_STATES = dict(
         start=1,
     )
 )
-_PROTOCOL_NUMBERS = {name: number for number, name in PROTOCOLS.items()}
+_PROTOCOLS = {number: name for name, number in PROTOCOL_NUMBERS.items()}
 
 Address = tuple[str, int]
 
@@ -157,7 +156,7 @@ def connections(family: Family, protocol: str = "", body: bytes = b"") -> Iterat
     """
     action = f"reading {family.value} conntrack entries"
     if protocol:
-        body += _protocol_filter(_PROTOCOL_NUMBERS[protocol])
+        body += _protocol_filter(PROTOCOL_NUMBERS[protocol])
     with NetlinkSocket() as sock:
         try:
             parts = sock.dump(action, FAMILIES[family], _GET, body)
@@ -187,10 +186,10 @@ def parse(family: Family, message: bytes) -> ConntrackEntry | None:
     orig_header, dest_ip, protocol, dest_port, reply_header, endpoint_ip, endpoint_port = (
         fields.unpack_from(message, ATTRIBUTES_OFFSET)
     )
-    if orig_header != expected_orig or reply_header != expected_reply or protocol not in PROTOCOLS:
+    if orig_header != expected_orig or reply_header != expected_reply or protocol not in _PROTOCOLS:
         return None
     return ConntrackEntry(
-        PROTOCOLS[protocol],
+        _PROTOCOLS[protocol],
         _decode_address(dest_ip, dest_port),
         _decode_address(endpoint_ip, endpoint_port),
         message,

@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 #: These ``AF_*`` constants also serve as netfilter's ``NFPROTO_*``, which have the same values.
 FAMILIES = {Family.V4: socket.AF_INET, Family.V6: socket.AF_INET6}
-#: The protocols that a Service can use, keyed by IANA protocol number.
-PROTOCOLS = {6: "tcp", 17: "udp", 132: "sctp"}
 
 NETLINK_NETFILTER = 12
 _SOL_NETLINK = 270

@@ -23,6 +23,8 @@ COUNTER_LOCALHOST = "localhost_nps_accepted_pkts"
 #: The nftables table that holds the failover rules, in both iptables and nftables mode.
 FAILOVER_TABLE = "onenth-failover"
 
+#: The protocols that a Service can use, with their IANA protocol numbers.
+PROTOCOL_NUMBERS = {"tcp": 6, "udp": 17, "sctp": 132}
 #: ``(protocol, IP, port)``, with protocol ``tcp``, ``udp`` or ``sctp``. A node port's IP is "".
 SocketAddress = tuple[str, str, int]
 

@@ -6,7 +6,6 @@ The set is never listed, so its size doesn't matter.
 
 from __future__ import annotations
 
-import socket
 from typing import TYPE_CHECKING
 
 from pyroute2 import IPSet
@@ -15,15 +14,13 @@ from pyroute2.ipset import PortEntry
 from agent.errors import KernelError
 from agent.kernel.netlink import FAMILIES
 from agent.kernel.pyroute2_query import as_text, query
-from agent.state.model import Family
+from agent.state.model import PROTOCOL_NUMBERS, Family
 
 if TYPE_CHECKING:
     from agent.diagnostics.trace.packet import SetEntry
 
 _IP_SET_TYPES = {"hash:ip", "hash:net"}
 _IP_PORT_SET_TYPES = {"hash:ip,port", "hash:net,port"}
-#: IP protocol numbers. Some Python builds don't define ``socket.IPPROTO_SCTP``.
-_PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": 132}
 
 
 def is_in_ip_set(name: str, entry: SetEntry) -> bool | None:
@@ -46,7 +43,7 @@ def _test_membership(sock: IPSet, name: str, entry: SetEntry) -> bool | None:
     family = FAMILIES[Family.of(entry.address)]
     if kind in _IP_SET_TYPES:
         return bool(sock.test(name, entry.address, family))
-    if kind in _IP_PORT_SET_TYPES and entry.port and entry.protocol in _PROTOCOLS:
-        port = PortEntry(entry.port, _PROTOCOLS[entry.protocol])
+    if kind in _IP_PORT_SET_TYPES and entry.port and entry.protocol in PROTOCOL_NUMBERS:
+        port = PortEntry(entry.port, PROTOCOL_NUMBERS[entry.protocol])
         return bool(sock.test(name, (entry.address, port), family, etype="ip,port"))
     return None

@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.nft.chain import NftChain
 from agent.state.limits import MAX_SERVICE_ENDPOINTS
-from agent.state.model import COUNTER_INVALID, Algorithm, DetectLocal, Family
+from agent.state.model import COUNTER_INVALID, PROTOCOL_NUMBERS, Algorithm, DetectLocal, Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -47,7 +47,6 @@ CALICO_MARKER = "onenth-marker-for-calico"
 #: The first slot for this node's endpoints. No Service can have enough cluster-wide endpoints to
 #: reach it, so the two slot ranges can't overlap.
 FIRST_LOCAL_SLOT = MAX_SERVICE_ENDPOINTS
-PROTOCOLS = ("tcp", "udp", "sctp")
 
 SERVICES = "services"
 NODE_PORTS = "node-ports"
@@ -132,7 +131,7 @@ def declarations(family: Family) -> dict[str, str]:
         },
     }
 
-    for protocol, is_node_port in itertools.product(PROTOCOLS, (False, True)):
+    for protocol, is_node_port in itertools.product(PROTOCOL_NUMBERS, (False, True)):
         name = endpoint_map(protocol, node_port=is_node_port)
         declared[name] = declaration(family, name)
     return declared
