@@ -24,8 +24,7 @@ from agent.cli.common import (
 )
 from agent.cli.rule_source_options import exit_on_read_error
 from agent.config.click_options import default_config
-from agent.diagnostics.checks.connection_stats import EndpointRow, Row
-from agent.diagnostics.commands.connection_meter import ConnectionMeter
+from agent.diagnostics.commands.connection_meter import ConnectionMeter, Reading
 from agent.diagnostics.registry import detect_reader
 from agent.errors import InspectionError, ReadError
 from agent.kernel.subprocess_runner import SubprocessRunner
@@ -33,6 +32,8 @@ from agent.state.model import Algorithm, Family
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+
+    from agent.diagnostics.checks.connection_stats import EndpointRow, Row
 
 SORT_KEYS: dict[str, Callable[[Row], tuple[Any, ...]]] = {
     "rate": lambda row: (-row.per_second, -row.total, row.service),
@@ -53,20 +54,13 @@ _SPLIT_LABELS: dict[Algorithm, dict[bool | None, str]] = {
 }
 
 
-class Screen(msgspec.Struct, frozen=True):
-    """The data for one refresh of the display.
+class Screen(Reading, frozen=True):
+    """The data for one refresh of the display: a reading with its rows filtered and sorted.
 
     Attributes:
-        seconds: The time since the previous measurement, or 0 for the first one.
-        rows: The Service ports to show, in display order.
-        connections: A message explaining why the counts of established connections are missing.
-            Empty if the counts are available.
         hidden: The number of rows excluded by ``--filter`` or ``--namespace``.
     """
 
-    seconds: float
-    rows: tuple[Row, ...]
-    connections: str = ""
     hidden: int = 0
 
 
@@ -96,9 +90,7 @@ def measure(meter: ConnectionMeter, pattern: str, order: str, namespace: str = "
     ]
     rows.sort(key=SORT_KEYS[order])
     hidden = len(reading.rows) - len(rows)
-    return Screen(
-        seconds=reading.seconds, rows=tuple(rows), connections=reading.not_counted, hidden=hidden
-    )
+    return Screen(reading.seconds, rows, reading.not_counted, hidden)
 
 
 def lines(screen: Screen, *, endpoints: bool, limit: int = 0) -> Iterator[tuple[str, str]]:
@@ -124,8 +116,8 @@ def lines(screen: Screen, *, endpoints: bool, limit: int = 0) -> Iterator[tuple[
         yield f"none of {screen.hidden:,} Services matches the filter", "dim"
     elif not screen.rows:
         yield "no Service has endpoints here", "dim"
-    if screen.connections:
-        yield f"connections not counted: {screen.connections}"[:80], "dim"
+    if screen.not_counted:
+        yield f"connections not counted: {screen.not_counted}"[:80], "dim"
 
 
 def _row_lines(row: Row, *, endpoints: bool) -> Iterator[tuple[str, str]]:

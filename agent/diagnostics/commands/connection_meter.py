@@ -53,13 +53,13 @@ class Reading(msgspec.Struct, frozen=True):
 
     Attributes:
         seconds: The time since the previous reading, or 0 for the first.
-        rows: The statistics for each Service port, in no particular order.
+        rows: The statistics for each Service port.
         not_counted: Why connections weren't counted from conntrack, or empty if they were.
     """
 
     seconds: float
     rows: list[Row]
-    not_counted: str = ""
+    not_counted: str = msgspec.field(default="", name="connections")
 
 
 class ConnectionMeter:
