@@ -68,23 +68,17 @@ class ActualTable(msgspec.Struct, frozen=True, kw_only=True):
         """Return the sorted IPs of the ejected endpoints, keyed by their Service's cluster IP."""
         return by_cluster_ip(key for name, key in self.elements if name == sets.EJECTED)
 
-    def service_ip_level(self, protocol: str, address: str, port: int) -> FailoverLevel:
-        """Return the failover level of a Service IP and port.
+    def level_at(self, protocol: str, key: tuple[str, int] | tuple[int]) -> FailoverLevel:
+        """Return the failover level of a Service's ``(IP, port)`` or ``(node port,)``.
 
         This can be lower than the table's level, for example because of the Service's
         ``onenth.dev/failover`` annotation. ``full`` is reported as ``eject``, because addresses at
         both levels are listed in the same sets.
         """
+        is_node_port = len(key) == 1
         for level in (FailoverLevel.EJECT, FailoverLevel.RETRY):
-            if (sets.level_set_name(level, protocol), (address, port)) in self.elements:
-                return level
-        return FailoverLevel.NONE
-
-    def node_port_level(self, protocol: str, port: int) -> FailoverLevel:
-        """Like ``service_ip_level``, but for a node port."""
-        for level in (FailoverLevel.EJECT, FailoverLevel.RETRY):
-            name = sets.node_port_set_name(sets.level_set_name(level, protocol))
-            if (name, (port,)) in self.elements:
+            name = sets.level_set_name(level, protocol)
+            if (sets.node_port_set_name(name) if is_node_port else name, key) in self.elements:
                 return level
         return FailoverLevel.NONE
 

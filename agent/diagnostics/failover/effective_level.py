@@ -98,9 +98,9 @@ def _look_up_level(
     """Return a destination's level, given the ``entries`` of its Service port."""
     service_ips = {entry.address for entry in entries if not entry.is_node_port}
     if destination.address in service_ips:
-        level = table.service_ip_level(destination.protocol, destination.address, destination.port)
+        level = table.level_at(destination.protocol, (destination.address, destination.port))
     else:
-        level = table.node_port_level(destination.protocol, destination.port)
+        level = table.level_at(destination.protocol, (destination.port,))
 
     # The table lists "full" as "eject". The destination is really at "full" if the node is, unless
     # the Service's annotation caps it at "eject".

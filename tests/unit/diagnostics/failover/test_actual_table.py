@@ -85,9 +85,9 @@ def test_correct_table_reports_its_level_and_has_no_findings(level: FailoverLeve
 
     assert table.level is level
     destination_level = min(level, FailoverLevel.EJECT)
-    assert table.service_ip_level("tcp", WEB, 80) is destination_level
-    assert table.node_port_level("tcp", 30080) is destination_level
-    assert table.service_ip_level("udp", WEB, 80) is FailoverLevel.NONE
+    assert table.level_at("tcp", (WEB, 80)) is destination_level
+    assert table.level_at("tcp", (30080,)) is destination_level
+    assert table.level_at("udp", (WEB, 80)) is FailoverLevel.NONE
     assert [*compare_rules(table), *compare_elements(table, destinations(web_store()), ())] == []
 
 
