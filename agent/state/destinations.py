@@ -178,9 +178,9 @@ class Destinations:
     def _replace(self, change: DestinationChange) -> None:
         """Replace one Service's entries, adding before removing so that readers never see a gap."""
         for destination in change.after:
-            self._by_address.update(dict.fromkeys(_addresses(destination.port), destination))
+            self._by_address.update(dict.fromkeys(destination.port.socket_addresses, destination))
         for destination in change.before:
-            for address in _addresses(destination.port):
+            for address in destination.port.socket_addresses:
                 if self._by_address.get(address) is destination:
                     del self._by_address[address]
         if change.after:
@@ -231,13 +231,6 @@ def _for_all_clients(selection: Selection) -> tuple[Endpoint, ...]:
     """Return the endpoints that both the Local and the Cluster traffic policy select."""
     in_cluster = {endpoint.address for endpoint in selection.cluster if endpoint.local}
     return tuple(endpoint for endpoint in selection.local if endpoint.address in in_cluster)
-
-
-def _addresses(port: ServicePort) -> Iterable[SocketAddress]:
-    addresses = [(port.protocol, ip, port.port) for ip in port.addresses]
-    if port.node_port:
-        addresses.append((port.protocol, "", port.node_port))
-    return addresses
 
 
 def ejected_of(destinations: Iterable[Destination]) -> frozenset[str]:

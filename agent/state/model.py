@@ -126,6 +126,12 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
         cluster_ip = (self.cluster_ip,) if self.cluster_ip else ()
         return (*cluster_ip, *self.external_ips, *self.load_balancer_ips)
 
+    @property
+    def socket_addresses(self) -> list[SocketAddress]:
+        """The port at each of ``addresses``, followed by the node port, if there is one."""
+        node_port = [(self.protocol, "", self.node_port)] if self.node_port else []
+        return [(self.protocol, ip, self.port) for ip in self.addresses] + node_port
+
     def failover_on(self, node_level: FailoverLevel) -> FailoverLevel:
         """Return the effective failover level: the lower of the Service's and the node's.
 

@@ -263,6 +263,4 @@ class UdpServices:
 def _stream_targets(ports: Iterable[ServicePort]) -> set[SocketAddress]:
     """Return the TCP and SCTP ``(protocol, IP, port)`` tuples. A node port's IP is empty."""
     stream_ports = [port for port in ports if port.protocol != "udp"]
-    node_ports = {(port.protocol, "", port.node_port) for port in stream_ports if port.node_port}
-    addresses = {(port.protocol, ip, port.port) for port in stream_ports for ip in port.addresses}
-    return addresses | node_ports
+    return {address for port in stream_ports for address in port.socket_addresses}
