@@ -93,16 +93,13 @@ class Responder:
                 transport.abort()
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
-        response = await self._call_handler(request)
-        response.force_close()
-        return response
-
-    async def _call_handler(self, request: web.Request) -> web.StreamResponse:
         try:
-            return await _HANDLER.get()(request)
+            response = await _HANDLER.get()(request)
         except Exception:  # a broken handler must not affect other paths and ports
             self._logger.exception("request failed", path=request.path)
-            return text(500, "internal error; see the agent's log")
+            response = text(500, "internal error; see the agent's log")
+        response.force_close()
+        return response
 
 
 async def _set_headers(_: web.Request, response: web.StreamResponse) -> None:
