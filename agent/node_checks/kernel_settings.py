@@ -14,7 +14,7 @@ import msgspec
 
 from agent.node_checks.findings import Finding, FindingKind, endpoints_text, missing_route
 from agent.state.model import Family, Route
-from agent.text import unique
+from agent.text import group_by, unique
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -82,10 +82,8 @@ class KernelQueries(msgspec.Struct, frozen=True):
 
     def by_interface(self, addresses: Iterable[str]) -> dict[str | None, list[str]]:
         """Group IPs into sorted lists by outgoing interface. Unroutable IPs are under None."""
-        groups: dict[str | None, list[str]] = {}
-        for address, interface in self.routes(sorted(addresses)).items():
-            groups.setdefault(interface, []).append(address)
-        return groups
+        routes = self.routes(sorted(addresses))
+        return group_by(routes, routes.get)
 
 
 def check_kernel_settings(

@@ -29,7 +29,7 @@ from agent.diagnostics.trace.result import PathEnd, Step
 from agent.diagnostics.trace.tracer import trace
 from agent.node_checks.findings import Finding, FindingKind
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, is_loopback
-from agent.state.model import DetectLocal, Family
+from agent.state.model import Family
 from agent.text import abbreviate_list
 
 if TYPE_CHECKING:
@@ -257,8 +257,6 @@ class _FirewallTracer:
         self._family = rules.services.family
         self._node_ip = node_address(rules.services, rules.host)
         self._host = replace(rules.host, addresses=rules.host.addresses | {self._node_ip})
-        method, value = rules.services.pod_detection
-        self._pod_range = value if method is DetectLocal.CIDR else ""
         self._pods = self._find_pods()
 
     def add(self, destination: _Destination, client: _Client) -> None:
@@ -342,11 +340,12 @@ class _FirewallTracer:
         CIDR, or to an empty list if that CIDR is unknown.
         """
         ips = sorted(set(self._rules.endpoints) - self._host.addresses)
-        if self._pod_range:
-            ips = [ip for ip in ips if contains(self._pod_range, ip)]
+        pod_ranges = self._rules.services.pod_ranges
+        if pod_ranges:
+            ips = [ip for ip in ips if any(contains(cidr, ip) for cidr in pod_ranges)]
         ips = ips[:: len(ips) // _MAX_CANDIDATES + 1]
         local = [ip for ip in ips if (self._host.route(ip) or "").startswith(_POD_PREFIXES)]
-        return (local or (ips if self._pod_range else []))[: 1 + _MAX_EXTRA_PODS]
+        return (local or (ips if pod_ranges else []))[: 1 + _MAX_EXTRA_PODS]
 
     def _packet(self, destination: _Destination, client: _Client) -> Packet:
         """Return the first packet that a typical client of this kind sends to the destination."""
