@@ -129,7 +129,7 @@ class TableSyncer:
             {Feature.RAW_SOCKETS} if needs_raw_sockets and not has_raw_sockets else set()
         )
         self._rewrite = PrecautionaryRewrite()
-        self._drift = ""
+        self._drift: str | None = None
         self._overflows: Mapping[str, int] = {}
         self._full_until: dict[str, float] = {}  # set name -> when to stop reporting it as full
         self._check_overflows_at = -math.inf
@@ -252,7 +252,7 @@ class TableSyncer:
 
     def _write(self) -> None:
         """Start or continue a rewrite. When it ends, report the result and set the backoff."""
-        error = ""
+        error = None
         try:
             if not self._continue_writing():
                 return
@@ -262,9 +262,9 @@ class TableSyncer:
                 self._kernel.delete()
             self._forget_table()
         self._is_writing = False
-        limitation = "" if error else "; ".join(sorted(feature.value for feature in self._missing))
-        self._report(FailoverChecked(self._kernel.family, error, self._drift, limitation))
-        self._drift = ""
+        limitation = None if error else "; ".join(sorted(each.value for each in self._missing))
+        self._report(FailoverChecked(self._kernel.family, error, self._drift, limitation or None))
+        self._drift = None
 
         self._written_at = self._clock()
         self._audit_at = self._written_at + self._audit_period

@@ -93,11 +93,11 @@ class FailoverReporter:
         family = event.family.value
         status = self._statuses[event.family]
         status.failover_pending = False
-        self._report_limitation(status, event.limitation)
+        self._report_limitation(status, event.limitation or "")
 
         known_errors = {other.failover_error for other in self._statuses.values()}
         before = status.failover_error
-        status.failover_error = error = event.error[:MAX_ERROR_CHARS]
+        status.failover_error = error = (event.error or "")[:MAX_ERROR_CHARS]
         self._metrics.failover_available.labels(family).set(not error)
 
         if event.drift:

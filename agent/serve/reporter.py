@@ -451,7 +451,7 @@ class Reporter:
         self._families[event.family].reasons["rules were modified externally"] += 1
         first = []
         for drift in event.differences[:_MAX_DIFFERENCES]:
-            place = f"{drift.table} {drift.chain}".rstrip()
+            place = f"{drift.table} {drift.chain}" if drift.chain else drift.table
             service = f" ({drift.service})" if drift.service else ""
             first.append(f"{place}: {drift.what}{service}")
         self._record(

@@ -238,12 +238,12 @@ class EjectionChanged(NamedTuple):
 
 
 class FailoverChecked(NamedTuple):
-    """The agent tried to update the failover table. ``error`` is empty if that succeeded."""
+    """The agent tried to update the failover table. ``error`` is None if that succeeded."""
 
     family: Family
-    error: str = ""
-    drift: str = ""  # what another program had changed in the table, if anything
-    limitation: str = ""  # the failover features that this kernel doesn't support, if any
+    error: str | None = None
+    drift: str | None = None  # what another program had changed in the table, if anything
+    limitation: str | None = None  # the failover features that this kernel doesn't support, if any
 
 
 class FailoverSetsChecked(NamedTuple):

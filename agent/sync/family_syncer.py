@@ -55,7 +55,7 @@ class SyncResult(msgspec.Struct):
 class Drift(msgspec.Struct, frozen=True):
     """A difference between the last applied rules and those now in the kernel.
 
-    ``chain`` is empty if the whole table is affected, and ``service`` is the chain's owner, if any.
+    ``chain`` is None if the whole table is affected, and ``service`` is the chain's owner, if any.
     ``what`` is one of:
 
     - ``missing`` or ``changed``: the chain or table was removed or modified.
@@ -66,7 +66,7 @@ class Drift(msgspec.Struct, frozen=True):
     """
 
     table: str
-    chain: str
+    chain: str | None
     what: str
     service: Key | None = None
 

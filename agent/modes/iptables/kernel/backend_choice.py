@@ -141,7 +141,7 @@ class Tool:
         family: Family,
         runner: Runner,
         *,
-        table: str = "",
+        table: str | None = None,
         counters: bool = False,
         timeout: float = _SAVE_TIMEOUT_SECONDS,
     ) -> str:

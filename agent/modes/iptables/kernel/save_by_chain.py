@@ -62,7 +62,7 @@ def save_by_chain(
     family: Family,
     runner: Runner,
     *,
-    table: str = "",
+    table: str | None = None,
     counters: bool = False,
     timeout: float,
 ) -> str:

@@ -249,7 +249,7 @@ class Audit:
     def _compare_table(self, table: str, expected: Mapping[str, _Expected]) -> Iterator[Drift]:
         """Yield the drift in the ``expected`` chains. In a built-in one, only our jumps count."""
         if table in BASE_CHAINS and self._kernel.is_dormant(table):
-            yield Drift(table=table, chain="", what="dormant")
+            yield Drift(table=table, chain=None, what="dormant")
 
         jumps = jumps_by_chain(self._planner.rules.node)
         actual = self._read(table, {name: chain.rules for name, chain in expected.items()})

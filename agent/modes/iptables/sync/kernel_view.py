@@ -188,24 +188,24 @@ def jumps_by_chain(node: NodeConfig) -> dict[ChainId, list[BaseJump]]:
     return jumps
 
 
-def check_jumps(jumps: Sequence[BaseJump], printed: Sequence[str]) -> tuple[str, list[str]]:
+def check_jumps(jumps: Sequence[BaseJump], printed: Sequence[str]) -> tuple[str | None, list[str]]:
     """Check that a built-in chain contains each of ``jumps`` exactly once, in the right order.
 
     ``printed`` holds the chain's rules as iptables prints them, without the ``-A CHAIN`` prefix.
 
-    Returns the problem (``no jump``, ``jump twice``, ``jump order``, or "" if there is none) and
+    Returns the problem (``no jump``, ``jump twice``, ``jump order``, or None if there is none) and
     the jumps that were found, in a form that can be passed to ``-D CHAIN``.
     """
     actual = [parse_canonical(text) for text in printed]
     matching = [next((jump for jump in jumps if jump.is_same(rule)), None) for rule in actual]
     counts = [matching.count(jump) for jump in jumps]
     if 0 in counts:
-        problem = "no jump"
+        problem: str | None = "no jump"
     elif max(counts) > 1:
         problem = "jump twice"
     else:
         present = [canonical(jump.rule) if jump else None for jump in matching]
-        problem = "jump order" if misplaced_jumps(jumps, present) else ""
+        problem = "jump order" if misplaced_jumps(jumps, present) else None
 
     # Some iptables versions omit a match when printing a rule. ``-D`` needs the complete rule, so
     # use our own text in that case.

@@ -122,9 +122,9 @@ class NftablesSyncer(FamilySyncer):
         """
         self._poll()
         if self._is_modified:
-            return [Drift(self._qualified_name(TABLE), "", "changed")]
+            return [Drift(self._qualified_name(TABLE), None, "changed")]
         if self._needs_flush_check and not self._kernel.has_rules():
-            return [Drift(self._qualified_name(TABLE), "", "missing")]
+            return [Drift(self._qualified_name(TABLE), None, "missing")]
         self._needs_flush_check = False
         return []
 

@@ -52,7 +52,7 @@ def syncer_and_store(kernel: Kernel) -> tuple[IptablesSyncer, Store]:
     return IptablesSyncer(rules, kernel, lambda: 0.0), store
 
 
-def wrong_jumps(syncer: IptablesSyncer) -> list[tuple[str, str]]:
+def wrong_jumps(syncer: IptablesSyncer) -> list[tuple[str | None, str]]:
     """Check the kernel's rules, and return ``(built-in chain, problem)`` for incorrect jumps."""
     return [(drift.chain, drift.what) for drift in syncer.audit() if "jump" in drift.what]
 
