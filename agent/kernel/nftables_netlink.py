@@ -112,10 +112,14 @@ def _lacks_subsystem(error: NetlinkError) -> bool:
 
 
 def generation() -> int | None:
-    """Return the ruleset's generation ID, which each transaction increments, or None on error."""
+    """Return the ruleset's generation ID, which each transaction increments, or None on error.
+
+    The kernel increments the ID before it sends a transaction's notifications, so wait for those.
+    """
     with contextlib.suppress(KernelError), NetlinkSocket() as channel:
         for reply in channel.request("reading the generation", 0, _GET_GENERATION):
             if number := values(reply).get(_GENERATION_ID):
+                channel.wait_for_commit(_SUBSYSTEM >> 8)
                 return int.from_bytes(number, "big")
     return None
 

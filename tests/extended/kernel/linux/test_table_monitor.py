@@ -9,13 +9,17 @@ from __future__ import annotations
 import contextlib
 import errno
 import socket
+import subprocess
 from typing import TYPE_CHECKING
 
 import pytest
 from structlog.testing import capture_logs
 
+from agent.kernel.netlink import NetlinkSocket
+from agent.kernel.nftables_netlink import generation
 from agent.kernel.table_monitor import TableMonitor, TableWatch
 from agent.modes.iptables.kernel.legacy_monitor import read_size
+from agent.nft.runner import find_program
 from agent.state.model import Family
 from agent.sync.foreign_changes import ForeignChanges
 from tests.support.netns.other_programs import restore
@@ -103,6 +107,30 @@ def test_own_write_is_not_reported_to_any_watch_even_if_it_overflows_the_socket(
     namespace.call(write)
 
     assert (watch.take_changes(), other.take_changes()) == (ForeignChanges(), ForeignChanges())
+
+
+def test_flush_is_reported_if_our_write_begins_while_it_is_being_committed(
+    namespace: Namespace, monitor: TableMonitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Since Linux 5.12, closing a socket waits for the commit too, so this test closes none."""
+    watch = watch_nat(namespace, monitor, Family.V4)
+    restore(namespace, "nft", "nat", *["-A KUBE-SEP-A -j RETURN"] * 20_000)
+    watch.take_changes()
+
+    def write_during_flush(channel: NetlinkSocket) -> None:
+        shared = contextlib.nullcontext(channel)
+        monkeypatch.setattr("agent.kernel.nftables_netlink.NetlinkSocket", lambda: shared)
+        before = generation()
+        with subprocess.Popen([find_program(), "flush table ip nat"]) as flush:
+            while generation() == before and flush.poll() is None:
+                pass
+            with watch.writing(lines=1):
+                restore(namespace, "nft", "filter", ":OURS - [0:0]")
+
+    with namespace.call(NetlinkSocket) as channel:
+        namespace.call(write_during_flush, channel)
+
+    assert ("nat", "KUBE-SEP-A") in watch.take_changes().chains
 
 
 def test_monitor_that_cannot_be_opened_warns_once_and_reports_losses_until_it_can(
