@@ -46,9 +46,6 @@ _INHERITED_ENV_VARS = (
 _TRACE_TIMEOUT_SECONDS = 600.0
 #: The minimum time between checks, and the polling interval while waiting for the first sync.
 _MIN_PERIOD_SECONDS = 1.0
-#: The CPU time to assume for a failed trace, which doesn't report its own. To limit CPU usage, the
-#: delay before the next trace is proportional to the CPU time of the previous trace.
-_FAILED_TRACE_CPU_SECONDS = 3.0
 _FAILURE_EVENT = "cannot check firewalls, retrying"
 
 
@@ -132,12 +129,14 @@ class FirewallCheck(Worker):
 
     def _trace_if_due(self) -> bool:
         """Run a trace unless that would exceed ``cpu_share``. Return whether it gave a result."""
-        if time.monotonic() < self._next_trace_at:
+        started = time.monotonic()
+        if started < self._next_trace_at:
             return False
         try:
             response = self._trace()
         except InspectionError as error:
-            self._next_trace_at = time.monotonic() + _FAILED_TRACE_CPU_SECONDS / self.cpu_share
+            # A failed trace doesn't report its CPU time, so assume that it was busy throughout.
+            self._next_trace_at = started + (time.monotonic() - started) / self.cpu_share
             if str(error) != self._last_error and not self.is_stopping:
                 logs.get().warning(_FAILURE_EVENT, error=str(error))
             self._last_error = str(error)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.checks.service_index import ServiceIndex
     from agent.diagnostics.reader_interface import ModeReader
     from agent.diagnostics.trace.path import BaseChain
+    from agent.kernel.subprocess_runner import Runner
 
 _USE_MANIFESTS = "but --from-file expects a rule dump. Pass manifests with --manifests (-f)"
 
@@ -113,7 +114,9 @@ def rules_in_use(candidates: Sequence[ActualRules], kube_proxy: KubeProxy) -> Ac
     return min(with_proxy, key=rank, default=candidates[0])
 
 
-def read_actual(options: RuleSource, config: Config) -> list[FamilyRules]:
+def read_actual(
+    options: RuleSource, config: Config, runner: Runner | None = None
+) -> list[FamilyRules]:
     """Read the rules of each selected IP family that exists in the kernel or the dump.
 
     Raises:
@@ -121,7 +124,7 @@ def read_actual(options: RuleSource, config: Config) -> list[FamilyRules]:
         HostError: A required binary or privilege is missing.
     """
     config = config.with_backend(options.backend)
-    runner = SubprocessRunner()
+    runner = runner or SubprocessRunner()
     readers = all_readers(config, runner)
     if options.file:
         dump = _read_dump(options)

@@ -20,8 +20,10 @@ from agent.diagnostics.commands.actual_state import RuleSource, read_actual
 from agent.diagnostics.commands.node_facts import this_node
 from agent.diagnostics.trace.result import RuleLocation
 from agent.diagnostics.trace.tracer import TraceLimitError
-from agent.errors import HostError, InspectionError, KernelError, ParseError
+from agent.errors import HostError, InspectionError, KernelError, ParseError, ToolTimeoutError
 from agent.kernel.interface_addresses import interface_names
+from agent.kernel.nftables_netlink import generation
+from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
 from agent.node_checks.firewall_query import (
     FirewallRequest,
     FirewallResponse,
@@ -30,6 +32,8 @@ from agent.node_checks.firewall_query import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from agent.diagnostics.commands.actual_state import FamilyRules
     from agent.diagnostics.commands.node_facts import NodeFacts
     from agent.state.model import Family
@@ -37,6 +41,25 @@ if TYPE_CHECKING:
 
 #: How much CPU time the subprocess may spend simulating packets, per IP family.
 _TRACE_SECONDS = 10.0
+#: How long a dump may take while the rules are changing.
+_BUSY_DUMP_SECONDS = 5.0
+
+
+class DumpRunner(SubprocessRunner):
+    """Gives up early on a dump that may never finish, by raising InspectionError.
+
+    nft and iptables-nft-save start over whenever anyone commits a change, using a whole core.
+    """
+
+    def run(self, argv: Sequence[str], *, stdin: str = "", timeout: float) -> ToolResult:
+        """Run a command as described in ``Runner.run``, twice if it is slow on a quiet node."""
+        before = generation()
+        try:
+            return super().run(argv, stdin=stdin, timeout=_BUSY_DUMP_SECONDS)
+        except ToolTimeoutError as error:
+            if generation() != before:
+                raise InspectionError(f"the rules change too often to be read: {error}") from error
+        return super().run(argv, stdin=stdin, timeout=timeout)
 
 
 def node_port_roles(store: Store, family: Family) -> NodePortRoles:
@@ -87,7 +110,7 @@ def _check_this_node(request: FirewallRequest) -> dict[Family, dict[str, str]]:
     options = RuleSource()
     node = this_node(options)
     blocking_rules = {}
-    for rules in read_actual(options, default_config()):
+    for rules in read_actual(options, default_config(), DumpRunner()):
         if (ports := request.families.get(rules.family)) is not None:
             findings = find_blocking_rules(rules, node, ports, seconds=_TRACE_SECONDS).findings
             blocking_rules[rules.family] = {
