@@ -153,7 +153,8 @@ class Audit:
     def check_sample(self) -> list[Drift]:
         """Check the next sample of chains, if one is due, and return any drift.
 
-        The last audit of a round also looks for stray chains, which no Service needs anymore.
+        On nft, the last audit of a round also looks for stray chains, which no Service needs
+        anymore. On legacy, every audit sees them, because it dumps whole tables.
         """
         if not self._kernel.has_notifications:
             self._is_round_due = True
@@ -164,7 +165,9 @@ class Audit:
 
         with self._sample_budget.spending():
             drift = self._compare(self._roots() | self._take_sample())
-            return drift if self._remaining else drift + self._find_stray_chains()
+            if self._kernel.has_notifications and not self._remaining:
+                drift += self._find_stray_chains()
+            return drift
 
     # Selecting ---------------------------------------------------------------------------
 
@@ -262,11 +265,13 @@ class Audit:
                 yield Drift(table, name, "missing", service)
             elif not equal(rules, actual[name]):
                 yield Drift(table, name, "changed", service)
+        yield from self._stray_chains(table, actual.keys() - expected.keys())
 
     def _read(self, table: str, chains: Mapping[str, Sequence[str]]) -> Mapping[str, Sequence[str]]:
         """Read chains from the kernel, and map each one that exists to its actual rules.
 
-        ``chains`` maps the name of each chain to read to its expected rules.
+        ``chains`` maps the name of each chain to read to its expected rules. If the whole table is
+        dumped, its other chains are included too, without their rules.
         """
         kernel = self._kernel
         if len(chains) > (_MAX_INDIVIDUAL_READS if kernel.has_notifications else 1):
@@ -275,14 +280,19 @@ class Audit:
         return {chain: rules for chain, rules in listed.items() if rules is not None}
 
     def _find_stray_chains(self) -> list[Drift]:
-        """Report the per-Service and branch chains that are in the kernel but no longer needed.
+        return [
+            drift
+            for table in BASE_CHAINS
+            for drift in self._stray_chains(table, self._kernel.chains(table))
+        ]
+
+    def _stray_chains(self, table: str, names: Iterable[str]) -> list[Drift]:
+        """Report the per-Service and branch chains among ``names`` that are no longer needed.
 
         A chain isn't reported if a sync has already tried and failed to delete it.
         """
-        known = self._non_roots().keys() | self._planner.accepted.undeletable
-        return [
-            Drift(table, name, "stray")
-            for table in ("filter", "nat")
-            for name in sorted(self._kernel.chains(table))
-            if (table, name) not in known and is_deletable(name)
-        ]
+        deletable = {(table, name) for name in names if is_deletable(name)}
+        if not deletable or table not in BASE_CHAINS:
+            return []
+        stray = deletable - self._non_roots().keys() - self._planner.accepted.undeletable
+        return [Drift(table, name, "stray") for _, name in sorted(stray)]

@@ -150,11 +150,12 @@ def test_subprocesses_get_only_allowed_arguments_and_environment_variables(
     host: Host, backend: str
 ) -> None:
     """Strings from API objects never reach a command line, and secrets aren't inherited."""
+    host.namespace.run(["iptables-legacy", "-t", "nat", "-N", "DOCKER"])
     audited = AuditedAgent(host, "--iptables-sync-period", "500ms", backend=backend)
     agent = audited.agent.start()
     host.api.put(*hostile_objects(1))
     agent.wait_rules("10.96.0.1/32")
-    if backend == "legacy":
+    if backend != "legacy":  # python-iptables looks for another proxy in the legacy table
         until(
             lambda: any(event[1] == sys.executable for event in audited.events("subprocess.Popen"))
         )

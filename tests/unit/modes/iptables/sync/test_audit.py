@@ -304,6 +304,18 @@ def test_audit_checks_shared_chains_without_services(node: AuditedNode) -> None:
     assert node.syncer.audit() != []
 
 
+def test_legacy_audit_finds_a_stray_without_listing_the_chains(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Listing them would start python-iptables, which takes far longer than the audit."""
+    node = AuditedNode("legacy")
+    stray = "KUBE-SVC-AAAAAAAAAAAAAAAA"
+    node.kernel.tamper("nat", f":{stray} - [0:0]")
+    monkeypatch.setattr(node.kernel, "chains", None)
+
+    assert node.syncer.audit() == [Drift("nat", stray, "stray")]
+
+
 def notified_node(services: int) -> AuditedNode:
     """Return a node whose kernel announces changes, as with iptables-nft."""
     node = AuditedNode("nft", services=services)
