@@ -158,8 +158,10 @@ class Audit:
         """
         if not self._kernel.has_notifications:
             self._is_round_due = True
-            if self._is_large and not self._sample_budget.is_available:
-                return []
+        # Space out rounds that follow each other without a break. That happens on nft too: before
+        # Linux 5.15, any chain that another program creates could be one of ours, renamed.
+        if self._is_round_due and self._is_large and not self._sample_budget.is_available:
+            return []
         if not self._remaining and not self._is_round_due:
             return []
 

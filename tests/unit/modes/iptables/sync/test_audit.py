@@ -383,6 +383,21 @@ def test_audits_of_a_large_legacy_node_are_spaced_out(
     assert dumped.count("nat") == dumps
 
 
+@pytest.mark.parametrize(("losses", "samples"), [(10, 1), (1, 3)])
+def test_audits_on_nft_are_spaced_out_only_while_losses_continue(
+    monkeypatch: pytest.MonkeyPatch, losses: int, samples: int
+) -> None:
+    node = notified_node(services=600)
+    flush_endpoint_chains(node)
+    slow_down_dumps(node, monkeypatch)
+    found = []
+    for number in range(10):
+        node.kernel.changes.is_incomplete = number < losses
+        found.append(drifted_services(node))
+
+    assert sum(map(bool, found)) == samples
+
+
 def test_constant_resizing_is_checked_sparingly_but_a_flush_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
