@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from agent.errors import (
     DumpTimeoutError,
     HostError,
+    KernelError,
     ReadError,
     RestoreError,
     RestoreErrorKind,
@@ -54,9 +55,9 @@ if TYPE_CHECKING:
 #: Timeout for one iptables command in seconds, including the wait for the xtables lock. A
 #: transaction normally takes about two seconds.
 TIMEOUT = 120.0
-#: A dump gets a shorter timeout, because a sync can do without it and a repair may be waiting. It
-#: is 1.5 times the duration of the table's previous dump, between this many seconds and TIMEOUT.
-MIN_DUMP_TIMEOUT = 30.0
+#: A dump gets a shorter timeout, because a sync can do without it and a repair may be waiting. On
+#: nft, it is shorter still, since the chains can be listed in batches instead.
+_DUMP_TIMEOUTS = {Backend.NFT: 10.0, Backend.LEGACY: 30.0}
 #: Characters per transaction. On nft, iptables-restore searches a list of all the chains in its
 #: input for every rule, so large transactions are slow. Many small ones are slow too, because every
 #: commit makes the kernel revalidate all other chains. On legacy, every commit copies the whole
@@ -105,8 +106,8 @@ class Iptables:
         self._runner = runner
         self._wait_args = ("-w", str(lock_wait))
         self._timeout = timeout
+        self._dump_timeout = min(timeout, _DUMP_TIMEOUTS[tool.backend])
         self._dump_retries = defaultdict[str, RetryTimer](lambda: RetryTimer(time.monotonic))
-        self._dump_seconds = defaultdict[str, float](float)  # duration of each table's last dump
         self._watch: TableWatch | LegacyMonitor | None = None
         if monitor and tool.backend is Backend.NFT:
             tables = ("filter", "nat", "mangle")
@@ -155,8 +156,7 @@ class Iptables:
     def save(self, table: str) -> str:
         """Return the ``iptables-save`` output for ``table``.
 
-        iptables-nft-save starts over whenever another program commits a change, so on a busy node
-        it may never finish. Waiting for it blocks all syncs, so timeouts are followed by a backoff.
+        Waiting for a dump blocks all syncs, so timeouts are followed by a backoff.
 
         Raises:
             DumpTimeoutError: This dump timed out, or the backoff after an earlier one isn't over.
@@ -165,32 +165,47 @@ class Iptables:
         if retry.is_waiting:
             raise DumpTimeoutError(f"the last dump of table {table} timed out", retry.due_at)
 
-        timeout = min(max(1.5 * self._dump_seconds[table], MIN_DUMP_TIMEOUT), self._timeout)
-        started = time.monotonic()
         try:
-            text = self.tool.save(self.family, self._runner, table=table, timeout=timeout)
+            text = self._dump(table)
         except ReadError as error:
             if not is_timeout(error):
                 raise
             retry.record_failure()
             raise DumpTimeoutError(str(error), retry.due_at) from error
-        finally:
-            self._dump_seconds[table] = time.monotonic() - started
         retry.reset()
         return text
+
+    def _dump(self, table: str) -> str:
+        """Run iptables-save. If it times out on nft, list the chains in batches instead.
+
+        iptables-nft-save starts over whenever another program commits a change, so on a busy node
+        it may never finish. A batch only needs a fraction of a second between two commits.
+        """
+        try:
+            return self.tool.save(
+                self.family, self._runner, table=table, timeout=self._dump_timeout
+            )
+        except ReadError as error:
+            if self.tool.backend is Backend.NFT and is_timeout(error):
+                with contextlib.suppress(KernelError, ReadError):  # report the timeout instead
+                    return self._list(table, nftables_netlink.chain_names(self.family, table))
+            raise
 
     @as_read_error()
     def save_chains(self, table: str, chains: Collection[str]) -> str:
         """Like ``save``, but leave out the chains other than ``chains`` if that is faster."""
         if self.tool.backend is Backend.LEGACY or len(chains) > _MAX_LISTED_CHAINS:
             return self.save(table)
+        return self._list(table, nftables_netlink.existing_chains(self.family, table, chains))
+
+    def _list(self, table: str, chains: Collection[str]) -> str:
         return save_chains(
             self.tool.command(self.family, "-restore"),
             self.family,
             self._runner,
             table=table,
-            names=nftables_netlink.existing_chains(self.family, table, chains),
-            timeout=MIN_DUMP_TIMEOUT,
+            names=chains,
+            timeout=self._dump_timeout,
         )
 
     @as_read_error()

@@ -10,17 +10,26 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.errors import HostError, ReadError, RestoreError, RestoreErrorKind
+from agent.errors import (
+    DumpTimeoutError,
+    HostError,
+    ReadError,
+    RestoreError,
+    RestoreErrorKind,
+    ToolTimeoutError,
+)
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool
 from agent.modes.iptables.kernel.iptables import Iptables, probe
 from agent.modes.iptables.kernel.save_by_chain import UNREADABLE
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.state.model import Family
+from tests.support.netns.other_programs import restore
 from tests.support.netns.running import NamespaceRunner, installed_tool
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
+    from agent.kernel.subprocess_runner import ToolResult
     from agent.testbed.namespaces import Namespace
 
 LOCALHOST = {Family.V4: "127.0.0.1/32", Family.V6: "::1/128"}
@@ -280,3 +289,29 @@ def test_probe_without_net_admin_names_the_capability(tool: Tool, namespace: Nam
     Path(os.environ["XTABLES_LOCKFILE"]).chmod(0o666)
     with pytest.raises(HostError, match="NET_ADMIN"):
         probe(tool, runner=NamespaceRunner(namespace, *unprivileged))
+
+
+def iptables_that_times_out(namespace: Namespace, *commands: str) -> Iptables:
+    """Write a chain with iptables-nft, and return a wrapper for which ``commands`` time out."""
+
+    class BusyRunner(NamespaceRunner):
+        def run(self, argv: Sequence[str], *, stdin: str = "", timeout: float) -> ToolResult:
+            if argv[1] in commands:
+                raise ToolTimeoutError(f"{argv[1]} was killed")
+            return super().run(argv, stdin=stdin, timeout=timeout)
+
+    restore(namespace, "nft", "nat", ":ONE - [0:0]", "-A ONE -j RETURN")
+    return Iptables(installed_tool(Backend.NFT), Family.V4, runner=BusyRunner(namespace))
+
+
+def test_nft_table_is_listed_by_chain_if_its_dump_times_out(namespace: Namespace) -> None:
+    iptables = iptables_that_times_out(namespace, "iptables-save")
+
+    assert "\n:ONE - [0:0]\n-A ONE -j RETURN\n" in namespace.call(iptables.save, "nat")
+
+
+def test_timeout_of_the_dump_is_reported_if_listing_by_chain_fails(namespace: Namespace) -> None:
+    iptables = iptables_that_times_out(namespace, "iptables-save", "iptables-restore")
+
+    with pytest.raises(DumpTimeoutError, match="iptables-save"):
+        namespace.call(iptables.save, "nat")

@@ -289,7 +289,7 @@ def test_hanging_or_missing_program_fails_restores_and_reads() -> None:
     for failure in (ToolTimeoutError("hung"), ToolMissingError("gone")):
         assert restore_error(NFT, RESTORE_INPUT, failure).kind is RestoreErrorKind.BROKEN
         with pytest.raises(ReadError, match=str(failure)):
-            Iptables(NFT, Family.V4, runner=FakeRunner(failure)).save("nat")
+            Iptables(LEGACY, Family.V4, runner=FakeRunner(failure)).save("nat")
         with pytest.raises(ReadError, match=str(failure)):
             Iptables(NFT, Family.V4, runner=FakeRunner(failure)).chain("nat", "ONE")
 
@@ -400,7 +400,7 @@ def test_a_dump_that_timed_out_is_not_retried_until_its_backoff_ends(
     clock = Clock()
     monkeypatch.setattr("agent.modes.iptables.kernel.iptables.time", Mock(monotonic=clock))
     runner = FakeRunner(ToolTimeoutError("hung"), ToolResult(0, "*nat\nCOMMIT\n", ""))
-    iptables = Iptables(NFT, Family.V4, runner=runner)
+    iptables = Iptables(LEGACY, Family.V4, runner=runner)
     for _ in range(2):
         with pytest.raises(DumpTimeoutError) as caught:
             iptables.save("nat")
