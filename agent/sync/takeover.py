@@ -11,7 +11,7 @@ them alone, because the other proxy would only recreate them.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
 from agent.errors import KernelError, LeftoverError, ParseError, ReadError, RestoreError
 
@@ -55,21 +55,8 @@ class CleanupResult(NamedTuple):
     kept_guard: str = ""
 
 
-class Leftovers(Protocol):
-    """The leftovers of one IP family. Failures raise ``LeftoverError``."""
-
-    def find(self) -> frozenset[str]:
-        """Return the names of the leftovers that are currently in the kernel."""
-
-    def remove(self) -> None:
-        """Remove all leftovers, except those that established connections still depend on.
-
-        If one can't be removed, the others are still attempted.
-        """
-
-
 class LeftoverList:
-    """Implements ``Leftovers`` with a ``read`` function that lists them in removal order."""
+    """The leftovers of one IP family. The ``read`` function lists them in removal order."""
 
     def __init__(self, read: Callable[[], Iterable[Leftover]]) -> None:
         self._read = read
@@ -79,7 +66,10 @@ class LeftoverList:
         return frozenset(leftover.name for leftover in self._list() if leftover.name)
 
     def remove(self) -> None:
-        """Try to remove every leftover, then raise one LeftoverError that lists any failures."""
+        """Try to remove every leftover, then raise one LeftoverError that lists any failures.
+
+        Those that established connections still depend on may remain.
+        """
         errors = []
         for leftover in self._list():
             try:
@@ -117,7 +107,7 @@ class LeftoverList:
 class Takeover:
     """Removes the leftovers found at startup, and notices any that appear later."""
 
-    def __init__(self, leftovers: Leftovers) -> None:
+    def __init__(self, leftovers: LeftoverList) -> None:
         #: Leftovers that have appeared since the last removal, a sign of another running proxy.
         self.returned: frozenset[str] = frozenset()
         self._leftovers = leftovers

@@ -27,7 +27,7 @@ from agent.state.store import Store
 from agent.sync.controller import Controller, FamilySync
 from agent.sync.events import ObjectChecked
 from agent.sync.scheduler import SyncPeriods, SyncScheduler
-from agent.sync.takeover import Takeover
+from agent.sync.takeover import LeftoverList, Takeover
 from tests.support import decoded as cluster
 from tests.support.decoded import NODE
 from tests.support.fakes.kernel import FakeKernel
@@ -80,7 +80,7 @@ def _fields(event: Any) -> tuple[Any, ...]:
     return tuple(event)
 
 
-class FakeLeftovers:
+class FakeLeftovers(LeftoverList):
     """Simulates the rules, IP sets or interfaces that a previous proxy left behind.
 
     Attributes:
@@ -90,6 +90,7 @@ class FakeLeftovers:
     """
 
     def __init__(self) -> None:
+        super().__init__(list)
         self.present: set[str] = set()
         self.in_use: set[str] = set()
         self.error = ""
