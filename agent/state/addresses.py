@@ -14,8 +14,12 @@ from __future__ import annotations
 import functools
 import ipaddress
 import re
+from typing import TYPE_CHECKING
 
 from agent.state.model import Family
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 #: Stand-ins for a client outside the cluster, from the documentation ranges (RFC 5737, RFC 3849).
 EXAMPLE_EXTERNAL_IPS = {Family.V4: "203.0.113.7", Family.V6: "2001:db8:ffff::7"}
@@ -158,6 +162,13 @@ def mask_and_value(cidr: str) -> tuple[int, int]:
     else:
         bits = _ip_to_int(mask)
     return bits, int(base) & bits
+
+
+def collapse_cidrs(family: Family, cidrs: Iterable[str]) -> list[str]:
+    """Merge one family's CIDRs or bare IPs into as few CIDRs as possible, in ascending order."""
+    if family is Family.V4:
+        return list(map(str, ipaddress.collapse_addresses(map(ipaddress.IPv4Network, cidrs))))
+    return list(map(str, ipaddress.collapse_addresses(map(ipaddress.IPv6Network, cidrs))))
 
 
 def contains(cidr: str, address: str) -> bool:

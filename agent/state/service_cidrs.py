@@ -10,7 +10,7 @@ import ipaddress
 from typing import TYPE_CHECKING
 
 from agent.cluster.objects import Key, ServiceCIDR, key_of
-from agent.state.addresses import parse_cidr, prefix_length
+from agent.state.addresses import collapse_cidrs, parse_cidr, prefix_length
 from agent.state.model import Family
 from agent.state.services import Problem, make_problems
 
@@ -53,8 +53,8 @@ class ServiceCidrs:
         """Return one IP family's usable CIDRs, sorted and collapsed into as few as possible."""
         texts = (text for texts in self._raw_cidrs.values() for text in texts)
         parsed = (parse_cidr(text) for text in texts if not _why_ignored(text, networks))
-        usable = [ipaddress.ip_network(cidr[1]) for cidr in parsed if cidr and cidr[0] is family]
-        return tuple(map(str, ipaddress.collapse_addresses(usable)))  # type: ignore[type-var]
+        usable = [cidr[1] for cidr in parsed if cidr and cidr[0] is family]
+        return tuple(collapse_cidrs(family, usable))
 
     def problems(self, networks: Sequence[str]) -> dict[Key, tuple[Problem, ...]]:
         """Map every ServiceCIDR to its problems, one for each CIDR that is ignored."""

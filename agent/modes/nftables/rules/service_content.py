@@ -17,7 +17,6 @@ A Service with ``loadBalancerSourceRanges`` also gets a chain that drops all oth
 
 from __future__ import annotations
 
-import ipaddress
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -26,7 +25,7 @@ from agent.modes.nftables.rules import chains
 from agent.modes.nftables.rules.chains import EntryChain
 from agent.modes.nftables.rules.source_hash import hash_seeds
 from agent.nft.chain import MAX_COMMENT
-from agent.state.addresses import bracketed, contains
+from agent.state.addresses import bracketed, collapse_cidrs, contains
 from agent.state.limits import has_costly_endpoints
 from agent.state.model import Algorithm
 from agent.state.rotation import first_endpoint
@@ -211,8 +210,8 @@ def _source_ranges_rule(ports: Sequence[ServicePort], node: NodeConfig) -> str:
     if node.ip and any(contains(cidr, node.ip) for cidr in allowed):
         allowed.update(ip for port in ports for ip in port.load_balancer_ips)
 
-    ranges = ipaddress.collapse_addresses(map(ipaddress.ip_network, allowed))  # type: ignore[type-var]
-    return f"{node.family.nft_name} saddr != {{ {', '.join(map(str, ranges))} }} drop"
+    ranges = collapse_cidrs(node.family, allowed)
+    return f"{node.family.nft_name} saddr != {{ {', '.join(ranges)} }} drop"
 
 
 class _PortCompiler:
