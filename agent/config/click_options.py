@@ -128,9 +128,7 @@ def default_config() -> Config:
 
 def suggestion(name: str, known: Iterable[str]) -> str:
     """Return " (did you mean X?)" for the closest match in ``known``, or "" if none is close."""
-    by_lower = {name.lower(): name for name in known}
-    close = difflib.get_close_matches(name.lower(), by_lower, n=1, cutoff=_MIN_SIMILARITY)
-    return f" (did you mean {by_lower[close[0]]}?)" if close else ""
+    return _did_you_mean(name.lower(), {each.lower(): each for each in known})
 
 
 def variable_suggestion(variable: str) -> str:
@@ -143,9 +141,13 @@ def variable_suggestion(variable: str) -> str:
     for key, setting in SETTINGS.items():
         for name in (key, key.rpartition(".")[2], *setting.opts):
             variables[_letters(name)] = setting.envvar[0]
-    name = _letters(variable.removeprefix(ENV_PREFIX))
-    close = difflib.get_close_matches(name, variables, n=1, cutoff=_MIN_SIMILARITY)
-    return f" (did you mean {variables[close[0]]}?)" if close else ""
+    return _did_you_mean(_letters(variable.removeprefix(ENV_PREFIX)), variables)
+
+
+def _did_you_mean(spelling: str, names: dict[str, str]) -> str:
+    """Suggest the name whose key in ``names`` is closest to ``spelling``, if any is close."""
+    close = difflib.get_close_matches(spelling, names, n=1, cutoff=_MIN_SIMILARITY)
+    return f" (did you mean {names[close[0]]}?)" if close else ""
 
 
 def _letters(name: str) -> str:
