@@ -8,9 +8,10 @@ import os
 from urllib.parse import urlsplit
 
 from agent.kernel.listeners import listeners_at
-from agent.state.addresses import bracketed, split_endpoint
+from agent.state.addresses import WILDCARDS, bracketed, split_endpoint
+from agent.state.model import Family
 
-_LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  nothing is bound here
+_LOOPBACK_FOR_WILDCARD = {WILDCARDS[Family.V4]: "127.0.0.1", WILDCARDS[Family.V6]: "::1"}
 #: Longer response bodies are truncated.
 _MAX_BODY_BYTES = 16 * 1024 * 1024
 

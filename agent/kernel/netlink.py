@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 FAMILIES = {Family.V4: socket.AF_INET, Family.V6: socket.AF_INET6}
 
 NETLINK_NETFILTER = 12
-_SOL_NETLINK = 270
+SOL_NETLINK = 270
 _NETLINK_GET_STRICT_CHK = 12
 _NLM_F_REQUEST = 0x01
 _NLM_F_ACK = 0x04
@@ -101,7 +101,7 @@ class NetlinkSocket:
     def enable_dump_filters(self) -> None:
         """Make the kernel honor the attributes of rtnetlink dump requests (since Linux 4.20)."""
         try:
-            self._socket.setsockopt(_SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
+            self._socket.setsockopt(SOL_NETLINK, _NETLINK_GET_STRICT_CHK, 1)
         except OSError as error:
             raise error_from_errno("enabling dump filters", error.errno or errno.EIO) from error
 

@@ -21,7 +21,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent import logs
-from agent.kernel.netlink import FAMILIES, HEADER, NETLINK_NETFILTER, messages, values
+from agent.kernel.netlink import FAMILIES, HEADER, NETLINK_NETFILTER, SOL_NETLINK, messages, values
 from agent.kernel.nftables_netlink import HOOKS, decode_string, generation
 from agent.kernel.table_filter import attach_table_filter
 from agent.sync.foreign_changes import ForeignChanges
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
     from agent.state.model import Family
 
-_SOL_NETLINK = 270
 _NETLINK_ADD_MEMBERSHIP = 1
 _NFNLGRP_NFTABLES = 7
 _SO_RCVBUFFORCE = 33
@@ -248,7 +247,7 @@ def _subscribe(tables: Collection[str]) -> socket.socket:
         monitor.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
     try:
         monitor.bind((0, 0))  # the kernel sends no notifications to an unbound socket
-        monitor.setsockopt(_SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP, _NFNLGRP_NFTABLES)
+        monitor.setsockopt(SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP, _NFNLGRP_NFTABLES)
     except OSError:
         monitor.close()
         raise

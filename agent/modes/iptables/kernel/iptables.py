@@ -40,6 +40,7 @@ from agent.modes.iptables.kernel.save_by_chain import (
     read_incompatible_chain,
     save_chains,
 )
+from agent.modes.iptables.rules.base_chains import CANARY_TABLES
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.state.model import Family
 from agent.sync.foreign_changes import ForeignChanges
@@ -110,8 +111,8 @@ class Iptables:
         self._dump_retries = defaultdict[str, RetryTimer](lambda: RetryTimer(time.monotonic))
         self._watch: TableWatch | LegacyMonitor | None = None
         if monitor and tool.backend is Backend.NFT:
-            tables = ("filter", "nat", "mangle")
-            self._watch = TableWatch(monitor, family, tables, chain_prefixes=("KUBE-", *HOOKS))
+            prefixes = ("KUBE-", *HOOKS)
+            self._watch = TableWatch(monitor, family, CANARY_TABLES, chain_prefixes=prefixes)
         elif monitor:
             self._watch = LegacyMonitor(functools.partial(read_size, family))
 
