@@ -75,9 +75,9 @@ class NftRunner:
         match = _VERSION.search(self.run("--version").out)
         return match[1] if match else "unknown"
 
-    def output(self, *arguments: str, stdin: str = "", timeout: float | None = None) -> str:
+    def output(self, *arguments: str, timeout: float | None = None) -> str:
         """Run nft and return its stdout. Raises ReadError on a nonzero exit status."""
-        finished = self.run(*arguments, stdin=stdin, timeout=timeout)
+        finished = self.run(*arguments, timeout=timeout)
         if finished.status != 0:
             raise ReadError(f"{self.program} {' '.join(arguments)} failed: {error_text(finished)}")
         return finished.out
