@@ -49,7 +49,6 @@ def shorten_timeouts() -> None:
         (agent.daemon.agent, "WatchSettings", watch_settings),
         (agent.modes.iptables.mode, "Iptables", make_iptables),
         (backend_choice.Tool, "save", save),
-        (backend_choice, "_SAVE_TIMEOUT_SECONDS", TOOL_TIMEOUT),
         (nft_runner, "TIMEOUT", TOOL_TIMEOUT),
         (legacy_chains, "_TIMEOUT_SECONDS", TOOL_TIMEOUT),
         (quarantine, "INITIAL_BACKOFF_SECONDS", 1.0),
