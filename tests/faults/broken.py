@@ -112,7 +112,7 @@ def _hides_conflicts() -> None:
 
 def _forgets_to_repair_failover() -> None:
     """Disable drift detection for the ``onenth-failover`` nftables table."""
-    _replace(TableSyncer, "_find_drift", lambda _self: "")
+    _replace(TableSyncer, "_check_for_drift", lambda _self: None)
 
 
 def _never_restores_nodes() -> None:

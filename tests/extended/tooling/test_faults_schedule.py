@@ -19,7 +19,7 @@ def test_the_seed_determines_the_schedule() -> None:
 
 
 def test_fifty_seeds_cover_all_faults_backends_and_families() -> None:
-    """CI runs seeds 179 to 228 (see ``.ci/run``), so together they must exercise every feature.
+    """A run of moderate length must be enough to exercise every feature.
 
     That includes both proxy modes, every ``--failover`` value and every load-balancing algorithm.
     """
