@@ -64,8 +64,8 @@ _DUMP_TIMEOUTS = {Backend.NFT: 10.0, Backend.LEGACY: 30.0}
 #: commit makes the kernel revalidate all other chains. On legacy, every commit copies the whole
 #: table, so a single transaction is fastest.
 BATCH_SIZES = {Backend.NFT: BATCH_CHARS, Backend.LEGACY: math.inf}
-#: Without these extensions, most Services would be quarantined on a node that looks healthy.
-_LOAD_BALANCING_RULE = "-p tcp -m statistic --mode random --probability 0.5 -j DNAT --to :1"
+#: Without this match, most Services would be quarantined on a node that looks healthy.
+_LOAD_BALANCING_RULE = "-m statistic --mode random --probability 0.5 -j RETURN"
 #: On nft, listing more than this many chains takes about as long as dumping a large table.
 _MAX_LISTED_CHAINS = 10_000
 _NO_CHAIN = "No chain/target/match by that name"
@@ -309,13 +309,13 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
                 raise
             missing[family] = str(error)
             continue
-        failure = _rule_error(iptables, "nat", _LOAD_BALANCING_RULE)
+        failure = _rule_error(iptables, _LOAD_BALANCING_RULE)
         if failure and failure.kind is RestoreErrorKind.INPUT:
             missing[family] = f"the kernel rejected '{_LOAD_BALANCING_RULE}': {failure}"
             continue
         for name in names:
             rule = f"-m nfacct --nfacct-name {name} -j RETURN"
-            errors[family, name] = _rule_error(iptables, "filter", rule)
+            errors[family, name] = _rule_error(iptables, rule)
 
     if len(missing) == len(Family):
         raise HostError(
@@ -332,12 +332,13 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
     )
 
 
-def _rule_error(iptables: Iptables, table: str, rule: str) -> RestoreError | None:
+def _rule_error(iptables: Iptables, rule: str) -> RestoreError | None:
     """Return the error from adding a rule, or None if that works.
 
     This briefly adds the rule, because ``iptables-restore --test`` doesn't consult the kernel.
+    It uses the filter table, since rewriting a large legacy nat table can take several seconds.
     """
-    start = f"*{table}\n:{PROBE_CHAIN} - [0:0]\n"
+    start = f"*filter\n:{PROBE_CHAIN} - [0:0]\n"
     try:
         iptables.restore(
             f"{start}-A {PROBE_CHAIN} {rule}\nCOMMIT\n{start}-X {PROBE_CHAIN}\nCOMMIT\n"

@@ -336,6 +336,15 @@ def test_a_kernel_that_cannot_balance_connections_is_refused() -> None:
         probe(LEGACY, runner=FakeRunner(LISTED, no_match, LISTED, no_match))
 
 
+def test_probing_does_not_rewrite_the_nat_table() -> None:
+    """On legacy, that would delay every restart by seconds if the table is large."""
+    runner = FakeRunner(LISTED, SUCCESS, SUCCESS, LISTED, SUCCESS, SUCCESS)
+    probe(LEGACY, runner=runner, counters=["c"])
+
+    lines = [line for _, stdin in runner.calls for line in stdin.splitlines()]
+    assert {line for line in lines if line.startswith("*")} == {"*filter"}
+
+
 def test_counter_is_not_used_if_its_probe_fails() -> None:
     """The agent checks that an nfacct counter works by adding a trial rule that uses it.
 
