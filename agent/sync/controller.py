@@ -206,8 +206,7 @@ class Controller:
 
         if event.kind not in self._listed:
             self._listed.add(event.kind)
-            if self.ready:
-                self._request_sync(set(Family))
+            self._request_sync(set(Family))
 
     def _reject(self, event: ObjectRejected) -> None:
         """Report an invalid object and, if it is a Service or a slice, treat it as deleted."""
@@ -257,6 +256,9 @@ class Controller:
             self.report(events.ObjectChecked(kind, key, present))
 
     def _request_sync(self, names: Container[Family]) -> None:
+        # No sync can run yet, so a request would only become overdue and fail the health checks.
+        if not self.ready:
+            return
         for family in self.families:
             if family.name in names:
                 family.scheduler.request()

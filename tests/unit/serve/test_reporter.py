@@ -18,7 +18,7 @@ from agent.serve.http_server import Listener
 from agent.state.services import Problem
 from agent.sync.events import FirewallsChecked, ListChecked, ObjectChecked, OversizedChanged
 from tests.support import decoded as cluster
-from tests.support.fakes.controller_harness import V4, dual, upsert
+from tests.support.fakes.controller_harness import V4, dual, lists, upsert
 from tests.support.fakes.reporting_harness import ReportingHarness
 
 SYNC = "kubeproxy_sync_proxy_rules"
@@ -30,6 +30,18 @@ def _harness() -> ReportingHarness:
     harness = ReportingHarness()
     harness.list_all(dual(), cluster.endpoint_slice("10.64.0.1", "10.64.0.2"))
     return harness
+
+
+@pytest.mark.parametrize("missing", [Kind.SERVICE, Kind.SLICE, Kind.NODE])
+def test_restarted_agent_stays_healthy_while_one_list_keeps_failing(missing: Kind) -> None:
+    """An overloaded API server or a broken role can fail one kind's list, on all nodes at once."""
+    harness = ReportingHarness()
+    harness.reporter.health.found_rules = True
+    listed = lists(dual(), cluster.endpoint_slice("10.64.0.1"))
+    harness.handle(*(event for event in listed if event.kind is not missing))
+    harness.later(3600)
+
+    assert harness.reporter.health.healthz().code == 200
 
 
 def test_the_first_sync_is_reported_with_its_reason(harness: ReportingHarness) -> None:
