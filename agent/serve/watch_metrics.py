@@ -32,12 +32,13 @@ class _FailureStreak(NamedTuple):
     Attributes:
         since: The monotonic time of the first failure.
         latest: The monotonic time of the most recent failure.
-        error: The most recent error.
+        error: The most recent error's message. The exception would keep a partial list in memory.
     """
 
     since: float
     latest: float
-    error: ApiError
+    error: str
+    is_denied: bool
     is_over: bool = False  # a watch has worked since the most recent failure
 
 
@@ -105,10 +106,10 @@ class WatchMetrics(WatchObserver):
         """
         now = since = self._clock()
         before = self._failures.get(kind)
-        if before is not None and before.error.is_denied == error.is_denied:
+        if before is not None and before.is_denied == error.is_denied:
             has_ended = before.is_over and now - before.latest > _MAX_STREAK_GAP_SECONDS
             since = now if has_ended else before.since
-        self._failures[kind] = _FailureStreak(since, now, error)
+        self._failures[kind] = _FailureStreak(since, now, str(error), error.is_denied)
 
     def api_failure(self) -> ApiFailure | None:
         """Return the worst ongoing failure across all resource kinds, or None if there is none.
@@ -125,7 +126,7 @@ class WatchMetrics(WatchObserver):
         """
         now = self._clock()
         return {
-            kind: ApiFailure(failure.error.is_denied, now - failure.since, str(failure.error))
+            kind: ApiFailure(failure.is_denied, now - failure.since, failure.error)
             for kind, failure in self._failures.copy().items()
             if not failure.is_over and not self._has_working_watch(kind)
         }

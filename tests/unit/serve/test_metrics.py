@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+
 import pytest
 import structlog.testing
 from prometheus_client.exposition import generate_latest
@@ -192,6 +194,17 @@ def test_failure_metric_grows_until_a_watch_stays_open(metrics: Metrics) -> None
         source.watch_ended(Kind.SERVICE, WatchEndReason.BROKEN)
 
     assert ages == [10.5, 21, 0, 42.5, 0, 10.5]
+
+
+def test_the_error_of_a_failed_list_is_not_retained(metrics: Metrics) -> None:
+    """Its traceback refers to all the objects that were decoded before the connection broke."""
+    source = WatchMetrics(metrics)
+    error = UnreachableError("broken")
+    source.retrying(Kind.SERVICE, error)
+    reference = weakref.ref(error)
+    del error
+
+    assert reference() is None
 
 
 def test_kernel_counters_are_read_on_every_scrape(metrics: Metrics) -> None:
