@@ -112,8 +112,11 @@ class _CommandRunner:
 
     async def explain(self, request: web.Request) -> web.Response:
         """Respond to ``/statusz/explain?TARGET`` with the output of ``onenth explain TARGET``."""
+        target = unquote(request.rel_url.raw_query_string)
+        if "\0" in target:
+            return text(400, "the target contains a null byte")
         async with self._lock:
-            trace = await self._run("explain", "--", unquote(request.rel_url.raw_query_string))
+            trace = await self._run("explain", "--", target)
         return trace.response(request)
 
     async def _run(self, *command: str) -> Document:

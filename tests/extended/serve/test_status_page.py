@@ -33,7 +33,7 @@ def get_response(path: str, client: str, **headers: str) -> web.Response:
 
     async def respond() -> web.StreamResponse:
         request = make_mocked_request("GET", path, headers).clone(remote=client)
-        return await status_routes(ReportingHarness().reporter.status)[path](request)
+        return await status_routes(ReportingHarness().reporter.status)[request.path](request)
 
     response = asyncio.run(respond())
     assert isinstance(response, web.Response)
@@ -56,6 +56,10 @@ def test_the_page_loads_no_external_resources() -> None:
     )
     assert page
     assert not re.search(r"(src|href)=|url\(|@import|innerHTML", page)
+
+
+def test_a_target_with_a_null_byte_is_a_bad_request() -> None:
+    assert get_response("/statusz/explain?%00", "127.0.0.1").status == 400
 
 
 @pytest.mark.parametrize("path", ["/statusz/connections", "/statusz/explain"])
