@@ -233,6 +233,7 @@ class _Agent:
         cleanups.callback(self._failover.close)
 
         self._observers: list[Observer] = [
+            self._rules_check,  # must finish before the reporter declares the agent ready
             self._reporter,  # logs, metrics, health, status and Kubernetes Events
             self._health_ports,  # opens health check node ports
             self._conntrack,  # deletes stale conntrack entries

@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.errors import KernelError, ReadError
+from agent.sync.events import Synced
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from agent.modes.interface import ProxyMode
     from agent.serve.health import HealthState
+    from agent.sync.events import SyncEvent
 
 
 class RulesCheck:
@@ -33,6 +35,11 @@ class RulesCheck:
         self._period = period
         self._next_check_at = -math.inf
         self._synced_at = -math.inf  # the last sync before the last check, as a Unix time
+
+    def observe(self, event: SyncEvent) -> None:
+        """Check at once if a first sync quarantines Services, so the others' health checks pass."""
+        if isinstance(event, Synced) and event.outcome.quarantined and not self._health.found_rules:
+            self._health.found_rules = self._find_rules()
 
     def step(self) -> None:
         """Run the check if it is needed and due."""

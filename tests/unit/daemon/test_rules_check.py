@@ -67,3 +67,16 @@ def test_the_kernel_decides_right_after_a_sync_that_quarantines_services(
     check.step()
 
     assert harness.reporter.health.healthy is has_other_rules
+
+
+def test_rules_are_found_by_the_time_that_a_sync_with_quarantined_services_is_reported() -> None:
+    """Otherwise, the agent would be ready while the other Services' health checks still fail."""
+    harness = ReportingHarness()
+    mode = mock.create_autospec(ProxyMode, instance=True)
+    mode.has_services.return_value = True
+    harness.controller.report = RulesCheck(harness.reporter.health, [mode], period=30.0).observe
+
+    harness.kernels[Family.V4].refuse("10.96.0.7")
+    harness.list_all(dual("bad", 7), endpoint_slice("10.64.0.1", service="bad"))
+
+    assert harness.reporter.health.has_rules
