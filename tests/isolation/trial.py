@@ -132,6 +132,9 @@ class Trial:
         for child in children:
             with contextlib.suppress(psutil.NoSuchProcess):
                 child.kill()
+        # A killed iptables-restore holds the xtables lock until its system call returns, and
+        # kube-proxy exits if it can't get that lock at startup.
+        psutil.wait_procs(children, timeout=60)
 
     def _cpu_seconds(self) -> float:
         return sum(self._process().cpu_times()[:4]) if self.proxy.running else 0.0
