@@ -183,7 +183,9 @@ class Observer:
         return {name for name, health in self._node_health().items() if health == "UP 200"}
 
     def _nodes_running(self, selector: str) -> set[str]:
-        return {pod["spec"]["nodeName"] for pod in self._cluster.kubectl.pods(selector, SYSTEM)}
+        # A pod that is meant for a node that is down may not be scheduled yet.
+        specs = [pod["spec"] for pod in self._cluster.kubectl.pods(selector, SYSTEM)]
+        return {spec["nodeName"] for spec in specs if "nodeName" in spec}
 
     def _start_web_pods(self) -> Workload:
         return self._cluster.workload(f"web-{next(self._revisions)}", 2, self._workload_nodes[:2])
