@@ -19,6 +19,7 @@ import struct
 import time
 from typing import TYPE_CHECKING
 
+from agent import logs
 from agent.failover.node_detector import ProbeResult
 from agent.failover.packets import echo_request
 from agent.failover.probe_rules import PROBE_PRIORITY
@@ -77,6 +78,11 @@ class _Probe(contextlib.ExitStack):
         if self._errors & _REPLY_ERRNOS:
             return ProbeResult.REPLIED
         return ProbeResult.NOT_SENT if self._errors - _UNREACHABLE_ERRNOS else ProbeResult.NO_REPLY
+
+    @property
+    def is_ping_dropped(self) -> bool:
+        """Whether this node's own firewall or conntrack dropped one of the pings."""
+        return errno.EPERM in self._errors
 
     def step(self) -> bool:
         """Check for replies and make the next attempt if it is due. Return True when finished."""
@@ -158,6 +164,7 @@ class Prober:
     def __init__(self, count: Callable[[str], None]) -> None:
         self._count = count
         self._probes: dict[str, _Probe] = {}
+        self._has_warned = False
 
     def start(self, ip: str, *, is_witness: bool = False) -> bool:
         """Start probing an IP address, unless a probe of it is already in flight.
@@ -179,7 +186,13 @@ class Prober:
         """Advance all probes and return the finished ones' results by IP. Call this every 0.1 s."""
         results = {ip: probe.result for ip, probe in self._probes.items() if probe.step()}
         for ip in results:
-            self._probes.pop(ip).close()
+            with self._probes.pop(ip) as probe:
+                if probe.is_ping_dropped and not self._has_warned:
+                    self._has_warned = True
+                    logs.get().warning(
+                        "this node dropped its own ping, so dead nodes may not be ejected",
+                        remedy="allow outgoing pings, and check that conntrack isn't full",
+                    )
         return results
 
     def close(self) -> None:

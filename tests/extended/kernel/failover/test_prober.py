@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from scapy.layers.inet import ICMP, IP
+from structlog.testing import capture_logs
 
 from agent.failover.kernel.prober import Prober
 from agent.failover.node_detector import ProbeResult
@@ -98,6 +99,14 @@ def test_ping_that_this_node_drops_is_inconclusive(namespace: Namespace) -> None
     namespace.run(["nft", f"table inet egress {{ {chain}; }}"])
     ips = "127.0.0.1", "::1"
     assert probe_results(namespace, "accept", *ips) == dict.fromkeys(ips, ProbeResult.NOT_SENT)
+
+
+def test_dropped_pings_are_logged_once_even_if_tcp_gets_a_reply(namespace: Namespace) -> None:
+    chain = "chain output { type filter hook output priority 0; icmp type echo-request drop; }"
+    namespace.run(["nft", f"table inet egress {{ {chain}; }}"])
+    with capture_logs() as lines:
+        probe_results(namespace, "accept", "127.0.0.1", "127.0.0.2")
+    assert ["dropped its own ping" in line["event"] for line in lines] == [True]
 
 
 def test_at_most_200_probes_start_between_two_polls(namespace: Namespace) -> None:
