@@ -11,7 +11,7 @@ from e2e.framework.shell import run
 from tests.support.doc_commands import find_command
 from tests.support.paths import ROOT
 
-_TIMEOUT_SECONDS = 2 * 60 * 60  # "make bench" takes over an hour
+_TIMEOUT_SECONDS = 60 * 60  # "make failover-report" takes about 20 minutes
 
 
 @pytest.mark.timeout(_TIMEOUT_SECONDS)

@@ -116,7 +116,7 @@ spec:
             timeoutSeconds: 5
           resources:
             requests:
-              # Based on the measurements under "Resources" in docs/reference/helm-values.md.
+              # Enough for about 1,000 Services. For larger clusters, see docs/install/sizing.md.
               cpu: 100m
               memory: 128Mi
           terminationMessagePolicy: FallbackToLogsOnError

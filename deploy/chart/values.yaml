@@ -144,8 +144,8 @@ podSecurityContext:
   seccompProfile:
     type: RuntimeDefault
 
-# Resources for both the agent and the init container. The defaults are explained under "Resources"
-# in docs/reference/helm-values.md.
+# Resources for both the agent and the init container. The defaults suit up to about 1,000
+# Services. For larger clusters, see docs/install/sizing.md.
 resources:
   requests:
     cpu: 100m

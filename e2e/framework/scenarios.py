@@ -78,6 +78,8 @@ KIND_SCENARIOS = {
         check_service
         host helm rollback *
         agents 3 => ^(?!.*:0.2.0)
+        host helm upgrade * resources.limits.memory=768Mi
+        agents 3
     """,
     "Prometheus": """
         prepare_monitoring
@@ -203,6 +205,5 @@ HOST_COMMANDS = {
     "make audit": "No known vulnerabilities found",
     "make test": r"\d+ passed",
     "make bench-quick": r"\d+ missed, \d+ s; wrote",
-    "make bench": r"\d+ missed, \d+ s; wrote",
     "make failover-report": r"wrote \S*failover-results.json",
 }
