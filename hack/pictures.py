@@ -84,6 +84,7 @@ FAILOVER_HEADINGS = {
     ("power-failure", "new-connection"): "A node dies: new connections",
     ("power-failure", "http2"): "A node dies: open HTTP/2 connections",
 }
+FAILOVER_FOOTNOTE = "Medians of three runs on kind. A node is dead for two minutes."
 #: Each bar's label and color, keyed by proxy name in failover-results.json.
 FAILOVER_BARS = {
     "kube-proxy": ("kube-proxy", "#9aa1ab"),
@@ -257,7 +258,9 @@ def failover_chart(results: dict[str, Any]) -> str:
                 f'<rect x="124" y="{y - 17}" width="{width}" height="22" fill="{color}"/>',
                 f'<text x="{132 + width:.1f}" y="{y}" {regular}>{_percent(percent)}</text>',
             ]
-    return _svg(parts, 440, y + 20)
+    y += 36
+    parts.append(f'<text x="16" y="{y}" {FONT} fill="#555">{FAILOVER_FOOTNOTE}</text>')
+    return _svg(parts, 440, y + 16)
 
 
 def _percent(value: float) -> str:
