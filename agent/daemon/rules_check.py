@@ -34,22 +34,21 @@ class RulesCheck:
         self._modes = modes
         self._period = period
         self._next_check_at = -math.inf
-        self._synced_at = -math.inf  # the last sync before the last check, as a Unix time
 
     def observe(self, event: SyncEvent) -> None:
-        """Check at once if a first sync quarantines Services, so the others' health checks pass."""
-        if isinstance(event, Synced) and event.outcome.quarantined and not self._health.found_rules:
-            self._health.found_rules = self._find_rules()
+        """Make the check due after a sync, unless it has already found rules."""
+        if isinstance(event, Synced) and not self._health.found_rules:
+            self._next_check_at = -math.inf
+            # Otherwise, the agent would be ready while the other Services' health checks fail.
+            if event.outcome.quarantined:
+                self.step()
 
     def step(self) -> None:
         """Run the check if it is needed and due."""
         health = self._health
-        synced_at = max(family.updated_at for family in health.families.values())
-        may_have_appeared = not health.found_rules and synced_at != self._synced_at
         if health.is_fully_synced:
             health.found_rules = True
-        elif may_have_appeared or health.monotonic() >= self._next_check_at:
-            self._synced_at = synced_at
+        elif health.monotonic() >= self._next_check_at:
             health.found_rules = self._find_rules()
             self._next_check_at = health.monotonic() + self._period
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
@@ -14,6 +15,9 @@ from agent.state.model import Family
 from tests.support.decoded import endpoint_slice
 from tests.support.fakes.controller_harness import dual
 from tests.support.fakes.reporting_harness import ReportingHarness
+
+if TYPE_CHECKING:
+    from agent.sync.events import SyncEvent
 
 
 @pytest.mark.parametrize(
@@ -60,10 +64,15 @@ def test_the_kernel_decides_right_after_a_sync_that_quarantines_services(
     check = RulesCheck(harness.reporter.health, [mode], period=30.0)
     check.step()
 
+    def report(event: SyncEvent) -> None:
+        check.observe(event)
+        harness.reporter.observe(event)
+
+    harness.controller.report = report
     harness.now += 1
     harness.kernels[Family.V4].refuse("10.96.0.7")
-    harness.list_all(dual("bad", 7), endpoint_slice("10.64.0.1", service="bad"))
     mode.has_services.return_value = has_other_rules
+    harness.list_all(dual("bad", 7), endpoint_slice("10.64.0.1", service="bad"))
     check.step()
 
     assert harness.reporter.health.healthy is has_other_rules
