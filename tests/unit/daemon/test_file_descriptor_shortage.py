@@ -22,8 +22,13 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def no_file_descriptors() -> Iterator[None]:
+    """Lower this process's limit to the three standard streams, so that nothing can be opened.
+
+    A limit of 0 would kill the server threads of shared fixtures, because poll(2) fails if it is
+    given more descriptors than the limit.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
     try:
         yield
     finally:
