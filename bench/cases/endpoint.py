@@ -86,7 +86,11 @@ def _measure_pair(testbed: EmptyTestbed, agent: InProcess, change: Change, turn:
     line = change.line(turn)
     agent_time = _time(lambda: _process_event(agent, line))
     text = _bare_restore_input(agent, change.written(turn))
-    return Pair(agent_time, _time(lambda: testbed.bare(text)))
+    bare_time = _time(lambda: testbed.bare(text))
+    # To the agent, the bare restore is another program modifying one of its chains. Discard the
+    # notification, or the time for the next change would include checking that chain.
+    testbed.kernel.take_changes()
+    return Pair(agent_time, bare_time)
 
 
 def _time(function: Callable[[], object]) -> Duration:
