@@ -26,7 +26,7 @@ Terms used below:
 #: MB that the API server sends to one starting agent. All nodes may start at the same time.
 START_TRAFFIC_MB = 3.5
 #: The API server's CPU time for an agent's startup, relative to kube-proxy's startup. The agent
-#: uses JSON, which costs more than kube-proxy's Protobuf. Results range from 1.3 to 1.8.
+#: uses JSON, which costs more than kube-proxy's Protobuf. Results range from 1.3 to 2.3.
 START_SERVER_CPU = 2.4
 
 # Memory
@@ -152,7 +152,8 @@ ALGORITHM_COSTLY = 6
 #: to 1.13, depending on the machine.
 RETRY_CONNECTION = 1.15
 #: A new TCP connection with the default ``--failover eject``, which also stops using dead nodes.
-EJECT_CONNECTION = 1.15
+#: Results range from 1.12 to 1.16, depending on the machine.
+EJECT_CONNECTION = 1.2
 #: A one-byte round trip on an open connection with ``--failover eject``. Every packet of every
 #: connection to a Service incurs this overhead.
 EJECT_ROUND_TRIP = 1.1
@@ -168,8 +169,11 @@ FAILOVER_MEMORY = 25.0
 #: endpoints, so that it can reset those to dead ones.
 ROLLOUTS_CPU = 1.65
 #: The overhead of monitoring 1,000 other nodes for failures. The limit applies to the agent's
-#: memory, and to the load that its startup puts on the API server.
+#: memory, and to the data that the API server sends it at startup.
 NODES_OVERHEAD = 1.1
+#: The same for the API server's CPU time. A startup costs it only half a second, so its background
+#: work makes the results noisy: they range from 0.96 to 1.12.
+NODES_SERVER_CPU = 1.3
 
 # Failover while endpoints refuse connections, for a client on Linux 6.5 or newer
 

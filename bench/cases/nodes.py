@@ -174,7 +174,8 @@ def _costs(eject: _Node, retry: _Node) -> Iterator[Figure]:
     # Use each agent's cheapest startup, because a garbage collection in the API server can cost as
     # much as the startup itself.
     cheapest = [min(starts[node]) for node in nodes]
-    yield _ratio("API server: startup CPU", "s", [seconds for seconds, _ in cheapest])
+    server_cpu = [seconds for seconds, _ in cheapest]
+    yield _ratio("API server: startup CPU", "s", server_cpu, limit=limits.NODES_SERVER_CPU)
     yield _ratio("API server: startup traffic", "MB", [size for _, size in cheapest])
     before = {node: _cpu_seconds(pid_of(node.agent)) for node in nodes}
     time.sleep(_IDLE_SECONDS)
