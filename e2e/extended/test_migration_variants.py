@@ -1,4 +1,4 @@
-"""Roll back a broken agent and switch proxy modes as documented, under continuous traffic."""
+"""Roll back a broken agent, switch modes and drop privileges as documented, under traffic."""
 
 from __future__ import annotations
 
@@ -68,3 +68,18 @@ def test_switching_to_nftables_mode_and_back_fails_no_connection(
             operator.check(Section.CHECK_SWITCH)
             assert installed_modes(cluster) == [{mode}] * 3
             observer.check_step(onenth_nodes=cluster.nodes)
+
+
+@pytest.mark.parametrize("mode", ["nftables"])
+def test_dropping_the_optional_privileges_fails_no_connection(
+    cluster: Cluster, observer: Observer, operator: Operator
+) -> None:
+    operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.REMOVE_KUBE_PROXY)
+    with observer.no_connection_fails():
+        operator.follow(Section.DROP_PRIVILEGES)
+        operator.shell(f"kubectl -n {SYSTEM} rollout status daemonset/onenth")
+        observer.check_step(onenth_nodes=cluster.nodes)
+
+    spec = cluster.kubectl.pods(SELECTOR, SYSTEM)[0]["spec"]
+    assert "initContainers" not in spec
+    assert spec["containers"][0]["securityContext"]["capabilities"]["add"] == ["NET_ADMIN"]

@@ -62,6 +62,7 @@ class Section(enum.Enum):
     SWITCH_ALL = _SWITCH, "3. Switch the remaining nodes"
     CHECK_SWITCH = _SWITCH, "4. Check the result"
     SWITCH_BACK = _SWITCH, "Go back"
+    DROP_PRIVILEGES = "docs/concepts/security.md", "Privileges"
 
     @property
     def examples(self) -> list[Example]:
