@@ -77,7 +77,7 @@ def test_dropping_the_optional_privileges_fails_no_connection(
     operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.REMOVE_KUBE_PROXY)
     with observer.no_connection_fails():
         operator.follow(Section.DROP_PRIVILEGES)
-        operator.shell(f"kubectl -n {SYSTEM} rollout status daemonset/onenth")
+        cluster.kubectl.wait_rolled_out("daemonset/onenth", SYSTEM)
         observer.check_step(onenth_nodes=cluster.nodes)
 
     spec = cluster.kubectl.pods(SELECTOR, SYSTEM)[0]["spec"]
