@@ -55,7 +55,9 @@ _REPAIR = 19
 _SELECT_SEND_QUEUE = 20, 2
 _QUEUE_SEQUENCE = 21
 #: Initial sequence numbers that differ in their upper 16 bits. ``set_sequence`` explains why.
-_SEQUENCES = itertools.count(1, 1 << 16)
+#: Those bits are never 0, or the SYN-ACKs that tests forge, which acknowledge 0, would count as
+#: late replies to the socket.
+_SEQUENCES = itertools.cycle(range(1 << 16, 1 << 32, 1 << 16))
 
 
 def address_family(ip: str) -> socket.AddressFamily:
@@ -391,7 +393,7 @@ def set_sequence(sock: socket.socket, sequence: int = 0) -> None:
     handshakes apart by those bits. With numbers chosen by the kernel, the rules would occasionally
     confuse two handshakes and delay a retry, making tests flaky.
     """
-    sequence = sequence or next(_SEQUENCES) % (1 << 32)
+    sequence = sequence or next(_SEQUENCES)
     sock.setsockopt(socket.IPPROTO_TCP, _REPAIR, 1)
     sock.setsockopt(socket.IPPROTO_TCP, *_SELECT_SEND_QUEUE)
     sock.setsockopt(socket.IPPROTO_TCP, _QUEUE_SEQUENCE, struct.pack("I", sequence))
