@@ -24,8 +24,9 @@ from agent.failover.reset_policy import ResetPolicy
 from agent.failover.rules import RECOVERED_COUNTER, RETRIES_COUNTER
 from agent.failover.table_syncer import TableSyncer
 from agent.kernel.local_ips import LocalIPs
+from agent.kernel.nftables_netlink import read_counter
 from agent.kernel.unanswered_cleaner import UnansweredCleaner
-from agent.state.model import FailoverLevel, Family
+from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 from agent.state.node_peers import NodePeers
 from agent.state.removed_endpoints import RemovedEndpoints
 from agent.sync.events import (
@@ -172,5 +173,6 @@ class Failover:
         self._metrics.failover_probes.labels(family.value).inc()
 
     def _read_counter(self, name: str) -> dict[tuple[str, ...], float]:
-        counts = {table.family.value: table.counter(name) for table in self._tables}
+        families = [table.family for table in self._tables]
+        counts = {family.value: read_counter([family], FAILOVER_TABLE, name) for family in families}
         return {(family,): count for family, count in counts.items() if count is not None}

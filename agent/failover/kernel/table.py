@@ -42,13 +42,6 @@ class FailoverTable:
         with NetlinkSocket() as sock:
             return {(name, key) for name in sets.STATIC_SETS for key in self._set(name).read(sock)}
 
-    def counter(self, name: str) -> float | None:
-        """Return the number of packets that a named counter has seen since the table was written.
-
-        Returns None instead of raising if the counter is missing or can't be read.
-        """
-        return nftables_netlink.read_counter([self.family], FAILOVER_TABLE, name)
-
     def _set(self, name: str) -> NftSet:
         return NftSet(self.family, FAILOVER_TABLE, name, *sets.STATIC_SETS[name])
 
