@@ -178,7 +178,10 @@ class Testbed(contextlib.ExitStack):
         # Register the cleanup first, so that an interrupt can't leak the namespace.
         self.callback(namespace.close)
         Namespace.create(namespace.name)
-        namespace.call(_write_sysctls, _SYSCTLS | _FORWARDING if forwarding else _SYSCTLS)
+        sysctls = _SYSCTLS | _FORWARDING if forwarding else _SYSCTLS
+        for name, value in sysctls.items():
+            with contextlib.suppress(FileNotFoundError):  # br_netfilter and IPv6 may be absent
+                namespace.write_sysctl(f"net/{name}", value)
         _ip(namespace, "link set lo up")
         return namespace
 
@@ -223,13 +226,6 @@ class Testbed(contextlib.ExitStack):
 def has_ipv6() -> bool:
     """Return whether this kernel supports IPv6. Without it the testbed has IPv4 only."""
     return Path("/proc/net/if_inet6").exists()
-
-
-def _write_sysctls(sysctls: dict[str, int]) -> None:
-    for name, value in sysctls.items():
-        path = Path("/proc/sys/net", name)
-        if path.exists():  # br_netfilter and IPv6 may be absent
-            path.write_text(f"{value}\n", encoding="ascii")
 
 
 def _ip(namespace: Namespace, *commands: str) -> None:
