@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.diagnostics.checks.sender import node_address
+from agent.diagnostics.checks.sender import NON_POD_BRIDGES, node_address
 from agent.diagnostics.checks.service_index import DispatchAction, destination_text
 from agent.diagnostics.trace.packet import Packet, ip_of
 from agent.diagnostics.trace.result import PathEnd, Step
@@ -66,10 +66,6 @@ _POD_PREFIXES = (
 )
 #: Name prefixes of overlay tunnels to other nodes.
 _TUNNEL_PREFIXES = ("flannel", "tunl", "vxlan", "genev")
-#: Name prefixes of Docker and libvirt bridges. They are not tried as incoming interfaces: both
-#: programs add ACCEPT rules for their own bridges, which would make a firewall that blocks all real
-#: clients look partly open.
-_CONTAINER_PREFIXES = ("docker", "br-", "virbr")
 #: Name prefixes of the chains and tables that NetworkPolicy engines and Service proxies own.
 _POLICY_CHAINS = (
     *("KUBE-POD-FW", "KUBE-NWPLCY"),
@@ -378,7 +374,9 @@ class _FirewallTracer:
     def _other_interfaces(self, usual: str | None, client: _Client) -> list[str]:
         """Return the interfaces besides ``usual`` on which this kind of client could arrive."""
         names = sorted(set(self._rules.interfaces) - {"lo", usual})
-        names = [name for name in names if not name.startswith(_CONTAINER_PREFIXES)]
+        # Docker and libvirt add ACCEPT rules for their own bridges, which would make a firewall
+        # that blocks all real clients look partly open.
+        names = [name for name in names if not name.startswith(NON_POD_BRIDGES)]
         if client is _Client.OUTSIDE:
             return [name for name in names if not name.startswith(_POD_PREFIXES + _TUNNEL_PREFIXES)]
         if usual is None or usual.startswith(_POD_PREFIXES):

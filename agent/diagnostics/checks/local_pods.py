@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.diagnostics.checks.sender import Pod, example_address
+from agent.diagnostics.checks.sender import NON_POD_BRIDGES, Pod, example_address
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains
 from agent.state.model import DetectLocal
 
@@ -14,9 +14,6 @@ if TYPE_CHECKING:
     from agent.diagnostics.checks.service_index import PodDetection, ServiceIndex
     from agent.node_checks.kernel_settings import KernelQueries
     from agent.state.model import Route
-
-#: Name prefixes of Docker and libvirt bridges, which don't carry pod traffic.
-_NON_POD_PREFIXES = ("docker", "br-", "virbr")
 
 
 class Links(NamedTuple):
@@ -72,7 +69,7 @@ def _pod_interfaces(links: Links, routes: Iterable[Route]) -> set[str]:
     happens when the node is itself a container, as in a kind cluster.
     """
     uplinks = {route.interface for route in routes if route.gateway and not route.network.prefixlen}
-    return {name for name in links.virtual if not name.startswith(_NON_POD_PREFIXES)} - uplinks
+    return {name for name in links.virtual if not name.startswith(NON_POD_BRIDGES)} - uplinks
 
 
 def _counts_as_pod(pod: Pod, detection: PodDetection) -> bool:

@@ -25,6 +25,8 @@ NODE = {Family.V4: "192.0.2.1", Family.V6: "2001:db8::1"}
 _PLACEHOLDER_POD_IPS = {Family.V4: "10.255.255.254", Family.V6: "fdff:ffff::fffe"}
 #: The offset of a made-up IP within the pod CIDR, chosen so that it is unlikely to be in use.
 _POD_OFFSET = 200
+#: Name prefixes of Docker and libvirt bridges, which don't carry pod traffic.
+NON_POD_BRIDGES = ("docker", "br-", "virbr")
 
 
 class SenderError(ValueError):
