@@ -86,7 +86,7 @@ _NFT_REG_VERDICT = bytes(4)
 
 #: The explanation to show users when ``is_missing`` returns True.
 NO_NFTABLES_MESSAGE = "this kernel has no nf_tables (CONFIG_NF_TABLES)"
-_IPTABLES_TABLES = ("raw", "mangle", "filter", "security")
+IPTABLES_TABLES = ("raw", "mangle", "nat", "filter", "security")
 #: The netfilter IP hooks, spelled like iptables' built-in chains.
 HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 
@@ -291,7 +291,7 @@ def _chains(family: int, table: str) -> Iterator[dict[int, bytes]]:
     """
     action = f"reading chains of {table}"
     with NetlinkSocket() as channel:
-        if family == _INET or table not in _IPTABLES_TABLES:
+        if family == _INET or table not in IPTABLES_TABLES:
             wanted = string(_CHAIN_TABLE, table)
             for part in channel.dump(action, family, _GET_CHAIN):
                 if wanted in part:

@@ -16,6 +16,7 @@ from agent.diagnostics.trace.path import HOOKS
 from agent.errors import InspectionError, ParseError, ReadError
 from agent.kernel.agent_socket import kube_proxy_is_running
 from agent.kernel.conntrack import all_dnat
+from agent.kernel.nftables_netlink import IPTABLES_TABLES
 from agent.modes.nftables.kernel import program
 from agent.modes.nftables.rules.chains import KUBE_PROXY_TABLE
 from agent.modes.nftables.rules.table_content import DesiredTable
@@ -32,8 +33,6 @@ if TYPE_CHECKING:
     from agent.kernel.subprocess_runner import Runner
     from agent.modes.nftables.mode import NftablesMode
     from agent.state.store import DesiredState
-
-_IPTABLES_TABLES = ("raw", "mangle", "nat", "filter", "security")
 
 
 class NftablesReader:
@@ -145,6 +144,6 @@ def _from_dump(dump: Dump, family: Family, tables: Sequence[ListedTable]) -> Nft
 
 def _belongs_to_iptables(table: ListedTable) -> bool:
     """Tell iptables-nft's tables from native ones, which can have the same names."""
-    if table.family == "inet" or table.name not in _IPTABLES_TABLES:
+    if table.family == "inet" or table.name not in IPTABLES_TABLES:
         return False
     return any(chain in HOOKS for chain in table.hooks)

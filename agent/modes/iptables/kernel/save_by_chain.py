@@ -12,7 +12,7 @@ import re
 from typing import TYPE_CHECKING
 
 from agent.errors import ReadError
-from agent.kernel.nftables_netlink import HOOKS, chain_names, jumps
+from agent.kernel.nftables_netlink import HOOKS, IPTABLES_TABLES, chain_names, jumps
 from agent.modes.iptables.rules.base_chains import JUMPS, KUBELET_JUMPS
 from agent.modes.iptables.syntax.rule import Comment, rule
 from agent.modes.iptables.syntax.tokenizer import quote
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 #: The placeholder for a rule that iptables can't print. It has no target, so it is a no-op.
 UNREADABLE = rule(Comment("native nft rule that iptables cannot show"), to=None).text()
-_TABLES = ("raw", "mangle", "nat", "filter", "security")
 _INCOMPATIBLE_CHAIN = "is incompatible, use 'nft' tool"
 #: With this error, iptables 1.8.9 has already printed the chain up to the offending rule.
 _INCOMPATIBLE_RULE = "Parsing nftables rule failed"
@@ -67,7 +66,7 @@ def save_by_chain(
     timeout: float,
 ) -> str:
     """Dump ``table``, or by default all iptables tables that have chains, with ``save_chains``."""
-    tables = {name: chain_names(family, name) for name in ((table,) if table else _TABLES)}
+    tables = {name: chain_names(family, name) for name in ((table,) if table else IPTABLES_TABLES)}
     return "".join(
         save_chains(
             restore, family, runner, table=name, names=chains, counters=counters, timeout=timeout
