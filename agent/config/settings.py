@@ -303,10 +303,10 @@ class Config:
     detect_local: PodInterfaces
     node_port_addresses: tuple[str, ...] = setting(
         "--nodeport-addresses",
-        "Node IPs on which to serve node ports: any combination of CIDRs, `primary` (the IPs in "
-        "the Node object), `localhost` and `all`. Default: `all`, or `primary` in nftables mode, "
-        "where `primary,localhost` adds 127.0.0.1. A new node IP that matches a CIDR is picked up "
-        "within `iptables.syncPeriod`.",
+        "Node IPs on which to serve node ports: any combination of CIDRs, `primary` (the node's "
+        "main IP in each family), `localhost` and `all`. Default: `all`, or `primary` in nftables "
+        "mode, where `primary,localhost` adds 127.0.0.1. Listing only one family's CIDRs leaves "
+        "the other unrestricted. New IPs are picked up within `iptables.syncPeriod`.",
         type=cidrs_and_keywords(PRIMARY, LOCALHOST, ALL),
     )
     allowed_external_ips: tuple[str, ...] = setting(
