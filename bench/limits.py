@@ -152,7 +152,7 @@ ALGORITHM_COSTLY = 6
 #: to 1.13, depending on the machine.
 RETRY_CONNECTION = 1.15
 #: A new TCP connection with the default ``--failover eject``, which also stops using dead nodes.
-#: Results range from 1.12 to 1.16, depending on the machine.
+#: Results range from 1.12 to 1.17, depending on the machine.
 EJECT_CONNECTION = 1.2
 #: A one-byte round trip on an open connection with ``--failover eject``. Every packet of every
 #: connection to a Service incurs this overhead.
