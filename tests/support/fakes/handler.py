@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import gzip
 import sys
+import threading
 import time
 from collections.abc import Callable
 from http import HTTPStatus
@@ -23,6 +24,7 @@ from tests.support.fakes.store import (
     Stored,
     parse_selector,
 )
+from tests.support.threads import API_CONNECTION_THREAD
 
 if TYPE_CHECKING:
     import socket
@@ -145,9 +147,17 @@ class State:
 
 
 class HTTPServer(ThreadingHTTPServer):
-    daemon_threads = True
     request_queue_size = 128
     fake: State
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        """Serve a connection on a new thread, named so that ``running_threads`` can ignore it."""
+        threading.Thread(
+            target=self.process_request_thread,
+            args=(request, client_address),
+            name=API_CONNECTION_THREAD,
+            daemon=True,
+        ).start()
 
     def handle_error(self, request: Any, client_address: Any) -> None:  # noqa: ARG002 (base class)
         error = sys.exception()

@@ -27,6 +27,7 @@ from agent.cluster.manifest_source import Manifests, ManifestSource, find_files,
 from agent.cluster.objects import REQUIRED_KINDS, Key, Kind, key_of
 from agent.cluster.source import Event, ListReplaced, SourceFailed
 from tests.support.objects import endpoint_slice, named_node, port, service
+from tests.support.threads import running_threads
 from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
@@ -333,14 +334,14 @@ def test_an_object_that_becomes_invalid_is_listed_as_rejected(
 def test_stop_ends_the_events_and_the_polling_thread(
     tmp_path: Path, feed: Callable[..., _Feed]
 ) -> None:
-    threads_before = set(threading.enumerate())
+    threads_before = running_threads()
     source = feed(tmp_path)
     source.initial_lists()
     source.source.stop()
     _write(tmp_path / "a.yaml", service("a", "10.96.0.1"))
 
     assert source.stays_quiet()
-    until(lambda: set(threading.enumerate()) <= threads_before)
+    until(lambda: running_threads() <= threads_before)
 
 
 def test_an_exception_in_the_thread_is_reported(tmp_path: Path, logs: list[Any]) -> None:

@@ -15,6 +15,7 @@ from agent.serve.health import HealthCheckServer, service_health_response
 from agent.serve.http_server import Limits
 from agent.state.model import Family
 from tests.support.fakes.serving import ask, free_ports
+from tests.support.threads import running_threads
 from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
@@ -203,12 +204,12 @@ def test_ports_are_rebound_when_the_node_addresses_change(node: Node) -> None:
 
 
 def test_many_ports_share_one_thread(node: Node) -> None:
-    threads_before = set(threading.enumerate())
+    threads_before = running_threads()
     ports = free_ports(100)
     services = {Key("shop", f"s{index}"): port for index, port in enumerate(ports)}
     node.sync(services, dict.fromkeys(services, 1))
     assert {ask(port)[0] for port in ports} == {200}
-    assert set(threading.enumerate()) <= threads_before
+    assert running_threads() <= threads_before
 
 
 def test_syncing_never_waits_for_clients(node: Node) -> None:

@@ -23,6 +23,7 @@ from agent.serve.metrics_route import metrics_route
 from agent.serve.responses import constant
 from agent.state.model import Family
 from tests.support.fakes.serving import ANY_PORT, ask, free_ports, serving
+from tests.support.threads import running_threads
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -231,11 +232,11 @@ def test_idle_connections_do_not_block_a_request() -> None:
         "test", ANY_PORT, {"/hello": hello}, limits=Limits(connections=20, seconds=30)
     )
     with serving(server) as port, contextlib.ExitStack() as stack:
-        threads_before = set(threading.enumerate())
+        threads_before = running_threads()
         for _ in range(200):
             stack.enter_context(socket.create_connection(("127.0.0.1", port), timeout=5))
         assert ask(port, "/hello")[0] == 200
-        assert set(threading.enumerate()) <= threads_before
+        assert running_threads() <= threads_before
 
 
 def test_a_connection_is_closed_at_its_deadline() -> None:
@@ -320,7 +321,7 @@ def test_an_address_in_use_is_fatal_with_hard_fail() -> None:
 
 def test_stopping_frees_the_port_and_the_thread() -> None:
     """An open connection doesn't prevent the shutdown, and calling ``stop`` twice is harmless."""
-    threads_before = set(threading.enumerate())
+    threads_before = running_threads()
     server = HttpServer("test", ANY_PORT, {"/hello": hello})
     server.start()
     port = server.port
@@ -328,7 +329,7 @@ def test_stopping_frees_the_port_and_the_thread() -> None:
     with socket.create_connection(("127.0.0.1", port), timeout=5):
         server.stop()
         server.stop()
-    assert set(threading.enumerate()) <= threads_before
+    assert running_threads() <= threads_before
     again = HttpServer("test", f"127.0.0.1:{port}", {"/hello": hello}, hard_fail=True)
     with serving(again):
         assert ask(port, "/hello")[0] == 200
