@@ -20,7 +20,6 @@ from agent.cli.common import (
 from agent.config.loader import settings_options
 from agent.kernel.local_http import LocalHttpError, fetch, local_url
 from agent.serve.agent_status import (
-    FIREWALL_REMEDY,
     UNANSWERED_ADVICE,
     FamilyStatus,
     LoggedEvent,
@@ -148,10 +147,6 @@ def _family_lines(family: FamilyStatus) -> Iterator[str]:
         yield from _field("  remedy", family_remedy(family.family))
     if family.contested:
         yield from _field("  conflict", "another program keeps changing these rules")
-    for rule, effect in family.firewall_rules.items():
-        yield from _field("  firewall", f"{rule}: {effect}")
-    if family.firewall_rules:
-        yield from _field("  remedy", FIREWALL_REMEDY)
     for problem in family.kernel_problems:
         yield from _field("  kernel", problem)
     for item in family.quarantined:

@@ -1,9 +1,8 @@
 """The core of ``onenth run``: builds the agent's components and runs its main loop.
 
 The main thread owns the Service state and programs the kernel's rules. Background threads run the
-API watches, the HTTP servers, conntrack cleanup, the firewall check and failover (detecting dead
-nodes and resetting their connections). They affect the Service state only by queuing events for the
-main loop.
+API watches, the HTTP servers, conntrack cleanup and failover (detecting dead nodes and resetting
+their connections). They affect the Service state only by queuing events for the main loop.
 
 If a thread dies, the process exits so that it gets restarted. Otherwise, part of the agent would
 stop working without anyone noticing.
@@ -39,7 +38,6 @@ from agent.config.settings import Config, address_policy, algorithm_policy, node
 from agent.daemon import preflight
 from agent.daemon.event_queue import EventQueue
 from agent.daemon.failover import Failover
-from agent.daemon.firewall_check import FirewallCheck
 from agent.daemon.mode_choice import choose_mode
 from agent.daemon.rules_check import RulesCheck
 from agent.daemon.settings_check import KernelCheck
@@ -228,7 +226,6 @@ class _Agent:
             max_sockets=max_listeners(raise_open_files_limit()),
         )
         self._conntrack = ConntrackCleaner(self._metrics.measure_conntrack_pass)
-        self._firewalls = FirewallCheck(modes, families, events.put, period=config.sync_period)
         self._failover = self._make_failover()
         cleanups.callback(self._failover.close)
 
@@ -237,7 +234,6 @@ class _Agent:
             self._reporter,  # logs, metrics, health, status and Kubernetes Events
             self._health_ports,  # opens health check node ports
             self._conntrack,  # deletes stale conntrack entries
-            self._firewalls,  # looks for firewall rules that block Services
             self._failover,  # keeps traffic away from failed endpoints and nodes
         ]
         self._controller, self._kernel_check = self._make_loop_parts(client)
@@ -397,7 +393,7 @@ class _Agent:
         )
 
         threads: list[HttpThread | Worker | NodeDirectory]
-        threads = [*servers, self._health_ports, self._conntrack, self._firewalls, self._nodes]
+        threads = [*servers, self._health_ports, self._conntrack, self._nodes]
         threads += self._failover.threads
         for thread in threads:
             self._cleanups.callback(thread.stop)

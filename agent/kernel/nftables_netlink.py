@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 import errno
 from functools import partial
-from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
 from pyroute2.netlink.nfnetlink import nfgen_msg
@@ -37,7 +36,7 @@ from agent.kernel.netlink import (
 from agent.kernel.pyroute2_query import as_text, query
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
 
     from agent.state.model import Family
 
@@ -58,7 +57,6 @@ _INET = 1
 _CHAIN_TABLE = 1
 _CHAIN_NAME = 3
 _CHAIN_HOOK = 4
-_CHAIN_POLICY = 5
 _RULE_TABLE = 1
 _RULE_CHAIN = 2
 _RULE_EXPRESSIONS = 4
@@ -78,11 +76,7 @@ _IMMEDIATE_DATA = 2
 _DATA_VERDICT = 2
 _VERDICT_CODE = 1
 _VERDICT_CHAIN = 2
-_TARGET_NAME = 1
-_LOOKUP_DEST_REGISTER = 3
-_NF_DROP = bytes(4)
 _NFT_JUMP = (-3).to_bytes(4, "big", signed=True)
-_NFT_REG_VERDICT = bytes(4)
 
 #: The explanation to show users when ``is_missing`` returns True.
 NO_NFTABLES_MESSAGE = "this kernel has no nf_tables (CONFIG_NF_TABLES)"
@@ -226,46 +220,6 @@ def activate_table(family: Family, table: str) -> None:
     )
 
 
-def can_drop(family: Family, *, ignored: Container[str]) -> bool:
-    """Return whether any rule or chain policy in an active table might drop or reject packets.
-
-    Every verdict map is assumed to drop packets.
-
-    The goal is to detect a firewall, so the scan skips Kubernetes' own rules (``KUBE-*`` chains),
-    the ``nat`` table, and the tables in ``ignored``. These table names refer to the ``ip`` and
-    ``ip6`` families only. For example, ``ip nat`` is skipped, but ``inet nat`` is scanned.
-    """
-    for is_inet, table in active_tables(family):
-        if not is_inet and (table in ignored or table == "nat"):
-            continue
-        number = _INET if is_inet else FAMILIES[family]
-        if _has_dropping_rule(number, table) or _has_dropping_policy(number, table):
-            return True
-    return False
-
-
-def _has_dropping_rule(family: int, table: str) -> bool:
-    with NetlinkSocket() as channel:
-        data = channel.dump_all(f"reading {table}", family, _GET_RULE, string(_RULE_TABLE, table))
-    for rule in map(values, messages(data)):
-        is_foreign = not rule[_RULE_CHAIN].startswith(b"KUBE-")
-        if is_foreign and any(starmap(_may_drop, _expressions(rule))):
-            return True
-    return False
-
-
-def _may_drop(name: str, data: dict[int, bytes]) -> bool:
-    match name:
-        case "immediate":
-            return _verdict(data).get(_VERDICT_CODE) == _NF_DROP
-        case "lookup":
-            return data.get(_LOOKUP_DEST_REGISTER) == _NFT_REG_VERDICT
-        case "target":  # an iptables extension
-            return decode_string(data[_TARGET_NAME]) == "REJECT"
-        case _:
-            return name == "reject"
-
-
 def _expressions(rule: dict[int, bytes]) -> Iterator[tuple[str, dict[int, bytes]]]:
     """Yield the name and attributes of each expression in a rule."""
     for item in nested_values(rule.get(_RULE_EXPRESSIONS, b"")):
@@ -277,30 +231,6 @@ def _expressions(rule: dict[int, bytes]) -> Iterator[tuple[str, dict[int, bytes]
 def _verdict(immediate: dict[int, bytes]) -> dict[int, bytes]:
     """Return the verdict attributes of an ``immediate`` expression. Empty if it loads a value."""
     return values(values(immediate[_IMMEDIATE_DATA], 0).get(_DATA_VERDICT, b""), 0)
-
-
-def _has_dropping_policy(family: int, table: str) -> bool:
-    return any(chain.get(_CHAIN_POLICY) == _NF_DROP for chain in _chains(family, table))
-
-
-def _chains(family: int, table: str) -> Iterator[dict[int, bytes]]:
-    """Yield the attributes of a table's chains, or only the built-in ones for an iptables table.
-
-    A chain dump covers all tables of the family, and so may include every Service's chains. For
-    iptables tables, we avoid that cost by requesting INPUT, FORWARD and so on by name.
-    """
-    action = f"reading chains of {table}"
-    with NetlinkSocket() as channel:
-        if family == _INET or table not in IPTABLES_TABLES:
-            wanted = string(_CHAIN_TABLE, table)
-            for part in channel.dump(action, family, _GET_CHAIN):
-                if wanted in part:
-                    yield from (values(chain) for chain in messages(part) if wanted in chain)
-            return
-
-        for name in (*HOOKS, *map(str.lower, HOOKS)):
-            if attributes := _get_chain(channel, family, table, name):
-                yield attributes
 
 
 def _list_tables(family: int) -> list[Any]:

@@ -47,7 +47,6 @@ class Worker(ABC):
         """Ask the thread to stop, and block until it has exited."""
         self._stopping.set()
         self._woken.set()
-        self.interrupt()
         if self._thread.is_alive():
             self._thread.join()
 
@@ -58,9 +57,6 @@ class Worker(ABC):
     @abstractmethod
     def step(self) -> float | None:
         """Run the task once. Return the seconds until the next step, or None to await ``wake``."""
-
-    def interrupt(self) -> None:  # noqa: B027  overriding is optional
-        """Abort a long-running step. ``stop`` calls this hook, which does nothing by default."""
 
     def cpu_time(self) -> float:
         """Return the cumulative CPU seconds that count toward ``cpu_share``."""

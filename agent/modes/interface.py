@@ -44,9 +44,9 @@ class InstalledServices(NamedTuple):
 class ProxyMode(Protocol):
     """One way to implement Services in the kernel. Constructing a mode performs no I/O.
 
-    ``leftovers``, ``has_services`` and ``firewall_version`` must work even if ``probe`` was never
-    called or the mode's binaries aren't installed. The daemon calls those methods on every mode,
-    but calls ``probe`` only on the mode that it is configured to use.
+    ``leftovers`` and ``has_services`` must work even if ``probe`` was never called or the mode's
+    binaries aren't installed. The daemon calls those methods on every mode, but calls ``probe``
+    only on the mode that it is configured to use.
     """
 
     @property
@@ -114,21 +114,6 @@ class ProxyMode(Protocol):
         """Map the name of each packet counter in the mode's rules to a function that reads it.
 
         The function returns the total packet count for ``families``, or None if it can't be read.
-        """
-
-    def firewall_version(self, families: Sequence[Family]) -> int | None:
-        """Return an opaque number that changes whenever other programs' firewall rules change.
-
-        Returns None if none of those rules can drop packets. This is meant for polling, so it
-        avoids reading Service chains and takes milliseconds.
-
-        iptables mode checks only the iptables-legacy tables, and nftables mode only the nftables
-        tables, which include iptables-nft's. Call this on every mode to cover the whole firewall.
-
-        Raises:
-            KernelError: A kernel request failed.
-            ReadError: A binary failed to dump the rules.
-            HostError: A privilege is missing.
         """
 
     def proxies(self, families: Sequence[Family]) -> set[Proxy]:

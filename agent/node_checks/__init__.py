@@ -1,1 +1,1 @@
-"""Checks of kernel settings, routes and firewalls, shared by the agent and ``onenth verify``."""
+"""Checks of kernel settings and routes, shared by the agent and ``onenth verify``."""

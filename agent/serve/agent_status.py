@@ -49,12 +49,6 @@ _POD_DETECTION = {
     DetectLocal.PREFIX: "detected by interface name prefix",
 }
 
-FIREWALL_REMEDY = (
-    "accept these connections before that rule. To keep a port closed, accept only trusted"
-    " sources, or remove a load balancer's unused node port (allocateLoadBalancerNodePorts: false)."
-    " A health check node port can only be removed by setting externalTrafficPolicy: Cluster"
-)
-
 
 class AgentState(enum.Enum):
     """The agent's overall state. The values appear in JSON output and must remain stable."""
@@ -127,7 +121,6 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     quarantined: tuple[QuarantinedService, ...] = ()
     oversized: dict[str, str] = {}  # Services that exceed a size limit, with the reason
     kernel_problems: tuple[str, ...] = ()  # kernel settings and missing routes that affect traffic
-    firewall_rules: dict[str, str] = {}  # maps another program's rule to the traffic it blocks
     failover: str = ""  # the agent's ``failover`` setting: none, retry, eject or full
     failover_pending: bool = False  # the first write of the failover table hasn't finished
     failover_error: str = ""  # why the failover table can't be written
@@ -340,8 +333,6 @@ def _family_problem(families: Sequence[FamilyStatus]) -> str:
         problem = "Another program keeps changing onenth's rules"
     elif any(family.overdue for family in families):
         problem = "Changes have been pending for too long: rules are out of date"
-    elif any(family.firewall_rules for family in families):
-        problem = "A firewall is blocking Service traffic"
     elif any(family.kernel_problems for family in families):
         problem = "Kernel settings or missing routes affect connections"
     elif any(family.quarantined for family in families):

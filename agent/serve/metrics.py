@@ -288,11 +288,6 @@ class Metrics(MetricSet):
             "Total number of differences that audits found between the actual and expected rules.",
             ip_family=self._families,
         )
-        self.blocking_firewall_rules = self._gauge(
-            "onenth_blocking_firewall_rules",
-            "Number of firewall rules from other programs that block connections to Services.",
-            ip_family=self._families,
-        )
         self.kernel_problems = self._gauge(
             "onenth_kernel_problems",
             "Number of kernel settings and missing routes that affect connections to Services.",

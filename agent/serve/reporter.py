@@ -24,7 +24,6 @@ from agent.cluster.objects import REQUIRED_KINDS, Key, Kind
 from agent.cluster.source import ObjectRejected
 from agent.errors import RestoreError
 from agent.serve.agent_status import (
-    FIREWALL_REMEDY,
     MAX_ERROR_CHARS,
     FamilyStatus,
     InvalidObjects,
@@ -523,25 +522,6 @@ class Reporter:
         if "Cilium" not in self.facts:
             self.facts = self.facts | {"Cilium": effect}
             log.info("Cilium bypasses Service rules", effect=effect)
-
-    @_report.register
-    def _firewalls_checked(self, event: events.FirewallsChecked) -> None:
-        family = event.family.value
-        status = self._families[event.family].status
-        before = status.firewall_rules
-        status.firewall_rules = dict(event.rules)
-        self.metrics.blocking_firewall_rules.labels(family).set(len(event.rules))
-        for rule in sorted(event.rules.keys() - before.keys()):
-            self._alert(
-                "FirewallBlocksServices",
-                "firewall is blocking Service traffic",
-                family=family,
-                rule=rule,
-                effect=event.rules[rule],
-                remedy=FIREWALL_REMEDY,
-            )
-        if before and not event.rules:
-            self._record(log.info, "firewall no longer blocks Service traffic", family=family)
 
     # Status ------------------------------------------------------------------------------
 

@@ -163,7 +163,7 @@ class Controller:
                 raise SourceFailedError(event) from event.error
             case events.NodesProbed():
                 self._eject(event)
-            case events.ConnectionsReset() | events.FirewallsChecked():
+            case events.ConnectionsReset():
                 self.report(event)
             case _ if event.kind is Kind.SERVICE_CIDR:
                 self._handle_service_cidr(event)

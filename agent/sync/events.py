@@ -171,17 +171,6 @@ class CiliumFound(NamedTuple):
     """Cilium was detected on this node. It load-balances pod traffic to cluster IPs itself."""
 
 
-class FirewallsChecked(NamedTuple):
-    """Other programs' firewall rules were checked.
-
-    ``rules`` maps each rule that blocks Service traffic to a description of the blocked
-    connections.
-    """
-
-    family: Family
-    rules: Mapping[str, str]
-
-
 class HealthPortsChanged(NamedTuple):
     """The health check node ports of an IP family, or their endpoint counts, have changed.
 
@@ -283,7 +272,6 @@ SyncEvent = (
     | TakeoverFailed
     | KernelChecked
     | CiliumFound
-    | FirewallsChecked
     | HealthPortsChanged
     | FlowsChanged
     | DestinationsChanging
@@ -295,7 +283,7 @@ SyncEvent = (
     | ConnectionsReset
 )
 #: The results that worker threads queue for the main loop.
-WorkerEvent = NodesProbed | ConnectionsReset | FirewallsChecked
+WorkerEvent = NodesProbed | ConnectionsReset
 #: Passes an event to its observers. It must not block.
 ReportEvent = Callable[[SyncEvent], None]
 

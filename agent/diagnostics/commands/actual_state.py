@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from agent.diagnostics.checks.service_index import ServiceIndex
     from agent.diagnostics.reader_interface import ModeReader
     from agent.diagnostics.trace.path import BaseChain
-    from agent.kernel.subprocess_runner import Runner
 
 _USE_MANIFESTS = "but --from-file expects a rule dump. Pass manifests with --manifests (-f)"
 
@@ -114,9 +113,7 @@ def rules_in_use(candidates: Sequence[ActualRules], kube_proxy: KubeProxy) -> Ac
     return min(with_proxy, key=rank, default=candidates[0])
 
 
-def read_actual(
-    options: RuleSource, config: Config, runner: Runner | None = None
-) -> list[FamilyRules]:
+def read_actual(options: RuleSource, config: Config) -> list[FamilyRules]:
     """Read the rules of each selected IP family that exists in the kernel or the dump.
 
     Raises:
@@ -124,7 +121,7 @@ def read_actual(
         HostError: A required binary or privilege is missing.
     """
     config = config.with_backend(options.backend)
-    runner = runner or SubprocessRunner()
+    runner = SubprocessRunner()
     readers = all_readers(config, runner)
     if options.file:
         dump = _read_dump(options)

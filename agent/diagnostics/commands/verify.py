@@ -10,12 +10,14 @@ selects which failover features are enabled.
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
+from agent.diagnostics.checks.check_firewalls import NodeRules, check_firewalls
 from agent.diagnostics.checks.check_loopback import check_loopback
 from agent.diagnostics.checks.explain_target import service_argument
 from agent.diagnostics.checks.inferred_settings import differing_settings
@@ -40,14 +42,13 @@ from agent.diagnostics.commands.failover import (
     destinations_of,
     failover_table_of,
 )
-from agent.diagnostics.commands.firewalls import find_blocking_rules, node_port_roles
 from agent.diagnostics.commands.node_facts import pods_of_node, this_node
 from agent.diagnostics.commands.objects import node_name, node_warning
 from agent.diagnostics.trace.tracer import TraceLimitError, trace
 from agent.errors import LeftoverError, ParseError
+from agent.kernel.interface_addresses import interface_names
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.node_checks.findings import Finding, FindingKind
-from agent.node_checks.firewall_query import NodePortRoles, has_firewall
 from agent.node_checks.kernel_settings import (
     ForwardedClient,
     check_affinity_lists,
@@ -359,11 +360,12 @@ def _check_failover(
 def _check_firewalls(
     rules: FamilyRules, node: NodeFacts, objects: Objects | None, notes: _Notes
 ) -> list[Finding]:
-    if node.kernel and not has_firewall(rules.family):
+    if rules.services.proxy is None:
         return []
-    ports = node_port_roles(objects.store, rules.family) if objects else NodePortRoles()
+    node_rules = _node_rules(rules, node, objects)
+    deadline = time.process_time() + _FIREWALL_SECONDS
     try:
-        report = find_blocking_rules(rules, node, ports, seconds=_FIREWALL_SECONDS)
+        report = check_firewalls(node_rules, lambda: time.process_time() < deadline)
         notes.not_checked.append(_inconclusive_firewall_note(rules, node))
     except (ParseError, TraceLimitError) as error:
         notes.not_checked.append(f"firewalls in {rules.in_use.where}: {error}")
@@ -373,6 +375,29 @@ def _check_firewalls(
     if report.untraced:
         notes.not_checked.append(f"firewalls for {report.untraced:,} {rules.family.value} ports")
     return list(report.findings)
+
+
+def _node_rules(rules: FamilyRules, node: NodeFacts, objects: Objects | None) -> NodeRules:
+    records = objects.store if objects else ()
+    ports = [port for record in records for port in record.service_ports(rules.family)]
+    load_balancer_ports = {port.node_port for port in ports if port.load_balancer_ips}
+    tables = (mode_rules.kernel_tables for mode_rules in rules.by_mode)
+    return NodeRules(
+        services=rules.services,
+        chains=rules.base_chains(),
+        host=node.host,
+        interfaces=list(interface_names().values()) if node.kernel else [],
+        endpoints=[endpoint.ip for endpoint in rules.in_use.endpoints()],
+        health_ports={
+            port.health_check_node_port: str(port.service)
+            for port in ports
+            if port.health_check_node_port
+        },
+        load_balancer_ports=load_balancer_ports if objects else None,
+        incomplete_tables={
+            name for known in tables if known.has_unreadable_rules for name in known.names
+        },
+    )
 
 
 def _check_loopback(rules: FamilyRules, node: NodeFacts) -> list[Finding]:

@@ -7,7 +7,6 @@ the two iptables variants, legacy or nft, and a ``Tool`` is a backend's binary.
 from __future__ import annotations
 
 import functools
-import itertools
 import re
 import time
 from typing import TYPE_CHECKING
@@ -22,7 +21,6 @@ from agent.modes.interface import Capabilities, InstalledServices
 from agent.modes.iptables.kernel import backend_choice, leftovers
 from agent.modes.iptables.kernel.backend_choice import SERVICES_JUMP, Backend, Tool
 from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables, probe
-from agent.modes.iptables.kernel.legacy_chains import legacy_tables
 from agent.modes.iptables.kernel.legacy_monitor import TableSize, read_size
 from agent.modes.iptables.kernel.localnet import write_guard
 from agent.modes.iptables.rules import chain_names
@@ -42,9 +40,6 @@ if TYPE_CHECKING:
     from agent.state.node import KernelFacts
     from agent.sync.family_syncer import Measure
 
-#: Matches a rule outside the KUBE-* chains, or a built-in chain's policy (without its counters).
-_FOREIGN_LINE = re.compile(r"^-A (?!KUBE-).*|^:[A-Z]+ [A-Z]+", re.MULTILINE)
-_DROPS = re.compile(r" (DROP|REJECT)\b")
 #: Captures the IP (empty for a node port), protocol and port from a rule that matches traffic to a
 #: Service. Such rules are recognized by a comment that starts with ``namespace/name``.
 _DESTINATION = re.compile(
@@ -195,23 +190,6 @@ class IptablesMode:
             for family, counter in self._counters
             if family in families
         }
-
-    def firewall_version(self, families: Sequence[Family]) -> int | None:
-        """Return a hash of the iptables-legacy firewall, or None if it has no DROP or REJECT.
-
-        Callers use the hash to detect firewall changes. The nat table and the KUBE-* chains aren't
-        hashed. Neither are iptables-nft rules: the kernel stores them in nftables, so nftables
-        mode's ``firewall_version`` covers them, and callers always query both modes.
-        """
-        rules: list[str] = []
-        for family in families:
-            tables = sorted(legacy_tables(family) - {"nat"})
-            tools = (
-                [tool for tool in self.tools if tool.backend is Backend.LEGACY] if tables else []
-            )
-            for tool, table in itertools.product(tools, tables):
-                rules += _FOREIGN_LINE.findall(tool.save(family, self._runner, table=table))
-        return hash(tuple(rules)) if any(map(_DROPS.search, rules)) else None
 
     def proxies(self, families: Sequence[Family]) -> set[Proxy]:
         """Return ``{Proxy.EITHER}`` if Service rules are active, or an empty set otherwise.

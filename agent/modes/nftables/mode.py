@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from agent.errors import LeftoverError, ToolMissingError
 from agent.kernel import nftables_netlink
 from agent.kernel.netlink import NetlinkSocket
-from agent.kernel.nftables_netlink import active_tables, can_drop, has_table, read_counter
+from agent.kernel.nftables_netlink import active_tables, has_table, read_counter
 from agent.kernel.nftables_sets import NftSet
 from agent.kernel.sysctl import routes_localnet
 from agent.kernel.table_monitor import TableWatch
@@ -28,7 +28,7 @@ from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
 from agent.nft.runner import NftRunner, find_program, is_installed
 from agent.state.addresses import canonical_addresses
-from agent.state.model import COUNTER_INVALID, FAILOVER_TABLE, Family, Proxy
+from agent.state.model import COUNTER_INVALID, Family, Proxy
 from agent.sync.takeover import CleanupResult, Leftover, LeftoverList
 
 if TYPE_CHECKING:
@@ -98,17 +98,6 @@ class NftablesMode:
     def packet_counters(self, families: Sequence[Family]) -> dict[str, Callable[[], float | None]]:
         """Return a reader for this mode's only counter: packets that conntrack deems invalid."""
         return {COUNTER_INVALID: functools.partial(read_counter, families, TABLE, COUNTER_INVALID)}
-
-    def firewall_version(self, families: Sequence[Family]) -> int | None:
-        """Return a number that changes whenever the node's firewall rules may have changed.
-
-        This is the nftables generation ID, which increases with every transaction, including those
-        of iptables-nft. Returns None if there is no firewall, meaning that no other program has a
-        table that can drop packets.
-        """
-        version = nftables_netlink.generation() or 0
-        own = {*PROXIES, GUARD_TABLE, FAILOVER_TABLE}
-        return version if any(can_drop(family, ignored=own) for family in families) else None
 
     def proxies(self, families: Sequence[Family]) -> set[Proxy]:
         """Return which of onenth and kube-proxy have a table in any of ``families``.

@@ -176,7 +176,6 @@ def _problems(status: Status, quarantined: Collection[str]) -> Iterator[str]:
         return
     yield status.summary or status.state.value
     for family in status.families:
-        yield from (f"{rule}: {effect}" for rule, effect in family.firewall_rules.items())
         yield from family.kernel_problems
         if family.failover_error:
             yield family.failover_error

@@ -89,14 +89,6 @@ spec:
             summary: Another program is modifying onenth's rules on {{ $labels.instance }} ({{ $labels.ip_family }}).
             description: The agent found {{ $value | humanize }} unexpected changes in the last 15 minutes. It repairs the rules, but connections may fail until it does. Look for a second Service proxy or a firewall manager.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthrulestampered
-        - alert: OnenthFirewallBlocksServices
-          expr: onenth_blocking_firewall_rules{job="onenth"} > 0
-          for: 15m
-          labels: {severity: warning}
-          annotations:
-            summary: A firewall is blocking Service traffic on {{ $labels.instance }} ({{ $labels.ip_family }}).
-            description: Connections to some Services fail on this node. Run `onenth status` to see the blocking rules and the affected ports, then allow that traffic in the firewall.
-            runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthfirewallblocksservices
         - alert: OnenthConnectionsRetried
           # The threshold is one connection per minute. Only connections that succeed on a retry are
           # counted, so clients that a NetworkPolicy denies can't trigger the alert.

@@ -108,11 +108,6 @@ CASES = (
         {f"onenth_audit_differences_total{{{V4}}}": "0x5 3x20"},
         ("3x40",), 5, 7, f"{V4}, {WARNING}",
     ),
-    Case(
-        "OnenthFirewallBlocksServices",
-        {f"onenth_blocking_firewall_rules{{{V4}}}": "1x30"},
-        ("1x5 0x25",), 14, 16, f"{V4}, {WARNING}",
-    ),
     # Every second, one connection needs a retry to succeed. Quiet: that rate lasts for a ten-minute
     # rollout, and then drops to one connection every two minutes.
     Case(

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import threading
-
 from agent.errors import KernelError
 from agent.kernel.worker import Worker
-from tests.support.wait import DEADLINE, until
+from tests.support.wait import until
 
 
 class ScriptedWorker(Worker):
@@ -61,23 +59,3 @@ def test_failed_step_is_retried_with_backoff() -> None:
     """The delay doubles up to a minute, and a successful step resets it."""
     failures = [None] * 8
     assert delays_after(*failures, 0.0, None, 0.0) == [1, 2, 4, 8, 16, 32, 60, 60, 0.5, 1, 0.5]
-
-
-def test_stop_interrupts_a_long_step() -> None:
-    began, interrupted = threading.Event(), threading.Event()
-    results = []
-
-    class BlockedWorker(ScriptedWorker):
-        def step(self) -> None:
-            began.set()
-            results.append(interrupted.wait(30))
-
-        def interrupt(self) -> None:
-            interrupted.set()
-
-    worker = BlockedWorker()
-    worker.wake()
-    worker.start()
-    assert began.wait(DEADLINE)
-    worker.stop()
-    assert results == [True]

@@ -16,7 +16,7 @@ from agent.cluster.source import Deleted, ObjectRejected
 from agent.serve.agent_status import AgentState
 from agent.serve.http_server import Listener
 from agent.state.services import Problem
-from agent.sync.events import FirewallsChecked, ListChecked, ObjectChecked, OversizedChanged
+from agent.sync.events import ListChecked, ObjectChecked, OversizedChanged
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual, lists, upsert
 from tests.support.fakes.reporting_harness import ReportingHarness
@@ -274,16 +274,6 @@ def test_another_program_that_keeps_changing_rules_is_reported(harness: Reportin
     assert "ProxyConflict" in {notice.reason for notice in harness.notices}
     assert [entry.contested for entry in harness.status.families] == [False, False]
     assert harness.metric("onenth_rules_contested", ip_family="IPv4") == 0
-
-
-def test_a_blocking_firewall_rule_causes_one_event(harness: ReportingHarness) -> None:
-    """Finding the same rule again with a different blocked port only updates the status."""
-    for ports in ("80/tcp", "443/tcp"):
-        harness.reporter.observe(FirewallsChecked(V4, {"filter FORWARD policy": ports}))
-
-    (notice,) = [each for each in harness.notices if each.reason == "FirewallBlocksServices"]
-    assert "filter FORWARD policy" in notice.note
-    assert harness.status.families[0].firewall_rules == {"filter FORWARD policy": "443/tcp"}
 
 
 def test_a_service_over_a_limit_is_reported_as_oversized_until_it_shrinks(

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import pytest
-
-from agent.kernel.nftables_netlink import active_tables, can_drop, read_counter
+from agent.kernel.nftables_netlink import active_tables, read_counter
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -31,23 +29,3 @@ def test_a_counter_is_summed_over_the_families(namespace: Namespace) -> None:
 
     assert namespace.call(read_counter, Family, "t", "c") == 7
     assert namespace.call(read_counter, Family, "t", "unknown") is None
-
-
-@pytest.mark.parametrize(
-    ("command", "expected"),
-    [
-        ("nft add rule ip filter A drop", True),
-        ("nft add rule ip filter A reject", True),
-        ("nft add rule ip filter A ip saddr vmap { 192.0.2.1 : accept }", True),
-        ("iptables-nft -A A -j REJECT", True),
-        ("iptables-nft -A A -m comment --comment reject -j ACCEPT", False),
-        ("nft add rule ip filter A ip saddr { 192.0.2.1, 192.0.2.3 } meta mark set 0", False),
-    ],
-)
-def test_only_rules_that_may_drop_packets_count_as_a_firewall(
-    *, namespace: Namespace, command: str, expected: bool
-) -> None:
-    namespace.run(["iptables-nft", "-N", "A"])
-    namespace.run(command.split())
-
-    assert namespace.call(can_drop, Family.V4, ignored=()) is expected

@@ -1,4 +1,4 @@
-"""Tests how the agent and ``onenth verify`` report host firewalls that block Service traffic.
+"""Tests how ``onenth verify`` reports host firewalls that block Service traffic.
 
 ``verify`` distinguishes *findings*, which make it fail, from warnings, which don't.
 """
@@ -10,18 +10,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.node_checks.firewall_query import has_firewall
-from agent.state.model import Family
 from tests.support import objects
 from tests.support.commands import onenth as invoke
-from tests.support.netns.running import NFTABLES
-from tests.support.wait import until
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from agent.testbed.namespaces import Namespace
-    from tests.support.netns.running import Host
 
 NETWORK = """
 link add eth0 up type veth peer name veth1
@@ -87,11 +82,10 @@ class Node:
         self._flags = ("-4", f"--manifests={manifests}", "--node-ip=192.168.0.2", *SETTINGS)
 
     def serve(self, *items: objects.Object) -> None:
-        """Load the Service rules for ``items``, and assert that onenth detects no firewall yet."""
+        """Load the Service rules for ``items``."""
         self._manifests.write_text(json.dumps({"kind": "List", "items": items}), "utf-8")
         rules = invoke("render", f"--proxy-mode={self._mode}", *self._flags).stdout
         self._namespace.run(LOAD_COMMANDS[self._mode], stdin=rules)
-        assert not self._namespace.call(has_firewall, Family.V4)
 
     def verify(self, hook: str, rules: str) -> tuple[list[str], list[str]]:
         """Run ``onenth verify`` with a temporary firewall that has ``rules`` in the given hook.
@@ -163,17 +157,6 @@ def test_a_blocked_node_port_is_a_finding_even_if_an_external_ip_works(node: Nod
     assert "node port 30081/tcp" in finding
 
 
-def test_agent_ignores_a_blocked_node_port_only_for_a_load_balancer(host: Host) -> None:
-    host.api.put(*with_ingress("VIP"), *WITH_EXTERNAL_IP)
-    chain = "chain c { type filter hook prerouting priority -110; tcp dport 30080-30081 drop; }"
-    host.namespace.run(["nft", f"table ip other {{ {chain}; }}"])
-    agent = host.agent("--failover=none", backend=NFTABLES).start()
-
-    line = agent.wait_logged("firewall is blocking Service traffic")
-
-    assert line["effect"].endswith("external clients to node port 30081/tcp (default/shop)")
-
-
 @pytest.mark.parametrize(
     ("ip_mode", "rules", "expected"),
     [
@@ -203,32 +186,3 @@ def test_allowing_one_source_clears_the_finding_for_a_health_check_node_port(nod
 
     assert HEALTH in before
     assert after == []
-
-
-@pytest.mark.parametrize(
-    ("backend", "program", "rule"),
-    [
-        (NFTABLES, "iptables-legacy", "iptables-legacy filter OUTPUT rule 1"),
-        ("legacy", "iptables-nft", "ip filter OUTPUT rule 1"),
-    ],
-)
-def test_agent_reports_a_firewall_until_it_is_removed(
-    host: Host, backend: str, program: str, rule: str
-) -> None:
-    """The agent reports the firewall in its log, its status and a metric.
-
-    It finds the blocking rule even though it is in an iptables backend that the agent doesn't use.
-    """
-    host.api.put(*WEB)
-    host.namespace.run([program, "-A", "OUTPUT", "-d", "10.64.0.0/16", "-j", "DROP"])
-    agent = host.agent("--iptables-sync-period", "1s", backend=backend).start()
-
-    line = agent.wait_logged("firewall is blocking Service traffic", rule=rule)
-
-    assert f"from this node to {CLUSTER_IP}" in line["effect"]
-    assert "port can only be removed by setting externalTrafficPolicy: Cluster" in line["remedy"]
-    assert agent.metric("onenth_blocking_firewall_rules", ip_family="IPv4") == 1
-    assert "A firewall is blocking Service traffic" in str(agent.get("/statusz", 10249))
-    assert "allocateLoadBalancerNodePorts" in host.namespace.call(invoke, "status").stdout
-    host.namespace.run([program, "-D", "OUTPUT", "-d", "10.64.0.0/16", "-j", "DROP"])
-    until(lambda: agent.metric("onenth_blocking_firewall_rules", ip_family="IPv4") == 0)
