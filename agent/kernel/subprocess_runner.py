@@ -33,8 +33,6 @@ _INHERITED_VARIABLES = ("XTABLES_LOCKFILE", "XTABLES_LIBDIR")
 #: The command prefix for running a Python module. Without ``-P``, Python would import from the
 #: working directory first, where other users may be able to create files.
 PYTHON_MODULE = (sys.executable, "-P", "-m")
-#: The program that lowers a command's priority, so that the command doesn't delay syncs.
-NICE = "/usr/bin/nice"
 #: The ``strerror`` messages for EAGAIN, EINTR and ENOMEM, after which a retry may succeed.
 TRANSIENT_ERRORS = (
     "Resource temporarily unavailable",

@@ -1,9 +1,8 @@
 """HTTP handlers for the status page, ``/statusz``, and the data that it displays.
 
-The page shows connection counts from ``onenth top`` and packet traces from ``onenth explain``. The
-commands run on demand in low-priority child processes, so that they don't delay rule updates. Their
-output can reveal firewall rules that other programs installed on the node, so it is served only to
-loopback clients such as kubectl port-forward.
+The page shows connection counts from ``onenth top``, which runs on demand in a low-priority child
+process so that it doesn't delay rule updates. Its output lists every Service and endpoint, so it is
+served only to loopback clients such as kubectl port-forward.
 """
 
 from __future__ import annotations
@@ -19,12 +18,11 @@ import re
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import unquote
 
 import msgspec
 from aiohttp import hdrs, web
 
-from agent.kernel.subprocess_runner import NICE, PYTHON_MODULE, ChildProcess, python_environment
+from agent.kernel.subprocess_runner import PYTHON_MODULE, ChildProcess, python_environment
 from agent.serve.responses import JSON, TEXT, Document, header, text
 
 if TYPE_CHECKING:
@@ -34,10 +32,10 @@ if TYPE_CHECKING:
 
     from agent.serve.agent_status import Status
 
-_ONENTH = (NICE, "-n10", *PYTHON_MODULE, "agent")
-#: A backstop: a command is normally killed sooner, when the HTTP server cancels its request.
+_TOP = ("/usr/bin/nice", "-n10", *PYTHON_MODULE, "agent", "top")
+_TOP_FLAGS = ("--once", "--interval=0", "--sort=name", "--output=json")
+#: A backstop: the command is normally killed sooner, when the HTTP server cancels its request.
 _COMMAND_TIMEOUT_SECONDS = 120.0
-_TOP = ("top", "--once", "--interval=0", "--sort=name", "--output=json")
 #: Minimum time for which the output of ``onenth top`` is cached, in seconds.
 _MIN_CACHE_SECONDS = 1.0
 #: To limit CPU use, the output is also cached for at least this multiple of the command's run time.
@@ -49,11 +47,9 @@ _ALLOWED_HOST = re.compile(r"(localhost|[0-9.]+|\[[0-9a-f:.]+\])?(:[0-9]+)?", re
 
 def status_routes(status: Callable[[], Status]) -> dict[str, Handler]:
     """Map each URL path to its handler. ``status`` returns the agent's current status."""
-    commands = _CommandRunner()
     return {
         "/statusz": _page_handler(status),
-        "/statusz/connections": functools.partial(_require_loopback, commands.connections),
-        "/statusz/explain": functools.partial(_require_loopback, commands.explain),
+        "/statusz/connections": functools.partial(_require_loopback, _TopRunner().connections),
     }
 
 
@@ -87,12 +83,12 @@ async def _require_loopback(handler: Handler, request: web.Request) -> web.Strea
     return await handler(request)
 
 
-class _CommandRunner:
-    """Runs ``onenth`` commands, one at a time."""
+class _TopRunner:
+    """Runs ``onenth top``, for one request at a time."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        # Wait for commands on a dedicated thread. The event loop's default executor has a single
+        # Wait for the command on a dedicated thread. The event loop's default executor has a single
         # thread, which is needed to collect metrics.
         self._waiter = concurrent.futures.ThreadPoolExecutor(1, "statusz")
         self._connections = Document(b"no data yet\n", TEXT, 503)
@@ -103,35 +99,25 @@ class _CommandRunner:
         async with self._lock:
             started = time.monotonic()
             if started >= self._expires_at:
-                self._connections = await self._run(*_TOP)
+                self._connections = await self._run()
                 now = time.monotonic()
                 self._expires_at = now + max(
                     _MIN_CACHE_SECONDS, _CACHE_TIME_FACTOR * (now - started)
                 )
         return self._connections.response(request)
 
-    async def explain(self, request: web.Request) -> web.Response:
-        """Respond to ``/statusz/explain?TARGET`` with the output of ``onenth explain TARGET``."""
-        target = unquote(request.rel_url.raw_query_string)
-        if "\0" in target:
-            return text(400, "the target contains a null byte")
-        async with self._lock:
-            trace = await self._run("explain", "--", target)
-        return trace.response(request)
-
-    async def _run(self, *command: str) -> Document:
-        """Run an ``onenth`` command and return its output, or its error with HTTP status 503."""
+    async def _run(self) -> Document:
+        """Run the command and return its output, or its error with HTTP status 503."""
         # Don't pass on the agent's ONENTH_* variables. With them, the command might connect to the
         # API server and list every object, which is expensive.
         environment = {name: value for name, value in os.environ.items() if "ONENTH_" not in name}
-        process = ChildProcess([*_ONENTH, *command], python_environment(environment))
+        process = ChildProcess([*_TOP, *_TOP_FLAGS], python_environment(environment))
         finished = self._waiter.submit(process.wait, timeout=_COMMAND_TIMEOUT_SECONDS)
         try:
             status, output, errors = await asyncio.shield(asyncio.wrap_future(finished))
         finally:
             process.kill()  # if the request was cancelled
 
-        kind = JSON if output.startswith("{") else TEXT
-        # ``explain`` exits with 1 if the traced connection would fail, which is a valid result.
-        has_result = status == 0 or (status == 1 and bool(output))
-        return Document((output or errors).encode(), kind, 200 if has_result else 503)
+        if status != 0:
+            return Document(errors.encode(), TEXT, 503)
+        return Document(output.encode(), JSON)

@@ -58,25 +58,19 @@ def test_the_page_loads_no_external_resources() -> None:
     assert not re.search(r"(src|href)=|url\(|@import|innerHTML", page)
 
 
-def test_a_target_with_a_null_byte_is_a_bad_request() -> None:
-    assert get_response("/statusz/explain?%00", "127.0.0.1").status == 400
+def test_remote_clients_cannot_read_rules() -> None:
+    """This path runs a command that reveals all Services and uses the node's CPU."""
+    assert get_response("/statusz/connections", "192.0.2.1").status == 403
 
 
-@pytest.mark.parametrize("path", ["/statusz/connections", "/statusz/explain"])
-def test_remote_clients_cannot_read_rules(path: str) -> None:
-    """These paths run commands that reveal the node's rules and use its CPU."""
-    assert get_response(path, "192.0.2.1").status == 403
-
-
-@pytest.mark.parametrize("path", ["/statusz/connections", "/statusz/explain"])
-def test_a_website_cannot_read_rules(path: str) -> None:
+def test_a_website_cannot_read_rules() -> None:
     """The Host header check prevents DNS rebinding.
 
     A malicious site could point its domain at 127.0.0.1 and reach the agent through the browser of
     someone who is running ``kubectl port-forward``.
     """
     for host in ("example.com:10249", "localhost.example.com", "127.0.0.1.example.com:10249"):
-        assert get_response(path, "127.0.0.1", host=host).status == 403
+        assert get_response("/statusz/connections", "127.0.0.1", host=host).status == 403
 
 
 def top_row(number: int, name: str = "", shares: tuple[int, ...] = (50, 50)) -> dict[str, Any]:
@@ -158,3 +152,10 @@ def test_the_page_stays_usable_with_thousands_of_services(page: Page) -> None:
     page.get_by_role("searchbox").fill("service-4321")
     expect(services).to_have_count(1)
     expect(services).to_contain_text("shop/service-4321:http")
+
+
+def test_a_link_cannot_add_to_the_suggested_command(page: Page) -> None:
+    page.evaluate("location.hash = 'shop/web;reboot'")
+
+    expect(page.locator("dialog h1")).to_have_text("shop/web;reboot")
+    expect(page.locator("pre")).to_have_text("kubectl onenth explain svc/NAME -n NAMESPACE")

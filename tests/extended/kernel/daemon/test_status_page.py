@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import sys
 from typing import TYPE_CHECKING
 
 from playwright.sync_api import expect
 
 from tests.support import chromium
 from tests.support.netns.connections import call
-from tests.support.netns.running import environment, fetch
+from tests.support.netns.running import fetch
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.wait import until
 
@@ -24,18 +23,16 @@ VIP = "10.96.3.1"
 ROW = "#list a[href='#default%2Fpage']"
 
 
-def test_page_shows_connection_distribution_and_explain_output(
+def test_page_shows_connection_distribution_and_explain_command(
     clusters: Callable[[str, str], SmallCluster],
 ) -> None:
     """In Chromium, the Service's row shows each endpoint's share of 1,000 connections.
 
-    Clicking the row shows the same text that ``onenth explain`` prints for the Service.
+    Clicking the row shows the command that explains the Service.
     """
     cluster = clusters("nft", "flat")
     testbed = cluster.testbed
     endpoints = [endpoint(pod.ips[0]) for pod in testbed.pods]
-    variables = [f"{name}={value}" for name, value in environment().items()]
-    explain = ["env", *variables, sys.executable, "-m", "agent", "explain", "default/page"]
 
     def browse() -> None:
         with chromium.open_page(PAGE) as page:
@@ -48,9 +45,7 @@ def test_page_shows_connection_distribution_and_explain_output(
             assert sorted(shares) == sorted(f"{count / 10:.1f}%" for count in answers.values())
 
             row.click()
-            trace = page.locator("pre")
-            expect(trace).to_contain_text("Each new connection")
-            assert trace.text_content() == testbed.node.run(explain).stdout
+            expect(page.locator("pre")).to_have_text("kubectl onenth explain svc/page -n default")
             assert chromium.errors(page) == []
 
     with cluster.putting(service("page", VIP), endpoint_slice("page", *endpoints)):
