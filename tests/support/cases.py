@@ -951,12 +951,24 @@ def ok_cilium(scene: Scene) -> None:
     scene.commands.append((1, add, "ip link delete cilium_host"))
 
 
-@healthy(FURTHER, "allows only 10.244.0.0/16", command=WEB, shows="sees a node's IP")
+@healthy(
+    FURTHER, "connections pass on all 3 nodes", command="30080", client=f"ext {node_ip(1)}:30080"
+)
+def ok_firewall_trusts_only_the_pod_cidr(scene: Scene) -> None:
+    """n1 masquerades external clients to its tunnel IP, which is in the pod CIDR."""
+    node_port(scene)
+    rules = "ct state established accept; ct status dnat accept; ip saddr != 10.244.0.0/16 reject"
+    for node in NODES:
+        firewall(scene, node, "forward priority 10", rules)
+
+
+@healthy(FURTHER, "allows only 10.244.0.0/16", command=WEB)
 def ok_policy_allows_pod_cidr(scene: Scene) -> None:
     """The policy allows the pod CIDR, and the client is a pod that uses the cluster IP.
 
-    The Service also has a node port. External connections to it are masqueraded to a node's IP, so
-    the policy may block them. That isn't a fault, because the policy is only meant to admit pods.
+    The Service also has a node port. External connections to it are masqueraded only after the
+    policy has seen them on the endpoint's own node, where it blocks them. That isn't a fault,
+    because the policy is only meant to admit pods.
     """
     node_port(scene)
     ingress_policy(scene, {"ipBlock": {"cidr": "10.244.0.0/16"}})

@@ -122,7 +122,7 @@ class Outcome(msgspec.Struct, frozen=True):
         by: The rule or chain policy that ended the path, or None if the packet passed.
         why: What couldn't be determined, if ``end`` is ``PathEnd.UNKNOWN``.
         source: The SNAT address or a description of it, or empty if the packet wasn't SNATed.
-            Masquerading sets ``masqueraded`` instead.
+            For a masqueraded packet, this is the source IP of its route, or empty if unknown.
         probability: The fraction of packets with this outcome, or 0 if it depends on a condition.
         conditions: The conditions along one example path to this outcome. There may be other paths.
     """

@@ -264,6 +264,9 @@ class _Tracer:
         conditions: _Conditions,
     ) -> None:
         by, why = (last.rule, last.detail) if isinstance(last, Step) else (None, "")
+        source = state.source
+        if state.masqueraded and self._host.source:
+            source = self._host.source(state.destination) or ""
         outcome = Outcome(
             end=end,
             endpoint=state.endpoint,
@@ -271,7 +274,7 @@ class _Tracer:
             local=self._is_local(state),
             by=by,
             why=why if end is PathEnd.UNKNOWN else "",
-            source=state.source,
+            source=source,
         )
         self._outcomes[outcome] = self._outcomes.get(outcome, Fraction()) + probability
         known = self._outcome_conditions.get(outcome, conditions)

@@ -73,8 +73,9 @@ def forwarded_packets(
 def egress_source_ip(node: ClusterNode, trace: NodeTrace, outcome: Outcome) -> str:
     """Return the packet's source IP as it leaves the node, after any SNAT or masquerading.
 
-    Masquerading is assumed to use the node's first IP in the packet's family. If no valid
-    translated IP is known, this falls back to the original source.
+    A node reports the IP that it masquerades to, which on an overlay network is its tunnel's. If it
+    couldn't tell, its InternalIP is assumed. If no valid translated IP is known, this falls back to
+    the original source.
     """
-    translated = node.ips if outcome.masqueraded else [outcome.source]
+    translated = node.ips if outcome.masqueraded and not outcome.source else [outcome.source]
     return ips_by_family(translated).get(trace.family, trace.sender.source)
