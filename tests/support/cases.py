@@ -373,6 +373,7 @@ def hardcoded_cluster_domain(scene: Scene) -> None:
     "it has hostNetwork and dnsPolicy ClusterFirst",
     client="client web.shop.svc.cluster.local:80",
     remedy="Set dnsPolicy to ClusterFirstWithHostNet",
+    status=0,
 )
 def hostnetwork_client_dns_policy(scene: Scene) -> None:
     """With ClusterFirst, a hostNetwork pod uses its node's DNS server instead of cluster DNS."""
@@ -383,8 +384,9 @@ def hostnetwork_client_dns_policy(scene: Scene) -> None:
     BLIND,
     "no-DNS",
     FROM,
-    "uses the DNS server 10.96.0.53, which is not the cluster's DNS",
+    "uses the DNS server 10.96.0.53 instead of the DNS Service",
     shows="clusterDNS of the kubelet on n1",
+    status=0,
 )
 def kubelet_cluster_dns_wrong(scene: Scene) -> None:
     """The kubelet on n1 points its pods at a DNS server that doesn't exist."""
@@ -925,23 +927,19 @@ def ok_dns_cache_at_cluster_ip(scene: Scene) -> None:
     dns_cache(scene, DNS_IP)
 
 
-@healthy(
-    FURTHER, "; otherwise connections pass", shows="The CNI plugin does not enforce this policy"
-)
+@healthy(FURTHER, "; otherwise connections pass", shows="The CNI plugin may not enforce policies")
 def ok_policy_without_enforcement(scene: Scene) -> None:
     """A default-deny policy has no effect, because the CNI plugin doesn't enforce policies."""
     policy(scene, "shop/default-deny", {"podSelector": {}})
 
 
-@healthy(
-    FURTHER, "a userspace program can drop connections, because filter FORWARD rule 1 queues them"
-)
+@healthy(FURTHER, ALL_WORK, shows="can drop connections queued by filter FORWARD rule 1")
 def ok_nfqueue_bypass(scene: Scene) -> None:
     """NFQUEUE could drop packets, but with no listener, ``--queue-bypass`` accepts them."""
     scene.commands.append((1, "iptables-nft -I FORWARD -j NFQUEUE --queue-bypass", ":"))
 
 
-@healthy(FURTHER, "Cilium load-balances connections from pods", shows="get no failover")
+@healthy(FURTHER, ALL_WORK, shows="Cilium bypasses these rules")
 def ok_cilium(scene: Scene) -> None:
     """Cilium bypasses onenth's rules, which ``explain`` must mention without reporting a fault.
 
@@ -1038,6 +1036,7 @@ def netpol_rule_blocks_dns_cache(scene: Scene) -> None:
     f"{node_ip(2)}:30080 --from pod/client",
     "NetworkPolicy shop/web sees a node's IP instead of the client's",
     client=f"client {node_ip(2)}:30080",
+    status=0,
 )
 def netpol_pod_masqueraded_to_node_port(scene: Scene) -> None:
     """A policy allows the client pod, but masquerading hides the pod's IP.
@@ -1055,7 +1054,7 @@ def netpol_pod_masqueraded_to_node_port(scene: Scene) -> None:
     FURTHER,
     "timeout",
     "svc/web --from pod/web-a",
-    "depends on the CNI plugin: NetworkPolicy shop/web may deny pod web-a",
+    "depends on the CNI plugin: NetworkPolicy shop/web denies ingress from pod web-a",
     client="web-a web:80",
     status=0,
 )

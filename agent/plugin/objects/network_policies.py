@@ -261,11 +261,10 @@ class Policies:
     ) -> bool:
         """Return whether the policies for one direction allow a connection.
 
-        ``direction`` chooses between the client's egress and the server's ingress policies. A pod
-        can always connect to itself.
+        ``direction`` chooses between the client's egress and the server's ingress policies.
         """
         own, other = (server, client) if direction is Direction.INGRESS else (client, server)
-        return client.ip == server.ip or any(
+        return any(
             rule.has_port(server, port, protocol) and self.has_peer(rule, other)
             for rule in self.rules(own, direction)
         )

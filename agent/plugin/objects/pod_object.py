@@ -73,7 +73,6 @@ class _Container(Struct, frozen=True):
 
 class _DnsConfig(Struct, frozen=True):
     nameservers: list[str] | None = None
-    searches: list[str] | None = None
 
 
 class _HostAlias(Struct, frozen=True):
@@ -85,7 +84,6 @@ class _PodSpec(Struct, frozen=True):
     node_name: str = ""
     containers: list[_Container] | None = None
     init_containers: list[_Container] | None = None
-    priority_class_name: str = ""
     host_network: bool = False
     dns_policy: str = "ClusterFirst"
     dns_config: _DnsConfig = _DnsConfig()
@@ -190,12 +188,6 @@ class PodObject(Struct, frozen=True):
         """The statuses of all containers, with init containers first."""
         status = self.status
         return [*(status.init_container_statuses or ()), *(status.container_statuses or ())]
-
-    @property
-    def is_cluster_component(self) -> bool:
-        """Whether the pod looks like cluster infrastructure, such as CoreDNS or the CNI plugin."""
-        is_critical = self.spec.priority_class_name.startswith("system-")
-        return is_critical or self.namespace == "kube-system"
 
     @property
     def has_terminated(self) -> bool:

@@ -22,30 +22,25 @@ def with_dns_servers(*servers: str) -> Object:
 
 
 @pytest.mark.parametrize(
-    ("spec", "cause", "status"),
+    ("spec", "cause"),
     [
-        ({"dnsPolicy": "Default"}, "its dnsPolicy is Default", 1),
-        (with_dns_servers("8.8.8.8"), "the DNS server 8.8.8.8, which is not the cluster's DNS", 1),
-        (with_dns_servers("10.0.0.53"), "the DNS server 10.0.0.53", 0),
-        ({"dnsPolicy": "None"}, "only fully qualified names resolve in pod client", 0),
-        ({"hostAliases": [{"ip": "10.9.9.9", "hostnames": ["web"]}]}, "resolves web to 10.9", 1),
-        ({"hostAliases": [{"ip": "10.96.0.1", "hostnames": ["web.shop"]}]}, "connections pass", 0),
+        ({"dnsPolicy": "Default"}, "its dnsPolicy is Default"),
+        (with_dns_servers("8.8.8.8"), "the DNS server 8.8.8.8 instead of the DNS Service"),
+        (with_dns_servers("127.0.0.1"), "the DNS server 127.0.0.1"),
+        ({"hostAliases": [{"ip": "10.9.9.9", "hostnames": ["web"]}]}, "resolves web to 10.9"),
+        ({"hostAliases": [{"ip": "10.96.0.1", "hostnames": ["web.shop"]}]}, "connections pass"),
     ],
 )
-def test_pod_settings_that_break_service_name_resolution_are_reported(
-    cluster: ExecCluster, spec: Object, cause: str, status: int
+def test_untested_dns_settings_of_a_pod_get_at_most_a_note(
+    cluster: ExecCluster, spec: Object, cause: str
 ) -> None:
-    """A custom DNS server is a failure only if its IP is public.
-
-    A server with a private IP may well forward queries to the cluster DNS.
-    """
     client = pod("client", "node-1", "10.64.0.77")
     client["spec"] |= spec
     cluster.reset(healthy_nodes(2), *web_objects(), client)
 
     result = kubectl_onenth(cluster, "explain", "svc/web", "--from=pod/client")
 
-    assert (cause in result.stdout.splitlines()[0], result.exit_code) == (True, status)
+    assert (cause in result.stdout.splitlines()[0], result.exit_code) == (True, 0)
 
 
 @pytest.mark.parametrize(
@@ -55,8 +50,8 @@ def test_pod_settings_that_break_service_name_resolution_are_reported(
         ("web.shop.svc.cluster.local", "an alias for shop/web: the rules let connections pass", 0),
         ("wbe.shop.svc.cluster.local", "an alias for shop/wbe: there is no Service wbe", 1),
         ("db.shop.svc.cluster.local", "leads to a loop or too many aliases", 1),
-        ("web.shop", "externalName is web.shop, but an alias needs the full name", 1),
-        ("192.0.2.7", "externalName is 192.0.2.7, which is not a valid DNS name", 1),
+        ("web.shop", "an alias for web.shop (not resolved)", 0),
+        ("192.0.2.7", "externalName is 192.0.2.7, which is not a valid DNS name", 0),
     ],
 )
 def test_an_external_name_service_fails_only_if_its_target_cannot_resolve(

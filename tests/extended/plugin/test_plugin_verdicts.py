@@ -70,10 +70,8 @@ def test_name_that_resolves_to_the_wrong_ip_fails(shop: Shop) -> None:
 
 def test_nfqueue_rule_on_the_path_to_dns_is_reported(shop: Shop) -> None:
     shop.firewall = "-p udp -m udp --dport 53 -j NFQUEUE --queue-num 3"
-    verdict, _ = shop.explain(f"svc/web {FROM_CLIENT}", *service())
-    assert verdict.startswith(
-        "on the path to DNS at kube-system/kube-dns, a userspace program can drop"
-    )
+    shop.explain(f"svc/web {FROM_CLIENT}", *service())
+    assert "A userspace program can drop connections queued by filter FORWARD" in shop.output
 
 
 def test_alias_is_looked_up_in_dns_if_the_cluster_domain_is_unknown(shop: Shop) -> None:
@@ -195,28 +193,9 @@ def test_ip_without_a_service_is_not_reported_as_failing(shop: Shop) -> None:
     assert verdict == "No Service has a rule for 203.0.113.7:443/tcp"
 
 
-@pytest.mark.parametrize("spec", [{"dnsPolicy": "Default"}, {"hostNetwork": True}])
-def test_cluster_component_may_use_the_node_resolver(shop: Shop, spec: Object) -> None:
-    shop.client["metadata"]["namespace"] = "kube-system"
-    shop.client["spec"] |= spec
-    verdict = "the rules let connections pass on all 2 nodes"
-    assert shop.explain("svc/web --from=pod/kube-system/client", *service()) == (verdict, 0)
-
-
-@pytest.mark.parametrize(
-    ("target", "status"), [("default/kubernetes", 0), ("kubernetes.default.svc.cluster.local", 1)]
-)
-def test_api_server_needs_cluster_dns_only_if_targeted_by_fqdn(
-    shop: Shop, target: str, status: int
-) -> None:
-    shop.client["spec"]["dnsPolicy"] = "Default"
-    api_server = service(server(1, "default"), name="kubernetes")
-    assert shop.explain(f"{target} {FROM_CLIENT}", *api_server)[1] == status
-
-
 @pytest.mark.parametrize("name", ["kube-dns", "rke2-coredns"])
 def test_dns_without_endpoints_fails_even_if_no_client_is_given(shop: Shop, name: str) -> None:
-    shop.dns = dns_service(name=name)[:1]
+    shop.dns, shop.kubelet = dns_service(name=name)[:1], KUBELET
     verdict, status = shop.explain("svc/web", *service())
     assert verdict.startswith(f"the cluster's DNS kube-system/{name} has no ready endpoint: no pod")
     assert status == 1
@@ -224,20 +203,33 @@ def test_dns_without_endpoints_fails_even_if_no_client_is_given(shop: Shop, name
 
 @pytest.mark.parametrize("arguments", ["10.96.0.1:80", "svc/web --from=node"])
 def test_ip_targets_and_node_clients_need_no_dns(shop: Shop, arguments: str) -> None:
-    shop.dns = dns_service()[:1]
+    shop.dns, shop.kubelet = dns_service()[:1], KUBELET
     assert shop.explain(arguments, *service())[1] == 0
 
 
-def test_dns_without_endpoints_is_only_a_note_if_pods_use_another_server(shop: Shop) -> None:
-    shop.dns, shop.kubelet = dns_service()[:1], {"clusterDNS": ["169.254.169.254"]}
-    verdict, status = shop.explain("svc/web", *service())
-    assert ("has no ready endpoint" in verdict, status) == (True, 0)
+@pytest.mark.parametrize("client", ["", FROM_CLIENT])
+@pytest.mark.parametrize("kubelet", [None, {"clusterDNS": ["169.254.169.254"]}])
+def test_dns_without_endpoints_is_only_a_note_if_pods_may_use_another_server(
+    shop: Shop, kubelet: Object | None, client: str
+) -> None:
+    shop.dns, shop.kubelet = dns_service()[:1], kubelet
+    verdict, status = shop.explain(f"svc/web {client}", *service())
+    assert ("no pod matches" in verdict, status) == (True, 0)
+
+
+@pytest.mark.parametrize(("server_ip", "status"), [("203.0.113.53", 1), ("127.0.0.1", 0)])
+def test_failed_query_counts_unless_the_dns_server_is_inside_the_pod(
+    shop: Shop, server_ip: str, status: int
+) -> None:
+    shop.query = NO_ANSWER
+    shop.client["spec"] |= {"dnsPolicy": "None", "dnsConfig": {"nameservers": [server_ip]}}
+    assert shop.explain(CONNECTING, *service())[1] == status
 
 
 def test_hairpin_connection_under_a_policy_depends_on_the_cni_plugin(shop: Shop) -> None:
     verdict = (
-        "the result depends on the CNI plugin: NetworkPolicy shop/p may deny pod web-1 when the"
-        " Service sends it back to itself"
+        "the result depends on the CNI plugin: NetworkPolicy shop/p denies ingress from pod web-1"
+        " to 8080/TCP"
     )
     others = *service(server(1)), allowing(app="client")
     assert shop.explain("svc/web --from=pod/web-1", *others) == (verdict, 0)
@@ -246,20 +238,15 @@ def test_hairpin_connection_under_a_policy_depends_on_the_cni_plugin(shop: Shop)
 @pytest.mark.parametrize(
     ("cidrs", "beginning"),
     [
-        (["192.0.2.0/24"], "the result depends on the CNI plugin"),
-        (["10.64.0.0/16"], "the result depends on the CNI plugin"),
-        (["192.0.2.0/24", "10.64.0.0/16"], "the rules let connections pass"),
-        (["10.9.0.0/16"], "NetworkPolicy shop/p sees a node's IP instead of"),
+        (["192.0.2.0/24"], "the rules let connections pass"),
+        (["10.9.0.0/16"], "the result depends on the CNI plugin: NetworkPolicy shop/p sees a node"),
+        (["172.16.0.0/12"], "NetworkPolicy shop/p denies ingress"),
     ],
 )
-def test_masqueraded_client_may_have_its_node_ip_or_a_tunnel_ip(
+def test_masqueraded_pod_fails_only_if_a_policy_denies_both_of_its_ips(
     shop: Shop, cidrs: list[str], beginning: str
 ) -> None:
-    """The client's IP is outside the pod CIDR, so its node masquerades the connection.
-
-    The new source is either the node's IP (in 192.0.2.0/24) or a tunnel IP (in 10.64.0.0/16). The
-    result is only certain if the policy allows both or neither.
-    """
+    """The client's IP is outside the pod CIDR, so its node masquerades it to 192.0.2.1."""
     shop.client["status"]["podIPs"] = [{"ip": "10.9.9.9"}]
     verdict, _ = shop.explain(f"svc/web {FROM_CLIENT}", *service(server(2)), allowing(*cidrs))
     assert verdict.startswith(beginning)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.diagnostics.trace.result import RuleLocation
 from agent.plugin.objects.readiness import why_not_ready
 from agent.plugin.reports.lines import pod_list
 from agent.state.model import Family
@@ -39,15 +38,12 @@ class Conclusion(msgspec.Struct, frozen=True):
         text: A phrase that can serve as the verdict, such as "the pods have no IPv6 address".
         notes: Sentences that give the evidence, and a suggested fix if the evidence supports one.
         family: The affected IP family, or None if the conclusion isn't specific to one.
-        queue_rule: The NFQUEUE rule being reported, if any. It is recorded so that the report's
-            list of caveats doesn't mention the same rule again.
     """
 
     text: str
     notes: tuple[str, ...] = ()
     severity: Severity = Severity.FAULT
     family: Family | None = None
-    queue_rule: RuleLocation | None = None
 
     @property
     def is_fault(self) -> bool:

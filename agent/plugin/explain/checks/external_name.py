@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.checks.explain_target import parse_service_name
-from agent.plugin.explain.checks.conclusion import Conclusion
+from agent.plugin.explain.checks.conclusion import Conclusion, Severity
 from agent.plugin.explain.checks.dns import unanswered_queries, wrong_answers
-from agent.plugin.explain.facts.dns_names import full_name, is_dns_name
+from agent.plugin.explain.facts.dns_names import is_dns_name
 from agent.state.addresses import parse_ip
 
 if TYPE_CHECKING:
@@ -32,15 +32,12 @@ def _check_name(dns: DnsFacts, service: ServiceFacts) -> Iterator[Conclusion]:
     name = service.external_name
     _, domain = parse_service_name(name, service.namespace)
     if not is_dns_name(name):
+        # Kubernetes doesn't support an IP here, but a DNS server may resolve it anyway.
         text = f"externalName is {name}, which is not a valid DNS name"
         remedy = "To point to an IP, use a Service without a selector and an EndpointSlice."
-        yield Conclusion(text, (remedy,) if parse_ip(name) else ())
+        yield Conclusion(text, (remedy,) if parse_ip(name) else (), Severity.NOTE)
     elif domain == dns.kubelet.domain:
         # The name points to another Service in this cluster. Such aliases were already followed, up
         # to a hop limit, when the facts were collected. An alias that is still unresolved must be
         # part of a loop or of a chain that exceeds the limit.
         yield Conclusion(f"its externalName {name} leads to a loop or too many aliases")
-    elif dns.abbreviated_service:
-        fqdn = full_name(dns.abbreviated_service, dns.kubelet.domain)
-        note = f"The full name of the Service {dns.abbreviated_service} is {fqdn}."
-        yield Conclusion(f"externalName is {name}, but an alias needs the full name", (note,))

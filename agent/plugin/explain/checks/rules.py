@@ -61,7 +61,7 @@ def _fault_text(facts: Facts, failing: Sequence[DestinationGroups]) -> str:
     if first_group.diagnosis == DELETED:
         return f"the rules of a deleted Service remain on {_nodes_text(facts, first_group)}"
     text = _group_text(facts, first, first_group, "fail")
-    if _is_address_without_service(facts):
+    if is_address_without_service(facts):
         return first_group.diagnosis.cause or text
 
     # Count the other nodes where connections fail. If ``text`` describes an internal destination,
@@ -101,7 +101,7 @@ def _first_warning(facts: Facts, destinations: Sequence[DestinationGroups]) -> s
     return ""
 
 
-def _is_address_without_service(facts: Facts) -> bool:
+def is_address_without_service(facts: Facts) -> bool:
     """Return whether the target is a plain IP: no node has Service rules for it or blocks it."""
     for trace in facts.client_traces():
         is_blocked = any(outcome.end is not PathEnd.PASSED for outcome in trace.trace.outcomes)

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from agent.plugin.explain.checks import (
-    cluster_dns,
     connections,
     dns,
     ejection,
@@ -16,7 +15,6 @@ from agent.plugin.explain.checks import (
     listeners,
     pods,
     policies,
-    programs,
     rules,
     service,
     target_ports,
@@ -42,11 +40,9 @@ CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
     rules.check,
     listeners.check,
     connections.check,
-    cluster_dns.check,
-    external_name.check,
     lambda facts: dns.check(facts, run_checks),
+    external_name.check,
     ejection.check,
-    programs.check,
 )
 
 

@@ -20,8 +20,7 @@ from agent.plugin.explain.collect.tracing import explain_arguments
 from agent.plugin.explain.facts.dns_names import (
     DNS_LABEL,
     DNS_SERVICE,
-    connects_by_address,
-    first_dns_server,
+    configured_dns_servers,
     full_name,
     is_dns_name,
     short_name,
@@ -30,8 +29,8 @@ from agent.plugin.explain.facts.dns_names import (
 from agent.plugin.explain.facts.model import DnsFacts, Facts, Lookup
 from agent.plugin.explain.facts.node_traces import connections_of, decode_traces
 from agent.plugin.objects.nodes import NodeCommand
-from agent.state.addresses import bracketed, can_be_endpoint, parse_ip
-from agent.state.model import Family
+from agent.plugin.objects.pod_object import ips_by_family
+from agent.state.addresses import bracketed, can_be_endpoint, is_loopback, parse_ip
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -88,17 +87,11 @@ class DnsCollector:
 
         At most ``MAX_ENDPOINTS`` IPs are returned. The list is empty for any other kind of Service,
         if the lookup fails, or if ``--connect`` wasn't given.
-
-        An ``externalName`` such as ``web.shop`` may be the short name of another Service. If so,
-        that Service is recorded in ``DnsFacts.abbreviated_service`` and nothing is resolved.
         """
         if service is None or not is_dns_name(service.external_name):
             return []
-        name, domain = parse_service_name(service.external_name, service.namespace)
+        _, domain = parse_service_name(service.external_name, service.namespace)
         if domain == self._kubelet.domain:
-            return []
-        if not domain and self._optional_service(name):
-            self._dns.abbreviated_service = name
             return []
         return _resolved_ips(self._look_up_external_name(service.external_name))
 
@@ -108,7 +101,9 @@ class DnsCollector:
         Everything that this collector has found is stored in ``facts.dns``.
         """
         dns = facts.dns = self._dns
-        dns.outage = self._outage()
+        is_from_pod = facts.client.pod or facts.client.sender in {"", "pod"}
+        if is_from_pod:
+            dns.outage = self._outage()
         has_domain_to_check = dns.target.domain or dns.service.external_name
         if not (facts.client.pod or dns.outage or has_domain_to_check):
             return
@@ -124,31 +119,30 @@ class DnsCollector:
         if is_domain_assumed and dns.target.domain:
             dns.caveats.append("The cluster domain was not checked: no access to the kubelet.")
 
-        if facts.client.pod:
-            self._add_dns_server(facts.client.pod)
+        pod = facts.client.pod
+        dns.dns_server = self._first_server(pod)
+        dns.is_server_assumed = not configured_dns_servers(pod, dns.kubelet)
+        if pod and not uses_node_resolver(pod):
+            self._add_dns_path(pod)
 
-    def _add_dns_server(self, pod: PodObject) -> None:
-        """Record which DNS server the pod uses and how the pod reaches it.
+    def _first_server(self, pod: PodObject | None) -> str:
+        """Return the first DNS server in one of the pod's IP families, or "" if none is known."""
+        servers = ips_by_family(configured_dns_servers(pod, self._kubelet) or self._dns.cluster_ips)
+        return next((ip for family, ip in servers.items() if pod is None or family in pod.ips), "")
 
-        With ``--connect``, also ask that server to resolve the Service's name.
-        """
+    def _add_dns_path(self, pod: PodObject) -> None:
+        """Record how the pod reaches its DNS server and, with ``--connect``, query that server."""
         dns = self._dns
-        if connects_by_address(pod, dns.target):
-            dns.caveats.append("The pod uses its node's DNS, so only the address was checked.")
-        if uses_node_resolver(pod):
-            return
         if pod.namespace != dns.service.namespace:
             name = short_name(dns.service.name)
             dns.caveats.append(f"From namespace {pod.namespace}, use the name {name}.")
 
-        server = dns.dns_server = first_dns_server(pod, dns.kubelet, dns.cluster_ips)
-        if not server:
-            dns.caveats.append(f"DNS was not checked: {DNS_SERVICE} was not found.")
+        server = dns.dns_server
+        if not server or is_loopback(server):
+            dns.caveats.append("DNS was not checked: no usable server was found outside the pod.")
             return
-        if not dns.kubelet.servers and pod.spec.dns_policy != "None":
+        if dns.is_server_assumed:
             dns.caveats.append(f"The result assumes that the pod's DNS server is {server}.")
-        if Family.of(server) not in pod.ips:
-            return
 
         dns.path = self._path_to(server)
         name = full_name(dns.service.name, dns.kubelet.domain)
@@ -161,9 +155,9 @@ class DnsCollector:
 
         Without ``--connect``, nothing is sent and the list is empty.
         """
-        if not (self._connect and self._dns.cluster_ips and is_dns_name(name)):
+        server = self._first_server(pod=None)
+        if not (self._connect and server and is_dns_name(name)):
             return []
-        server = self._dns.cluster_ips[0]
         lookup = Lookup(name, self._query(server, name), path=None)
         if any(query.dns is None for query in lookup.queries):
             lookup.path = self._path_to(server)
@@ -215,6 +209,8 @@ class DnsCollector:
         """
         if self._dns_service is None or self._dns_service.ready_addresses:
             return None
+        if self._dns_service.name == self._dns.service.name:
+            return None  # It is the target, so the other checks report the outage.
         service = self._optional_service(self._dns_service.name)
         if service is None:
             return None

@@ -146,7 +146,7 @@ def _closest_expectation(
 def _result_ignoring_programs(traced: NodeTrace) -> Reachability:
     """Return the trace's result, assuming that programs we can't simulate let the packet through.
 
-    Those are Cilium and any process that reads from an NFQUEUE. ``checks/programs.py`` warns about
+    Those are Cilium and any process that reads from an NFQUEUE. ``output/caveats.py`` warns about
     them separately.
     """
     if traced.depends_on_program and traced.result is Reachability.DEPENDS:

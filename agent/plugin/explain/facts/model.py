@@ -100,11 +100,10 @@ class DnsFacts:
         cluster_ips: The cluster IPs of the cluster DNS Service.
         outage: Facts about the cluster DNS Service if it is down, or None otherwise. It counts as
             down if it had no endpoints both before and after the target was traced.
-        abbreviated_service: Set if ``externalName`` is another Service's short name instead of its
-            FQDN. For example, this is ``shop/web`` if ``externalName`` is ``web.shop``.
         external_name_lookups: With ``--connect``, the lookups of ``externalName`` values.
-        dns_server: The IP of the client pod's first DNS server. Empty if it is unknown, or if the
-            pod uses its node's resolver.
+        dns_server: The IP of the client's first DNS server. Empty if unknown or not needed.
+        is_server_assumed: Whether ``dns_server`` defaulted to the DNS Service's IP because the
+            kubelet's configuration couldn't be read.
         path: The path from the client pod to ``dns_server``, if it was checked.
         lookup: With ``--connect``, the result of querying ``dns_server`` for the Service's FQDN.
         caveats: Sentences that tell the user what was assumed or skipped.
@@ -115,9 +114,9 @@ class DnsFacts:
     kubelet: KubeletDns = dataclasses.field(default_factory=KubeletDns)
     cluster_ips: Sequence[str] = ()
     outage: Facts | None = None
-    abbreviated_service: str = ""
     external_name_lookups: list[Lookup] = dataclasses.field(default_factory=list)
     dns_server: str = ""
+    is_server_assumed: bool = False
     path: Facts | None = None
     lookup: Lookup | None = None
     caveats: list[str] = dataclasses.field(default_factory=list)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import textwrap
 from typing import TYPE_CHECKING
 
+from agent.diagnostics.checks.check_firewalls import is_network_policy_rule
 from agent.plugin.explain.checks.conclusion import Conclusion, has_fault
 from agent.plugin.explain.facts.isolation import is_isolated, may_deny_attempt
 from agent.plugin.explain.facts.node_traces import service_of, traces_of
@@ -34,13 +35,13 @@ def list_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> list[str]:
 
     for path in facts.paths():
         caveats += _network_policy_caveats(path)
+        caveats += _program_caveats(path)
     if _has_passed(facts, conclusions):
         caveats += _traffic_policy_caveats(facts)
         caveats += _selected_pod_caveats(facts)
         caveats += _failover_caveats(facts)
         caveats += _unsupported_node_caveats(facts)
 
-    caveats += _nfqueue_caveats(facts, conclusions)
     if facts.dns:
         caveats += facts.dns.caveats
     return unique(map(truncate, caveats))
@@ -126,7 +127,6 @@ def _network_policy_caveats(facts: Facts) -> Iterator[str]:
         if not attempt.is_accepted and may_deny_attempt(facts, attempt):
             yield "Failed connections from nodes are ignored: a NetworkPolicy may deny them."
     yield "The result assumes that the CNI plugin enforces NetworkPolicies."
-    yield "Other policy types, such as Calico's and Cilium's, were not checked."
 
 
 def _traffic_policy_caveats(facts: Facts) -> Iterator[str]:
@@ -139,13 +139,14 @@ def _traffic_policy_caveats(facts: Facts) -> Iterator[str]:
             yield "Only the nodes with an endpoint serve external clients."
 
 
-def _nfqueue_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> Iterator[str]:
-    """Warn about NFQUEUE rules on the simulated packets' paths, unless already reported."""
-    reported = {conclusion.queue_rule for conclusion in conclusions}
-    traces = (trace.trace for path in facts.paths() for trace in path.all_traces())
-    rules = unique(rule for trace in traces for rule in trace.queues if rule not in reported)
-    if rules:
-        yield f"A userspace program can drop connections queued by {abbreviate_list(rules)}."
+def _program_caveats(facts: Facts) -> Iterator[str]:
+    """Mention software that handles the packets in ways that the rules don't show."""
+    for trace in facts.all_traces():
+        if trace.has_cilium:
+            yield "Cilium bypasses these rules for pods, whose connections get no failover."
+        for rule in trace.trace.queues:
+            if not is_network_policy_rule(rule):
+                yield f"A userspace program can drop connections queued by {rule}."
 
 
 def _selected_pod_caveats(facts: Facts) -> Iterator[str]:

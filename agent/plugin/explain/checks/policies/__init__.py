@@ -21,10 +21,7 @@ from agent.plugin.explain.facts.isolation import (
     is_isolated,
     may_deny_attempt,
     rules_for_port,
-    server_party,
 )
-from agent.plugin.objects.network_policies import Direction
-from agent.text import abbreviate_list, unique
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -59,12 +56,12 @@ def check(facts: Facts) -> list[Conclusion]:
             if denial.severity is Severity.FAULT:
                 open_ports.discard(port.name)
 
-    unenforced = _unenforced_policies(facts, policies)
+    is_unenforced = _accepts_denied_connections(facts, policies)
     conclusions = []
     for port, denial in denials:
         conclusion = denial.conclusion(port.family)
-        if unenforced:
-            note = _not_enforced_note(denial, unenforced)
+        if is_unenforced:
+            note = "The CNI plugin may not enforce policies: denied nodes were able to connect."
             conclusion = replace(conclusion.downgraded(), notes=(note, *conclusion.notes))
         elif open_ports and not denial.is_mistake:
             conclusion = conclusion.downgraded()
@@ -117,29 +114,14 @@ def _distinct_packets(
     return list(distinct.values())[:MAX_EVALUATED]
 
 
-def _unenforced_policies(facts: Facts, policies: Policies) -> list[str]:
-    """Return the names of the policies that should have blocked a test connection but didn't.
-
-    Returns an empty list if there is any sign that policies are enforced: a test connection that
-    should be blocked did fail, or the traffic goes through Cilium or an NFQUEUE program, either of
-    which can enforce policies.
-    """
+def _accepts_denied_connections(facts: Facts, policies: Policies) -> bool:
+    """Return whether there were test connections that the policies deny, and all succeeded."""
+    # A program that the rules don't show may treat nodes differently from pods.
     if any(trace.depends_on_program for trace in facts.all_traces()):
-        return []
-    names = []
+        return False
+    denied = []
     for attempt in facts.connections.attempts:
         rules = rules_for_port(facts, policies, attempt.endpoint)
-        if not attempt.endpoint_node or ip_blocks(rules) or not may_deny_attempt(facts, attempt):
-            continue
-        if not attempt.is_accepted:
-            return []
-        server = server_party(facts, attempt.endpoint)
-        names += [policy.name for policy in policies.isolating(server, Direction.INGRESS)]
-    return unique(names)
-
-
-def _not_enforced_note(denial: Denial, unenforced: Sequence[str]) -> str:
-    if all(policy.name in unenforced for policy in denial.policies):
-        return "The CNI plugin does not enforce this policy: denied nodes were able to connect."
-    names = abbreviate_list(unenforced)
-    return f"The CNI plugin does not enforce {names}, and probably enforces no policies."
+        if attempt.endpoint_node and not ip_blocks(rules) and may_deny_attempt(facts, attempt):
+            denied.append(attempt)
+    return bool(denied) and all(attempt.is_accepted for attempt in denied)

@@ -35,12 +35,6 @@ if TYPE_CHECKING:
     from agent.plugin.explain.facts.model import CheckedPort, Facts
 
 
-_MASQUERADED_PODS = (
-    "The rules masquerade pods on their way to other nodes. Only a CNI plugin with its own proxy"
-    " skips these rules. --from pod/NAME checks one client."
-)
-
-
 class AnyClientCheck:
     """Finds out how NetworkPolicies restrict access to one Service port.
 
@@ -76,8 +70,7 @@ class AnyClientCheck:
         elif packet.trace.sender.origin is Origin.POD:
             policies = policies_with(rules, policies)
             if packet.source != packet.trace.sender.source and not ip_blocks(rules):
-                denial = masquerade_denial(policies, is_external=False)
-                yield denial.depending_on_cni(_MASQUERADED_PODS)
+                yield masquerade_denial(policies, is_external=False).depending_on_cni()
             else:
                 yield self._restriction_for_pods(policies, rules)
         elif not any(self._policies.has_peer(rule, Party(packet.source)) for rule in rules):

@@ -24,9 +24,6 @@ if TYPE_CHECKING:
     from agent.state.model import Family
 
 
-SAME_NODE_CAVEAT = "Only some CNI plugins let a pod reach its own node regardless of policies."
-
-
 @dataclasses.dataclass
 class Denial:
     """An explanation of why NetworkPolicies block, or may block, a connection.
@@ -55,13 +52,9 @@ class Denial:
         is_inconclusive = self.severity is Severity.INCONCLUSIVE
         return f"the result depends on the CNI plugin: {text}" if is_inconclusive else text
 
-    def depending_on_cni(self, difference: str) -> Denial:
-        """Return a copy marked INCONCLUSIVE, for a denial that only some CNI plugins enforce.
-
-        ``difference`` tells the user how the plugins differ, and becomes the first note.
-        """
-        notes = [difference, *self.notes]
-        return dataclasses.replace(self, notes=notes, severity=Severity.INCONCLUSIVE)
+    def depending_on_cni(self) -> Denial:
+        """Return a copy marked INCONCLUSIVE, for a denial that only some CNI plugins enforce."""
+        return dataclasses.replace(self, severity=Severity.INCONCLUSIVE)
 
     def conclusion(self, family: Family | None) -> Conclusion:
         """Convert to a Conclusion for the report, adding notes on what the policies do allow.
