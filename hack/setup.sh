@@ -21,6 +21,8 @@ test_programs=(
   kubernetes-node=1.34
   kubernetes-server=1.34
 )
+# Debian packages that the tests run alongside the agent.
+neighbors=(containernetworking-plugins firewalld iptables-persistent netfilter-persistent procps ufw)
 
 has() {
   command -v "$1" >/dev/null 2>&1
@@ -174,6 +176,41 @@ unpack_etcd() {
   fi
 }
 
+# Also downloads the dependencies that this machine is missing. Each package is resolved on its
+# own, because ufw conflicts with netfilter-persistent. Nothing is installed, so dpkg's lock isn't
+# needed.
+download_with_dependencies() { # download_with_dependencies DIRECTORY PACKAGE...
+  local package
+  mkdir -p "$1/partial"
+  apt-get update || return
+  for package in "${@:2}"; do
+    apt-get install --download-only --reinstall --yes --no-install-recommends \
+      -o Dir::Cache::Archives="$1" -o Debug::NoLocking=true "$package" || return
+  done
+}
+
+# Extract the firewalls rather than install them, which would change this machine's rules.
+# tests/support/netns/neighbors.py runs them in namespaces, which requires root.
+unpack_neighbors() {
+  local root="$scratch/neighbors" archive
+  if [ -d "$tools/neighbors" ] || ! has apt-get || [ "$(id -u)" -ne 0 ]; then
+    return
+  fi
+  echo "unpacking firewalls and CNI plugins in .tools"
+  if ! quietly download_with_dependencies "$scratch/archives" "${neighbors[@]}"; then
+    echo "tests that need firewalls or CNI plugins will be skipped" >&2
+    return
+  fi
+  # Debian 12's packages still have files in /bin, /lib and /sbin, which are symlinks into /usr.
+  mkdir -p "$tools" "$root"/usr/{bin,lib,sbin}
+  ln --symbolic usr/{bin,lib,sbin} "$root"
+  for archive in "$scratch"/archives/*.deb; do
+    dpkg-deb --fsys-tarfile "$archive" | tar --extract --keep-directory-symlink --directory "$root"
+  done
+  "$python" -m compileall -q "$root/usr/lib/python3"
+  mv "$root" "$tools"
+}
+
 install_qemu() {
   local missing=()
   has qemu-system-x86_64 || missing+=(qemu-system-x86)
@@ -248,6 +285,7 @@ install_for_all_tests() { # install_for_all_tests [--group GROUP]...
   install_conda_packages "${test_programs[@]}"
   unpack_prometheus
   unpack_etcd
+  unpack_neighbors
   install_python_packages --group test-all "$@"
 }
 

@@ -97,6 +97,7 @@ class Testbed(contextlib.ExitStack):
         self.remote_pods: tuple[Pod, ...] = ()
         self.client: Namespace
         self.node: Namespace  # the namespace to run the agent in
+        self.remote_node: Namespace  # only set if there are remote pods
 
     def __enter__(self) -> Self:
         """Build the network. Raises NamespaceError if that fails, for example without root."""
@@ -163,6 +164,7 @@ class Testbed(contextlib.ExitStack):
         )
         if self._remote_count:
             remote_node = self._make_node("node-2", REMOTE_NODE_IPS, _REMOTE_GATEWAYS)
+            self.remote_node = remote_node
             _ip(remote_node, *map("route add {} via {}".format, _NODE_CIDRS, NODE_IPS))
             _ip(self.node, *map("route add {} via {}".format, _REMOTE_NODE_CIDRS, REMOTE_NODE_IPS))
             self.remote_pods = self._make_pods(

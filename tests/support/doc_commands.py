@@ -4,6 +4,7 @@ Where a command is tested depends on what it needs:
 
 - onenth itself and read-only tools: ``tests/extended/kernel/commands/test_doc_commands.py``.
 - The kubectl plugin: ``tests/extended/plugin/test_plugin_docs.py``.
+- Host firewalls: ``tests/extended/kernel/neighbors``.
 - Commands that need a real cluster: ``e2e/extended/test_make_kind.py``,
   ``e2e/test_getting_started.py``,
   ``e2e/test_migration.py`` and ``e2e/test_documented.py``.
@@ -24,6 +25,7 @@ PAGES = [
     ROOT / "SECURITY.md",
     *sorted({*ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/contributing/**/*.md")}),
 ]
+FIREWALLS_PAGE = "docs/install/host-firewalls.md"
 #: tests/extended/kernel/commands/test_doc_commands.py runs the commands that start with these
 #: programs.
 RUN = ("onenth", "python", "iptables", "iptables-save", "nft", "ss")
@@ -130,6 +132,12 @@ TRY_ON_KIND = [
     for command in step
 ]
 (SEE_IT_WORK,) = _read_blocks("docs/get-started/kind.md", "See it work")
+#: The commands that tests/extended/kernel/neighbors runs, with its own values for the variables.
+FIREWALL_COMMANDS = [
+    example.normalized
+    for heading in ("Host firewalls", "firewalld", "ufw", "netfilter-persistent")
+    for example in read_examples(FIREWALLS_PAGE, heading)
+]
 COMMANDS = [command for command in _read_all_commands() if not command.startswith(RUN_ELSEWHERE)]
 PLUGIN_COMMANDS = [command for command in COMMANDS if command.startswith("kubectl onenth ")]
 #: tests/extended/deploy/test_release.py runs this command with a local chart archive instead of the

@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import os
 import shutil
+from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support.paths import ROOT
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 TOOLS = ROOT / ".tools/bin"
 #: If this environment variable is set, a missing program fails the test instead of skipping it.
@@ -20,6 +24,7 @@ FROM_DEBIAN = {
     "chromium",
     "curl",
     "etcd",
+    "firewalld",
     "fish",
     "ipset",
     "ipvsadm",
@@ -62,10 +67,13 @@ def how_to_install(name: str) -> str:
     return f"needs {name}: put it in PATH"
 
 
-def require(name: str) -> str:
-    """Return the path of a program. If it is missing, skip the test, or fail it in CI."""
+def require(name: str, directory: Path | None = None) -> str:
+    """Return the path of a program. If it is missing, skip the test, or fail it in CI.
+
+    If ``directory`` is given, the program must be there rather than in ``search_path``.
+    """
     __tracebackhide__ = True  # make pytest report the caller's location
-    path = find(name)
+    path = shutil.which(name, path=directory) if directory else find(name)
     if path is not None:
         return path
     if os.environ.get(REQUIRE_PROGRAMS):
