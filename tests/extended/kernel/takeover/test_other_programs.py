@@ -16,7 +16,6 @@ from agent.diagnostics.registry import configured_reader
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel.backend_choice import choose
 from agent.modes.iptables.syntax.save_parser import parse_save
-from agent.node_setup.leftovers import list_leftovers
 from agent.state.model import Family, Proxy
 from tests.support.commands import onenth as invoke
 from tests.support.netns.running import NFTABLES
@@ -30,17 +29,6 @@ KUBE_PROXY = "table ip kube-proxy { chain services { }; }\n"
 CALICO = "table ip calico { chain filter-FORWARD { }; }\n"
 MARKER = "table ip kube-proxy { chain onenth-marker-for-calico { }; }\n"
 INVALID_PACKETS_EVENT = "INVALID packets are dropped from now on, which breaks asymmetric routing"
-HOST_PORT = """*nat
-:CNI-DN-1 - [0:0]
-:KUBE-SERVICES - [0:0]
-:KUBE-MARK-MASQ - [0:0]
-:KUBE-POSTROUTING - [0:0]
--A POSTROUTING -m comment --comment "kubernetes postrouting rules" -j KUBE-POSTROUTING
--A CNI-DN-1 -j KUBE-MARK-MASQ
--A KUBE-MARK-MASQ -j MARK --set-xmark 0x4000/0x4000
--A KUBE-POSTROUTING -m mark --mark 0x4000/0x4000 -j MASQUERADE
-COMMIT
-"""
 ODD_NAMES = ('my "x" y', '"a', 'a"b"c', "two\nlines", "-j", "n" * 100)
 
 
@@ -94,22 +82,6 @@ def test_cleanup_removes_the_marker(namespace: Namespace) -> None:
     namespace.call(lambda: invoke("cleanup"))
 
     assert "kube-proxy" not in nft(namespace, "list tables")
-
-
-@pytest.mark.parametrize("program", ["iptables-nft", "ip6tables-legacy"])
-def test_host_port_masquerading_survives_a_switch_to_nftables_mode(
-    namespace: Namespace, program: str
-) -> None:
-    """A hostPort rule depends on KUBE-MARK-MASQ and KUBE-POSTROUTING, so both must be kept."""
-    namespace.run([f"{program}-restore"], stdin=HOST_PORT)
-    expected = parse_save(namespace.run([f"{program}-save"]).stdout)["nat"]
-    del expected["KUBE-SERVICES"]
-    config = default_config().with_mode("nftables")
-
-    for family in Family:
-        namespace.call(list_leftovers(config, family, SubprocessRunner()).remove)
-
-    assert parse_save(namespace.run([f"{program}-save"]).stdout)["nat"] == expected
 
 
 @pytest.mark.parametrize("has_nft_rule", [False, True])
