@@ -79,3 +79,12 @@ def wrap_paragraph(text: str, first: int, rest: int, width: int = WIDTH) -> list
 def normalize_flag(name: str) -> str:
     """Replace underscores in a flag name with hyphens, as Kubernetes components accept both."""
     return name.replace("_", "-")
+
+
+def in_namespace(service: str, namespace: str) -> bool:
+    """Return whether ``service`` (``namespace/name[:port]``) passes the ``--namespace`` filter.
+
+    An empty ``namespace`` matches everything. ``service`` is empty for results that concern the
+    whole node rather than one Service, and such results always pass.
+    """
+    return not service or not namespace or service.startswith(f"{namespace}/")

@@ -20,11 +20,11 @@ EXIT_RUNTIME_ERROR = 1
 EXIT_USAGE = 2
 #: The node is missing a prerequisite, such as a privilege or a binary.
 EXIT_HOST_ERROR = 3
-#: Exit codes of diagnostic commands such as ``verify`` and ``plan``. ``EXIT_FINDINGS`` means that
-#: the command found a problem or a difference.
+#: Exit codes of diagnostic commands such as ``verify``. ``EXIT_FINDINGS`` means that the command
+#: found a problem or a difference.
 EXIT_OK, EXIT_FINDINGS, EXIT_CANNOT_INSPECT = range(3)
 #: The settings that say where Services come from and which node this is. To keep their ``--help``
-#: short, ``explain``, ``plan`` and ``verify`` list only these settings.
+#: short, ``explain`` and ``verify`` list only these settings.
 DESIRED_STATE_SETTINGS = (
     "clientConnection.kubeconfig",
     "apiServer",
@@ -48,6 +48,9 @@ backend_option = click.option(
     help="iptables backend to inspect. auto selects the backend with the Service rules.",
 )
 
+diff_option = click.option(
+    "--diff", is_flag=True, help="Also show each Service rule to remove (-) or add (+)."
+)
 namespace_option = click.option(
     "-n", "--namespace", default="", help="Show only Services in this namespace."
 )
@@ -95,15 +98,6 @@ def family_option(command: C) -> C:
     ):
         command = option(command)
     return command
-
-
-def in_namespace(service: str, namespace: str) -> bool:
-    """Return whether ``service`` (``namespace/name[:port]``) passes the ``--namespace`` filter.
-
-    An empty ``namespace`` matches everything. ``service`` is empty for results that concern the
-    whole node rather than one Service, and such results always pass.
-    """
-    return not service or not namespace or service.startswith(f"{namespace}/")
 
 
 def print_notes(*notes: str) -> None:

@@ -26,7 +26,6 @@ COMMANDS = {
     "demo": "Demonstrate onenth in network namespaces.",
     "explain": "Show the endpoints that a packet can reach, and why.",
     "init": "Write the kernel settings that need a privileged container.",
-    "plan": "Show what onenth would change in the kernel.",
     "render": "Render manifests as input for iptables-restore or nft.",
     "run": "Run the agent.",
     "status": "Show the state of a running agent.",
@@ -34,13 +33,12 @@ COMMANDS = {
     "verify": "Check onenth's or kube-proxy's rules in the kernel.",
     "version": "Print the versions of onenth, Python, tools and libraries.",
 }
-COMMAND_ALIASES = {"diff": "plan"}
 _OPTION_WITHOUT_VALUE = re.compile(r"-A|--all-namespaces|-h|--help|-\w.+|--.*=.*")
 _SHORT_OPTION_WITH_EQUALS = re.compile(r"-[nlo]=")
 
 
 def load_command(name: str) -> click.Command:
-    """Import ``agent.cli.<name>`` and return its command. ``name`` must not be an alias."""
+    """Import ``agent.cli.<name>`` and return its command."""
     command: click.Command = getattr(import_module(f"{__package__}.{name}"), name)
     return command
 
@@ -71,10 +69,6 @@ class Commands(KubectlGroup):
 
     It holds placeholders, which have just the name and summary that ``--help`` lists.
     """
-
-    def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
-        """Return the placeholder for a subcommand or alias, or None if there is no such command."""
-        return super().get_command(ctx, COMMAND_ALIASES.get(name, name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

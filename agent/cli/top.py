@@ -17,7 +17,6 @@ from agent.cli.common import (
     Seconds,
     backend_option,
     family_option,
-    in_namespace,
     namespace_option,
     output_option,
     print_result,
@@ -29,6 +28,7 @@ from agent.diagnostics.registry import detect_reader
 from agent.errors import InspectionError, ReadError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.model import Algorithm, Family
+from agent.text import in_namespace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -15,7 +15,7 @@ from agent.cli.common import (
     EXIT_RUNTIME_ERROR,
     Failure,
     Seconds,
-    in_namespace,
+    diff_option,
     namespace_option,
     output_option,
     print_notes,
@@ -25,7 +25,7 @@ from agent.cli.node_settings import resolve_node_config
 from agent.cli.rule_source_options import rule_source_options
 from agent.config.loader import settings_options
 from agent.diagnostics.commands.verify import FamilySummary, Verification, verify_rules
-from agent.text import group_by, pluralize, wrap_paragraph
+from agent.text import group_by, in_namespace, pluralize, wrap_paragraph
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -53,6 +53,9 @@ def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
     if len(shown) < len(report.findings):
         yield ""
         yield f"... and {len(report.findings) - len(shown):,} more (--limit 0 shows all)"
+    for item in report.diff:
+        yield ""
+        yield from item.lines()
     yield ""
     if report.findings:
         yield pluralize(len(report.findings), "finding")
@@ -93,6 +96,7 @@ def _finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
 @rule_source_options
 @output_option
 @namespace_option
+@diff_option
 @click.option(
     "--limit",
     type=click.IntRange(min=0),
@@ -117,6 +121,7 @@ def verify(
     options: RuleSource,
     output: str,
     namespace: str,
+    diff: bool,
     limit: int,
     watch: float,
 ) -> None:
@@ -132,7 +137,7 @@ def verify(
     \b
     Example: onenth verify
     Example: onenth verify --from-file saved.txt -o json
-    Example: onenth verify --config /var/lib/kube-proxy/config.conf
+    Example: onenth verify --config /var/lib/kube-proxy/config.conf --diff
     Example: onenth verify --watch --kubeconfig ~/.kube/config --node-name node-1
     """
     loaded = resolve_node_config(loaded)
@@ -149,9 +154,10 @@ def verify(
     # Check the rules against the ``failover`` setting only if the user set it explicitly. Checking
     # against the default would report false problems if the running agent uses another value.
     level = None if loaded.sources["failover"] == "default" else loaded.config.failover_level
-    report = verify_rules(options, loaded.config, print_notes, failover=level)
+    report = verify_rules(options, loaded.config, print_notes, failover=level, diff=diff)
     findings = tuple(f for f in report.findings if in_namespace(f.service, namespace))
-    report = msgspec.structs.replace(report, findings=findings)
+    diffs = tuple(item for item in report.diff if in_namespace(item.change.service, namespace))
+    report = msgspec.structs.replace(report, findings=findings, diff=diffs)
 
     print_notes(*(f"warning: {text}" for text in report.warnings))
     result = {"ok": report.ok, **msgspec.to_builtins(report)}

@@ -84,7 +84,7 @@ def _reject_rule_dump(data: bytes) -> None:
     if looks_like_rules(data.decode("utf-8-sig", errors="replace")):
         raise ManifestError(
             "it is a rule dump, but --manifests (-f) expects Services and EndpointSlices. Pass"
-            " dumps to verify, explain or plan with --from-file"
+            " dumps to verify or explain with --from-file"
         )
 
 

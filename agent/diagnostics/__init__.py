@@ -1,4 +1,4 @@
-"""The commands that inspect a node: ``verify``, ``plan``, ``explain`` and ``top``.
+"""The commands that inspect a node: ``verify``, ``explain`` and ``top``.
 
 The packages that program Services never import this one.
 """

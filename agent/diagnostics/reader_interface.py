@@ -14,7 +14,7 @@ from agent.errors import InspectionError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.diagnostics.checks.changes import PlannedChanges
+    from agent.diagnostics.checks.changes import Change
     from agent.diagnostics.checks.connection_stats import TableCounters
     from agent.diagnostics.checks.service_index import IndexedEndpoint, ServiceIndex
     from agent.diagnostics.trace.path import BaseChain
@@ -146,12 +146,13 @@ class ActualRules(Protocol):
             TraceLimitError: A packet has too many possible paths to trace.
         """
 
-    def plan(self, desired: DesiredState) -> PlannedChanges:
-        """Return the changes that an agent in this mode would make to reach the desired state.
+    def diff(self, desired: DesiredState) -> list[Change] | None:
+        """Return the changes that would turn the proxy's rules into the desired ones.
+
+        Returns None if there is no proxy, or its rules can't be compared line by line.
 
         Raises:
             ReadError: The rules can't be read.
-            InspectionError: The rules came from a dump, and this mode needs a live node to plan.
         """
 
 

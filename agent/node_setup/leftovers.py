@@ -1,6 +1,6 @@
 """List *leftovers*: kernel state left behind by a proxy or proxy mode that is no longer in use.
 
-The ``run``, ``verify``, ``plan`` and ``cleanup`` commands all share this definition. It covers the
+The ``run``, ``verify`` and ``cleanup`` commands all share this definition. It covers the
 rules of onenth's unused proxy modes, kube-proxy's nftables table, and kube-proxy's IPVS state.
 
 The *failover table* is the nftables table ``onenth-failover``, which steers connections away from

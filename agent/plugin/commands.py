@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 
 from agent import __version__
-from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds
+from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds, diff_option
 from agent.cli.main import KubectlGroup
 from agent.cluster.objects import Key
 from agent.diagnostics.checks.connections import MAX_ENDPOINTS
@@ -104,8 +104,9 @@ def explain(
 
 @plugin.command
 @all_namespaces_option
+@diff_option
 @cluster_options
-def verify(invocation: Invocation, *, all_namespaces: bool) -> None:
+def verify(invocation: Invocation, *, all_namespaces: bool, diff: bool) -> None:
     """Check the rules on all nodes, and list each finding once.
 
     Findings that affect all Services on a node are shown regardless of the namespace.
@@ -114,7 +115,9 @@ def verify(invocation: Invocation, *, all_namespaces: bool) -> None:
     Example: kubectl onenth verify -A
     """
     namespace = "" if all_namespaces else invocation.namespace
-    report = node_commands.verify_nodes(invocation.agent_runner, invocation.nodes(), namespace)
+    report = node_commands.verify_nodes(
+        invocation.agent_runner, invocation.nodes(), namespace, diff=diff
+    )
     _finish(invocation, report, fail_on_problems=True)
 
 

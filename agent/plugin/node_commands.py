@@ -33,10 +33,11 @@ JSON = "--output=json"
 
 
 def verify_nodes(
-    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], namespace: str
+    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], namespace: str, *, diff: bool = False
 ) -> VerifyReport:
     """Verify each node's rules and report on ``namespace``, or on all namespaces if it is empty."""
-    responses = _run_on_nodes(agent_runner, nodes, ["verify", JSON], decode_verification)
+    arguments = ["verify", JSON, "--diff"] if diff else ["verify", JSON]
+    responses = _run_on_nodes(agent_runner, nodes, arguments, decode_verification)
     require_access(responses.values())
     return verify_report(responses, namespace)
 

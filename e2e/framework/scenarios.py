@@ -141,7 +141,7 @@ KIND_SCENARIOS = {
     "side by side": """
         host * apply -k my-check
         agents 3
-        host * exec * plan --diff => Plan: no changes
+        host * exec * verify --diff => no problems found
         shell kubectl onenth status => healthy on all 3 nodes.*kube-proxy
         shell kubectl onenth explain svc/web => pass on all 3 nodes
         host * delete -k my-check

@@ -18,11 +18,10 @@ from agent.diagnostics.failover.actual_table import ActualTable
 from agent.diagnostics.failover.saved_table import parse_table
 from agent.diagnostics.reader_interface import ActualRules, Dump
 from agent.diagnostics.registry import all_readers
-from agent.errors import InspectionError, LeftoverError
+from agent.errors import InspectionError
 from agent.kernel.kube_proxy_mode import KubeProxy, detect_kube_proxy
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
-from agent.node_setup.leftovers import list_leftovers
 from agent.state.model import Family, Proxy
 
 if TYPE_CHECKING:
@@ -136,27 +135,6 @@ def read_actual(options: RuleSource, config: Config) -> list[FamilyRules]:
         # missing. In that case, report the missing binaries instead of "no rules".
         registry.configured_mode(config, runner).require_programs()
     return actual
-
-
-def find_leftovers(
-    options: RuleSource, config: Config
-) -> tuple[list[tuple[Family, str]], list[str]]:
-    """List the rules, IP sets and interfaces left behind by another proxy or proxy mode.
-
-    Returns:
-        The ``(family, name)`` of each leftover, and warnings about those that couldn't be listed.
-            A dump has neither.
-    """
-    if options.file:
-        return [], []
-    names: list[tuple[Family, str]] = []
-    try:
-        for family in options.families:
-            leftovers = list_leftovers(config, family, SubprocessRunner())
-            names += ((family, name) for name in sorted(leftovers.find()))
-    except LeftoverError as error:
-        return names, [str(error)]
-    return names, []
 
 
 def _read_kernel(readers: Sequence[ModeReader], families: Sequence[Family]) -> list[FamilyRules]:

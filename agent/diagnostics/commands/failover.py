@@ -1,4 +1,4 @@
-"""Read and check the ``onenth-failover`` nftables table for ``verify``, ``plan`` and ``explain``.
+"""Read and check the ``onenth-failover`` nftables table for ``verify`` and ``explain``.
 
 The table's rules steer connections away from failing endpoints. The *failover level* is the setting
 that controls how much of this is enabled: ``none``, ``retry``, ``eject`` or ``full``. If the table

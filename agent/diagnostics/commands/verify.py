@@ -17,6 +17,7 @@ import msgspec
 
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
+from agent.diagnostics.checks.changes import ChainDiff
 from agent.diagnostics.checks.check_firewalls import NodeRules, check_firewalls
 from agent.diagnostics.checks.check_loopback import check_loopback
 from agent.diagnostics.checks.explain_target import service_argument
@@ -29,7 +30,7 @@ from agent.diagnostics.checks.stability import (
     persistent_findings,
     wait_for_sync,
 )
-from agent.diagnostics.commands.actual_state import find_leftovers, rules_in_use
+from agent.diagnostics.commands.actual_state import rules_in_use
 from agent.diagnostics.commands.desired_state import (
     families_in_use,
     prepare_desired_for,
@@ -57,7 +58,12 @@ from agent.node_checks.kernel_settings import (
     check_kernel_settings,
 )
 from agent.node_checks.pod_routes import check_pod_routes
-from agent.node_setup.leftovers import list_failover_table, list_unused, unused_proxies
+from agent.node_setup.leftovers import (
+    list_failover_table,
+    list_leftovers,
+    list_unused,
+    unused_proxies,
+)
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS
 from agent.state.model import FAILOVER_TABLE, Family, Proxy
 from agent.state.store import DesiredState
@@ -120,6 +126,7 @@ class Verification(msgspec.Struct, frozen=True):
         warnings: Possible problems that don't fail the check.
         not_checked: Descriptions of what the check couldn't cover.
         node: The node's name, or empty for a dump.
+        diff: If requested, the differences between the Service rules and the desired ones.
     """
 
     families: tuple[FamilySummary, ...]
@@ -129,6 +136,7 @@ class Verification(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     not_checked: tuple[str, ...] = ()
     node: str = ""
+    diff: tuple[ChainDiff, ...] = ()
 
     @property
     def ok(self) -> bool:
@@ -149,6 +157,7 @@ def verify_rules(
     notify: Notify,
     *,
     failover: FailoverLevel | None = None,
+    diff: bool = False,
 ) -> Verification:
     """Run all checks and return the report.
 
@@ -157,18 +166,22 @@ def verify_rules(
 
     ``failover`` is the failover level if the user set it explicitly, and None otherwise. The level
     in ``config`` isn't used, because it may be a default that the running agent doesn't share.
+    ``diff`` requests the raw differences as well.
 
     Raises:
         InspectionError: The rules or the objects can't be read.
         HostError: A required binary or privilege is missing.
     """
-    verification, first = _check_once(options, config, notify, failover=failover)
+    verification, first = _check_once(options, config, notify, failover=failover, diff=diff)
     if options.file or verification.ok:
         return verification
 
     def check_again() -> Observation:
+        nonlocal verification
         wait_for_sync(config.min_sync_period)
-        _, observation = _check_once(options, config, notify, failover=failover)
+        verification, observation = _check_once(
+            options, config, notify, failover=failover, diff=diff
+        )
         return observation
 
     findings = persistent_findings(first, check_again)
@@ -176,11 +189,17 @@ def verify_rules(
 
 
 def _check_once(
-    options: RuleSource, config: Config, notify: Notify, *, failover: FailoverLevel | None
+    options: RuleSource,
+    config: Config,
+    notify: Notify,
+    *,
+    failover: FailoverLevel | None,
+    diff: bool,
 ) -> tuple[Verification, Observation]:
     actual, objects = read_actual_and_desired(options, config, notify)
     node = this_node(options)
     findings: list[Finding] = []
+    diffs: list[ChainDiff] = []
     notes = _Notes(not_checked=list(_missing_inputs(options, config, objects)))
     tables = {rules.family: failover_table_of(rules, options) for rules in actual}
     if objects:
@@ -195,6 +214,8 @@ def _check_once(
             else None
         )
         findings += _check_proxy(rules.in_use, desired)
+        if diff:
+            diffs += _diff(rules.in_use, desired, notes)
         table = tables[rules.family]
         findings += _check_failover(
             rules, table, desired, node=node, config=config, level=failover, notes=notes
@@ -208,7 +229,10 @@ def _check_once(
     if options.file:
         notes.not_checked += _missing_from_dump(actual)
     else:
-        findings += _check_leftovers(options, config, actual, notes)
+        try:
+            findings += _check_leftovers(options, config, actual)
+        except LeftoverError as error:
+            notes.not_checked.append(str(error))
 
     verification = Verification(
         families=tuple(
@@ -220,6 +244,7 @@ def _check_once(
         warnings=tuple(dict.fromkeys(filter(None, notes.warnings))),
         not_checked=tuple(dict.fromkeys(filter(None, notes.not_checked))),
         node="" if options.file else node_name(config),
+        diff=tuple(diffs),
     )
     return verification, Observation(findings, _object_states(findings, actual, objects))
 
@@ -325,6 +350,16 @@ def _check_proxy(actual: ActualRules, desired: DesiredState | None) -> list[Find
         text = "no Service proxy rules found, from either kube-proxy or onenth"
         return [Finding(kind=FindingKind.NO_RULES, family=actual.family, text=text)]
     return actual.verify(desired)
+
+
+def _diff(actual: ActualRules, desired: DesiredState | None, notes: _Notes) -> list[ChainDiff]:
+    changes = actual.diff(desired) if desired else None
+    if changes is None:
+        notes.not_checked.append(
+            "--diff, which needs the Services, and either iptables mode's rules or onenth's"
+            " nftables table on a live node"
+        )
+    return [ChainDiff(actual.family, change) for change in changes or ()]
 
 
 def _check_failover(
@@ -467,7 +502,7 @@ def _check_kernel(
 
 
 def _check_leftovers(
-    options: RuleSource, config: Config, actual: Sequence[FamilyRules], notes: _Notes
+    options: RuleSource, config: Config, actual: Sequence[FamilyRules]
 ) -> list[Finding]:
     """Report leftovers from other proxy modes. Rules that kube-proxy is using don't count."""
     runner = SubprocessRunner()
@@ -481,18 +516,14 @@ def _check_leftovers(
             known[rules.in_use.mode] = {Proxy.EITHER}
     unused = unused_proxies(config, runner, known)
 
-    try:
-        remedies = {
-            (family, name): _CLEANUP_REMEDY
-            for family in options.families
-            for name in sorted(
-                list_unused(config, family, runner, unused).find()
-                | list_failover_table(family, only_unused=True).find()
-            )
-        }
-    except LeftoverError as error:
-        notes.not_checked.append(str(error))
-        return []
+    remedies = {
+        (family, name): _CLEANUP_REMEDY
+        for family in options.families
+        for name in sorted(
+            list_unused(config, family, runner, unused).find()
+            | list_failover_table(family, only_unused=True).find()
+        )
+    }
 
     # Also report the leftovers that 'cleanup --leftovers' won't remove because it can't be sure
     # that they are unused. For those, suggest restarting the proxy, which removes other modes'
@@ -500,12 +531,12 @@ def _check_leftovers(
     kube_proxy = actual[0].kube_proxy
     in_use = rules_in_use([rules.in_use for rules in actual], kube_proxy)
     if in_use.services.proxy and in_use.services.proxy not in unused:
-        others, warnings = find_leftovers(options, config.with_mode(in_use.mode))
-        notes.not_checked += warnings
         tables = tuple(rules.services.table for rules in actual if rules.services.proxy)
-        for family, name in others:
-            if not name.endswith(tables):
-                remedies.setdefault((family, name), _RESTART_REMEDY)
+        for family in options.families:
+            leftovers = list_leftovers(config.with_mode(in_use.mode), family, runner)
+            for name in sorted(leftovers.find()):
+                if not name.endswith(tables):
+                    remedies.setdefault((family, name), _RESTART_REMEDY)
 
     return [
         Finding(

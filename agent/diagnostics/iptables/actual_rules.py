@@ -7,11 +7,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.diagnostics.checks.changes import PlannedChanges
 from agent.diagnostics.iptables import checks, evaluator
 from agent.diagnostics.iptables.desired_from_rules import infer_node_config
 from agent.diagnostics.iptables.diff import diff
-from agent.diagnostics.iptables.diff_summary import group_by_service
 from agent.diagnostics.iptables.rule_index import RuleIndex
 from agent.diagnostics.iptables.services import index_endpoints, index_services
 from agent.diagnostics.reader_interface import NO_TABLES
@@ -24,11 +22,11 @@ from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from agent.diagnostics.checks.changes import Change
     from agent.diagnostics.checks.service_index import IndexedEndpoint, ServiceIndex
     from agent.diagnostics.iptables.tables import Tables
     from agent.diagnostics.reader_interface import KernelTables
     from agent.diagnostics.trace.path import BaseChain
-    from agent.modes.iptables.rules.ruleset import Layout
     from agent.node_checks.findings import Finding
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState
@@ -72,7 +70,6 @@ class IptablesRules:
         tables: Tables,
         where: str,
         *,
-        layout: Layout = "auto",
         warnings: Sequence[str] = (),
         live: LiveNode | None = None,
     ) -> None:
@@ -81,8 +78,6 @@ class IptablesRules:
         Args:
             tables: The parsed output of iptables-save.
             where: The IP family and the source of the rules, such as ``IPv4, iptables-nft``.
-            layout: The ``dispatch`` setting, which determines whether the desired rules match
-                Services in one flat chain or in a tree of chains.
             warnings: Messages about rules that packets traverse but ``tables`` doesn't include.
             live: Information from the kernel, or None for a dump.
         """
@@ -93,7 +88,6 @@ class IptablesRules:
         self.kernel_tables = live.kernel_tables if live else NO_TABLES
         self._tables = tables
         self._index = RuleIndex(tables)
-        self._layout = layout
         self._live = live
         self._tcp_be_liberal = live.tcp_be_liberal if live else None
 
@@ -178,7 +172,7 @@ class IptablesRules:
                 " layout verify does not support. 'onenth explain' can trace these rules"
             )
 
-        rules = self._compile(desired)[0] if desired else None
+        rules = self._compile(desired) if desired else None
         findings = checks.verify(index, rules, tcp_be_liberal=self._tcp_be_liberal)
         if self._live and self._live.other_backend:
             backend, tables = self._live.other_backend
@@ -187,27 +181,19 @@ class IptablesRules:
             findings += checks.check_dormant(self.family, self._live.dormant)
         return findings
 
-    def plan(self, desired: DesiredState) -> PlannedChanges:
-        """Return the changes needed to reach the desired state, grouped by Service."""
-        rules, new_layout = self._compile(desired)
-        count = sum(rules.counts().values())
-        groups = group_by_service(self._index, map(str, rules.services), diff(self._index, rules))
-        return PlannedChanges(count, groups, new_layout)
+    def diff(self, desired: DesiredState) -> list[Change] | None:
+        """Compare the proxy's rules with the desired ones. None if there are no proxy rules."""
+        return diff(self._index, self._compile(desired)) if self._index.has_proxy_rules else None
 
     def _can_count(self, counter: str) -> bool:
         return self._live is not None and self._live.can_count(counter)
 
-    def _compile(self, desired: DesiredState) -> tuple[RuleSet, str]:
+    def _compile(self, desired: DesiredState) -> RuleSet:
         """Generate the desired rules, using the same layout (flat or tree) as the existing rules.
 
         Services are matched either in one flat chain or in a tree of chains, and comparing one
-        layout with the other would flood the diff. The second return value is the layout that the
-        agent would switch to, or an empty string if it would keep the current one.
+        layout with the other would flood the diff.
         """
-        rules = RuleSet(desired.node, self._layout)
+        rules = RuleSet(desired.node, "tree" if self._index.has_tree else "flat")
         rules.update(desired.store.snapshot(0).records, desired.store)
-        has_tree = any(chain_names.is_tree_chain(chain) for _, chain in rules.shared_ids())
-        if not self._index.has_proxy_rules or has_tree == self._index.has_tree:
-            return rules, ""
-        rules.dispatch.use_tree(tree=self._index.has_tree)
-        return rules, "tree" if has_tree else "flat"
+        return rules

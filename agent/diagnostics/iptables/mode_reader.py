@@ -56,7 +56,7 @@ class IptablesReader:
             return []
         saved = self.mode.save(families)
         return [
-            reader.from_kernel(saved, family, self._config.dispatch)
+            reader.from_kernel(saved, family)
             for family in families
             if (saved.tool.backend, family) in saved.texts
         ]
@@ -67,7 +67,7 @@ class IptablesReader:
         Raises:
             InspectionError: The dump is invalid, or omits a table that iptables couldn't print.
         """
-        return [reader.from_dump(dump, self._config.dispatch)] if dump.is_iptables_save else []
+        return [reader.from_dump(dump)] if dump.is_iptables_save else []
 
     def counters(self, family: Family) -> TableCounters:
         """Read each endpoint's connection count with ``iptables-save -c``.

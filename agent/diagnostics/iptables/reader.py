@@ -25,21 +25,18 @@ if TYPE_CHECKING:
     from agent.diagnostics.iptables.tables import Tables
     from agent.diagnostics.reader_interface import Dump
     from agent.modes.iptables.kernel.backend_choice import SavedBackends
-    from agent.modes.iptables.rules.ruleset import Layout
     from agent.state.model import Family
 
 _NAT_TABLE = re.compile(r"^\*nat$.*?^COMMIT$", re.MULTILINE | re.DOTALL)
 _LOADED_MATCHES = Path("/proc/net/ip_tables_matches")
 
 
-def from_kernel(saved: SavedBackends, family: Family, layout: Layout) -> IptablesRules:
+def from_kernel(saved: SavedBackends, family: Family) -> IptablesRules:
     """Parse this node's iptables-save output, and add related kernel state such as table flags.
 
     Args:
         saved: The output of the legacy and nft backends, and which of the two is in use.
         family: An IP family for which the backend in use has output.
-        layout: The ``dispatch`` setting, which determines whether the desired rules match Services
-            in one flat chain or in a tree of chains.
 
     Raises:
         InspectionError: The rules can't be parsed.
@@ -74,10 +71,10 @@ def from_kernel(saved: SavedBackends, family: Family, layout: Layout) -> Iptable
     warnings = _other_backend_warnings(backend.other, other_text, where)
     if UNREADABLE in text:
         warnings.append(_describe_unreadable(tables, where))
-    return IptablesRules(tables, where, layout=layout, warnings=warnings, live=live)
+    return IptablesRules(tables, where, warnings=warnings, live=live)
 
 
-def from_dump(dump: Dump, layout: Layout) -> IptablesRules:
+def from_dump(dump: Dump) -> IptablesRules:
     """Parse the output of ``iptables-save``.
 
     Raises:
@@ -105,7 +102,7 @@ def from_dump(dump: Dump, layout: Layout) -> IptablesRules:
             f"{dump.name} is missing chains that another program added with nft; 'nft list ruleset'"
             " shows them"
         )
-    return IptablesRules(tables, where, layout=layout, warnings=warnings)
+    return IptablesRules(tables, where, warnings=warnings)
 
 
 def _kernel_tables(tables: Tables, text: str) -> KernelTables:

@@ -101,7 +101,7 @@ class RuleIndex:
             for root in roots:
                 for chain in self._with_branches(table, root):
                     self.dispatch_rules += [
-                        read_dispatch_rule(table, root, chain=chain.name, entry=entry)
+                        _read_dispatch_rule(table, root, chain=chain.name, entry=entry)
                         for entry in chain.entries
                         if not _is_shared_jump(target_name(entry.rule.target))
                     ]
@@ -203,7 +203,7 @@ class RuleIndex:
         )
 
 
-def read_dispatch_rule(table: str, root: str, chain: str, entry: Entry) -> IndexedRule:
+def _read_dispatch_rule(table: str, root: str, chain: str, entry: Entry) -> IndexedRule:
     """Extract the Service port, destination and target from a rule in a dispatch chain."""
     rule = entry.rule
     comment = comment_of(rule)

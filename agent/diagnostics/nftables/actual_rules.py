@@ -1,4 +1,4 @@
-"""A node's nftables rules for one IP family, as used by ``verify``, ``plan`` and ``explain``.
+"""A node's nftables rules for one IP family, as used by ``verify`` and ``explain``.
 
 The *proxy's table* is the one that implements Services: either onenth's or kube-proxy's.
 """
@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.checks.changes import PlannedChanges
 from agent.diagnostics.checks.check_destinations import ProxyRules, check_destinations
 from agent.diagnostics.checks.service_index import IndexedEndpoint, ServiceIndex
 from agent.diagnostics.nftables import evaluator
-from agent.diagnostics.nftables.diff import diff_table, table_finding, table_groups
+from agent.diagnostics.nftables.diff import diff_table, table_finding
 from agent.diagnostics.nftables.services import (
     check_table,
     endpoint_addresses,
@@ -19,7 +18,6 @@ from agent.diagnostics.nftables.services import (
     service_table,
 )
 from agent.diagnostics.reader_interface import NO_TABLES
-from agent.errors import InspectionError
 from agent.modes.nftables.rules.chains import declarations, endpoint_maps
 from agent.modes.nftables.rules.map_numbers import MapNumbers
 from agent.modes.nftables.rules.table_content import DesiredTable
@@ -29,6 +27,7 @@ from agent.state.model import Proxy
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from agent.diagnostics.checks.changes import Change
     from agent.diagnostics.nftables.rule import ListedTable
     from agent.diagnostics.trace.path import BaseChain
     from agent.node_checks.findings import Finding
@@ -117,9 +116,7 @@ class NftablesRules:
         if self._table is None:
             return []
 
-        if desired and self._list_own_table and self.services.proxy is Proxy.ONENTH:
-            actual = Listing(self._list_own_table())
-            changes = diff_table(_desired_table(desired, actual), actual)
+        if desired and (changes := self.diff(desired)) is not None:
             return [table_finding(self.family, change) for change in changes]
 
         own = [chain for chain in self._chains if chain.table.name == self.services.table]
@@ -128,22 +125,12 @@ class NftablesRules:
             findings += dict.fromkeys(check_table(self._table, self.services))
         return findings
 
-    def plan(self, desired: DesiredState) -> PlannedChanges:
-        """Return the changes that would bring onenth's table to the desired state.
-
-        Raises:
-            InspectionError: The rules came from a dump rather than a live node.
-            ReadError: nft failed to list the table.
-        """
-        if self._list_own_table is None:
-            raise InspectionError(
-                "cannot plan from a dump in nftables mode; run 'onenth plan' on the node,"
-                " or check the dump with 'onenth verify'"
-            )
+    def diff(self, desired: DesiredState) -> list[Change] | None:
+        """Compare onenth's table with the desired one. None for kube-proxy's table or a dump."""
+        if self._list_own_table is None or self.services.proxy is not Proxy.ONENTH:
+            return None
         actual = Listing(self._list_own_table())
-        table = _desired_table(desired, actual)
-        groups = table_groups(table, actual)
-        return PlannedChanges(sum(table.counts().values()), groups)
+        return list(diff_table(_desired_table(desired, actual), actual))
 
 
 def _desired_table(desired: DesiredState, actual: Listing) -> DesiredTable:

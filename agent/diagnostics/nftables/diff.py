@@ -15,10 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.diagnostics.checks.changes import (
     Change,
     ChangeType,
-    Group,
-    Item,
     RuleText,
-    group_changes,
 )
 from agent.diagnostics.nftables.keys import parse_endpoint_key, parse_service_key
 from agent.modes.nftables.rules.chains import (
@@ -167,25 +164,6 @@ def table_finding(family: Family, change: Change) -> Finding:
         rule=removed,
         expected=added,
     )
-
-
-def table_groups(rules: DesiredTable, actual: Listing) -> tuple[Group, ...]:
-    """Diff the table and group the changes by Service, for ``onenth plan``."""
-    return group_changes(
-        diff_table(rules, actual),
-        existing=_actual_owners(actual).values(),
-        desired=map(str, rules.services),
-        describe=lambda change: [Item(change.type, _summary(change))],
-    )
-
-
-def _summary(change: Change) -> str:
-    counts = [
-        f"{len(rules)} {verb}"
-        for rules, verb in ((change.added, "added"), (change.removed, "removed"))
-        if rules
-    ]
-    return f"{change.chain}: {', '.join(counts)}" if counts else change.chain
 
 
 def _desired_owners(rules: DesiredTable) -> _Owners:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.diagnostics.checks.changes import ChainDiff
 from agent.node_checks.findings import Finding
 from agent.plugin.reports.cluster_report import (
     ClusterReport,
@@ -28,7 +29,7 @@ from agent.plugin.reports.lines import (
     paragraph,
 )
 from agent.plugin.reports.responses import InvalidResponseError, decode_json, successful_responses
-from agent.text import pluralize, truncate
+from agent.text import in_namespace, pluralize, truncate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -43,6 +44,7 @@ class NodeVerification(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     not_checked: tuple[str, ...] = ()
+    diff: tuple[ChainDiff, ...] = ()
 
 
 def decode_verification(output: CommandOutput) -> NodeVerification:
@@ -71,6 +73,13 @@ class SharedFinding(msgspec.Struct, frozen=True):
     finding: Finding
 
 
+class SharedDiff(msgspec.Struct, frozen=True):
+    """One chain's lines in the output of ``--diff``, and the nodes that reported them."""
+
+    nodes: list[str]
+    lines: tuple[str, ...]
+
+
 class VerifyReport(ClusterReport, frozen=True):
     """The merged results of ``onenth verify`` from all nodes that responded.
 
@@ -85,11 +94,16 @@ class VerifyReport(ClusterReport, frozen=True):
     problems: list[NodeNote]
     warnings: list[NodeNote]
     not_checked: list[NodeNote]
+    diff: list[SharedDiff]
 
     def details(self, *, wide: bool) -> Iterator[Line]:
         """Yield the report's body: the findings, most widespread first, then other sections."""
         items = [list(_finding_lines(shared, wide=wide)) for shared in self.findings]
         yield from first_items(items, 2 * MAX_ITEMS, wide=wide)
+        for shared in self.diff:
+            yield Line()
+            yield from paragraph(f"{node_list(shared.nodes, wide=wide)}:", style="bold")
+            yield from (Line(truncate(text)) for text in shared.lines)
         if self.other_namespaces:
             hidden = pluralize(self.other_namespaces, "finding")
             yield Line()
@@ -111,7 +125,15 @@ def verify_report(
     """
     results = successful_responses(responses)
     all_findings = _shared_findings(results)
-    findings = [shared for shared in all_findings if _matches_namespace(shared.finding, namespace)]
+    findings = [
+        shared for shared in all_findings if in_namespace(shared.finding.service, namespace)
+    ]
+    diffs = group_nodes(
+        (node, tuple(item.lines()))
+        for node, result in results.items()
+        for item in result.diff
+        if in_namespace(item.change.service, namespace)
+    )
     gaps = group_notes({node: result.not_checked for node, result in results.items()})
     verdict = _verdict(findings, list(results), total=len(responses), has_gaps=bool(gaps))
     scope = f"namespace {namespace}: " if namespace else ""
@@ -122,6 +144,7 @@ def verify_report(
         problems=group_notes({node: result.problems for node, result in results.items()}),
         warnings=group_notes({node: result.warnings for node, result in results.items()}),
         not_checked=gaps,
+        diff=[SharedDiff(nodes, lines) for lines, nodes in diffs.items()],
     )
 
 
@@ -137,10 +160,6 @@ def _shared_findings(results: Mapping[str, NodeVerification]) -> list[SharedFind
             examples.setdefault(identity, finding)
             pairs.append((node, identity))
     return [SharedFinding(nodes, examples[key]) for key, nodes in group_nodes(pairs).items()]
-
-
-def _matches_namespace(finding: Finding, namespace: str) -> bool:
-    return not (namespace and finding.service) or finding.service.startswith(f"{namespace}/")
 
 
 def _verdict(

@@ -162,7 +162,7 @@ def test_kubectl_rejects_only_the_certificates_in_the_rejected_group(
 def test_event_recorder_and_cli_trust_an_intermediate_ca(chains: Path, tmp_path: Path) -> None:
     """The kubeconfig's CA bundle holds only an intermediate CA, without its root.
 
-    That must be enough for the agent to post a Kubernetes Event, and for the ``verify``, ``plan``
+    That must be enough for the agent to post a Kubernetes Event, and for the ``verify``
     and ``explain`` commands to list Services.
     """
     directory = chains / "accepted/only an intermediate is trusted"
@@ -172,7 +172,7 @@ def test_event_recorder_and_cli_trust_an_intermediate_ca(chains: Path, tmp_path:
         kubeconfig = str(kubeconfig_for(server, directory / "ca.pem", tmp_path / "kubeconfig"))
         recorder = EventRecorder(make_client(kubeconfig), "node-1")
         recorder.record(NodeEvent("Reason", "Action", "A problem."))
-        for command in (["verify"], ["plan"], ["explain", "shop/web"]):
+        for command in (["verify"], ["explain", "shop/web"]):
             arguments = [*command, "--from-file", str(dump), "--kubeconfig", kubeconfig]
             CliRunner().invoke(cli, arguments)
         until(lambda: server.events)

@@ -98,7 +98,7 @@ def test_completion_works_in_bash(program: Path) -> None:
     programs.require("bash")
 
     assert in_bash(["onenth", "ex"], program) == ["explain"]
-    assert in_bash(["onenth", "plan", "--di"], program) == ["--diff"]
+    assert in_bash(["onenth", "verify", "--di"], program) == ["--diff"]
     assert in_bash(["onenth", "run", "--disp"], program) == ["--dispatch"]
 
 
@@ -147,5 +147,5 @@ def test_completion_works_in_fish(program: Path, tmp_path: Path) -> None:
         return [offered.partition("\t")[0] for offered in candidates]
 
     assert in_fish("onenth ver") == ["verify", "version"]
-    assert in_fish("onenth plan --di") == ["--diff"]
+    assert in_fish("onenth verify --di") == ["--diff"]
     assert in_fish(f"onenth explain --from-file {dump} shop/st") == ["shop/sticky:http"]

@@ -2,7 +2,7 @@
 
 ``ProxyMode`` programs the kernel, and ``ModeReader`` reads the rules back as ``ActualRules`` for
 the diagnostic commands. A *sync* writes the desired rules, an *audit* checks the kernel for drift
-from them, and a *plan* lists what a sync would change.
+from them, and a *diff* lists what a sync would change.
 
 The tests use the real binaries and kernel, in a network namespace. The five sample Services include
 ``shop/web`` (10.96.0.1, three endpoints) and ``shop/empty`` (10.96.0.4, no endpoints).
@@ -20,7 +20,6 @@ import pytest
 from agent.cluster.objects import Key
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
-from agent.diagnostics.checks.changes import ChangeType
 from agent.diagnostics.checks.service_index import DispatchAction, PodDetection
 from agent.diagnostics.commands.actual_state import RuleSource, read_actual
 from agent.diagnostics.registry import configured_reader, detect_reader
@@ -125,14 +124,7 @@ def test_a_node_without_rules_has_no_proxy(empty: Node) -> None:
     assert rules.verify(None) == []
 
 
-def test_the_plan_for_an_empty_node_creates_every_service(empty: Node) -> None:
-    plan = empty.call(lambda: empty.read().plan(empty.desired()))
-
-    created = {group.service for group in plan.groups if group.type is ChangeType.CREATE}
-    assert created == {"shop/api", "shop/dns", "shop/empty", "shop/sticky", "shop/web"}
-
-
-def test_plan_is_empty_after_loading_the_rendered_rules(empty: Node) -> None:
+def test_diff_is_empty_after_loading_the_rendered_rules(empty: Node) -> None:
     """Loading the output of ``render`` by hand leaves nothing for a sync to change.
 
     The test takes the load command from the comment on the output's first line.
@@ -141,7 +133,7 @@ def test_plan_is_empty_after_loading_the_rendered_rules(empty: Node) -> None:
     program = text.splitlines()[0].removeprefix("# IPv4: for ").split()
     empty.namespace.run([*program, "/dev/stdin"], stdin=text)
 
-    assert empty.call(lambda: empty.read().plan(empty.desired())).groups == ()
+    assert empty.call(lambda: empty.read().diff(empty.desired())) == []
 
 
 # Syncs and audits ----------------------------------------------------------------------------
@@ -276,15 +268,15 @@ def test_synced_rules_pass_verification_with_and_without_the_desired_state(node:
     assert node.call(lambda: node.read().verify(None)) == []
 
 
-def test_verify_and_plan_name_the_service_with_a_stale_endpoint(node: Node) -> None:
+def test_verify_and_diff_name_the_service_with_a_stale_endpoint(node: Node) -> None:
     desired = node.desired(sample_store(endpoints=IPS[:2]))
     rules = node.read()
 
     findings = node.call(lambda: rules.verify(desired))
-    plan = node.call(lambda: rules.plan(desired))
+    changes = node.call(lambda: rules.diff(desired))
 
     assert {finding.service.partition(":")[0] for finding in findings} - {""} == {"shop/web"}
-    assert ("shop/web", ChangeType.CHANGE) in {(group.service, group.type) for group in plan.groups}
+    assert "shop/web" in {change.service.partition(":")[0] for change in changes or ()}
 
 
 def test_counters_list_the_endpoints_behind_a_destination(node: Node) -> None:

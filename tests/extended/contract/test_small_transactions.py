@@ -120,7 +120,7 @@ class SmallBufferNode:
         return self.reader.read([V4])[0]
 
     def has_desired_rules(self) -> bool:
-        return not self.read().plan(DesiredState(self.settings, self.store)).groups
+        return self.read().diff(DesiredState(self.settings, self.store)) == []
 
     def endpoints(self, numbers: Sequence[int]) -> list[set[str]]:
         """Return the set of endpoints (``ip:port``) that each of the given Services can reach.

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from agent import __version__
 from agent.diagnostics.checks.connection_stats import EndpointRow
+from agent.plugin.reports.responses import CommandOutput
 from agent.serve.agent_status import AgentState, OtherNodes, QuarantinedService, UnprotectedNodes
 from agent.state.model import Algorithm
 from tests.support.commands import VALID_DUMP
@@ -31,6 +32,8 @@ from tests.support.plugin import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from agent.diagnostics.checks.connection_stats import Row
     from tests.support.fakes.exec_cluster import ExecCluster
 
@@ -320,3 +323,17 @@ def test_top_without_a_service_shows_the_selected_namespaces(
     report = json.loads(kubectl_onenth(cluster, "top", *argv, "-o", "json").stdout)
 
     assert [port["service"] for port in report["ports"]] == services
+
+
+def test_verify_diff_shows_a_wrong_rule_once_for_all_nodes(cluster: ExecCluster) -> None:
+    change = {"type": "~", "table": "nat", "chain": "KUBE-SERVICES", "removed": [{"text": "-j X"}]}
+
+    def run(arguments: Sequence[str]) -> CommandOutput:
+        diff = [{"family": "IPv4", "change": change}] if "--diff" in arguments else []
+        return CommandOutput(0, json.dumps({"findings": [], "diff": diff}).encode())
+
+    cluster.reset([FakeNode("a", run), FakeNode("b", run)])
+
+    result = kubectl_onenth(cluster, "verify", "--diff")
+
+    assert "a, b:\n~ IPv4 nat KUBE-SERVICES\n  - -j X\n" in result.stdout

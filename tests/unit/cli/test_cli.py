@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli.common import Seconds, family_option
-from agent.cli.main import cli, load_command
+from agent.cli.main import cli
 
 #: A script that starts onenth but stalls while importing ``agent.cli``, so that a test can
 #: interrupt the import.
@@ -56,12 +56,6 @@ def test_interrupt_during_imports_prints_no_traceback() -> None:
 
     assert process.returncode == 130
     assert stderr == ""
-
-
-def test_diff_is_an_alias_of_plan() -> None:
-    help_text = CliRunner().invoke(cli, ["diff", "--help"]).output
-
-    assert str(load_command("plan").help).splitlines()[0] in help_text
 
 
 @pytest.mark.parametrize(

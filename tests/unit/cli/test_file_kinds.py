@@ -20,7 +20,7 @@ from tests.support.objects import service
 if TYPE_CHECKING:
     from pathlib import Path
 
-INSPECTING = ["verify", "plan", "explain shop/web"]
+INSPECTING = ["verify", "explain shop/web"]
 RULES = {
     "iptables-save": VALID_DUMP,
     "iptables -S": "-P INPUT ACCEPT\n-N KUBE-SERVICES\n",

@@ -1,4 +1,4 @@
-"""Tests for ``onenth verify``, ``explain`` and ``plan`` on iptables dumps, and for CLI help.
+"""Tests for ``onenth verify`` and ``explain`` on iptables dumps, and for CLI help.
 
 A *finding* is a problem that ``verify`` reports. ``VALID_DUMP`` holds correct rules for five
 Services in the namespace ``shop``: web, api, dns, empty and sticky.
@@ -114,7 +114,7 @@ def test_verify_prints_findings_as_json() -> None:
         ("*nat\n:A - [0:0]\n-A A -j\nCOMMIT\n", "line 3: the rule is incomplete after '-j'"),
     ],
 )
-@pytest.mark.parametrize("command", ["verify", "plan", "explain"])
+@pytest.mark.parametrize("command", ["verify", "explain"])
 def test_invalid_dump_exits_with_status_2(
     command: str, text: str, why: str, tmp_path: Path
 ) -> None:
@@ -279,14 +279,14 @@ def test_explain_reports_a_port_name_mismatch(tmp_path: Path) -> None:
     ) in " ".join(result.output.split())
 
 
-def test_plan_lists_objects_without_rules(tmp_path: Path, dump: str) -> None:
+def test_verify_lists_objects_without_rules(tmp_path: Path, dump: str) -> None:
     flags = agent_flags(manifests(tmp_path / "m", clusterIP=None))
-    result = onenth("plan", "--from-file", dump, *flags)
+    result = onenth("verify", "--from-file", dump, *flags)
 
     assert "Service shop/web: it has no clusterIP" in " ".join(result.output.split())
 
 
-def test_plan_and_verify_report_an_address_conflict(tmp_path: Path, dump: str) -> None:
+def test_verify_reports_an_address_conflict(tmp_path: Path, dump: str) -> None:
     """If two Services have the same addresses, only one gets them and the other is reported."""
     flags = agent_flags(manifests(tmp_path / "m"))
     web = yaml.safe_load_all((tmp_path / "m" / "web.yaml").read_text("utf-8"))
@@ -294,10 +294,10 @@ def test_plan_and_verify_report_an_address_conflict(tmp_path: Path, dump: str) -
     copy["metadata"]["name"] = "zweb"
     (tmp_path / "m" / "zweb.yaml").write_text(yaml.safe_dump(copy), "utf-8")
 
-    for command in ("plan", "verify"):
-        result = onenth(command, "--from-file", dump, *flags, "-o", "json")
-        problems = json.loads(result.stdout)["problems"]
-        assert any("Service shop/zweb: " in text and "shop/web" in text for text in problems)
+    result = onenth("verify", "--from-file", dump, *flags, "-o", "json")
+
+    problems = json.loads(result.stdout)["problems"]
+    assert any("Service shop/zweb: " in text and "shop/web" in text for text in problems)
 
 
 @pytest.mark.parametrize(
@@ -578,57 +578,30 @@ def test_client_address_of_the_other_family_is_an_error(dump: str) -> None:
     assert "2001:db8::1 is not an IPv4 address" in result.output
 
 
-# plan ----------------------------------------------------------------------------------------
-
-
-def test_plan_without_changes_exits_with_status_0(tmp_path: Path) -> None:
-    flags = agent_flags(manifests(tmp_path / "m"))
-    rendered = onenth("render", *flags, "--family", "IPv4").output
-    result = onenth("plan", "--from-file", "-", *flags, stdin=rendered)
-
-    assert result.exit_code == 0
-    assert result.output.splitlines()[-1] == "Plan: no changes."
-    assert "  no changes: the rules match what the agent would write\n" in result.output
-    assert "kernel" not in result.output
-
-
-def test_plan_groups_changes_by_service(tmp_path: Path, dump: str) -> None:
-    """Compared with the dump, shop/web loses one endpoint and the other four Services are gone."""
-    flags = agent_flags(manifests(tmp_path / "m", ready=(True, True, False)))
-    result = onenth("plan", "--from-file", dump, *flags)
-    text = result.output.replace(dump, "saved.txt")
-
-    assert result.exit_code == 1
-    assert fits_80_columns(text)
-    assert "  ~ shop/web\n" in text
-    assert "      - endpoint 10.64.1.3:8080" in text
-    assert "      ~ probability of each endpoint: 1/3 -> 1/2" in text
-    assert "  - shop/dns\n" in text
-    assert "      - cluster IP 10.96.0.5:53/udp" in text
-    assert text.splitlines()[-1] == "Plan: Services: 0 to add, 1 to change, 4 to remove."
+# verify --diff -------------------------------------------------------------------------------
 
 
 def test_diff_shows_the_rules(tmp_path: Path, dump: str) -> None:
     """``--diff`` marks the rules to be removed with ``-`` and those to be added with ``+``."""
     flags = agent_flags(manifests(tmp_path / "m", ready=(True, True, False)))
-    result = onenth("plan", "--from-file", dump, *flags, "--diff")
+    result = onenth("verify", "--from-file", dump, *flags, "--diff")
 
-    assert "- nat KUBE-SEP-43AHXAV7RWTHCVFD" in result.output
-    assert "        - -s 10.64.1.3/32 -m comment" in result.output
-    assert '        + -m comment --comment "shop/web:http -> 10.64.0.2:8080"' in result.output
+    assert "- IPv4 nat KUBE-SEP-43AHXAV7RWTHCVFD" in result.output
+    assert "  - -s 10.64.1.3/32 -m comment" in result.output
+    assert '  + -m comment --comment "shop/web:http -> 10.64.0.2:8080"' in result.output
 
 
-def test_plan_for_an_empty_kernel_adds_all_rules(tmp_path: Path) -> None:
+def test_diff_omits_other_namespaces(tmp_path: Path, dump: str) -> None:
     flags = agent_flags(manifests(tmp_path / "m"))
-    empty = "*nat\n:PREROUTING ACCEPT [0:0]\nCOMMIT\n"
-    result = onenth("plan", "--from-file", "-", "-o", "json", *flags, stdin=empty)
-    (family,) = json.loads(result.stdout)["families"]
-    groups = {group["service"]: group for group in family["groups"]}
+    result = onenth("verify", "--from-file", dump, *flags, "--diff", "-n", "other", "-o", "json")
 
-    assert groups["shop/web"]["type"] == "+"
-    texts = {item["text"] for item in groups["shop/web"]["items"]}
-    assert {"cluster IP 10.96.0.1:80/tcp", "node port 30080/tcp"} <= texts
-    assert any("KUBE-MARK-MASQ" in item["text"] for item in groups[""]["items"])
+    assert json.loads(result.stdout)["diff"] == []
+
+
+def test_diff_without_services_says_what_it_needs(dump: str) -> None:
+    result = onenth("verify", "--from-file", dump, "--diff")
+
+    assert "not checked: --diff, which needs the Services" in result.stdout
 
 
 def test_a_different_dispatch_layout_is_not_reported_as_a_service_change(tmp_path: Path) -> None:
@@ -640,13 +613,9 @@ def test_a_different_dispatch_layout_is_not_reported_as_a_service_change(tmp_pat
     ports = [{"name": f"port-{number}", "port": number} for number in range(1, 251)]
     flags = agent_flags(manifests(tmp_path / "m", type="ClusterIP", ports=ports))
     rules = onenth("render", *flags, "--family", "IPv4", "--dispatch", "flat").stdout
-    plan, verify = (
-        onenth(command, "--from-file", "-", *flags, stdin=rules) for command in ("plan", "verify")
-    )
+    verify = onenth("verify", "--from-file", "-", "--diff", "-o", "json", *flags, stdin=rules)
 
-    assert plan.exit_code == 1
-    assert "~ the dispatch layout changes to tree (--dispatch)" in plan.output
-    assert "Services: 0 to add, 0 to change, 0 to remove" in plan.output
+    assert json.loads(verify.stdout)["diff"] == []
     assert verify.exit_code == 0, verify.output
 
 
@@ -658,7 +627,7 @@ def add_node(directory: str, name: str) -> None:
     Path(directory, "node.yaml").write_text(text, "utf-8")
 
 
-@pytest.mark.parametrize("command", [("verify",), ("plan",), ("explain", "shop/web")])
+@pytest.mark.parametrize("command", [("verify",), ("explain", "shop/web")])
 def test_unknown_node_name_is_a_warning(
     tmp_path: Path, dump: str, command: tuple[str, ...]
 ) -> None:

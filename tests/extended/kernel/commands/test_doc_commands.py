@@ -140,5 +140,5 @@ def test_documented_command_succeeds(node: Node, command: str) -> None:
     if command.startswith("onenth run"):
         # "onenth run" started a second agent alongside the fixture's, and may have deleted entries
         # from the onenth-failover nftables table. Later tests need correct rules, so wait for the
-        # fixture's agent to repair the table. "onenth plan" exits with 0 once the rules match.
-        until(lambda: node.start("onenth plan").wait(60) == 0, what=node.output)
+        # fixture's agent to repair the table. "onenth verify" exits with 0 once the rules match.
+        until(lambda: node.start("onenth verify").wait(60) == 0, what=node.output)

@@ -13,7 +13,6 @@ import json
 import signal
 import socket
 from typing import TYPE_CHECKING, Any
-from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -22,7 +21,7 @@ from agent.diagnostics.commands.failover import read_failover_table
 from agent.diagnostics.failover.saved_table import parse_table
 from agent.diagnostics.reader_interface import Dump
 from agent.state.model import Family
-from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS
+from agent.testbed.testbed import NODE_IPS
 from tests.support.commands import onenth
 from tests.support.fakes.apiserver import write_kubeconfig
 from tests.support.netns.running import NFTABLES
@@ -72,7 +71,6 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
     To trigger an ejection, the test disconnects a remote node that hosts one of the Service's
     endpoints, and then sends traffic to the Service.
     """
-    mode = NFTABLES if backend == NFTABLES else "iptables"
     with SmallCluster(backend, "--failover", "eject") as cluster:
         node = cluster.testbed.node
         *alive, client = cluster.testbed.pods
@@ -85,9 +83,7 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
         until(lambda: dead.ips[0] in node.run(["nft", f"list set {TABLE} ejected"]).stdout)
         kubeconfig = write_kubeconfig(tmp_path / "kubeconfig", cluster.api)
         source = ("--kubeconfig", str(kubeconfig), "--node-name", NODE)
-        settings = ("--cluster-cidr", ",".join(CLUSTER_CIDRS), "--proxy-mode", mode)
-        report = as_json(node, "verify", *source)
-        plan = as_json(node, "plan", *source, *settings, "--failover", "eject")
+        report = as_json(node, "verify", "--diff", *source)
         explained = as_json(node, "explain", "default/web") + as_json(
             node, "explain", "192.168.0.2:30080"
         )
@@ -100,7 +96,7 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
     assert [finding["kind"] for finding in report["findings"]] == ["route-missing"]
     assert report["families"][0]["failover"] == "eject"
     assert report["families"][0]["ejected"] == {WEB: [dead.ips[0]]}
-    assert not plan["changes"], plan
+    assert report["diff"] == []
     expected = {
         "level": "eject",
         "node_level": "eject",
@@ -186,35 +182,6 @@ def test_verify_asks_the_agent_about_a_missing_table(host: Host) -> None:
 
     assert "onenth-failover" not in str(asked)
     assert "whether the table onenth-failover should exist" in str(unanswered["not_checked"])
-
-
-def test_plan_compares_with_the_rendered_table(namespace: Namespace, tmp_path: Path) -> None:
-    manifests = tmp_path / "web.json"
-    items = [SERVICE, endpoint_slice("web", "10.64.0.1", "10.64.0.2")]
-    manifests.write_text(json.dumps({"kind": "List", "items": items}), "utf-8")
-    flags = ("--manifests", str(manifests), "--proxy-mode", NFTABLES, "--node-name", NODE)
-
-    def planned(*more: str) -> list[str]:
-        """Run ``plan``, and return what it would do to the failover table.
-
-        The first item describes the table that would be created, or is "" if none would be. Any
-        other items are changes to the existing table.
-        """
-        (family,) = as_json(namespace, "plan", *flags, *more)["families"]
-        return [family["new_failover"], *(c["type"] + c["text"] for c in family["failover"])]
-
-    assert planned()[0].startswith(f"table {TABLE}: level eject, ")
-    assert planned("--failover", "none") == [""]
-    namespace.run(["nft", "-f", "-"], stdin=onenth("render", *flags, "--failover-table").stdout)
-    assert planned() == [""]
-    assert planned("--failover", "full") == ["", f"~table {TABLE}: level eject becomes full"]
-    assert planned("--failover", "none") == ["", f"-table {TABLE}, because failover is none"]
-    assert "and the failover table." in output(namespace, "plan", *flags, "--failover", "full")
-    with mock.patch("agent.nft.runner.is_installed", return_value=False):
-        assert planned() == ["", f"-table {TABLE}, because nft is not installed"]
-        assert "failover would be unavailable" in str(as_json(namespace, "plan", *flags))
-    namespace.run(["nft", f"flush set {TABLE} retry-tcp"])
-    assert planned() == ["", f"+table {TABLE} retry-tcp: the element {WEB} . 80 is missing"]
 
 
 @pytest.mark.parametrize(

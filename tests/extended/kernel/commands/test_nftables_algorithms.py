@@ -209,7 +209,6 @@ def test_commands_accept_the_map_that_the_agent_chose(namespace: Namespace) -> N
     assert "map-1-tcp-endpoints" in listing(namespace).elements
     assert row.counters[:3] == (2, 2, 2)
     assert namespace.call(rules.verify, desired) == []
-    assert namespace.call(rules.plan, desired).groups == ()
     assert rules.count_rules() == updates.rules.counts()["onenth"]
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.diagnostics.nftables.counters import read_table
-from agent.diagnostics.nftables.diff import diff_table, table_finding, table_groups
+from agent.diagnostics.nftables.diff import diff_table, table_finding
 from agent.nft.listing import Listing, canonical
 from tests.support.netns.nftables_cases import compile_case
 from tests.support.objects import endpoint_slice, service
@@ -189,8 +189,8 @@ def load_and_list(namespace: Namespace, updates: TableUpdates) -> Listing:
 
 
 @pytest.mark.parametrize("affinity", ["None", "ClientIP"])
-def test_plan_names_added_changed_and_removed_services(namespace: Namespace, affinity: str) -> None:
-    """Changes are grouped by Service, except for those to the shared ``cluster-ips`` set."""
+def test_diff_names_added_changed_and_removed_services(namespace: Namespace, affinity: str) -> None:
+    """Changes are attributed to a Service, except for those to the shared ``cluster-ips`` set."""
     old, new = TableUpdates(), TableUpdates()
     for updates, name, number, pod in (
         (old, "a", 1, 1),
@@ -203,10 +203,10 @@ def test_plan_names_added_changed_and_removed_services(namespace: Namespace, aff
         obj["spec"]["ports"][0]["nodePort"] = 30000 + number
         updates.put(obj, endpoint_slice(name, f"10.64.1.{pod}", name=name))
 
-    *own, shared = table_groups(new.rules, load_and_list(namespace, old))
+    changes = list(diff_table(new.rules, load_and_list(namespace, old)))
 
-    assert [g.type.value + g.service for g in own] == ["-default/a", "~default/b", "+default/c"]
-    assert [change.chain for change in shared.changes] == ["cluster-ips"]
+    assert {change.service for change in changes} == {"", "default/a", "default/b", "default/c"}
+    assert [change.chain for change in changes if not change.service] == ["cluster-ips"]
 
 
 def test_local_internal_traffic_policy_is_counted_separately(namespace: Namespace) -> None:

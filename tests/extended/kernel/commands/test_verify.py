@@ -1,4 +1,4 @@
-"""Tests ``onenth verify``, ``explain`` and ``plan`` against the kernel, in both iptables backends.
+"""Tests ``onenth verify`` and ``explain`` against the kernel, in both iptables backends.
 
 The ``node`` fixture has the rules for default/web, a dual-stack NodePort Service with three
 endpoints, and the manifests they were rendered from. No agent is running. The tests share the node,
@@ -27,7 +27,6 @@ def test_correct_rules_pass_and_read_only_commands_change_nothing(node: Node) ->
     before = node.state()
     alone = json.loads(node.onenth("verify", "-o", "json").stdout)
     compared = node.onenth("verify", "--manifests", str(node.manifests), *FLAGS).stdout
-    plan = node.onenth("plan", "--manifests", str(node.manifests), *FLAGS).stdout
     node.onenth("explain", "default/web", "--from", "outside")
     node.onenth("top", "--once", "--interval", "0.1")
 
@@ -36,12 +35,11 @@ def test_correct_rules_pass_and_read_only_commands_change_nothing(node: Node) ->
     assert all(family["has_proxy_rules"] for family in alone["families"])
     assert (alone["families"][0]["family"], alone["families"][0]["path"]) == ("IPv4", "")
     assert compared.splitlines()[-1] == "no problems found"
-    assert plan.splitlines()[-1] == "Plan: no changes, except for the new failover table."
     assert node.state() == before
 
 
-def test_verify_and_plan_report_a_deleted_rule(node: Node) -> None:
-    """After an IPv6 rule is deleted, both commands exit with 1, and ``verify`` flags only IPv6."""
+def test_verify_reports_a_deleted_rule(node: Node) -> None:
+    """After an IPv6 rule is deleted, ``verify`` exits with 1 and flags only IPv6."""
     chain = "KUBE-POSTROUTING"
     tool = node.tool("IPv6", "")
     node.namespace.run([tool, "-t", "nat", "-D", chain, "1"])
@@ -50,8 +48,6 @@ def test_verify_and_plan_report_a_deleted_rule(node: Node) -> None:
         assert [(finding["kind"], finding["family"], finding["chain"]) for finding in findings] == [
             ("rule-missing", "IPv6", chain)
         ]
-        plan = node.onenth("plan", "--manifests", str(node.manifests), *FLAGS, status=1).stdout
-        assert "~ rules that all Services share" in plan
     finally:
         node.hold("IPv6")
 
@@ -86,13 +82,12 @@ def test_verify_reports_service_rules_in_both_backends(node: Node) -> None:
         node.namespace.run(restore, stdin=clean)
 
 
-def test_verify_and_plan_report_a_stale_endpoint(node: Node) -> None:
+def test_verify_reports_a_stale_endpoint(node: Node) -> None:
     """One of the three pods is removed from the manifests, but the rules still send it traffic."""
     node.write(2)
     try:
         flags = ["--manifests", str(node.manifests), *FLAGS]
         report = json.loads(node.onenth("verify", *flags, "-o", "json", status=1).stdout)
-        plan = node.onenth("plan", *flags, status=1).stdout
     finally:
         node.write(3)
 
@@ -100,8 +95,6 @@ def test_verify_and_plan_report_a_stale_endpoint(node: Node) -> None:
     assert {finding["family"] for finding in stale} == {"IPv4", "IPv6"}
     assert {finding["service"] for finding in stale} == {"default/web:http"}
     assert len(report["findings"]) == 2
-    assert f"- endpoint {node.testbed.pods[2].ips[0]}:8080" in plan
-    assert "probability of each endpoint: 1/3 -> 1/2" in plan
 
 
 def test_explain_uses_the_real_interfaces_and_addresses(node: Node) -> None:

@@ -133,7 +133,7 @@ def test_audits_find_no_drift(host: Host, backend: str) -> None:
 def test_commands_find_no_drift_and_print_normalized_addresses(
     host: Host, backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Run verify, plan, explain and top on the live rules, and verify on dumps of them as well."""
+    """Run verify, explain and top on the live rules, and verify on dumps of them as well."""
     monkeypatch.setattr(
         "agent.diagnostics.commands.verify.persistent_findings", lambda first, _: first.findings
     )
@@ -157,8 +157,6 @@ def test_commands_find_no_drift_and_print_normalized_addresses(
     (host.directory / "dump").write_text(dump, "utf-8")
     assert differences("-6", "--from-file", str(host.directory / "dump"), *source) == []
     assert differences("-6", "--from-file", str(host.directory / "dump")) == []
-    mode = NFTABLES if backend == NFTABLES else "iptables"
-    assert not onenth_json(host, "plan", *source, *TREE_DISPATCH, "--proxy-mode", mode)["changes"]
     for target in ("default/web", "[::1.2.3.4]:80", f"[{NODE_IP}]:30080"):
         (explanation,) = onenth_json(host, "explain", target)
         assert explanation["failover"]["level"] == "eject"

@@ -128,7 +128,7 @@ def test_syncs_and_audits_see_all_chains(host: Host) -> None:
 
 
 def test_commands_see_all_chains(host: Host) -> None:
-    """verify, plan and cleanup all succeed despite the foreign rules.
+    """verify and cleanup succeed despite the foreign rules.
 
     verify names the chains that contain those rules, and cleanup leaves the rules in place.
     """
@@ -144,11 +144,10 @@ def test_commands_see_all_chains(host: Host) -> None:
         objects.NODE,
     )
     verified = run_onenth(host.namespace, "verify", *flags)
-    planned = run_onenth(host.namespace, "plan", *flags)
     cleaned = run_onenth(host.namespace, "cleanup")
     left = host.namespace.run(["nft", "list", "ruleset"]).stdout
 
-    for result in (verified, planned, cleaned):
+    for result in (verified, cleaned):
         assert result.returncode == 0, result
     places = " ".join(verified.stdout.split()).partition("They are in ")[2]
     assert "POSTROUTING in table nat" in places

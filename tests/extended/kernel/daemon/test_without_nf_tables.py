@@ -90,7 +90,6 @@ def test_only_warning_explains_why_failover_is_unavailable(node: Node) -> None:
         ("verify", "iptables-legacy"),
         ("verify {objects}", "iptables-legacy"),
         ("explain default/web", "1/2"),
-        ("plan {objects}", "Plan: no changes."),
         ("top --once", "default/web"),
         ("cleanup --leftovers", "nothing to remove"),
         ("init --conntrack-max-per-core 0", "route_localnet"),

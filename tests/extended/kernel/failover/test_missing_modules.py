@@ -124,17 +124,16 @@ def test_iptables_nft_names_the_missing_compat_module(host: Host, tmp_path: Path
     assert "the kernel is missing nft_compat" in " ".join(agent.stderr().split())
 
 
-def test_plan_omits_a_table_that_the_agent_cannot_write(host: Host, tmp_path: Path) -> None:
+def test_verify_explains_a_table_that_the_agent_cannot_write(host: Host, tmp_path: Path) -> None:
     agent = host.agent("--ip-families", "IPv4", prefix=without(tmp_path, "numgen"))
     agent.start().wait_logged("failover unavailable")
     manifest = tmp_path / "web.json"
     manifest.write_text(json.dumps(objects.service("web", "10.96.0.7")))
 
-    plan = run_onenth(host.namespace, "plan", "-4", f"--manifests={manifest}")
+    result = run_onenth(host.namespace, "verify", "-4", f"--manifests={manifest}")
 
-    assert "default/web" in plan.stdout
-    assert "onenth-failover" not in plan.stdout
-    assert "the kernel rejected 'numgen random mod 5'" in " ".join(plan.stderr.split())
+    assert "onenth-failover" not in result.stdout
+    assert "the kernel rejected 'numgen random mod 5'" in " ".join(result.stderr.split())
 
 
 def test_the_docs_list_the_kernel_option_for_each_expression(namespace: Namespace) -> None:

@@ -73,15 +73,17 @@ def test_nftables_mode_serves_node_ports_at_all_addresses_except_loopback(host: 
     assert agent.logged(LIMITATIONS_EVENT) == []
 
 
-def test_plan_with_the_same_file_finds_no_changes(host: Host) -> None:
+def test_verify_with_the_same_file_finds_no_differences(host: Host) -> None:
     add_node_port(host)
     config = f"--config={write_config(host, 'rr')}"
     host.agent(config, backend="").start()
     kubeconfig = f"--kubeconfig={host.directory / 'agent-0/kubeconfig'}"
 
-    done = run_onenth(host.namespace, "plan", config, kubeconfig, f"--node-name={NODE}")
+    done = run_onenth(
+        host.namespace, "verify", "--diff", "-ojson", config, kubeconfig, f"--node-name={NODE}"
+    )
 
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert json.loads(done.stdout)["diff"] == [], done.stdout + done.stderr
 
 
 def test_iptables_fallback_restarts_only_if_the_effective_settings_change(host: Host) -> None:

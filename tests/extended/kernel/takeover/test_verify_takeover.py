@@ -1,4 +1,4 @@
-"""Test onenth's verify, plan, explain and top commands on a node managed by a real kube-proxy."""
+"""Test onenth's verify, explain and top commands on a node managed by a real kube-proxy."""
 
 from __future__ import annotations
 
@@ -63,17 +63,16 @@ def node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Node]:
         proxy.stop()
 
 
-def test_a_plan_for_kube_proxys_node_has_no_changes(node: Node) -> None:
+def test_the_diff_for_kube_proxys_node_is_empty(node: Node) -> None:
     """Given kube-proxy's API server and settings, onenth would write the same IPv4 and IPv6 rules.
 
     ``verify`` also finds no problems, with or without those settings.
     """
-    status, plan = node.onenth("plan")
+    status, report = node.onenth("verify", "--diff")
 
-    assert status == 0, plan
-    assert not plan["changes"]
-    assert {family["family"] for family in plan["families"]} == {"IPv4", "IPv6"}
-    assert node.onenth("verify")[0] == 0
+    assert status == 0, report
+    assert report["diff"] == []
+    assert {family["family"] for family in report["families"]} == {"IPv4", "IPv6"}
     assert node.onenth("verify", settings=False)[0] == 0
 
 

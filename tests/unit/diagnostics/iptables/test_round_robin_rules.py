@@ -14,8 +14,6 @@ import pytest
 from agent.diagnostics.checks.connection_stats import ConnectionStats
 from agent.diagnostics.iptables.checks import verify
 from agent.diagnostics.iptables.counters import read_counters
-from agent.diagnostics.iptables.diff import diff
-from agent.diagnostics.iptables.diff_summary import group_by_service
 from agent.diagnostics.iptables.evaluator import base_chains
 from agent.diagnostics.iptables.services import index_services
 from agent.diagnostics.iptables.tables import read_tables
@@ -92,14 +90,6 @@ def test_a_missing_endpoint_is_one_finding() -> None:
     assert problems_in(text, has_manifests=True) == [
         (WEB, "the endpoint 10.64.1.3:8080 gets no connections")
     ]
-
-
-def test_plan_reports_an_algorithm_change() -> None:
-    index = index_of(saved(RANDOM))
-
-    groups = group_by_service(index, map(str, ROUND_ROBIN.services), diff(index, ROUND_ROBIN))
-
-    assert "algorithm for the endpoints: random -> round-robin" in str(groups)
 
 
 def test_service_index_infers_the_algorithm_from_the_rules() -> None:

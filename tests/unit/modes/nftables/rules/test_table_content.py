@@ -117,7 +117,7 @@ def test_affinity_set_is_flushed_only_when_the_timeout_is_shortened() -> None:
 def test_affinity_rules_do_not_depend_on_the_order_of_changes() -> None:
     """Incrementally updated chains must match chains that are compiled from scratch.
 
-    Otherwise ``onenth verify`` and ``onenth plan``, which compile from scratch, would report
+    Otherwise ``onenth verify``, which compiles from scratch, would report
     spurious differences from the agent's rules.
     """
     table, other = TableUpdates(), TableUpdates()
