@@ -13,6 +13,7 @@ from agent import __version__
 from e2e.framework.docker import IMAGE, Docker, wait_healthy
 from e2e.framework.shell import run, wait_equal, wait_for
 from tests.support.fakes.certificates import write_accepted, write_rejected
+from tests.support.kustomize import render
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
@@ -226,54 +227,26 @@ def test_init_writes_sysctls_only_if_privileged(docker: Docker, container: str) 
     assert docker("exec", container, "cat", f"/proc/sys/{name}") == "1\n"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_verify_watch_reports_broken_rules_without_repairing_them(
-    docker: Docker, container: str, directory: Path
+def test_the_idle_container_of_observe_mode_exits_on_sigterm(
+    docker: Docker, container: str
 ) -> None:
-    """``verify --watch`` passes at first, then reports broken rules without repairing them.
-
-    The rules belong to an agent in another container. The test pauses that agent before breaking
-    them, so that it can't repair them either.
-    """
+    """If PID 1 ignored the signal, Docker would kill it, and the exit status would be 137."""
+    (daemonset,) = (obj for obj in render("overlays/side-by-side") if obj["kind"] == "DaemonSet")
+    (spec,) = daemonset["spec"]["template"]["spec"]["containers"]
+    program, *arguments = spec["command"] + spec["args"]
     docker(
         "run", "--detach", "--name", container, "--network", "none", *_PRIVILEGES,
-        "--volume", f"{directory}:/manifests:ro", IMAGE, "run", "--manifests", "/manifests",
-        "--node-name", "node-1",
+        "--entrypoint", program, IMAGE, *arguments,
     )  # fmt: skip
-    wait_for("rules", lambda: docker("exec", container, "onenth", "status", "--probe", "readyz"))
-    pid = docker("inspect", "--format", "{{.State.Pid}}", container).strip()
-    # Add a default route, or verify would report that the endpoints are unreachable.
-    run("nsenter", "--net", "--target", pid, "ip", "route", "add", "default", "dev", "lo")
-    observer = f"{container}-observer"
-    docker(
-        "run", "--detach", "--name", observer, "--network", f"container:{container}", *_PRIVILEGES,
-        "--volume", f"{directory}:/manifests:ro", IMAGE, "verify", "--watch", "1",
-        "--manifests", "/manifests", "--node-name", "node-1",
-        "--healthz-bind-address", "127.0.0.1:10266",
-        "--metrics-bind-address", "127.0.0.1:10269",
-    )  # fmt: skip
-    script = (
-        "import urllib.request as r;"
-        "print(r.urlopen('http://127.0.0.1:10269/metrics').read().decode())"
+    wait_for(
+        "the container to idle",
+        lambda: docker("top", container, "-o", "pid,comm"),
+        accept=lambda processes: "sleep" in processes,
     )
 
-    def metrics() -> str:
-        return docker("exec", observer, "python", "-c", script)
+    docker("stop", container)
 
-    try:
-        wait_for("verify passes", metrics, accept=lambda text: "onenth_observe_ok 1.0" in text)
-        docker("pause", container)
-        docker(
-            "exec", observer, "xtables-nft-multi", "iptables", "-t", "nat", "-F", "KUBE-SERVICES"
-        )
-        text = wait_for(
-            "verify fails", metrics, accept=lambda text: "onenth_observe_ok 0.0" in text
-        )
-        assert 'onenth_observe_findings{ip_family="IPv4",kind=' in text
-        rules = docker("exec", observer, "xtables-nft-multi", "iptables-save", "-t", "nat")
-        assert "-A KUBE-SERVICES" not in rules
-    finally:
-        docker("rm", "--force", observer)
+    assert docker("wait", container).strip() == "0"
 
 
 def test_container_health_check_passes_and_sigterm_stops_the_agent(

@@ -12,9 +12,6 @@ from agent.cli.common import (
     DESIRED_STATE_SETTINGS,
     EXIT_FINDINGS,
     EXIT_OK,
-    EXIT_RUNTIME_ERROR,
-    Failure,
-    Seconds,
     diff_option,
     namespace_option,
     output_option,
@@ -104,16 +101,6 @@ def _finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
     show_default=True,
     help="Maximum number of findings to show. 0 shows all.",
 )
-@click.option(
-    "--watch",
-    type=Seconds(0),
-    is_flag=False,
-    flag_value=60,
-    default=0,
-    metavar="[DURATION]",
-    help="Repeat the check at this interval, such as 30s, and serve metrics and health endpoints."
-    " The interval is one minute if omitted.",
-)
 @settings_options(*DESIRED_STATE_SETTINGS)
 def verify(
     *,
@@ -123,7 +110,6 @@ def verify(
     namespace: str,
     diff: bool,
     limit: int,
-    watch: float,
 ) -> None:
     """Check onenth's or kube-proxy's rules in the kernel.
 
@@ -131,25 +117,12 @@ def verify(
     Without --from-file, running in a pod or setting $KUBECONFIG is enough. Skipped checks are
     listed. Exits with 0 if no problems are found, 1 if any are, and 2 if the rules cannot be read.
 
-    With --watch, the command keeps running, and reports its findings in logs and metrics. You can
-    use this to monitor kube-proxy, for example.
-
     \b
     Example: onenth verify
     Example: onenth verify --from-file saved.txt -o json
     Example: onenth verify --config /var/lib/kube-proxy/config.conf --diff
-    Example: onenth verify --watch --kubeconfig ~/.kube/config --node-name node-1
     """
     loaded = resolve_node_config(loaded)
-    if watch:
-        from agent.diagnostics.commands.periodic_verify import watch_rules
-        from agent.serve.http_server import BindError
-
-        try:
-            watch_rules(loaded, watch)
-        except BindError as error:
-            raise Failure(str(error), EXIT_RUNTIME_ERROR) from error
-        return
 
     # Check the rules against the ``failover`` setting only if the user set it explicitly. Checking
     # against the default would report false problems if the running agent uses another value.

@@ -45,7 +45,7 @@ def verify_nodes(
 def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> StatusReport:
     """Collect the status of each node's agent.
 
-    Observers (agents that only watch kube-proxy's rules) have no status of their own. For their
+    Observers (idle pods that run alongside kube-proxy) have no status of their own. For their
     nodes, the report uses the result of ``onenth verify`` instead.
     """
     agents = [node for node in nodes if not (node.agent and node.agent.is_observer)]

@@ -37,7 +37,7 @@ algorithm: ""
 # Failover level, which controls how connections avoid dead pods and nodes before Kubernetes removes
 # their endpoints: none, retry, eject (the default) or full. See docs/concepts/failover.md.
 failover: ""
-# Run alongside kube-proxy and only verify its rules, without writing any
+# Run only an idle pod alongside kube-proxy, for the kubectl plugin to use
 # (docs/operate/debug-a-service.md).
 observe: false
 # Any other settings, as a map of the ONENTH_* environment variables in

@@ -43,8 +43,8 @@ class AgentPod(msgspec.Struct, frozen=True, kw_only=True):
         image: The image ID, or the image name if there is no ID yet. Pods with the same value are
             assumed to run the same version.
         not_running: Why the container isn't running, such as ``CrashLoopBackOff``. Empty if it is.
-        is_observer: Whether the pod only runs ``onenth verify --watch`` alongside kube-proxy, in
-            which case ``onenth status`` isn't available.
+        is_observer: Whether the pod idles alongside kube-proxy (observe mode), in which case
+            ``onenth status`` isn't available.
     """
 
     name: str
@@ -143,5 +143,5 @@ def _agent_pod(pod: PodObject) -> AgentPod | None:
         image=status.image_id or container.image,
         is_ready=status.ready and pod.metadata.deletion_timestamp is None,
         not_running="" if "running" in states else reason or pod.status.phase or "Unknown",
-        is_observer="verify" in (container.args or ()),
+        is_observer="observe" in (container.args or ()),
     )

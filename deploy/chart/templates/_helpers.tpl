@@ -173,13 +173,13 @@ million as 1e+06.
 {{- end }}
 {{- /*
 Default to bind addresses that the probes and Prometheus can reach, overriding kube-proxy's
-configuration file. Observe mode uses other ports, because kube-proxy still holds the usual ones.
+configuration file.
 */}}
-{{- if and (or .Values.observe (include "onenth.kubeProxyConfigMap" .)) (not $settings.ONENTH_HEALTHZ_BIND_ADDRESS) }}
-{{- $_ := set $settings "ONENTH_HEALTHZ_BIND_ADDRESS" (ternary "0.0.0.0:10266" "0.0.0.0:10256" .Values.observe) }}
+{{- if and (include "onenth.kubeProxyConfigMap" .) (not $settings.ONENTH_HEALTHZ_BIND_ADDRESS) }}
+{{- $_ := set $settings "ONENTH_HEALTHZ_BIND_ADDRESS" "0.0.0.0:10256" }}
 {{- end }}
-{{- if and (or .Values.observe .Values.monitoring.enabled) (not $settings.ONENTH_METRICS_BIND_ADDRESS) }}
-{{- $_ := set $settings "ONENTH_METRICS_BIND_ADDRESS" (ternary "0.0.0.0:10269" "0.0.0.0:10249" .Values.observe) }}
+{{- if and .Values.monitoring.enabled (not $settings.ONENTH_METRICS_BIND_ADDRESS) }}
+{{- $_ := set $settings "ONENTH_METRICS_BIND_ADDRESS" "0.0.0.0:10249" }}
 {{- end }}
 {{- /*
 The chart can't see a proxy mode that is set in a configuration file. In that case, leave it to the

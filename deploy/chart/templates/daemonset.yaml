@@ -1,6 +1,9 @@
 {{- include "onenth.validateSettingNames" . }}
 {{- include "onenth.validateKubeProxyConfig" . }}
 {{- include "onenth.validateImage" . }}
+{{- if and .Values.observe .Values.monitoring.enabled }}
+{{- fail "monitoring.enabled can't be combined with observe, because idle pods serve no metrics: set one of them to false" }}
+{{- end }}
 {{- $settings := include "onenth.settings" . | fromYaml }}
 {{- /*
 Omit the chart's own NODE_NAME entry if it is also in extraEnv, because server-side apply
@@ -16,7 +19,6 @@ rejects duplicate names.
 {{- $metrics := $extraEnv.ONENTH_METRICS_BIND_ADDRESS | default $settings.ONENTH_METRICS_BIND_ADDRESS | default "" }}
 {{- $healthzPort := include "onenth.port" $healthz | default 10256 }}
 {{- $metricsPort := include "onenth.port" $metrics | default 10249 }}
-{{- $isScraped := or .Values.observe .Values.monitoring.enabled }}
 {{- $selector := dict "app.kubernetes.io/name" "onenth" }}
 {{- $component := dict "app.kubernetes.io/component" "service-proxy" }}
 apiVersion: apps/v1
@@ -90,23 +92,33 @@ spec:
       {{- end }}
       containers:
         - name: onenth
-          args: [{{ ternary "verify, --watch" "run" .Values.observe }}]
           {{- include "onenth.container" . | nindent 10 }}
           env:
             {{- toYaml $env | nindent 12 }}
+          {{- if .Values.observe }}
+          # Idle until SIGTERM, which a bare sleep would ignore as PID 1. The argument tells the
+          # kubectl plugin that no agent runs here.
+          command: [sh, -c, "trap 'exit 0' TERM; sleep infinity & wait"]
+          args: [observe]
+          {{- else }}
+          args: [run]
           ports:
             - name: healthz
               containerPort: {{ $healthzPort }}
               hostPort: {{ $healthzPort }}
               protocol: TCP
-            {{- if $isScraped }}
+            {{- if .Values.monitoring.enabled }}
             - name: metrics
               containerPort: {{ $metricsPort }}
               hostPort: {{ $metricsPort }}
               protocol: TCP
             {{- end }}
+          {{- with pick .Values "startupProbe" "livenessProbe" "readinessProbe" }}
+          {{- toYaml . | nindent 10 }}
+          {{- end }}
+          {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError
-          {{- with pick .Values "startupProbe" "livenessProbe" "readinessProbe" "securityContext" }}
+          {{- with pick .Values "securityContext" }}
           {{- toYaml . | nindent 10 }}
           {{- end }}
       volumes:

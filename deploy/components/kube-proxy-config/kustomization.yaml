@@ -15,18 +15,7 @@ patches:
         ONENTH_KUBECONFIG: /var/lib/kube-proxy/kubeconfig.conf
         # Unset the base's value, which would override the log format in kube-proxy's configuration.
         ONENTH_LOGGING_FORMAT: null
-  # Override kube-proxy's healthzBindAddress, because the pod's probes expect this port. The
-  # selector skips the side-by-side overlay, which uses another port.
-  - target:
-      kind: ConfigMap
-      name: onenth
-      annotationSelector: onenth.dev/observe!=enabled
-    patch: |
-      apiVersion: v1
-      kind: ConfigMap
-      metadata:
-        name: onenth
-      data:
+        # Override kube-proxy's healthzBindAddress, because the pod's probes expect this port.
         ONENTH_HEALTHZ_BIND_ADDRESS: 0.0.0.0:10256
   - patch: |
       apiVersion: apps/v1

@@ -16,12 +16,10 @@ configMapGenerator:
         app.kubernetes.io/name: onenth
         grafana_dashboard: "1"
 patches:
-  # By default /metrics listens on 127.0.0.1 only, which Prometheus cannot reach. The selectors skip
-  # the side-by-side overlay, which already exposes it on another port.
+  # By default /metrics listens on 127.0.0.1 only, which Prometheus cannot reach.
   - target:
       kind: ConfigMap
       name: onenth
-      annotationSelector: onenth.dev/observe!=enabled
     patch: |
       apiVersion: v1
       kind: ConfigMap
@@ -32,7 +30,6 @@ patches:
   - target:
       kind: DaemonSet
       name: onenth
-      annotationSelector: onenth.dev/observe!=enabled
     patch: |
       apiVersion: apps/v1
       kind: DaemonSet

@@ -1,6 +1,5 @@
-# Runs onenth in read-only mode alongside kube-proxy. Every minute, onenth checks kube-proxy's rules
-# against the cluster's Services, and reports the results in logs and metrics. It writes no rules
-# and uses none of kube-proxy's ports.
+# Runs an idle pod alongside kube-proxy, in which the kubectl plugin can inspect kube-proxy's rules.
+# It writes no rules and opens no ports.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -8,44 +7,25 @@ resources:
 components:
   - ../../components/no-sysctls
 patches:
-  # The onenth.dev/observe annotations tell components to leave these addresses and ports alone.
-  - patch: |
-      apiVersion: v1
-      kind: ConfigMap
-      metadata:
-        name: onenth
-        namespace: kube-system
-        annotations:
-          onenth.dev/observe: enabled
-      data:
-        ONENTH_HEALTHZ_BIND_ADDRESS: 0.0.0.0:10266
-        ONENTH_METRICS_BIND_ADDRESS: 0.0.0.0:10269
   - patch: |
       apiVersion: apps/v1
       kind: DaemonSet
       metadata:
         name: onenth
         namespace: kube-system
-        annotations:
-          onenth.dev/observe: enabled
       spec:
         template:
           spec:
             containers:
               - name: onenth
-                args: [verify, --watch]
-                ports:
-                  - containerPort: 10256
-                    protocol: TCP
-                    $patch: delete
-                  - name: healthz
-                    containerPort: 10266
-                    hostPort: 10266
-                    protocol: TCP
-                  - name: metrics
-                    containerPort: 10269
-                    hostPort: 10269
-                    protocol: TCP
+                # Idle until SIGTERM, which a bare sleep would ignore as PID 1. The argument tells
+                # the kubectl plugin that no agent runs here.
+                command: [sh, -c, "trap 'exit 0' TERM; sleep infinity & wait"]
+                args: [observe]
+                ports: null
+                startupProbe: null
+                livenessProbe: null
+                readinessProbe: null
   # onenth records no Events in this mode, so remove the permission to create them.
   - patch: |
       apiVersion: rbac.authorization.k8s.io/v1

@@ -113,11 +113,10 @@ def pod_template(objects: Objects) -> dict[str, Any]:
             (
                 (
                     "observe=true",
-                    "monitoring.enabled=true",
                     "kubeProxyConfig.configMap=onenth-kube-proxy",
                 ),
                 "overlays/side-by-side",
-                ("monitoring", "kube-proxy-config"),
+                ("kube-proxy-config",),
             ),
         ],
     ids=[
@@ -131,7 +130,7 @@ def test_the_chart_renders_the_same_objects_as_kustomize(
     expected = sort_objects(render(directory, *components))
     for obj in expected:
         # Ignore the annotations that only tell kustomize components which patches to skip.
-        markers = {"onenth.dev/sysctls": "disabled", "onenth.dev/observe": "enabled"}
+        markers = {"onenth.dev/sysctls": "disabled"}
         annotations = obj["metadata"].get("annotations")
         if annotations and annotations.items() <= markers.items():
             del obj["metadata"]["annotations"]
@@ -165,9 +164,10 @@ def test_the_rollback_does_not_inherit_the_agents_resources() -> None:
     assert "resources" not in cleanup
 
 
-def test_migration_cannot_be_combined_with_observe() -> None:
-    done = run("template", "onenth", str(CHART), "--set", "migration.enabled=true,observe=true")
-    assert "migration.enabled can't be combined with observe" in done.stderr
+@pytest.mark.parametrize("value", ["migration.enabled", "monitoring.enabled"])
+def test_values_that_need_an_agent_cannot_be_combined_with_observe(value: str) -> None:
+    done = run("template", "onenth", str(CHART), "--set", f"{value}=true,observe=true")
+    assert f"{value} can't be combined with observe" in done.stderr
 
 
 def test_the_chart_passes_helm_lint() -> None:

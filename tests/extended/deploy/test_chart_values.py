@@ -115,11 +115,10 @@ def test_container_ports_match_the_bind_addresses(
     assert [port["containerPort"] for port in agent["ports"]] == ports
 
 
-@pytest.mark.parametrize("values", ["monitoring: {enabled: true}", "observe: true"])
 @pytest.mark.parametrize("name", ["ONENTH_HEALTHZ_BIND_ADDRESS", "ONENTH_METRICS_BIND_ADDRESS"])
 @pytest.mark.parametrize("address", ["0.0.0.0:9102", "[::]:9102", "::0"])
-def test_settings_override_the_charts_bind_addresses(values: str, name: str, address: str) -> None:
-    objects = helm.objects(f"{values}\nsettings: {{{name}: '{address}'}}")
+def test_settings_override_the_charts_bind_addresses(name: str, address: str) -> None:
+    objects = helm.objects(f"monitoring: {{enabled: true}}\nsettings: {{{name}: '{address}'}}")
 
     assert helm.environment(objects)[name] == address
 
@@ -151,15 +150,15 @@ def test_without_a_node_selector_the_pods_run_on_linux() -> None:
     }
 
 
-@pytest.mark.parametrize("values", ["monitoring: {enabled: true}", "observe: true"])
-def test_extra_env_overrides_the_charts_own_variables(values: str) -> None:
+def test_extra_env_overrides_the_charts_own_variables() -> None:
     variables = [
         {"name": "NODE_NAME", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIP"}}},
         {"name": "ONENTH_HEALTHZ_BIND_ADDRESS", "value": "0.0.0.0:9101"},
         {"name": "ONENTH_METRICS_BIND_ADDRESS", "value": "$(NODE_NAME):9102"},
     ]
 
-    (agent,) = pod_template(f"{values}\nextraEnv: {variables}")["spec"]["containers"]
+    values = f"monitoring: {{enabled: true}}\nextraEnv: {variables}"
+    (agent,) = pod_template(values)["spec"]["containers"]
 
     assert agent["env"] == variables
     assert [port["containerPort"] for port in agent["ports"]] == [9101, 9102]

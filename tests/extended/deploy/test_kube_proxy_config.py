@@ -104,12 +104,6 @@ def test_the_ipv6_bind_address_is_not_mistaken_for_the_node_ip() -> None:
         ("", "hostnameOverride", "control-plane", f"NODE_NAME={NODE}"),
         ("", "healthzBindAddress", "192.0.2.1:9000", "ONENTH_HEALTHZ_BIND_ADDRESS=0.0.0.0:10256"),
         (
-            "observe: true",
-            "healthzBindAddress",
-            "0.0.0.0:10256",
-            "ONENTH_HEALTHZ_BIND_ADDRESS=0.0.0.0:10266",
-        ),
-        (
             "monitoring: {enabled: true}",
             "metricsBindAddress",
             "127.0.0.1:10249",

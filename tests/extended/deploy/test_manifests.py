@@ -158,7 +158,7 @@ def test_the_pod_tolerates_all_taints_and_needs_no_cluster_dns_or_pod_network(
     assert spec["enableServiceLinks"] is False
 
 
-@pytest.mark.parametrize("directory", OVERLAYS)
+@pytest.mark.parametrize("directory", ["base", "overlays/kind", "overlays/minikube"])
 def test_probes_use_loopback_and_the_configured_port(directory: str) -> None:
     """The kubelet can reach the agent at 127.0.0.1 because the pod uses the host network."""
     agent = agent_container(directory)
@@ -200,23 +200,15 @@ def test_no_container_variable_shadows_the_configmap(directory: str) -> None:
         assert [variable["name"] for variable in container["env"]] == ["NODE_NAME"]
 
 
-def test_side_by_side_shares_no_port_with_kube_proxy() -> None:
-    """kube-proxy already listens on 10256 for health checks and on 10249 for metrics."""
-    config = load_config(environment("overlays/side-by-side"))
-    ports = {
-        address.rpartition(":")[2]
-        for address in (config.healthz_bind_address, config.metrics_bind_address)
-    }
-    assert ports == {"10266", "10269"}
-    assert {port["hostPort"] for port in agent_container("overlays/side-by-side")["ports"]} == {
-        10266,
-        10269,
-    }
+def test_side_by_side_has_no_ports_or_probes() -> None:
+    """A probe of the host's port 10256 would reach kube-proxy."""
+    fields = {"ports", "startupProbe", "livenessProbe", "readinessProbe"}
+    assert fields.isdisjoint(agent_container("overlays/side-by-side"))
 
 
 def test_side_by_side_is_read_only() -> None:
-    """The pod runs ``onenth verify``, which changes no rules, and RBAC allows it no API writes."""
-    assert agent_container("overlays/side-by-side")["args"] == ["verify", "--watch"]
+    """The pod runs no agent, and RBAC allows it no API writes."""
+    assert agent_container("overlays/side-by-side")["args"] == ["observe"]
     objects = render("overlays/side-by-side")
     verbs = {verb for obj in objects for rule in obj.get("rules", ()) for verb in rule["verbs"]}
     assert verbs == {"list", "watch"}

@@ -210,11 +210,11 @@ def test_an_overdue_change_is_a_problem(cluster: ExecCluster) -> None:
 
 
 def test_status_alongside_kube_proxy_is_based_on_verifying_its_rules(cluster: ExecCluster) -> None:
-    """Agents that run ``verify --watch`` next to kube-proxy write no rules of their own.
+    """Pods that idle next to kube-proxy write no rules of their own.
 
     A node's health then depends on whether kube-proxy's rules are correct.
     """
-    args = ("verify", "--watch")
+    args = ("observe",)
     cluster.reset([FakeNode("a", UNEVEN, args=args), FakeNode("b", with_rules(), args=args)])
 
     assert [row[:4] for row in table_rows(kubectl_onenth(cluster, "status").stdout)] == [

@@ -323,7 +323,7 @@ def test_node_is_not_healthy_if_verify_fails_without_findings(
     only monitors kube-proxy's rules.
     """
     output = CommandOutput(1, b'{"findings": []}')
-    cluster.reset([FakeNode("odd", lambda _: output, args=("verify", "--watch"))])
+    cluster.reset([FakeNode("odd", lambda _: output, args=("observe",))])
 
     result = kubectl_onenth(cluster, command)
 

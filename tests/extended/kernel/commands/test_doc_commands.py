@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 #: Patterns for commands that run until interrupted, mapped to output that shows they are working.
 LONG_RUNNING = {
     r"onenth run": "synced",
-    r"onenth verify --watch": "rules verified",
     r"onenth top(?!.*--once)": "SERVICE",
 }
 #: Substitutes for placeholders in the docs, and for kubectl calls, which need a real cluster.
