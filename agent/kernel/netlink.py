@@ -209,6 +209,19 @@ class NetlinkSocket:
                 continue
         return b"".join(self.dump(action=action, family=family, kind=kind, body=body))
 
+    def dump_despite_changes(self, action: str, family: int, kind: int, body: bytes = b"") -> bytes:
+        """Like ``dump_all``, for a dump that takes too long to fit between two commits.
+
+        A commit to any nftables table marks a dump as interrupted, but rarely makes it skip an
+        entry. An interrupted dump is repeated once, and both are returned, so expect duplicates.
+        """
+        chunks: list[bytes] = []
+        for _ in range(2):
+            with contextlib.suppress(DumpInterruptedError):
+                chunks.extend(self.dump(action, family, kind, body))
+                break
+        return b"".join(chunks)
+
     def _send(self, action: str, data: bytes) -> None:
         try:
             self._socket.send(data)

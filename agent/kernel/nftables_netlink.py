@@ -120,12 +120,10 @@ def generation() -> int | None:
 
 def chain_names(family: Family, table: str) -> set[str]:
     """Return the names of a table's chains, or an empty set if the table doesn't exist."""
-    with NetlinkSocket() as channel:  # the kernel lists the chains of all tables
-        data = channel.dump_all(f"listing chains of {family.value}", FAMILIES[family], _GET_CHAIN)
     wanted = table.encode() + b"\0"
     return {
         decode_string(chain[_CHAIN_NAME])
-        for chain in map(values, messages(data))
+        for chain in map(values, _dump_chains(family))
         if chain.get(_CHAIN_TABLE) == wanted and _CHAIN_NAME in chain
     }
 
@@ -136,14 +134,19 @@ def base_chain_names(family: Family) -> set[tuple[str, str]]:
     To avoid decoding every Service's chains, this skips any chain whose name or table name contains
     ``KUBE-``.
     """
-    with NetlinkSocket() as channel:
-        data = channel.dump_all(f"listing chains of {family.value}", FAMILIES[family], _GET_CHAIN)
-    chains = (values(message) for message in messages(data) if b"KUBE-" not in message)
+    chains = (values(message) for message in _dump_chains(family) if b"KUBE-" not in message)
     return {
         (decode_string(c[_CHAIN_TABLE]), decode_string(c[_CHAIN_NAME]))
         for c in chains
         if _CHAIN_HOOK in c
     }
+
+
+def _dump_chains(family: Family) -> Iterator[bytes]:
+    """Yield at least one message for each chain. The kernel can't limit this dump to a table."""
+    action = f"listing chains of {family.value}"
+    with NetlinkSocket() as channel:
+        return messages(channel.dump_despite_changes(action, FAMILIES[family], _GET_CHAIN))
 
 
 def has_active_rules(family: Family, table: str) -> bool:

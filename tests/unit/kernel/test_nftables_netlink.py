@@ -37,7 +37,7 @@ class FakeNetlinkSocket:
     def __exit__(self, *_: object) -> None:
         pass
 
-    def dump_all(self, _: str, __: int, ___: int, ____: bytes = b"") -> bytes:
+    def dump_despite_changes(self, _: str, __: int, ___: int, ____: bytes = b"") -> bytes:
         return b"".join(self.replies)
 
 

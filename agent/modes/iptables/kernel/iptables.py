@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING
 from agent.errors import (
     DumpTimeoutError,
     HostError,
-    KernelError,
     ReadError,
     RestoreError,
     RestoreErrorKind,
@@ -57,7 +56,7 @@ if TYPE_CHECKING:
 #: transaction normally takes about two seconds.
 TIMEOUT = 120.0
 #: A dump gets a shorter timeout, because a sync can do without it and a repair may be waiting. On
-#: nft, it is shorter still, since the chains can be listed in batches instead.
+#: nft, it applies to each batch of chains.
 _DUMP_TIMEOUTS = {Backend.NFT: 10.0, Backend.LEGACY: 30.0}
 #: Characters per transaction. On nft, iptables-restore searches a list of all the chains in its
 #: input for every rule, so large transactions are slow. Many small ones are slow too, because every
@@ -66,8 +65,6 @@ _DUMP_TIMEOUTS = {Backend.NFT: 10.0, Backend.LEGACY: 30.0}
 BATCH_SIZES = {Backend.NFT: BATCH_CHARS, Backend.LEGACY: math.inf}
 #: Without this match, most Services would be quarantined on a node that looks healthy.
 _LOAD_BALANCING_RULE = "-m statistic --mode random --probability 0.5 -j RETURN"
-#: On nft, listing more than this many chains takes about as long as dumping a large table.
-_MAX_LISTED_CHAINS = 10_000
 _NO_CHAIN = "No chain/target/match by that name"
 #: What iptables prints when it fails with errno 0. The message can be misleading: iptables-nft
 #: 1.8.10 sometimes prints it when the requested chain simply doesn't exist.
@@ -153,9 +150,8 @@ class Iptables:
         message = self._failure_message("restoring a transaction", result)
         raise RestoreError(message, kind, line=line, stderr=stderr_excerpt(result.err))
 
-    @as_read_error()
     def save(self, table: str) -> str:
-        """Return the ``iptables-save`` output for ``table``.
+        """Return a dump of ``table`` in ``iptables-save`` format.
 
         Waiting for a dump blocks all syncs, so timeouts are followed by a backoff.
 
@@ -176,26 +172,21 @@ class Iptables:
         retry.reset()
         return text
 
+    @as_read_error()
     def _dump(self, table: str) -> str:
-        """Run iptables-save. If it times out on nft, list the chains in batches instead.
+        """Run iptables-save on legacy, and list the chains in batches on nft.
 
         iptables-nft-save starts over whenever another program commits a change, so on a busy node
         it may never finish. A batch only needs a fraction of a second between two commits.
         """
-        try:
-            return self.tool.save(
-                self.family, self._runner, table=table, timeout=self._dump_timeout
-            )
-        except ReadError as error:
-            if self.tool.backend is Backend.NFT and is_timeout(error):
-                with contextlib.suppress(KernelError, ReadError):  # report the timeout instead
-                    return self._list(table, nftables_netlink.chain_names(self.family, table))
-            raise
+        if self.tool.backend is Backend.NFT:
+            return self._list(table, nftables_netlink.chain_names(self.family, table))
+        return self.tool.save(self.family, self._runner, table=table, timeout=self._dump_timeout)
 
     @as_read_error()
     def save_chains(self, table: str, chains: Collection[str]) -> str:
         """Like ``save``, but leave out the chains other than ``chains`` if that is faster."""
-        if self.tool.backend is Backend.LEGACY or len(chains) > _MAX_LISTED_CHAINS:
+        if self.tool.backend is Backend.LEGACY:
             return self.save(table)
         return self._list(table, nftables_netlink.existing_chains(self.family, table, chains))
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from agent.errors import ReadError
 from agent.kernel.nftables_netlink import HOOKS, IPTABLES_TABLES, chain_names, jumps
+from agent.kernel.subprocess_runner import stderr_excerpt
 from agent.modes.iptables.rules.base_chains import JUMPS, KUBELET_JUMPS
 from agent.modes.iptables.syntax.rule import Comment, rule
 from agent.modes.iptables.syntax.tokenizer import quote
@@ -32,8 +33,9 @@ _INCOMPATIBLE_RULE = "Parsing nftables rule failed"
 #: another program's native nftables base chain. iptables 1.8.10 sometimes prints only "line N
 #: failed" instead, for example if the chain is the first in its input.
 _NO_CHAIN = re.compile(r"line \d+ failed$|No chain/target/match by that name", re.MULTILINE)
-#: Maximum chains per iptables-restore process, whose run time is quadratic in the number of chains.
-_MAX_CHAINS_PER_PROCESS = 1000
+#: Maximum chains per iptables-restore process, which starts over whenever another program commits.
+#: Reading this many takes about 20 ms.
+_MAX_CHAINS_PER_PROCESS = 200
 #: Chain names that can be passed to ``-S``: up to 28 printable ASCII characters, not starting with
 #: ``-`` or ``!``. A name with a backslash is excluded because it may not be the chain's real name:
 #: when we read names over netlink, invalid UTF-8 is replaced with backslash escapes.
@@ -120,8 +122,10 @@ def save_chains(
         lines += [_to_save_format(chain, counters=counters) for chain in chains]
         remaining = remaining[len(chains) :]
         is_complete = len(chains) == len(batch)
-        if not (is_complete or is_incompatible(result) or _NO_CHAIN.search(result.err)):
-            raise ReadError(f"cannot list the chains of table {table}: {result.err.strip()}")
+        is_unlistable = is_incompatible(result) or _NO_CHAIN.search(result.err)
+        if (result.status or not is_complete) and not is_unlistable:
+            reason = stderr_excerpt(result.err) or f"incomplete output, exit status {result.status}"
+            raise ReadError(f"cannot list the chains of table {table}: {reason}")
         if not is_complete:
             unlistable.append(remaining.pop(0))
 

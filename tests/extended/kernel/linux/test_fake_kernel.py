@@ -147,7 +147,9 @@ def test_fake_kernel_matches_the_real_tools_on_random_input(
         if tool.backend is Backend.LEGACY:
             assert actual == expected, text
         for table in TABLES:
-            assert parse_save(fake.save(table)) == parse_save(real.save(table)), text
+            assert parse_save(fake.save(table)) == parse_save(
+                tool.save(family, NamespaceRunner(namespace), table=table)
+            ), text
         accepted += expected[0] == "accepted"
     assert accepted >= 3
 
@@ -186,7 +188,9 @@ def test_real_and_fake_kernel_report_the_same_invalid_line(
 
     assert try_restore(real, text) == ("input", line)
     assert try_restore(fake, text) == ("input", line)
-    assert parse_save(fake.save("filter")) == parse_save(real.save("filter"))
+    assert parse_save(fake.save("filter")) == parse_save(
+        tool.save(Family.V4, NamespaceRunner(namespace), table="filter")
+    )
 
 
 #: Inputs that iptables-restore can parse but the kernel rejects, as
