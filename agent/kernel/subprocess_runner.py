@@ -58,6 +58,7 @@ class ToolResult(NamedTuple):
     status: int
     out: str
     err: str
+    pid: int = 0
 
     @property
     def last_error_line(self) -> str:
@@ -129,7 +130,7 @@ class ChildProcess:
                 if isinstance(error, subprocess.TimeoutExpired):
                     raise _timeout_error(self._argv, process.pid, timeout) from error
                 raise
-        return ToolResult(process.returncode, out, err)
+        return ToolResult(process.returncode, out, err, process.pid)
 
     def kill(self) -> None:
         """Kill the process and its children, unless it has exited. Safe to call from any thread."""

@@ -157,6 +157,7 @@ class TableWatch:
         self._changes = ForeignChanges()
         #: The latest changes, which may include our own, by the writer's port ID.
         self._recent = defaultdict[int, ForeignChanges](ForeignChanges)
+        self._own_pid = -1
         monitor.add(self, family, tables)
 
     def take_changes(self) -> ForeignChanges:
@@ -194,13 +195,20 @@ class TableWatch:
                 if committed and not is_large:
                     self.discard_own_write()
 
-    def discard_own_write(self) -> None:
-        """Discard the changes since ``take_changes`` or ``writing``, if one process made them all.
+    def identify_writer(self, pid: int) -> None:
+        """Say which child process made the write that ``writing`` is currently wrapping."""
+        self._own_pid = pid
 
-        We don't know the port ID of our nft or iptables-restore, but it is one of the writers.
+    def discard_own_write(self) -> None:
+        """Discard our own share of the changes since ``take_changes`` or ``writing``.
+
+        A process's first netlink socket gets its PID as the port ID, unless that is taken (see
+        netlink(7)). Failing that, we only know that our process is one of the writers.
         """
         self._monitor.dispatch(self._monitor.receive())
-        if len(self._recent) == 1:
+        if self._own_pid in self._recent:
+            del self._recent[self._own_pid]
+        elif len(self._recent) == 1:
             self._recent.clear()
 
     def _settle(self) -> None:

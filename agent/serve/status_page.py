@@ -114,10 +114,10 @@ class _TopRunner:
         process = ChildProcess([*_TOP, *_TOP_FLAGS], python_environment(environment))
         finished = self._waiter.submit(process.wait, timeout=_COMMAND_TIMEOUT_SECONDS)
         try:
-            status, output, errors = await asyncio.shield(asyncio.wrap_future(finished))
+            result = await asyncio.shield(asyncio.wrap_future(finished))
         finally:
             process.kill()  # if the request was cancelled
 
-        if status != 0:
-            return Document(errors.encode(), TEXT, 503)
-        return Document(output.encode(), JSON)
+        if result.status != 0:
+            return Document(result.err.encode(), TEXT, 503)
+        return Document(result.out.encode(), JSON)

@@ -4,12 +4,29 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
+
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from agent.testbed.namespaces import Namespace
 
 
 #: The event that the agent logs when it detects that another program changed its rules.
 REPAIRED = "rules were modified externally, restoring them"
+
+
+class InterferingRunner(SubprocessRunner):
+    """Runs another program's ``command`` right after each of onenth's, in the same namespace."""
+
+    def __init__(self, *command: str) -> None:
+        super().__init__()
+        self._command = command
+
+    def run(self, argv: Sequence[str], *, stdin: str = "", timeout: float) -> ToolResult:
+        result = super().run(argv, stdin=stdin, timeout=timeout)
+        assert super().run(self._command, timeout=timeout).status == 0
+        return result
 
 
 def restore(namespace: Namespace, backend: str, table: str, *lines: str) -> None:

@@ -140,6 +140,8 @@ class Iptables:
 
     def _restore_or_raise(self, text: str) -> None:
         result = self._run_restore(text)
+        if isinstance(self._watch, TableWatch):
+            self._watch.identify_writer(result.pid)
         if result.status == 0:
             return
 
