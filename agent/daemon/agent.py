@@ -335,7 +335,7 @@ class _Agent:
         runner = CancellableRunner(self._signals, self._watchdog.record_progress)
         measure = functools.partial(self._metrics.measure_transaction, family)
         syncer = self._mode.syncer(node, runner, measure, self._monitor)
-        periods = SyncPeriods(config.min_sync_period, config.sync_period, syncer.full_sync_period)
+        periods = SyncPeriods(config.min_sync_period, config.sync_period)
         return FamilySync(
             name=family,
             syncer=syncer,

@@ -334,8 +334,8 @@ class Reporter:
     def _report_rejections(self, family: Family, outcome: SyncResult) -> None:
         """Report what the kernel rejected in an otherwise successful sync.
 
-        It may have rejected some Services' rules, the tree layout, or the deletion of unused
-        chains, or a dump may have timed out.
+        It may have rejected some Services' rules, a repair, the tree layout, or the deletion of
+        unused chains, or a dump may have timed out.
         """
         for key, entry in outcome.quarantined.items():
             if entry.rejections > 1:
@@ -344,6 +344,7 @@ class Reporter:
             text = "Service quarantined, the kernel rejected its rules"
             self._alert("ServiceQuarantined", text, key, family=family.value, **fields)
         for text, error in (
+            ("partial repair rejected, ran a full sync", outcome.repair_error),
             ("dispatch tree rejected, using the flat layout", outcome.tree_error),
             ("cannot read the rules, rewrote all of them", outcome.dump_error),
             ("cannot delete unused chains, retrying", outcome.deletion_error),
@@ -389,7 +390,7 @@ class Reporter:
     def _sync_reasons(self, family: Family) -> list[str]:
         """List what triggered a sync, most frequent first, such as ``Service changed (3)``."""
         is_retry = bool(self._families[family].status.quarantined)
-        default = "retry of quarantined Services" if is_retry else "periodic full sync"
+        default = "retry of quarantined Services" if is_retry else "retry of an incomplete sync"
         reasons = self._families[family].reasons.most_common() or [(default, 1)]
         return [f"{reason} ({count})" if count > 1 else reason for reason, count in reasons]
 

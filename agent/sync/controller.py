@@ -4,7 +4,7 @@ The *store* is the in-memory copy of the cluster's Services, EndpointSlices and 
 
 A *sync* writes the desired rules of one IP family to the kernel. It normally covers only the
 changed Services, while a *full sync* covers all of them. An *audit* looks for *drift*, meaning
-changes that other programs have made to the rules, which a full sync then *repairs*.
+changes that other programs have made to the rules, which the next sync *repairs*.
 
 *Failover* routes around dead endpoints before Kubernetes removes them. It redirects retried
 connection attempts, and *ejects* an unreachable node by treating its endpoints as not ready.
@@ -24,6 +24,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from agent.backoff import backoff_delay
 from agent.cluster.objects import (
     REQUIRED_KINDS,
     EndpointSlice,
@@ -76,6 +77,8 @@ if TYPE_CHECKING:
 STEP_PERIOD = 0.5
 #: Minimum interval between polls for such changes, in seconds, however often ``step`` is called.
 _MIN_POLL_INTERVAL_SECONDS = 0.25
+#: The longest backoff after failed polls. It is short, because a flush goes unnoticed that long.
+_MAX_POLL_BACKOFF_SECONDS = 4.0
 
 
 class SourceFailedError(Exception):
@@ -109,6 +112,7 @@ class FamilySync:
     reported_ips: Sequence[str] | None = None
     #: When to next poll for rule changes made by other programs, in monotonic time.
     next_poll_at: float = 0.0
+    failed_polls: int = 0  # since the last successful one
     #: Whether at least one sync has succeeded.
     is_synced: bool = False
     #: Whether ``NodeConfigChanged`` has been reported at least once.
@@ -118,6 +122,17 @@ class FamilySync:
         self.health_ports = HealthCheckPortState(self.name)
         self.udp = UdpServices(self.name, self.failover)
         self.destinations = Destinations()
+
+    @property
+    def can_poll(self) -> bool:
+        """Whether looking for drift is useful, which it isn't before a repair or a full sync."""
+        return not self.syncer.needs_full and not self.scheduler.is_repair_pending
+
+    def next_due_at(self) -> float:
+        """Return the monotonic time of the next sync or audit."""
+        has_backlog = self.can_poll and self.syncer.has_audit_backlog
+        poll_at = self.next_poll_at if has_backlog else math.inf
+        return min(self.scheduler.sync_at(), self.scheduler.audit_at, poll_at)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -395,8 +410,7 @@ class Controller:
         """Return the monotonic time of the next sync or audit, or infinity until ``ready``."""
         if not self.ready:
             return math.inf
-        schedulers = [family.scheduler for family in self.families]
-        return min(min(scheduler.sync_at(), scheduler.audit_at) for scheduler in schedulers)
+        return min(family.next_due_at() for family in self.families)
 
     def step(self) -> None:
         """Run the audits and syncs that are due. Their failures are reported as events."""
@@ -408,7 +422,7 @@ class Controller:
         for family in self.families:
             if family.scheduler.audit_at <= self.clock():
                 self._audit(family)
-            if family.next_poll_at <= self.clock() and not family.syncer.needs_full:
+            if family.next_poll_at <= self.clock() and family.can_poll:
                 self._audit_changes(family)
             if family.scheduler.sync_at() <= self.clock():
                 self._sync(family)
@@ -436,7 +450,7 @@ class Controller:
 
         self._update_conflict(family, has_drift=bool(drift))
         if drift:
-            self._request_repair(family)
+            self._request_repair(family, drift)
         elif family.syncer.needs_full and not is_repair_pending:
             self._request_sync({family.name})
 
@@ -447,19 +461,22 @@ class Controller:
             drift = family.syncer.audit_changes()
         except ReadError as error:
             self.report(events.AuditFailed(family.name, error))
-            # The failed check consumed the notifications of which rules were touched, so the next
-            # poll can't repeat it. Assume that there is drift.
-            self._request_repair(family)
+            family.next_poll_at = self.clock() + backoff_delay(
+                family.failed_polls, initial=STEP_PERIOD, maximum=_MAX_POLL_BACKOFF_SECONDS
+            )
+            family.failed_polls += 1
             return
 
-        family.next_poll_at = self.clock() + _MIN_POLL_INTERVAL_SECONDS
+        family.failed_polls = 0
+        if not family.syncer.has_audit_backlog:
+            family.next_poll_at = self.clock() + _MIN_POLL_INTERVAL_SECONDS
         if drift:
             self.report(events.Audited(family.name, drift, self.clock() - started))
             family.conflict.record_drift()
-            self._request_repair(family)
+            self._request_repair(family, drift)
 
-    def _request_repair(self, family: FamilySync) -> None:
-        family.syncer.needs_full = True
+    def _request_repair(self, family: FamilySync, drift: Sequence[Drift]) -> None:
+        family.syncer.request_repair(drift)
         family.scheduler.request_repair()
         self._report_request(family)
 
@@ -501,6 +518,7 @@ class Controller:
         scheduler = family.scheduler
         syncer = family.syncer
         full = scheduler.is_full_due() or syncer.needs_full
+        is_repair = scheduler.is_repair_pending
         quarantined = set(syncer.quarantine.entries)
         scheduler.started()
         self._report_request(family)
@@ -546,12 +564,10 @@ class Controller:
         family.health_ports.update(snapshot.records, family.destinations.quarantined)
         family.udp.update(snapshot.records)
         any_left_quarantine = not quarantined.issubset(syncer.quarantine.entries)
-        if outcome.full or any_left_quarantine:
-            # Rules may have been missing before a full sync, or while a Service was quarantined
-            # because the kernel rejected its rules. UDP flows that started in the meantime bypassed
-            # DNAT, so have conntrack cleanup look for them.
-            family.udp.restored(syncer.inherited_udp)
-            syncer.inherited_udp = set()
+        if outcome.full or is_repair or any_left_quarantine:
+            # Rules may have been missing until this sync. UDP flows that started in the meantime
+            # bypassed DNAT, so have conntrack cleanup look for them.
+            family.udp.restored(syncer.take_inherited_udp())
         family.generation = snapshot.generation
         self._report_health_ports_and_flows(family)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
@@ -44,6 +44,8 @@ class SyncResult(msgspec.Struct):
     dump_error: DumpTimeoutError | None = None
     #: The error that made this sync fall back from the tree layout to the flat one.
     tree_error: RestoreError | None = None
+    #: The error that made this sync fall back from rewriting the drifted chains to a full sync.
+    repair_error: RestoreError | None = None
     #: The Services that were quarantined in this sync, or in failed ones that preceded it.
     quarantined: dict[Key, QuarantineEntry] = {}
     #: What this sync deleted of a previous proxy's state, such as kube-proxy's nftables table.
@@ -100,20 +102,13 @@ class FamilySyncer(ABC):
         needs_full: Whether the next sync must cover every Service, not just the changed ones.
         quarantine: The Services whose rules the kernel has rejected.
         size_limit: The maximum size of one transaction.
-        inherited_udp: The ``(IP, port)`` pairs of UDP Services that the first sync found in a
-            previous process's rules. The IP is "" for a node port. Conntrack cleanup uses them to
-            find stale entries for Services that have since been deleted, so pairs that are still in
-            use may be omitted.
     """
-
-    #: Seconds between full syncs that run without a particular reason.
-    full_sync_period = math.inf
 
     def __init__(self, clock: Callable[[], float], measure: Measure) -> None:
         self.needs_full = True
         self.quarantine = Quarantine(clock)
         self.size_limit = SizeLimit()
-        self.inherited_udp: set[tuple[str, int]] = set()
+        self._inherited_udp: set[tuple[str, int]] = set()
         self._measure = measure
 
     @property
@@ -155,11 +150,30 @@ class FamilySyncer(ABC):
         """Check the rules that other programs have touched since the last call or full sync.
 
         This takes microseconds if nothing was touched, so it can be polled. It can miss changes,
-        which the periodic ``audit`` then finds.
+        which ``audit`` finds eventually. After an error, the next call repeats the check.
 
         Raises:
             ReadError: The kernel's rules could not be read.
         """
+
+    @property
+    def has_audit_backlog(self) -> bool:
+        """Whether ``audit_changes`` stopped early to let syncs run, and should be called again."""
+        return False
+
+    def request_repair(self, drift: Sequence[Drift]) -> None:
+        """Make the next sync revert the ``drift`` that an audit has just found."""
+        self.needs_full |= bool(drift)
+
+    def take_inherited_udp(self) -> set[tuple[str, int]]:
+        """Return, once, the UDP ``(IP, port)`` pairs that were in a previous process's rules.
+
+        The IP is "" for a node port. Conntrack cleanup uses them to find stale entries for Services
+        that have since been deleted, so pairs that are still in use may be omitted.
+        """
+        inherited = self._inherited_udp
+        self._inherited_udp = set()
+        return inherited
 
     def due_at(self) -> float:
         """Return when a full sync is needed to retry failed work, such as a quarantined Service.

@@ -18,12 +18,17 @@ class RateLimit:
         self._tokens = float(burst)
         self._refilled_at = clock()
 
-    def take(self) -> bool:
-        """Consume a token and return True, or return False if none is available yet."""
+    @property
+    def is_available(self) -> bool:
+        """Whether ``take`` would succeed."""
         now = self._clock()
         self._tokens = min(self._tokens + (now - self._refilled_at) * self._rate, self._burst)
         self._refilled_at = now
-        if self._tokens < 1:
+        return self._tokens >= 1
+
+    def take(self) -> bool:
+        """Consume a token and return True, or return False if none is available yet."""
+        if not self.is_available:
             return False
         self._tokens -= 1
         return True

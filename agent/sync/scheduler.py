@@ -47,7 +47,6 @@ class SyncPeriods(msgspec.Struct, frozen=True):
     #: Minimum time from the start of one sync to the next, or None to derive it from CPU time.
     min_period: float | None = None
     audit_period: float = 30.0  # time between audits; also caps the retry backoff
-    full_period: float = 3600.0  # time between periodic full syncs, which cover every Service
 
 
 class SyncScheduler:
@@ -141,8 +140,7 @@ class SyncScheduler:
     def succeeded(self, *, full: bool, full_at: float = math.inf) -> None:
         """Record a successful sync, and work out when the next one may start.
 
-        If the sync was ``full``, the next full sync is scheduled after ``full_period`` or at
-        ``full_at``, whichever comes first.
+        If the sync was ``full``, the next full sync is scheduled at ``full_at``.
         """
         self.failures = 0
 
@@ -165,7 +163,7 @@ class SyncScheduler:
             self.is_repair_pending = False
             self._repaired_at = self._clock()
         if full:
-            self._full_at = min(self._clock() + self._periods.full_period, full_at)
+            self._full_at = full_at
 
     def failed(self) -> float:
         """Record a failed sync, and return the backoff in seconds.

@@ -1,14 +1,15 @@
 """Detect *drift*: differences between the iptables rules last applied and those in the kernel.
 
-Chains that another program is known to have touched are checked at once. If it isn't known which
-chains were touched, we check our jumps in the built-in chains and the *root* chains that all
-Services share, such as KUBE-SERVICES.
+Chains that another program is known to have touched are checked at once, and stay queued until a
+check succeeds. If it isn't known which chains were touched, we check our jumps in the built-in
+chains and the *root* chains that all Services share, such as KUBE-SERVICES.
 
-The safety net is the periodic *audit*. It covers the same chains and a sample of the rest:
-per-Service chains, and the *branch* chains that split a long root chain into a search tree. A
-*round* is a series of audits whose samples together cover every chain. iptables-legacy has no
-change notifications, so there the rounds never stop. With iptables-nft, one round runs after
-notifications were lost or couldn't be attributed to a chain.
+The safety net is the *audit*. It covers the same chains and a sample of the rest: per-Service
+chains, and the *branch* chains that split a long root chain into a search tree. A *round* is a
+series of audits whose samples together cover every chain. iptables-legacy has no change
+notifications, so it is audited every sync period. With iptables-nft, a round takes about an hour.
+If notifications were lost or couldn't be attributed to a chain, an *urgent* round runs its audits
+back to back.
 
 Rules are compared semantically rather than as text. Failed reads raise ``ReadError``.
 """
@@ -16,11 +17,10 @@ Rules are compared semantically rather than as text. Failed reads raise ``ReadEr
 from __future__ import annotations
 
 import contextlib
-import math
-from itertools import zip_longest
+from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.cluster.objects import Key
+from agent.errors import ReadError
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS
 from agent.modes.iptables.rules.ruleset import iter_chains
@@ -33,22 +33,31 @@ from agent.modes.iptables.sync.kernel_view import (
 from agent.modes.iptables.sync.planner import Planner, is_deletable
 from agent.modes.iptables.syntax.rule_parser import equal
 from agent.sync.family_syncer import Drift
-from agent.sync.foreign_changes import ForeignChanges
+from agent.sync.rate_limit import RateLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Set as AbstractSet
 
+    from agent.cluster.objects import Key
     from agent.modes.iptables.rules.dispatch import ChainId
     from agent.modes.iptables.sync.kernel_interface import Kernel
 
-#: On nft, up to this many chains are read with one process each. Legacy copies the whole table even
-#: to list one chain, so there a dump is cheaper for two or more.
-_MAX_INDIVIDUAL_READS = 30
+#: Up to this many chains are read with one process each, which on legacy avoids parsing a dump.
+_MAX_INDIVIDUAL_READS = 4
+#: How many touched chains to check between two syncs, not counting root chains.
+_MAX_CHAINS_PER_CHECK = 2000
+_MIN_SAMPLE_CHAINS = 100
 _TABLES = ("filter", "nat", "mangle")
 #: A node is *large* if its Services have more chains than this, so that reading them all is slow.
 _LARGE_NODE_CHAINS = 1000
-#: The share of a core that each ``_CpuBudget`` allows. An IP family has two.
+#: The share of a core for continuous audits, and for checks of each table, per IP family.
 _CPU_SHARE = 0.025
+#: On nft, a routine round takes this long, or longer if it would exceed its share of a core.
+_ROUND_SECONDS = 3600.0
+_ROUTINE_CPU_SHARE = 0.004
+#: How many urgent audits per hour may ignore the CPU budget. A round has up to about 20.
+_URGENT_AUDITS_PER_HOUR = 64
 
 
 class _Expected(NamedTuple):
@@ -65,7 +74,7 @@ def sample_size(chains: int) -> int:
     chains, unless there are fewer than that in total.
     """
     percent = max(50 - chains // 125, 5)
-    return min(chains, max(100, chains * percent // 100))
+    return min(chains, max(_MIN_SAMPLE_CHAINS, chains * percent // 100))
 
 
 def interleave_namespaces(keys: Iterable[Key]) -> list[Key]:
@@ -77,28 +86,33 @@ def interleave_namespaces(keys: Iterable[Key]) -> list[Key]:
     return [key for turn in rounds for key in turn if key is not None]
 
 
+def is_nat_flushed(drift: Iterable[Drift]) -> bool:
+    """Return whether ``drift`` includes all the chains that are never empty in the nat table."""
+    chains = {item.chain for item in drift if item.table == "nat"}
+    return chains >= {chain_names.SERVICES, chain_names.POSTROUTING, chain_names.MARK_MASQ}
+
+
 class _CpuBudget:
-    """Spaces out the runs of a task so that it uses at most ``_CPU_SHARE`` of a core."""
+    """Spaces out the runs of a task according to the CPU time of the last one."""
 
     def __init__(self, clock: Callable[[], float], cpu_clock: Callable[[], float]) -> None:
         self._clock = clock
         self._cpu_clock = cpu_clock
-        self._available_at = -math.inf
+        self.reset()
 
-    @property
-    def is_available(self) -> bool:
-        return self._clock() >= self._available_at
+    def is_available(self, share: float = _CPU_SHARE, min_interval: float = 0.0) -> bool:
+        return self._clock() >= self._started_at + max(self._cost / share, min_interval)
 
     @contextlib.contextmanager
     def spending(self) -> Iterator[None]:
-        started, cpu_at_start = self._clock(), self._cpu_clock()
+        self._started_at, cpu_at_start = self._clock(), self._cpu_clock()
         yield
         # The CPU clock overcounts if another thread's child process exits in the meantime.
-        cost = min(self._cpu_clock() - cpu_at_start, self._clock() - started)
-        self._available_at = started + cost / _CPU_SHARE
+        self._cost = min(self._cpu_clock() - cpu_at_start, self._clock() - self._started_at)
 
     def reset(self) -> None:
-        self._available_at = -math.inf
+        self._started_at = self._clock()
+        self._cost = 0.0
 
 
 class Audit:
@@ -113,41 +127,54 @@ class Audit:
     ) -> None:
         self._kernel = kernel
         self._planner = planner
-        self._unchecked = ForeignChanges()
-        self._is_round_due = False  # whether to start another round after the current one
-        #: A stack of the Services and branch chains still to be checked in this round.
-        self._remaining: list[Key | ChainId] = []
-        self._table_budget = _CpuBudget(clock, cpu_clock)
+        self._touched_chains: set[ChainId] = set()
+        self._touched_tables: set[str] = set()
+        self._round = self._non_roots()  # the chains that this round has yet to check
+        self._urgent_rounds = 0  # how many rounds must end, including this one, to cover a loss
+        self._burst = RateLimit(_URGENT_AUDITS_PER_HOUR / 3600, _URGENT_AUDITS_PER_HOUR, clock)
+        self._table_budgets = {table: _CpuBudget(clock, cpu_clock) for table in _TABLES}
         self._sample_budget = _CpuBudget(clock, cpu_clock)
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether, on nft, every chain that may have been touched has been checked."""
+        return not self._touched_chains and not self._urgent_rounds
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether more chains are ready to be checked right away."""
+        return bool(self._touched_chains or (self._urgent_rounds and self._burst.is_available))
 
     def reset(self) -> None:
         """Forget the changes so far. Call this before a full sync, which checks every chain."""
         self._kernel.take_changes()
-        self._unchecked = ForeignChanges()
-        self._table_budget.reset()
-        if self._kernel.has_notifications:
-            self._is_round_due = False
-            self._remaining = []
+        self._touched_chains.clear()
+        self._touched_tables.clear()
+        self._urgent_rounds = 0
+        for budget in self._table_budgets.values():
+            budget.reset()
 
     def check_changes(self) -> list[Drift]:
-        """Check what other programs have touched, and return any drift.
+        """Check what other programs have touched, or a slice of it, and return any drift.
 
         Checks of whole tables are spaced out, because a program such as Calico can trigger them
-        constantly. A flush doesn't have to wait, as it is reported as a change to a built-in chain.
+        constantly. A flush doesn't have to wait, as it also shows in the built-in chains.
         """
         changes = self._kernel.take_changes()
         if changes.is_incomplete:
-            self._is_round_due = True
+            self._request_urgent_round()
             changes.tables.update(_TABLES)
-        unchecked = self._unchecked
-        unchecked.update(changes)
+        if changes.tables and self._kernel.has_notifications:
+            changes.chains.update(jumps_by_chain(self._planner.rules.node))
+        self._touched_chains |= changes.chains
+        self._touched_tables |= changes.tables
 
-        drift = self._check_chains(unchecked.chains) if unchecked.chains else []
-        unchecked.chains.clear()
-        if not drift and unchecked.tables and self._table_budget.is_available:
-            with self._table_budget.spending():
-                drift = self._check_tables(unchecked.tables)
-            unchecked.tables.clear()
+        drift = self._check_touched_chains() if self._touched_chains else []
+        for table in sorted(self._touched_tables):
+            if not drift and self._table_budgets[table].is_available():
+                with self._table_budgets[table].spending():
+                    drift = self._check_table(table)
+                self._touched_tables.remove(table)
         return drift
 
     def check_sample(self) -> list[Drift]:
@@ -156,20 +183,51 @@ class Audit:
         On nft, the last audit of a round also looks for stray chains, which no Service needs
         anymore. On legacy, every audit sees them, because it dumps whole tables.
         """
-        if not self._kernel.has_notifications:
-            self._is_round_due = True
-        # Space out rounds that follow each other without a break. That happens on nft too: before
-        # Linux 5.15, any chain that another program creates could be one of ours, renamed.
-        if self._is_round_due and self._is_large and not self._sample_budget.is_available:
-            return []
-        if not self._remaining and not self._is_round_due:
+        total = max(self._planner.rules.own_count, _MIN_SAMPLE_CHAINS)
+        size = sample_size(total)
+        if not self._take_turn(share_of_round=size / total):
             return []
 
-        with self._sample_budget.spending():
-            drift = self._compare(self._roots() | self._take_sample())
-            if self._kernel.has_notifications and not self._remaining:
-                drift += self._find_stray_chains()
-            return drift
+        sample = set(islice(self._round, size))
+        is_last = len(sample) < size
+        if is_last:
+            self._round = self._non_roots()
+        try:
+            with self._sample_budget.spending():
+                drift = self._compare(self._roots() | sample)
+                if is_last and self._kernel.has_notifications:
+                    drift += self._find_stray_chains()
+        except ReadError:
+            if self._urgent_rounds:
+                self._request_urgent_round()  # to come back to this sample
+            raise
+
+        if drift and self._kernel.has_notifications:
+            self._request_urgent_round()  # we weren't notified of this, so there may be more
+        elif is_last and self._urgent_rounds:
+            self._urgent_rounds -= 1
+        return drift
+
+    # Scheduling --------------------------------------------------------------------------
+
+    def _request_urgent_round(self) -> None:
+        if self._urgent_rounds:
+            # Finish this round first. If every loss restarted it, it might never reach its end.
+            self._urgent_rounds = 2
+        else:
+            self._urgent_rounds = 1
+            self._round = self._non_roots()
+
+    def _take_turn(self, share_of_round: float) -> bool:
+        """Return whether to audit a sample now."""
+        budget = self._sample_budget
+        if not self._kernel.has_notifications:
+            return not self._is_large or budget.is_available()
+        if self._urgent_rounds:
+            # Losses can go on forever. Before Linux 5.15, for example, any chain that another
+            # program creates could be one of ours, renamed.
+            return self._burst.take() or budget.is_available()
+        return budget.is_available(_ROUTINE_CPU_SHARE, _ROUND_SECONDS * share_of_round)
 
     # Selecting ---------------------------------------------------------------------------
 
@@ -177,93 +235,81 @@ class Audit:
     def _is_large(self) -> bool:
         return self._planner.rules.own_count > _LARGE_NODE_CHAINS
 
-    def _check_chains(self, chains: Collection[ChainId]) -> list[Drift]:
-        """Check the root chains among ``chains``, and unless they have drifted, the others."""
-        roots = {chain: rules for chain, rules in self._roots().items() if chain in chains}
-        drift = self._compare(roots)
-        others = {chain for chain in chains if is_deletable(chain[1])}
-        if drift or not others:
+    def _check_touched_chains(self) -> list[Drift]:
+        """Check the touched root chains, and a slice of the others."""
+        drift = self._compare(self._roots() & self._touched_chains)
+        self._touched_chains = {chain for chain in self._touched_chains if is_deletable(chain[1])}
+        if is_nat_flushed(drift):
             return drift
 
-        expected = self._non_roots()
-        drift = self._compare({chain: expected[chain] for chain in others if chain in expected})
-        return drift if others <= expected.keys() else drift + self._find_stray_chains()
+        others = set(islice(self._touched_chains, _MAX_CHAINS_PER_CHECK))
+        try:
+            drift += self._compare(others)
+        except ReadError:
+            if not drift:  # otherwise, the repair's full sync reads these chains again
+                raise
+        else:
+            self._touched_chains -= others
+        return drift
 
-    def _check_tables(self, tables: Collection[str]) -> list[Drift]:
-        """Check the root chains of ``tables``, or all of our chains in them on a small node."""
-        expected = self._roots() if self._is_large else self._roots() | self._non_roots()
-        return self._compare({chain: expected[chain] for chain in expected if chain[0] in tables})
+    def _check_table(self, table: str) -> list[Drift]:
+        """Check a table's root chains, or all of our chains in it on a small node."""
+        chains = self._roots() if self._is_large else self._roots().union(self._non_roots())
+        return self._compare({chain for chain in chains if chain[0] == table})
 
-    def _take_sample(self) -> dict[ChainId, _Expected]:
-        """Return the next chains of the round, starting a new round if the last one has ended."""
-        accepted = self._planner.accepted
-        branches = self._branches()
-        if not self._remaining:
-            self._is_round_due = False
-            self._remaining += sorted(branches, reverse=True)
-            self._remaining += reversed(interleave_namespaces(accepted.services))
-
-        size = sample_size(self._planner.rules.own_count + len(branches))
-        sample: dict[ChainId, _Expected] = {}
-        while self._remaining and len(sample) < size:
-            item = self._remaining.pop()
-            if isinstance(item, Key):
-                sample |= self._service_chains([item])
-            elif item in branches:
-                sample[item] = branches[item]
-        return sample
-
-    def _roots(self) -> dict[ChainId, _Expected]:
+    def _roots(self) -> set[ChainId]:
         """Return the root chains, and the built-in chains that jump to them."""
-        built_in = dict.fromkeys(jumps_by_chain(self._planner.rules.node), _Expected(()))
-        return built_in | {
-            (table, name): _Expected(rules)
-            for (table, name), rules in self._planner.accepted.shared.items()
-            if not chain_names.is_tree_chain(name)
-        }
+        chains = [*jumps_by_chain(self._planner.rules.node), *self._planner.accepted.shared]
+        return {chain for chain in chains if not chain_names.is_tree_chain(chain[1])}
 
-    def _branches(self) -> dict[ChainId, _Expected]:
-        return {
-            (table, name): _Expected(rules)
-            for (table, name), rules in self._planner.accepted.shared.items()
-            if chain_names.is_tree_chain(name)
-        }
+    def _non_roots(self) -> Iterator[ChainId]:
+        """Yield the branch and per-Service chains. Syncs may run between two items."""
+        accepted = self._planner.accepted
+        yield from sorted(accepted.shared.keys() - self._roots())
+        for key in interleave_namespaces(accepted.services):
+            yield from (("nat", name) for name, _ in iter_chains(accepted.services.get(key, {})))
 
-    def _non_roots(self) -> dict[ChainId, _Expected]:
-        return self._branches() | self._service_chains(self._planner.accepted.services)
-
-    def _service_chains(self, keys: Iterable[Key]) -> dict[ChainId, _Expected]:
-        services = self._planner.accepted.services
-        return {
-            ("nat", name): _Expected(rules, key)
-            for key in keys
-            for name, rules in iter_chains(services.get(key, {}))
+    def _expected(self, table: str, names: AbstractSet[str]) -> dict[str, _Expected]:
+        """Return the last applied rules of those of the named chains that should exist."""
+        accepted = self._planner.accepted
+        expected = {
+            name: _Expected(accepted.shared[table, name])
+            for name in names
+            if (table, name) in accepted.shared
         }
+        if table == "nat" and any(map(chain_names.is_service_chain, names)):
+            expected |= {
+                name: _Expected(rules, key)
+                for key, ports in accepted.services.items()
+                for name, rules in iter_chains(ports)
+                if name in names
+            }
+        return expected
 
     # Comparing ---------------------------------------------------------------------------
 
-    def _compare(self, expected: Mapping[ChainId, _Expected]) -> list[Drift]:
+    def _compare(self, chains: Collection[ChainId]) -> list[Drift]:
         drift: list[Drift] = []
         for table in _TABLES:
-            if chains := {
-                name: expected[owner, name] for owner, name in expected if owner == table
-            }:
-                drift += self._compare_table(table, chains)
+            if names := {name for owner, name in chains if owner == table}:
+                drift += self._compare_table(table, names)
         return drift
 
-    def _compare_table(self, table: str, expected: Mapping[str, _Expected]) -> Iterator[Drift]:
-        """Yield the drift in the ``expected`` chains. In a built-in one, only our jumps count."""
+    def _compare_table(self, table: str, names: AbstractSet[str]) -> Iterator[Drift]:
+        """Yield the drift in the named chains. In a built-in one, only our jumps count."""
         if table in BASE_CHAINS and self._kernel.is_dormant(table):
             yield Drift(table=table, chain=None, what="dormant")
 
-        jumps = jumps_by_chain(self._planner.rules.node)
-        actual = self._read(table, {name: chain.rules for name, chain in expected.items()})
-        for name, (rules, service) in expected.items():
-            if (table, name) in jumps:
-                problem, _ = check_jumps(jumps[table, name], actual.get(name, ()))
+        expected = self._expected(table, names)
+        wanted = {name: expected[name].rules if name in expected else () for name in names}
+        actual = self._read(table, wanted)
+        for (owner, name), jumps in jumps_by_chain(self._planner.rules.node).items():
+            if owner == table and name in names:
+                problem, _ = check_jumps(jumps, actual.get(name, ()))
                 if problem:
                     yield Drift(table, name, problem)
-            elif name not in actual:
+        for name, (rules, service) in sorted(expected.items()):
+            if name not in actual:
                 yield Drift(table, name, "missing", service)
             elif not equal(rules, actual[name]):
                 yield Drift(table, name, "changed", service)
@@ -276,7 +322,7 @@ class Audit:
         dumped, its other chains are included too, without their rules.
         """
         kernel = self._kernel
-        if len(chains) > (_MAX_INDIVIDUAL_READS if kernel.has_notifications else 1):
+        if len(chains) > _MAX_INDIVIDUAL_READS:
             return parse_table(kernel.save_chains(table, chains), table, chains, skip_others=True)
         listed = {chain: read_chain(kernel, table, chain) for chain in chains}
         return {chain: rules for chain, rules in listed.items() if rules is not None}
@@ -293,8 +339,9 @@ class Audit:
 
         A chain isn't reported if a sync has already tried and failed to delete it.
         """
-        deletable = {(table, name) for name in names if is_deletable(name)}
-        if not deletable or table not in BASE_CHAINS:
+        if table not in BASE_CHAINS:
             return []
-        stray = deletable - self._non_roots().keys() - self._planner.accepted.undeletable
-        return [Drift(table, name, "stray") for _, name in sorted(stray)]
+        deletable = set(filter(is_deletable, names))
+        unused = sorted(deletable - self._expected(table, deletable).keys())
+        undeletable = self._planner.accepted.undeletable
+        return [Drift(table, name, "stray") for name in unused if (table, name) not in undeletable]

@@ -52,7 +52,7 @@ class KernelView(msgspec.Struct):
     #: Built-in chains in which our jumps are missing, duplicated or out of order, mapped to the
     #: jumps that are there now.
     jumps: dict[ChainId, list[str]]
-    #: In a partial sync, the dispatch chains that need to be diffed. None means a full sync, which
+    #: In a partial sync, the shared chains that need to be diffed. None means a full sync, which
     #: diffs every chain.
     changed: set[ChainId] | None = None
     #: The UDP ``(IP, port)`` destinations in dispatch chains that are about to be rewritten or

@@ -69,11 +69,14 @@ class Planner:
         self.rules = rules
         self.accepted = LastAppliedState()
 
-    def take_accepted_view(self, services: Iterable[Key]) -> KernelView:
+    def take_accepted_view(
+        self, services: Iterable[Key], drifted: Collection[ChainId] = ()
+    ) -> KernelView:
         """Build the view for a partial sync from the last applied rules, without a kernel read.
 
         The view covers ``services`` and the dispatch chains that have changed. This consumes the
-        record of changed dispatch chains, so a second call won't include them.
+        record of changed dispatch chains, so a second call won't include them. The ``drifted``
+        chains count as outdated, so the plan rewrites them, or deletes them if they are unused.
         """
         accepted = [self.accepted.services.get(key, {}) for key in services]
         service_chains = {
@@ -83,10 +86,10 @@ class Planner:
         shared = self.accepted.shared
         dispatch = {chain: shared[chain] for chain in shared.keys() & changed}
         return KernelView(
-            chains={**dispatch, **service_chains},
+            chains={**dispatch, **service_chains, **dict.fromkeys(drifted)},
             rejects=targets_and_rules(accepted)[1],
             jumps={},
-            changed=changed,
+            changed=changed.union(drifted),
         )
 
     def plan(self, services: Collection[Key], view: KernelView) -> Plan:
@@ -179,9 +182,8 @@ class Planner:
 
     def _shared_chains_to_diff(self, view: KernelView) -> set[ChainId]:
         """Return all desired shared chains in a full sync, and otherwise only the changed ones."""
-        if view.changed is None:
-            return {*self.rules.shared_ids(), *_CANARIES}
-        return self.rules.dispatch.chains() & view.changed
+        shared = {*self.rules.shared_ids(), *_CANARIES}
+        return shared if view.changed is None else shared & view.changed
 
     def _outdated_chains(self, key: Key, view: KernelView) -> dict[str, tuple[str, ...]]:
         """Return the desired rules of a Service's chains that are missing or differ in ``view``."""

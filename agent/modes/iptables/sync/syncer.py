@@ -5,6 +5,9 @@ the kernel's rules and diffs every Service against them, so it also repairs *dri
 changed since we wrote them. A failed sync is always followed by a full one. Between syncs, *audits*
 read some of the chains to detect drift.
 
+On iptables-nft, notifications tell us which chains to check, so a partial sync can repair them. A
+full sync follows if that write fails, or if other chains may have drifted too.
+
 If the kernel rejects a rule during a full sync, the rule's Service is *quarantined*: it is left
 without rules so that the other Services can be written. A partial sync never quarantines a Service,
 because the rejected rule may be valid: another program may have deleted the chain that it jumps to.
@@ -24,9 +27,14 @@ from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.modes.iptables.rules.dispatch import port_name
-from agent.modes.iptables.sync.audit import Audit
+from agent.modes.iptables.sync.audit import Audit, is_nat_flushed
 from agent.modes.iptables.sync.kernel_interface import TableUpdate
-from agent.modes.iptables.sync.kernel_view import KernelView, read_outdated_jumps, read_view
+from agent.modes.iptables.sync.kernel_view import (
+    KernelView,
+    jumps_by_chain,
+    read_outdated_jumps,
+    read_view,
+)
 from agent.modes.iptables.sync.planner import Planner, delete_chains
 from agent.modes.iptables.sync.rejected_rules import rejected_rules
 from agent.modes.iptables.sync.starting_points import StartingPoints
@@ -63,9 +71,6 @@ class IptablesSyncer(FamilySyncer):
             ``clock``.
     """
 
-    #: A full sync writes only differences, so it is harmless to run one every hour.
-    full_sync_period = 3600.0
-
     def __init__(
         self,
         rules: RuleSet,
@@ -83,6 +88,7 @@ class IptablesSyncer(FamilySyncer):
         self.kernel = kernel
         self.planner = Planner(rules)
         self._pending: set[Key] = set()
+        self._drift: list[Drift] = []  # for the next sync to repair
         self._deletion_retry = RetryTimer(clock)
         self._tree_retry = RetryTimer(clock)
         self._retry_dump_at = math.inf
@@ -123,26 +129,29 @@ class IptablesSyncer(FamilySyncer):
     def sync(self, store: Store, *, full: bool = False) -> SyncResult:
         """Update the kernel's rules to match the Services and endpoints in ``store``.
 
-        This is a full sync if ``full`` or ``self.needs_full`` is set, and a partial sync otherwise.
+        This is a full sync if ``full`` or ``self.needs_full`` is set, or if a repair needs one.
 
         Raises:
             RestoreError: A transaction failed, and quarantining a Service could not resolve it.
             ReadError: The kernel's rules could not be read.
         """
         outcome = SyncResult(full or self.needs_full)
-        if outcome.full:
-            self._audit.reset()
-            self.rules.allow_tree(allowed=not self._tree_retry.is_waiting)
+        drift = [] if self.needs_full else self._drift
+        self._drift = []
         self.prepare(store)
 
         self.needs_full = True  # stays set if this sync raises
         outcome.services = len(self._pending)
+        if drift:
+            self._repair(drift, outcome)
+        elif not outcome.full:
+            services = sorted(self._pending)
+            self._write_changes(services, self.planner.take_accepted_view(services), outcome)
         if outcome.full:
             self._write_everything(outcome)
+        if outcome.full or drift:
             for table in filter(self.kernel.is_dormant, BASE_CHAINS):
                 self.kernel.wake(table)
-        else:
-            self._write_changes(outcome)
 
         outcome.quarantined = self.quarantine.start_backoffs()
         self.size_limit.sync_succeeded()
@@ -155,8 +164,21 @@ class IptablesSyncer(FamilySyncer):
         return self._audit.check_changes() or self._audit.check_sample()
 
     def audit_changes(self) -> list[Drift]:
-        """Check the chains that other programs have modified. Raises ReadError if a read fails."""
-        return self._audit.check_changes()
+        """Check the chains that other programs have modified. Raises ReadError if a read fails.
+
+        With notifications, samples follow a schedule of their own, so one may be checked too.
+        """
+        return self.audit() if self.kernel.has_notifications else self._audit.check_changes()
+
+    @property
+    def has_audit_backlog(self) -> bool:
+        """Whether ``audit_changes`` has more chains to check right away."""
+        return self._audit.has_backlog
+
+    def request_repair(self, drift: Sequence[Drift]) -> None:
+        """Make the next sync revert ``drift``, if possible without reading a whole table first."""
+        self._drift += drift
+        self.needs_full |= not self.kernel.has_notifications or is_nat_flushed(drift)
 
     def due_at(self) -> float:
         """Return the ``clock`` time at which to retry whatever the last full sync had to skip.
@@ -172,10 +194,27 @@ class IptablesSyncer(FamilySyncer):
 
     # Writing -----------------------------------------------------------------------------
 
-    def _write_changes(self, outcome: SyncResult) -> None:
-        """Write the pending Services and delete their unused chains, in a partial sync."""
-        services = sorted(self._pending)
-        plan = self.planner.plan(services, self.planner.take_accepted_view(services))
+    def _repair(self, drift: Sequence[Drift], outcome: SyncResult) -> None:
+        """Write the pending changes and what has drifted, and decide whether a full sync follows."""
+        damaged = {item.service for item in drift if item.service}
+        chains = {(item.table, item.chain) for item in drift if item.chain}
+        services = sorted(self._pending | damaged)
+        view = self.planner.take_accepted_view(services, chains.union(self.planner.owners(damaged)))
+        if not chains.isdisjoint(jumps_by_chain(self.node)):
+            view.jumps = read_outdated_jumps(self.kernel, self.node)
+
+        outcome.full |= not self._audit.is_caught_up
+        try:
+            self._write_changes(services, view, outcome)
+        except RestoreError as error:
+            if error.kind is not RestoreErrorKind.INPUT:
+                raise
+            outcome.repair_error = error  # most likely, a jump's target has been deleted too
+            outcome.full = True
+
+    def _write_changes(self, services: list[Key], view: KernelView, outcome: SyncResult) -> None:
+        """Write what differs from ``view`` and delete the unused chains, in a partial sync."""
+        plan = self.planner.plan(services, view)
         delete_chains(plan.updates, plan.unused)
         self._restore(self._writer(services, outcome), plan.updates, outcome)
         self.planner.accept(services, plan)
@@ -183,11 +222,13 @@ class IptablesSyncer(FamilySyncer):
 
     def _write_everything(self, outcome: SyncResult) -> None:
         """Read the kernel's rules, write the outdated chains, and delete the unused ones."""
+        self._audit.reset()
+        self.rules.allow_tree(allowed=not self._tree_retry.is_waiting)
         known = self.rules.services.keys() | self.planner.accepted.services.keys()
         services = sorted(known | self._pending)
         view = read_view(self.kernel, self.rules)
         if not self.planner.accepted.shared:  # no sync has succeeded yet
-            self.inherited_udp |= view.udp_destinations
+            self._inherited_udp |= view.udp_destinations
 
         # Each failure quarantines another Service, gives up the tree or raises, so this terminates.
         while True:

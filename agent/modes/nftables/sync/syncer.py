@@ -214,7 +214,7 @@ class NftablesSyncer(FamilySyncer):
         """Replace the content in one transaction. Return False if that is too large."""
         existing = self._kernel.existing()
         if self._is_first_sync and existing.sets:  # left by a previous agent process
-            self.inherited_udp |= self._kernel.udp_destinations()
+            self._inherited_udp |= self._kernel.udp_destinations()
 
         # If the commands are rejected, first try recreating the table: another program or onenth
         # version may have left a set whose declaration conflicts with ours. If that is rejected

@@ -8,18 +8,24 @@ table.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+from unittest import mock
+
 import pytest
 
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
-from agent.modes.iptables.kernel.legacy_monitor import LegacyMonitor, TableSize
 from agent.modes.iptables.rules.ruleset import RuleSet
+from agent.modes.iptables.sync import audit
 from agent.modes.iptables.sync.audit import interleave_namespaces, sample_size
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
-from agent.sync.family_syncer import Drift
+from agent.sync.family_syncer import Drift, SyncResult
 from tests.support.decoded import NODE, endpoint_slice, key, service
 from tests.support.fakes.kernel import FakeKernel
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
 
 #: The chains of the default Service, shop/web, and of its endpoint.
 SVC, SEP = "KUBE-SVC-67NZLRHBNDSAWJRO", "KUBE-SEP-CABXVTEVWWXCT3SI"
@@ -88,6 +94,18 @@ class AuditedNode:
         self.syncer = IptablesSyncer(rules, self.kernel, lambda: self.now)
         self.syncer.sync(self.store)
 
+    def tamper(self, table: str, *lines: str) -> None:
+        """Change a table as another program would, with a notification for each changed chain."""
+        before = self.kernel.texts(table)
+        self.kernel.tamper(table, *lines)
+        after = self.kernel.texts(table)
+        changed = {name for name in before | after if before.get(name) != after.get(name)}
+        self.kernel.changes.chains |= {(table, name) for name in changed}
+
+    def repair(self) -> SyncResult:
+        self.syncer.request_repair(self.syncer.audit_changes())
+        return self.syncer.sync(self.store)
+
     def drift_after_full_sync(self) -> list[Drift]:
         self.syncer.sync(self.store, full=True)
         return self.syncer.audit()
@@ -106,7 +124,7 @@ def test_audit_reports_no_drift_for_unchanged_or_foreign_rules(node: AuditedNode
     assert node.syncer.audit() == []
 
 
-@pytest.mark.parametrize(
+EACH_KIND_OF_DRIFT = pytest.mark.parametrize(
     ("table", "lines", "expected"),
     [
         # Rules were deleted or added.
@@ -168,6 +186,9 @@ def test_audit_reports_no_drift_for_unchanged_or_foreign_rules(node: AuditedNode
         ),
     ],
 )
+
+
+@EACH_KIND_OF_DRIFT
 def test_drift_is_detected_and_repaired_by_a_full_sync(
     node: AuditedNode, table: str, lines: list[str], expected: Drift
 ) -> None:
@@ -340,19 +361,119 @@ def test_touched_chain_of_no_service_is_a_stray() -> None:
     assert node.syncer.audit_changes() == [Drift("nat", stray, "stray")]
 
 
-@pytest.mark.parametrize(("losses", "rounds"), [(1, 1), (2, 2), (3, 2)])
-def test_every_chain_is_audited_after_the_last_loss_and_then_audits_stop(
-    losses: int, rounds: int
+@EACH_KIND_OF_DRIFT
+def test_partial_repair_leaves_nothing_for_a_full_sync_to_do(
+    table: str, lines: list[str], expected: Drift
 ) -> None:
-    """A round over 600 Services takes three audits. A loss during a round calls for one more."""
-    node = notified_node(services=600)
-    flush_endpoint_chains(node)
-    found: list[str] = []
-    for number in range(10):
-        node.kernel.changes.is_incomplete = number < losses
-        found += drifted_services(node)
+    node = notified_node(services=1)
+    node.tamper(table, *lines)
+    repair = node.repair()
 
-    assert (len(set(found)), len(found)) == (600, 600 * rounds)
+    assert (repair.full, list(repair.lines)) == (False, [expected.table])
+    assert node.syncer.sync(node.store, full=True).transactions == 0
+
+
+def test_flushed_jump_is_repaired_with_one_line_and_no_dump(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = notified_node(services=1)
+    monkeypatch.setattr(node.kernel, "save", None)
+    node.tamper("nat", "-F PREROUTING")
+
+    assert node.repair().lines == {"nat": 1}
+
+
+def test_repair_rewrites_the_whole_service() -> None:
+    node = notified_node(services=1)
+    intact = node.kernel.texts("nat")
+    node.tamper("nat", f"-F {SVC}")
+    node.kernel.tamper("nat", f"-F {SEP}")  # its notification is still on the way
+    node.repair()
+
+    assert node.kernel.texts("nat") == intact
+
+
+def test_repair_covers_chains_that_were_touched_along_with_a_root() -> None:
+    node = notified_node(services=1)
+    intact = node.kernel.texts("nat")
+    node.tamper("nat", "-F PREROUTING", f"-F {SEP}")
+
+    assert (node.repair().full, node.kernel.texts("nat")) == (False, intact)
+
+
+def test_repair_deletes_a_damaged_service_that_is_gone_by_then() -> None:
+    node = notified_node(services=1)
+    node.tamper("nat", f"-F {SVC}", f"-F {SEP}", f"-X {SEP}")
+    node.store.delete_service(key())
+
+    assert (node.repair().full, node.kernel.chains("nat") & {SVC, SEP}) == (False, set())
+
+
+@pytest.mark.parametrize(
+    ("announced", "unannounced", "is_lost"),
+    [
+        (["KUBE-SERVICES"], [f"-F {SVC}", f"-X {SVC}"], False),
+        (["KUBE-SERVICES", "KUBE-POSTROUTING", "KUBE-MARK-MASQ"], [f"-F {SVC}"], False),
+        (["PREROUTING"], [f"-F {SVC}"], True),
+    ],
+    ids=["write fails", "table flushed", "notifications lost"],
+)
+def test_repair_falls_back_to_a_full_sync(
+    *, announced: list[str], unannounced: list[str], is_lost: bool
+) -> None:
+    node = notified_node(services=1)
+    intact = node.kernel.texts("nat")
+    node.tamper("nat", *(f"-F {chain}" for chain in announced))
+    node.kernel.tamper("nat", *unannounced)
+    node.kernel.changes.is_incomplete = is_lost
+    node.repair()
+
+    assert node.kernel.texts("nat") == intact
+
+
+def audits_by_second(node: AuditedNode, seconds: range, *, losses: int = 0) -> dict[int, list[str]]:
+    """Audit at each of ``seconds``, and return the endpoint chains that were read at each time."""
+    read: dict[int, list[str]] = {}
+
+    def save_chains(table: str, chains: Collection[str]) -> str:
+        if endpoints := [chain for chain in chains if chain.startswith("KUBE-SEP-")]:
+            read.setdefault(second, []).extend(endpoints)
+            node.now += 0.25
+        return dumps[table]
+
+    dumps = {table: node.kernel.save(table) for table in ("filter", "nat")}
+    with (
+        mock.patch.object(node.kernel, "save_chains", save_chains),
+        mock.patch.object(audit, "_LARGE_NODE_CHAINS", 0),
+    ):
+        for number, second in enumerate(seconds):
+            node.now = second
+            node.kernel.changes.is_incomplete = number < losses
+            assert node.syncer.audit_changes() == []
+    return read
+
+
+def test_routine_round_on_nft_takes_about_an_hour() -> None:
+    """Each sample has 100 of the 180 chains, so one is due every 2,000 s."""
+    read = audits_by_second(notified_node(services=90), range(0, 5000, 100))
+
+    assert {second: len(chains) for second, chains in read.items()} == {2000: 50, 4000: 40}
+
+
+@pytest.mark.parametrize(("losses", "audits"), [(1, 2), (2, 4), (3, 6)])
+def test_a_whole_round_follows_the_last_loss_at_once(losses: int, audits: int) -> None:
+    """A round over 60 Services takes two audits. A loss during a round calls for one more."""
+    read = audits_by_second(notified_node(services=60), range(10), losses=losses)
+
+    assert list(read) == list(range(audits))
+
+
+def test_urgent_audits_back_off_if_losses_keep_coming(monkeypatch: pytest.MonkeyPatch) -> None:
+    """At 2.5% of a core, an audit that takes 0.25 s can run every 10 s."""
+    monkeypatch.setattr(audit, "_URGENT_AUDITS_PER_HOUR", 3)
+    read = audits_by_second(notified_node(services=2), range(30), losses=30)
+
+    assert list(read) == [0, 1, 2, 12, 22]
 
 
 def slow_down_dumps(node: AuditedNode, monkeypatch: pytest.MonkeyPatch) -> list[str]:
@@ -383,35 +504,63 @@ def test_audits_of_a_large_legacy_node_are_spaced_out(
     assert dumped.count("nat") == dumps
 
 
-@pytest.mark.parametrize(("losses", "samples"), [(10, 1), (1, 3)])
-def test_audits_on_nft_are_spaced_out_only_while_losses_continue(
-    monkeypatch: pytest.MonkeyPatch, losses: int, samples: int
-) -> None:
-    node = notified_node(services=600)
-    flush_endpoint_chains(node)
-    slow_down_dumps(node, monkeypatch)
-    found = []
-    for number in range(10):
-        node.kernel.changes.is_incomplete = number < losses
-        found.append(drifted_services(node))
-
-    assert sum(map(bool, found)) == samples
-
-
-def test_constant_resizing_is_checked_sparingly_but_a_flush_at_once(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    node = AuditedNode("legacy")
-    dumped = slow_down_dumps(node, monkeypatch)
-    size = TableSize(1000, is_flushed=False)
-    monitor = LegacyMonitor(lambda _table: size)
-    monkeypatch.setattr(node.kernel, "take_changes", monitor.take_changes)
+def resize_nat_for_a_minute(node: AuditedNode) -> None:
     for now in range(0, 60, 2):
         node.now = now
-        size = TableSize(1000 - now, is_flushed=False)
+        node.kernel.changes.tables.add("nat")
         node.syncer.audit_changes()
-    node.kernel.flush("nat")
-    size = TableSize(900, is_flushed=True)
 
-    assert node.syncer.audit_changes() == [Drift("nat", "OUTPUT", "no jump")]
+
+def test_constant_resizing_is_checked_sparingly(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = AuditedNode("legacy")
+    dumped = slow_down_dumps(node, monkeypatch)
+    resize_nat_for_a_minute(node)
+
     assert dumped.count("nat") == 2
+
+
+def test_each_table_has_its_own_cpu_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = AuditedNode("legacy")
+    slow_down_dumps(node, monkeypatch)
+    resize_nat_for_a_minute(node)
+    node.kernel.tamper("filter", "-A KUBE-SERVICES -j DROP")
+    node.kernel.changes.tables.add("filter")
+
+    assert node.syncer.audit_changes() == [Drift("filter", "KUBE-SERVICES", "changed")]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_flush_does_not_wait_for_the_cpu_budget(
+    monkeypatch: pytest.MonkeyPatch, *, is_lost: bool
+) -> None:
+    monkeypatch.setattr(audit, "_URGENT_AUDITS_PER_HOUR", 0)
+    node = notified_node(services=1)
+    dumped = slow_down_dumps(node, monkeypatch)
+    resize_nat_for_a_minute(node)
+    dumped.clear()
+    (node.kernel if is_lost else node).tamper("nat", "-F PREROUTING")
+    node.kernel.changes.is_incomplete = is_lost
+
+    assert (node.syncer.audit_changes(), dumped) == ([Drift("nat", "PREROUTING", "no jump")], [])
+
+
+def test_empty_chain_deleted_during_a_repair_does_not_cost_the_tree() -> None:
+    """A firewall script runs ``iptables -F``, and ``iptables -X`` after we have read the table."""
+    node = AuditedNode("legacy")
+    syncer = IptablesSyncer(RuleSet(NodeConfig(Family.V4, NODE), "tree"), node.kernel, lambda: 0.0)
+    node.kernel.flush("filter")
+    save = node.kernel.save
+
+    def save_and_wipe(table: str) -> str:
+        dump = save(table)
+        node.kernel.wipe("filter")
+        return dump
+
+    with (
+        mock.patch.object(node.kernel, "save", save_and_wipe),
+        pytest.raises(ReadError, match="another program deleted filter chain"),
+    ):
+        syncer.sync(node.store)
+    syncer.sync(node.store)
+
+    assert syncer.statistics().layout == "tree"
