@@ -273,7 +273,7 @@ class IptablesSyncer(FamilySyncer):
         for table in {update.table for update in writer.attempted}:
             existing = self.kernel.chains(table)
             for (chain_table, name), rules in view.chains.items():
-                if chain_table == table and rules and name not in existing:
+                if chain_table == table and rules is not None and name not in existing:
                     raise ReadError(f"another program deleted {table} chain {name} during the sync")
 
     def _handle_timeout(
