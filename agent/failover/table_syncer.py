@@ -11,7 +11,7 @@ it. A *Service sync* is an update of the Services' own rules, which are in anoth
 **Service syncs never wait for the table to be rewritten.** nft writes the rules in the background.
 The main loop only writes set elements, and splits long tasks into short steps. If a write
 fails, we report the error and rewrite the whole table, with backoff. The backoff also grows while
-another program keeps modifying the table.
+another program keeps modifying the table, but only in proportion to the time that a rewrite takes.
 
 **An alternate is always an endpoint that the Service's own rules could select.** It is deleted
 before the sync that removes the endpoint, and added only after a sync has succeeded. If the table's
@@ -33,6 +33,7 @@ from agent.failover.features import Feature, MissingFeatureError
 from agent.state.model import FailoverLevel
 from agent.sync.events import FailoverChecked, FailoverSetsChecked
 from agent.sync.foreign_changes import PrecautionaryRewrite
+from agent.sync.scheduler import max_repair_delay
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -134,6 +135,7 @@ class TableSyncer:
         self._full_until: dict[str, float] = {}  # set name -> when to stop reporting it as full
         self._check_overflows_at = -math.inf
         self._writes = 0  # consecutive table rewrites; drives the backoff
+        self._started_at = -math.inf  # when the last rewrite began
         self._written_at = self._write_at = self._check_at = self._audit_at = -math.inf
 
     @property
@@ -252,6 +254,8 @@ class TableSyncer:
 
     def _write(self) -> None:
         """Start or continue a rewrite. When it ends, report the result and set the backoff."""
+        if not self._is_writing:
+            self._started_at = self._clock()
         error = None
         try:
             if not self._continue_writing():
@@ -271,6 +275,8 @@ class TableSyncer:
         delay = backoff_delay(
             self._writes, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
         )
+        if error is None:
+            delay = min(delay, max_repair_delay(self._written_at - self._started_at))
         self._write_at = self._written_at + delay
         self._writes += 1
 

@@ -477,7 +477,7 @@ class Controller:
 
     def _request_repair(self, family: FamilySync, drift: Sequence[Drift]) -> None:
         family.syncer.request_repair(drift)
-        family.scheduler.request_repair()
+        family.scheduler.request_repair(full=family.syncer.needs_full)
         self._report_request(family)
 
     def _update_conflict(self, family: FamilySync, *, has_drift: bool) -> None:

@@ -10,7 +10,8 @@ token bucket, an idle node builds up *burst credit* that lets syncs run ahead of
 helps during a rollout, where adding a new pod and removing an old one need two syncs in a row.
 
 A *repair* is a sync that reverts *drift*, meaning another program's changes to the rules. Repairs
-start immediately, but back off if the other program keeps undoing them.
+start immediately, but back off if the other program keeps undoing them. Services may be down in the
+meantime, so the backoff only grows as far as it must to limit the CPU time spent on repairs.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ _INITIAL_BACKOFF_SECONDS = 1.0
 _MAX_IMMEDIATE_REPAIRS = 3
 #: The repair backoff is reset once the rules have stayed intact for this long.
 _REPAIR_RESET_SECONDS = 10.0
+#: The repair backoff can grow to this multiple of a repair's cost.
+_REPAIR_COST_FACTOR = 4
 #: A sync's CPU time is multiplied by this to get the interval from its start to the next sync.
 _INTERVAL_CPU_FACTOR = 12
 #: Bounds on the sync interval. The minimum limits logging and other per-sync overhead.
@@ -39,6 +42,11 @@ _MIN_INTERVAL_SECONDS = 0.05
 _MAX_INTERVAL_SECONDS = 1.0
 #: How far syncs may run ahead of schedule. Each idle second earns back a second of credit.
 _BURST_CREDIT_SECONDS = 1.0
+
+
+def max_repair_delay(cost: float) -> float:
+    """Return the longest backoff for a repair that takes ``cost`` seconds: at least a second."""
+    return max(_REPAIR_COST_FACTOR * cost, _INITIAL_BACKOFF_SECONDS)
 
 
 class SyncPeriods(msgspec.Struct, frozen=True):
@@ -83,6 +91,8 @@ class SyncScheduler:
         self._repairs = 0  # consecutive repairs; drives the repair backoff
         self._repair_at = math.inf
         self._repaired_at = -math.inf
+        self._is_repair_full = False
+        self._repair_costs: dict[bool, float] = {}  # of the last repair, by ``_is_repair_full``
         self.is_repair_pending = False  # drift was found, and no sync has succeeded since
 
     def request(self) -> None:
@@ -94,17 +104,19 @@ class SyncScheduler:
         self._requested = True
         self._earliest = -math.inf
 
-    def request_repair(self) -> None:
-        """Request a sync to revert drift. Only the repair backoff can delay it."""
+    def request_repair(self, *, full: bool) -> None:
+        """Request a full or partial sync to revert drift. Only the repair backoff can delay it."""
         if self._clock() - self._repaired_at >= _REPAIR_RESET_SECONDS:
             self._repairs = 0
         delay = 0.0
         if (retries := self._repairs - _MAX_IMMEDIATE_REPAIRS) >= 0:
-            delay = backoff_delay(
-                retries, initial=_INITIAL_BACKOFF_SECONDS, maximum=self._periods.audit_period
-            )
-        self._repair_at = max(self._repaired_at + delay, self._clock())
+            maximum = max_repair_delay(self._repair_costs.get(full, 0.0))
+            delay = backoff_delay(retries, initial=_INITIAL_BACKOFF_SECONDS, maximum=maximum)
+        self._repair_at = max(
+            self._repaired_at + min(delay, self._periods.audit_period), self._clock()
+        )
         self._repairs += 1
+        self._is_repair_full = full
         self.is_repair_pending = True
 
     def sync_at(self) -> float:
@@ -162,6 +174,7 @@ class SyncScheduler:
         if self.is_repair_pending:
             self.is_repair_pending = False
             self._repaired_at = self._clock()
+            self._repair_costs[self._is_repair_full] = cost
         if full:
             self._full_at = full_at
 

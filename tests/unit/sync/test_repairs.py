@@ -7,7 +7,7 @@ notifications. The tests simulate one by adding to the fake kernel's ``changes``
 
 from __future__ import annotations
 
-from agent.sync.events import Audited, ConflictChanged, FlowsChanged
+from agent.sync.events import Audited, ConflictChanged, FlowsChanged, Synced
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, ControllerHarness
 
@@ -34,7 +34,7 @@ def seconds_until_repair(harness: ControllerHarness) -> float:
     return harness.now - started
 
 
-def test_the_repair_backoff_doubles_up_to_the_audit_period() -> None:
+def test_a_cheap_repair_never_waits_more_than_a_second() -> None:
     """The first three repairs are immediate, and only later ones back off.
 
     A single firewall reload may flush the rules several times, which shouldn't delay their repair.
@@ -43,7 +43,7 @@ def test_the_repair_backoff_doubles_up_to_the_audit_period() -> None:
 
     delays = [seconds_until_repair(harness) for _ in range(10)]
 
-    assert delays == [0.5, 0.5, 0.5, 1, 2, 4, 8, 16, 30, 30]
+    assert delays == [0.5, 0.5, 0.5, 1, 1, 1, 1, 1, 1, 1]
 
 
 def test_the_backoff_resets_after_ten_seconds_without_drift() -> None:
@@ -69,7 +69,7 @@ def test_occasional_firewall_reloads_are_not_a_conflict() -> None:
 
 def test_a_program_that_undoes_each_repair_causes_one_ongoing_conflict() -> None:
     harness = synced_harness()
-    for _ in range(25):
+    for _ in range(95):
         seconds_until_repair(harness)
 
     assert harness.notes.of(ConflictChanged) == [(V4, True, set())]
@@ -81,6 +81,47 @@ def test_a_repair_requests_cleanup_of_flows_that_bypassed_dnat() -> None:
     seconds_until_repair(harness)
 
     assert [table.is_restored for _, table in harness.notes.of(FlowsChanged)] == [True]
+
+
+def flush_prerouting(harness: ControllerHarness) -> None:
+    """Flush one built-in chain, and announce that as iptables-nft would."""
+    kernel = harness.kernels[V4]
+    kernel.has_notifications = True
+    kernel.tamper("nat", "-F PREROUTING")
+    kernel.changes.chains.add(("nat", "PREROUTING"))
+    harness.notes.events.clear()
+
+
+def test_a_partial_repair_requests_cleanup_of_flows_too() -> None:
+    harness = synced_harness()
+    flush_prerouting(harness)
+    harness.later(0.5)
+
+    assert [synced[1].full for synced in harness.notes.of(Synced)] == [False]
+    assert [table.is_restored for _, table in harness.notes.of(FlowsChanged)] == [True]
+
+
+def test_a_failed_check_is_retried_instead_of_causing_a_sync() -> None:
+    harness = synced_harness()
+    flush_prerouting(harness)
+    harness.kernels[V4].fail_reads(2)
+    syncs = []
+    for _ in range(4):
+        harness.later(0.5)
+        syncs.append(len(harness.notes.of(Synced)))
+
+    assert syncs == [0, 0, 0, 1]  # the checks are at 0.5, 1 and 2 s
+
+
+def test_the_main_loop_does_not_sleep_during_an_urgent_round() -> None:
+    """With 121 chains, the round takes two audits."""
+    harness = ControllerHarness()
+    endpoints = (f"10.0.0.{number}" for number in range(1, 121))
+    harness.list_all(cluster.service(), cluster.endpoint_slice(*endpoints))
+    harness.kernels[V4].has_notifications = harness.kernels[V4].changes.is_incomplete = True
+    harness.later(0.5)
+
+    assert [harness.wait(), harness.wait()] == [0, 29.5]
 
 
 def test_a_flushed_endpoint_chain_is_detected_immediately() -> None:

@@ -233,26 +233,37 @@ def test_retry_delay_does_not_overflow_after_many_failures() -> None:
     assert delay == 30
 
 
-def test_full_sync_is_due_an_hour_after_the_last_one() -> None:
-    """A partial sync in the meantime doesn't postpone the full sync."""
+def repair_delays(manual: ManualScheduler, repairs: int, *, cost: float, full: bool) -> list[float]:
+    """Simulate repairs that are each undone at once, and return how long each had to wait."""
+    delays = []
+    for _ in range(repairs):
+        manual.scheduler.request_repair(full=full)
+        delays.append(manual.scheduler.sync_at() - manual.clock.now)
+        manual.clock.now += delays[-1]
+        manual.scheduler.started()
+        manual.clock.now += cost
+        manual.cpu_clock.now += cost
+        manual.scheduler.succeeded(full=full)
+    return delays
+
+
+@pytest.mark.parametrize(
+    ("cost", "delays"),
+    [(0.125, [1, 1, 1, 1, 1, 1]), (1.5, [1, 2, 4, 6, 6, 6]), (20, [1, 2, 4, 8, 16, 30])],
+)
+def test_repair_backoff_stops_at_four_times_the_cost(cost: float, delays: list[float]) -> None:
+    assert repair_delays(ManualScheduler(), 9, cost=cost, full=True) == [0, 0, 0, *delays]
+
+
+def test_partial_repair_does_not_inherit_the_backoff_of_full_ones() -> None:
     manual = ManualScheduler()
-    manual.scheduler.request()
-    manual.sync(full=True)
-    manual.clock.now = 3000.0
-    manual.scheduler.request()
-    manual.sync(full=False)
+    repair_delays(manual, 9, cost=20, full=True)
 
-    assert manual.scheduler.sync_at() == 4600.0
-    assert not manual.scheduler.is_full_due()
-    manual.clock.now = 4600.0
-    assert manual.scheduler.is_full_due()
-    manual.sync(full=True)
-    assert not manual.scheduler.is_full_due()
-    assert manual.scheduler.sync_at() == 8200.0
+    assert repair_delays(manual, 1, cost=0.125, full=False) == [1]
 
 
-def test_full_sync_can_be_scheduled_earlier() -> None:
-    """``full_at`` brings the next full sync forward, to retry rules that the kernel rejected."""
+def test_full_sync_can_be_scheduled() -> None:
+    """``full_at`` schedules the next full sync, to retry rules that the kernel rejected."""
     manual = ManualScheduler()
     manual.scheduler.started()
     manual.scheduler.succeeded(full=True, full_at=1030.0)
@@ -262,8 +273,8 @@ def test_full_sync_can_be_scheduled_earlier() -> None:
     assert manual.scheduler.is_full_due()
 
 
-def test_periodic_full_syncs_can_be_disabled() -> None:
-    manual = ManualScheduler(full_period=math.inf)
+def test_no_full_sync_is_due_without_a_reason() -> None:
+    manual = ManualScheduler()
     manual.sync(full=True)
     manual.clock.now = 10**9
 
