@@ -16,32 +16,30 @@ import struct
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.kernel.netlink import FAMILIES
+from agent.kernel.nftables_netlink import HOOKS
+from agent.modes.iptables.rules import chain_names
 from agent.state.model import Family
 from agent.sync.foreign_changes import ForeignChanges
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-#: The tables that hold our rules. Querying a missing table would create it, but these two exist
-#: from the first sync onward.
-_TABLES = ("filter", "nat")
+#: The tables that hold our rules, each with a chain that is never empty. Querying a missing table
+#: would create it, but these two exist from the first sync onward.
+_TABLES = {"filter": chain_names.FORWARD, "nat": chain_names.SERVICES}
 _LEVELS = {Family.V4: socket.IPPROTO_IP, Family.V6: socket.IPPROTO_IPV6}
 _LIBC = ctypes.CDLL(None)
 _IPT_SO_GET_INFO = 64
 #: ``struct ipt_getinfo``: the table name, a bitmask of hooks, the offset of each hook's first rule,
 #: the offset of each hook's policy, the number of entries, and the size in bytes.
 _INFO = struct.Struct("=32sI5I5III")
-_OUTPUT_HOOK = 3
 
 
 class TableSize(NamedTuple):
-    """A table's size in bytes, and whether it appears to have been flushed.
-
-    ``is_flushed`` means that the OUTPUT chain is empty, although it should contain onenth's jumps.
-    """
+    """The size in bytes of a table, and of the rules in each of its built-in chains."""
 
     size: int
-    is_flushed: bool
+    chains: dict[str, int]
 
 
 def read_size(family: Family, table: str) -> TableSize | None:
@@ -60,10 +58,11 @@ def read_size(family: Family, table: str) -> TableSize | None:
         ):
             return None
 
-    _, _, *offsets, _, size = _INFO.unpack(info.raw)
+    _, hooks, *offsets, _, size = _INFO.unpack(info.raw)
     first_rules = offsets[:5]
     policies = offsets[5:]
-    return TableSize(size, is_flushed=first_rules[_OUTPUT_HOOK] == policies[_OUTPUT_HOOK])
+    chains = {name: policies[n] - first_rules[n] for n, name in enumerate(HOOKS) if hooks >> n & 1}
+    return TableSize(size, chains)
 
 
 class LegacyMonitor:
@@ -74,13 +73,15 @@ class LegacyMonitor:
 
     def __init__(self, read: Callable[[str], TableSize | None]) -> None:
         self._read = read
-        self._sizes: dict[str, int] = {}
+        self._sizes: dict[str, TableSize] = {}
+        #: How many bytes other programs have added to each table, and could remove again.
+        self._added = dict.fromkeys(_TABLES, 0)
         self._changes = ForeignChanges()
 
     def take_changes(self) -> ForeignChanges:
         """Return the tables that other programs have resized since the last call.
 
-        If a table seems to have been flushed, its OUTPUT chain is reported too.
+        Chains that may have been flushed are reported too.
         """
         self._poll_sizes()
         changes = self._changes
@@ -91,24 +92,34 @@ class LegacyMonitor:
     def writing(self) -> Iterator[None]:
         """Wrap one of our own writes, so that its size change isn't reported.
 
-        A table that looks flushed afterward is still reported, because another program may have
-        flushed it while we were writing.
+        A built-in chain that has shrunk or is empty afterward is still reported, because another
+        program may have flushed it while we were writing.
         """
         self._poll_sizes()
         yield
-        for table in _TABLES:
-            if current := self._read(table):
-                self._sizes[table] = current.size
-                if current.is_flushed:
-                    self._changes.chains.add((table, "OUTPUT"))
+        for table, before, after in self._read_sizes():
+            for chain, size in after.chains.items():
+                if size < before.chains[chain] or not size:
+                    self._changes.chains.add((table, chain))
 
     def _poll_sizes(self) -> None:
+        for table, before, after in self._read_sizes():
+            if after != before:
+                self._changes.tables.add(table)
+            for chain, size in after.chains.items():
+                # Port forwarding scripts flush PREROUTING and refill it right away.
+                is_refilled = chain == "PREROUTING" and size > before.chains[chain]
+                if size < before.chains[chain] or is_refilled:
+                    self._changes.chains.add((table, chain))
+
+            self._added[table] += after.size - before.size
+            if self._added[table] < 0 or after.size < before.size / 2:
+                self._added[table] = 0
+                self._changes.chains.add((table, _TABLES[table]))
+
+    def _read_sizes(self) -> Iterator[tuple[str, TableSize, TableSize]]:
+        """Yield each readable table with its previous and current size."""
         for table in _TABLES:
             if current := self._read(table):
-                before = self._sizes.get(table, current.size)
-                self._sizes[table] = current.size
-                if current.size != before:
-                    self._changes.tables.add(table)
-                    # A firewall that reloads its rules may already have refilled OUTPUT.
-                    if current.is_flushed or current.size < before / 2:
-                        self._changes.chains.add((table, "OUTPUT"))
+                yield table, self._sizes.get(table, current), current
+                self._sizes[table] = current

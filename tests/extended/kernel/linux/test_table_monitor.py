@@ -17,12 +17,15 @@ from structlog.testing import capture_logs
 
 from agent.kernel.netlink import NetlinkSocket
 from agent.kernel.nftables_netlink import generation
+from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.table_monitor import TableMonitor, TableWatch
-from agent.modes.iptables.kernel.legacy_monitor import read_size
+from agent.modes.iptables.kernel.backend_choice import Backend, available_tools
+from agent.modes.iptables.kernel.iptables import Iptables
+from agent.modes.iptables.kernel.legacy_monitor import LegacyMonitor, read_size
 from agent.nft.runner import find_program
 from agent.state.model import Family
 from agent.sync.foreign_changes import ForeignChanges
-from tests.support.netns.other_programs import restore
+from tests.support.netns.other_programs import InterferingRunner, restore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -109,6 +112,19 @@ def test_own_write_is_not_reported_to_any_watch_even_if_it_overflows_the_socket(
     assert (watch.take_changes(), other.take_changes()) == (ForeignChanges(), ForeignChanges())
 
 
+def test_own_write_is_told_apart_from_a_simultaneous_one(
+    namespace: Namespace, monitor: TableMonitor
+) -> None:
+    runner = InterferingRunner("iptables-nft", "-A", "FORWARD", "-j", "RETURN")
+    tool = next(tool for tool in available_tools(SubprocessRunner()) if tool.backend is Backend.NFT)
+    kernel = Iptables(tool, Family.V4, runner=runner, monitor=monitor)
+    namespace.call(kernel.take_changes)
+
+    namespace.call(kernel.restore, "*nat\n:KUBE-SEP-A - [0:0]\nCOMMIT\n")
+
+    assert kernel.take_changes().chains == {("filter", "FORWARD")}
+
+
 def test_flush_is_reported_if_our_write_begins_while_it_is_being_committed(
     namespace: Namespace, monitor: TableMonitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,14 +168,30 @@ def test_monitor_that_cannot_be_opened_warns_once_and_reports_losses_until_it_ca
 @pytest.mark.parametrize(
     ("family", "program"), [(Family.V4, "iptables-legacy"), (Family.V6, "ip6tables-legacy")]
 )
-def test_legacy_flush_is_detected_from_the_table_size(
-    namespace: Namespace, family: Family, program: str
+@pytest.mark.parametrize(
+    ("commands", "flushed"),
+    [
+        (["-A POSTROUTING -j RETURN", "-F CNI"], set()),
+        (["-F OUTPUT"], {"OUTPUT"}),
+        (["-F PREROUTING"], {"PREROUTING"}),
+        (["-D POSTROUTING 1"], {"POSTROUTING"}),
+        (["-F PREROUTING", "-A PREROUTING -p tcp -j REDIRECT"], {"PREROUTING"}),
+        (["-F KUBE-SERVICES"], {"KUBE-SERVICES"}),
+    ],
+)
+def test_legacy_flush_is_detected_from_the_sizes(
+    namespace: Namespace, family: Family, program: str, commands: list[str], flushed: set[str]
 ) -> None:
-    namespace.run([program, "-w", "-t", "nat", "-A", "OUTPUT", "-j", "RETURN"])
-    before = namespace.call(read_size, family, "nat")
-    namespace.run([program, "-w", "-t", "nat", "-F"])
-    after = namespace.call(read_size, family, "nat")
+    """Just before, a CNI plugin has added a rule to its own chain."""
+    monitor = LegacyMonitor(lambda table: read_size(family, table))
 
-    assert before is not None
-    assert after is not None
-    assert (before.is_flushed, after.is_flushed, after.size < before.size) == (False, True, True)
+    def change(*lines: str) -> ForeignChanges:
+        text = "\n".join(["*nat", *lines, "COMMIT", ""])
+        namespace.run([f"{program}-restore", "--noflush", "-w"], stdin=text)
+        return namespace.call(monitor.take_changes)
+
+    chains = ("PREROUTING", "OUTPUT", *["POSTROUTING", "KUBE-SERVICES"] * 2)
+    change("-N CNI", "-N KUBE-SERVICES", *(f"-A {chain} -j RETURN" for chain in chains))
+    change("-A CNI -j RETURN")
+
+    assert {chain for _, chain in change(*commands).chains} == flushed
