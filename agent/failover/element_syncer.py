@@ -77,6 +77,10 @@ class ElementSyncer:
         """Whether any Services are still waiting for ``write_pending`` to write their elements."""
         return bool(self._pending)
 
+    def written(self) -> set[Element]:
+        """Return the elements that should now be in the kernel."""
+        return self._node_elements.union(*self._written.values())
+
     def fill_new_table(self) -> None:
         """Write the node's IPs to an empty table, and queue all Services for ``write_pending``."""
         self._has_table = True

@@ -26,18 +26,19 @@ import math
 from typing import TYPE_CHECKING, Protocol
 
 from agent.backoff import backoff_delay
-from agent.errors import KernelError
+from agent.errors import KernelError, ReadError, as_read_error
 from agent.failover import rules
 from agent.failover.element_syncer import ElementKernel, ElementSyncer
 from agent.failover.features import Feature, MissingFeatureError
 from agent.state.model import FailoverLevel
-from agent.sync.events import FailoverChecked, FailoverSetsChecked
-from agent.sync.foreign_changes import PrecautionaryRewrite
+from agent.sync.events import AuditFailed, FailoverChecked, FailoverSetsChecked
+from agent.sync.foreign_changes import LossRecovery
 from agent.sync.scheduler import max_repair_delay
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from agent.failover.sets import Element
     from agent.state.model import Family
     from agent.sync.events import DestinationsChanged, DestinationsChanging, ReportEvent
     from agent.sync.foreign_changes import ForeignChanges
@@ -81,8 +82,11 @@ class TableKernel(ElementKernel, Protocol):
     def take_changes(self) -> ForeignChanges:
         """Return what other programs have touched since the last call or ``start_replace``."""
 
-    def has_rules(self) -> bool:
-        """Return whether the table exists, isn't dormant, and has a rule."""
+    def rule_counts(self) -> Mapping[str, int]:
+        """Count the rules in each nonempty chain. Empty if the table is missing or dormant."""
+
+    def elements(self) -> set[Element]:
+        """Return the elements of the sets that the agent fills."""
 
     def overflows(self) -> Mapping[str, int]:
         """Map set names to how many packets have found the set full since the table was written."""
@@ -129,7 +133,7 @@ class TableSyncer:
         self._missing = (
             {Feature.RAW_SOCKETS} if needs_raw_sockets and not has_raw_sockets else set()
         )
-        self._rewrite = PrecautionaryRewrite()
+        self._recovery = LossRecovery()
         self._drift: str | None = None
         self._overflows: Mapping[str, int] = {}
         self._full_until: dict[str, float] = {}  # set name -> when to stop reporting it as full
@@ -168,8 +172,7 @@ class TableSyncer:
         if self.is_intact and not self._is_writing and self._level is not FailoverLevel.NONE:
             with self._rewrite_on_error():
                 self._elements.write_pending()
-                self._check_overflows()
-                self._check_for_drift()
+                self._check()
         if self._is_writing or (not self.is_intact and self._clock() >= self._write_at):
             self._write()
         return self.is_intact and self._elements.has_pending
@@ -190,6 +193,15 @@ class TableSyncer:
             yield
         except KernelError as error:
             self._invalidate(str(error))
+
+    def _check(self) -> None:
+        """Run the checks that are due. A failed read is no reason to rewrite the table."""
+        try:
+            with as_read_error():
+                self._check_for_drift()
+                self._check_overflows()
+        except ReadError as error:
+            self._report(AuditFailed(self._kernel.family, error))
 
     def _check_overflows(self) -> None:
         """Report which sets have overflowed in the last minute, whenever that list changes."""
@@ -216,16 +228,23 @@ class TableSyncer:
         self._check_at = now + _POLL_SECONDS
 
         changes = self._kernel.take_changes()
-        self._rewrite.is_needed |= changes.is_incomplete
-        if changes.tables or (changes.is_incomplete and not self._kernel.has_rules()):
+        self._recovery.is_needed |= changes.is_incomplete
+        if changes.tables or (changes.is_incomplete and not self._has_all_rules()):
             self._invalidate("table changed")
         elif now >= self._audit_at:
             self._audit_at = now + self._audit_period
             # The node's conntrack timeouts are copied into the table, and send no notifications.
             if self._kernel.timeouts() != self._timeouts:
                 self._invalidate("conntrack timeouts changed")
-            elif self._rewrite.take_due():
-                self._forget_table()  # rewrite it, but don't report drift that may not exist
+            elif self._recovery.take_due():
+                if not self._has_all_rules() or self._kernel.elements() != self._elements.written():
+                    self._invalidate("table changed")
+                self._recovery.is_needed = False
+
+    def _has_all_rules(self) -> bool:
+        chains = rules.chains(self._kernel.family, self._level, missing=self._missing)
+        expected = {name: len(chain.rules) for name, chain in chains.items() if chain.rules}
+        return self._kernel.rule_counts() == expected
 
     def _invalidate(self, drift: str) -> None:
         self._forget_table()
@@ -304,7 +323,7 @@ class TableSyncer:
         return not self._elements.has_pending
 
     def _start_replace(self) -> None:
-        self._rewrite.is_needed = False
+        self._recovery.is_needed = False
         self._timeouts = self._kernel.timeouts()
         commands = rules.replace_table(
             self._kernel.family,

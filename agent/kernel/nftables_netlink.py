@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -59,6 +60,7 @@ _CHAIN_NAME = 3
 _CHAIN_HOOK = 4
 _RULE_TABLE = 1
 _RULE_CHAIN = 2
+_RULE_HANDLE = 3
 _RULE_EXPRESSIONS = 4
 _RULE_USERDATA = 7
 _GENERATION_ID = 1
@@ -259,6 +261,16 @@ def delete_table(family: Family, table: str) -> None:
     action = f"deleting the {family.value} table {table}"
     with NetlinkSocket() as channel:
         channel.commit(action, FAMILIES[family], [(_DELETE_TABLE, string(_TABLE_NAME, table))])
+
+
+def rule_counts(family: Family, table: str) -> Counter[str]:
+    """Count the rules in each of a table's chains."""
+    action = f"reading {family.value} {table}"
+    body = string(_RULE_TABLE, table)
+    with NetlinkSocket() as channel:
+        data = channel.dump_despite_changes(action, FAMILIES[family], _GET_RULE, body)
+    chains = {rule[_RULE_HANDLE]: rule[_RULE_CHAIN] for rule in map(values, messages(data))}
+    return Counter(map(decode_string, chains.values()))
 
 
 def rule_comments(family: Family, table: str) -> dict[str, list[str]]:

@@ -111,7 +111,7 @@ class NftSet(NamedTuple):
         A missing set is treated as empty.
         """
         try:
-            data = channel.dump_all(
+            data = channel.dump_despite_changes(
                 self._action(), FAMILIES[self.family], _GET_ELEMENTS, self._names()
             )
         except NetlinkError as error:
@@ -139,6 +139,13 @@ class NftSet(NamedTuple):
             if error.number != errno.ENOENT and not isinstance(error, DumpInterruptedError):
                 raise
         return elements
+
+    def size(self, channel: NetlinkSocket) -> int:
+        """Count the elements of an existing set, whatever their type."""
+        family = FAMILIES[self.family]
+        data = channel.dump_despite_changes(self._action(), family, _GET_ELEMENTS, self._names())
+        lists = (values(reply).get(_NFTA_SET_ELEM_LIST_ELEMENTS, b"") for reply in messages(data))
+        return len({element for elements in lists for element in nested_values(elements)})
 
     def expirations(self, channel: NetlinkSocket, keys: Sequence[SetKey]) -> dict[SetKey, float]:
         """Look up the given keys, and map each element found to the seconds until it expires."""

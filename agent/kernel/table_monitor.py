@@ -122,7 +122,7 @@ class TableMonitor:
                 logs.get().warning(text, error=str(error))
         self._has_warned = self._socket is None
 
-    def dispatch(self, received: _Received) -> None:
+    def dispatch(self, received: _Received, *, during_own_write: bool = False) -> None:
         """Pass the result of ``receive`` to the watches that it concerns."""
         for datagram in received.datagrams:
             for notification in map(_parse, messages(datagram)):
@@ -130,7 +130,7 @@ class TableMonitor:
                     watch.record(notification)
         if not received.is_complete:
             for watch in self._watches.values():
-                watch.record_loss()
+                watch.record_loss(during_own_write=during_own_write)
 
 
 class TableWatch:
@@ -191,7 +191,7 @@ class TableWatch:
             # wrote, so it doesn't matter what the notifications say or whether any were lost.
             received = self._monitor.receive()
             if before is None or generation() != before + committed:
-                self._monitor.dispatch(received)
+                self._monitor.dispatch(received, during_own_write=True)
                 if committed and not is_large:
                     self.discard_own_write()
 
@@ -217,9 +217,10 @@ class TableWatch:
         while self._recent:
             self._changes.update(self._recent.popitem()[1])
 
-    def record_loss(self) -> None:
+    def record_loss(self, *, during_own_write: bool) -> None:
         """Note that notifications may have been lost."""
         self._changes.is_incomplete = True
+        self._changes.is_loss_unexplained |= not during_own_write
 
     def record(self, notification: _Notification) -> None:
         """Note a change to one of the watched tables."""

@@ -67,7 +67,7 @@ def _fails_always(run: Run, rng: random.Random) -> Iterator[None]:
 def _listing_fails(run: Run, rng: random.Random) -> Iterator[None]:
     """Make all commands that read rules, such as iptables-save, fail.
 
-    With iptables-nft, the agent mostly reads with iptables-restore, so it may not notice this fault.
+    With iptables-nft, the agent reads with iptables-restore, so it may not notice this fault.
     """
     message, status = rng.choice(_errors(run))
     with run.stage.tools.doing(_READ + f"echo {message!r} >&2; exit {status}\n"):

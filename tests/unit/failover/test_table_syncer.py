@@ -17,10 +17,12 @@ from __future__ import annotations
 
 import itertools
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
 from agent.errors import KernelError
+from agent.failover import rules
 from agent.failover.element_syncer import HOLD_SECONDS
 from agent.failover.elements import all_elements
 from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
@@ -108,8 +110,12 @@ class FakeTable:
         changes, self.foreign = self.foreign, ForeignChanges()
         return changes
 
-    def has_rules(self) -> bool:
-        return bool(self.text)
+    def rule_counts(self) -> dict[str, int]:
+        chains = rules.chains(self.family, FailoverLevel.RETRY) if self.text else {}
+        return {name: len(chain.rules) for name, chain in chains.items() if chain.rules}
+
+    def elements(self) -> set[Element]:
+        return set(self.present)
 
     def overflows(self) -> dict[str, int]:
         return dict(self.counters)
@@ -220,23 +226,26 @@ def test_flush_whose_notifications_were_lost_is_repaired_immediately(harness: Ha
     assert harness.is_complete()
 
 
-def test_lost_notifications_cause_one_rewrite_that_is_not_reported_as_drift(
-    harness: Harness,
-) -> None:
+def test_element_deleted_during_a_loss_is_restored_by_the_next_audit(harness: Harness) -> None:
+    harness.table.present.pop()
     harness.table.foreign.is_incomplete = True
-    harness.advance(10 * AUDIT_PERIOD)
-    assert harness.events[1:] == [FailoverChecked(Family.V4)]
+    harness.advance(AUDIT_PERIOD + 2)
+    assert harness.is_complete()
 
 
-def test_table_stays_in_use_between_rewrites_while_notifications_keep_getting_lost(
-    harness: Harness,
-) -> None:
-    """After the first write, the table is rewritten in the first, third and seventh audit."""
+def test_failed_check_causes_no_rewrite(harness: Harness) -> None:
+    harness.table.foreign.is_incomplete = True
+    with mock.patch.object(harness.table, "rule_counts", side_effect=KernelError("timed out")):
+        harness.advance(1)
+    harness.advance(AUDIT_PERIOD)
+    assert len(harness.table.writes) == 1
+
+
+def test_intact_table_is_kept_while_notifications_keep_getting_lost(harness: Harness) -> None:
     for _ in range(300):
         harness.table.foreign.is_incomplete = True
         harness.advance(1)
-        assert harness.is_complete()
-    assert len(harness.table.writes) == 4
+    assert len(harness.table.writes) == 1
 
 
 def test_failed_element_update_rewrites_the_table_immediately(harness: Harness) -> None:
@@ -260,11 +269,11 @@ def test_failures_are_reported_and_retried_with_backoff() -> None:
     assert harness.events[-1] == FailoverChecked(Family.V4)
 
 
-def test_repairs_slow_down_while_another_program_keeps_changing_the_table(harness: Harness) -> None:
+def test_cheap_repairs_of_constant_changes_run_once_per_second(harness: Harness) -> None:
     for _ in range(240):
         harness.table.tamper()
         harness.advance(0.5)
-    assert len(harness.table.writes) <= 10
+    assert harness.table.writes[-1] - harness.table.writes[-2] == 1
 
 
 def test_level_none_deletes_the_table() -> None:

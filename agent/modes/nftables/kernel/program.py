@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import platform
 import re
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from agent import logs
@@ -17,6 +18,8 @@ from agent.errors import (
     as_read_error,
 )
 from agent.kernel import nftables_netlink
+from agent.kernel.netlink import NetlinkSocket
+from agent.kernel.nftables_sets import NftSet
 from agent.kernel.subprocess_runner import is_transient
 from agent.modes.interface import Capabilities
 from agent.modes.nftables.kernel import calico
@@ -33,6 +36,8 @@ from agent.state.addresses import canonical_addresses
 from agent.state.model import Family, NodeConfig
 
 if TYPE_CHECKING:
+    from collections.abc import Set as AbstractSet
+
     from agent.kernel.subprocess_runner import Runner
     from agent.kernel.table_monitor import TableWatch
     from agent.sync.foreign_changes import ForeignChanges
@@ -150,6 +155,13 @@ class Nft:
         """Return whether the table exists, isn't dormant, and has a rule in a base chain."""
         with as_read_error():
             return nftables_netlink.has_active_rules(self._family, TABLE)
+
+    def sizes(self, sets: AbstractSet[str]) -> tuple[Counter[str], Counter[str]]:
+        """Count the rules in each chain, and the elements in each of the named sets and maps."""
+        with as_read_error(), NetlinkSocket() as channel:
+            names = sets & nftables_netlink.set_names(self._family, TABLE)
+            elements = {name: NftSet(self._family, TABLE, name, ()).size(channel) for name in names}
+            return nftables_netlink.rule_counts(self._family, TABLE), Counter(elements)
 
     def take_changes(self) -> ForeignChanges:
         """Return what other programs have touched since the last call."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
+    from collections import Counter
     from collections.abc import Set as AbstractSet
 
     from agent.sync.foreign_changes import ForeignChanges
@@ -43,6 +44,9 @@ class NftablesKernel(Protocol):
 
     def has_rules(self) -> bool:
         """Return whether the table exists, isn't dormant, and has a rule in a base chain."""
+
+    def sizes(self, sets: AbstractSet[str]) -> tuple[Counter[str], Counter[str]]:
+        """Count the rules in each chain, and the elements in each of the named sets and maps."""
 
     def take_changes(self) -> ForeignChanges:
         """Return what other programs have touched since the last call."""

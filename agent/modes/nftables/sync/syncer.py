@@ -16,13 +16,14 @@ Service whose steps time out on their own is quarantined.
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.modes.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE, TABLE
 from agent.modes.nftables.sync.steps import Step, StepPlanner, listed_content, skeleton
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, RuleStatistics, SyncResult
-from agent.sync.foreign_changes import PrecautionaryRewrite
+from agent.sync.foreign_changes import LossRecovery
 from agent.sync.quarantine import rejected_items
 from agent.sync.size_limit import MIN_TRANSACTION_CHARS
 
@@ -63,7 +64,8 @@ class NftablesSyncer(FamilySyncer):
         self._is_first_sync = True  # until one succeeds
         self._is_modified = False  # by another program, since the last full sync began
         self._needs_flush_check = False
-        self._rewrite = PrecautionaryRewrite()
+        self._needs_size_check = False
+        self._rewrite = LossRecovery()
 
     @property
     def node(self) -> NodeConfig:
@@ -110,10 +112,21 @@ class NftablesSyncer(FamilySyncer):
         return outcome
 
     def audit(self) -> list[Drift]:
-        """Like ``audit_changes``, but also request a full sync if notifications were lost."""
-        drift = self.audit_changes()
+        """Like ``audit_changes``, but also make up for lost notifications.
+
+        A loss normally calls for a full sync. But one also occurs whenever another program commits
+        during a large write of ours, so on a busy node, the IP families' full syncs would trigger
+        each other forever. After such a loss, we only count the rules and elements.
+        """
+        self._poll()
         self.needs_full |= self._rewrite.take_due()
-        return drift
+        if self._needs_size_check and not (self.needs_full or self._rewrite.is_needed):
+            content = self.rules.content()
+            rules = Counter({name: len(chain.rules) for name, chain in content.chains.items()})
+            elements = Counter({name: len(keys) for name, keys in content.elements.items()})
+            self._is_modified |= self._kernel.sizes(elements.keys()) != (rules, elements)
+            self._needs_size_check = False
+        return self.audit_changes()
 
     def audit_changes(self) -> list[Drift]:
         """Report drift if another program has modified the table since the last full sync.
@@ -131,8 +144,9 @@ class NftablesSyncer(FamilySyncer):
     def _poll(self) -> None:
         changes = self._kernel.take_changes()
         self._is_modified |= bool(changes.tables)
+        self._rewrite.is_needed |= changes.is_loss_unexplained
         if changes.is_incomplete:
-            self._needs_flush_check = self._rewrite.is_needed = True
+            self._needs_flush_check = self._needs_size_check = True
 
     # Writing -----------------------------------------------------------------------------
 
@@ -144,17 +158,11 @@ class NftablesSyncer(FamilySyncer):
             self.rules.restart_round_robins(store)
 
         self._kernel.take_changes()  # they are about to be overwritten
-        self._is_modified = False
+        self._is_modified = self._needs_size_check = False
         self._replace(store, outcome)
         self._is_first_sync = False
-
-        # Notifications are lost whenever another program commits anything during a large write. If
-        # this sync made up for an earlier loss, settle for the flush check, or a busy node would
-        # rewrite its table forever.
         outcome.follows_loss = self._rewrite.is_needed
-        self._poll()
-        if outcome.follows_loss:
-            self._rewrite.is_needed = False
+        self._rewrite.is_needed = False
 
     def _apply(self, commands: str, outcome: SyncResult) -> None:
         outcome.transactions += 1

@@ -120,3 +120,33 @@ def test_nftables_changes_that_leave_the_rules_alone_are_repaired(host: Host) ->
     with losing_notifications(host, agent):
         change_nftables(host, "flush set {table} {set}")
     until(lambda: read_nftables(host) == intact, what=agent.recent_log)
+
+
+def test_intact_failover_table_survives_lost_notifications(host: Host) -> None:
+    """A rewrite would forget what the rules have learned, and give the table a new handle."""
+    agent = start_agent(host, "nft")
+
+    def header() -> str:
+        listing = host.namespace.run(["nft", "--handle", "list", "table", "ip", FAILOVER]).stdout
+        return listing.partition("\n")[0]
+
+    def audits() -> float:
+        return agent.metric("onenth_audit_rounds_total", ip_family="IPv4", result="same") or 0
+
+    before = header()
+    with losing_notifications(host, agent):
+        pass
+    enough = audits() + 5
+    until(lambda: audits() >= enough)
+
+    assert header() == before
+
+
+def test_failover_rule_deleted_during_a_loss_is_restored(host: Host) -> None:
+    agent = start_agent(host, NFTABLES)
+    intact = read_nftables(host)
+
+    with losing_notifications(host, agent):
+        host.namespace.run(["nft", f"flush chain ip {FAILOVER} steer-output"])
+
+    until(lambda: read_nftables(host) == intact, what=agent.recent_log)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import pytest
 
@@ -79,6 +79,9 @@ class FakeNft:
 
     def has_rules(self) -> bool:
         return not self.is_flushed
+
+    def sizes(self, sets: object) -> NoReturn:
+        raise AssertionError(f"only tests with a real kernel can count the elements of {sets}")
 
     def take_changes(self) -> ForeignChanges:
         changes, self.changes = self.changes, ForeignChanges()
@@ -222,38 +225,18 @@ def test_audit_reports_foreign_changes_until_the_next_full_sync() -> None:
     assert node.syncer.audit() == []
 
 
-def audits_that_rewrite(node: NftablesNode, *, keeps_losing: bool) -> list[int]:
-    """Run 50 audits, and return the numbers of those that asked for a full sync."""
-    numbers = []
-    for number in range(50):
-        node.kernel.changes.is_incomplete |= keeps_losing
-        assert node.syncer.audit() == []
-        if node.syncer.needs_full:
-            numbers.append(number)
-            node.syncer.sync(node.store)
-    return numbers
-
-
 def test_rewrites_back_off_while_notifications_keep_getting_lost() -> None:
     node = NftablesNode()
     node.syncer.sync(node.store)
+    audits_that_rewrite = []
+    for number in range(50):
+        node.kernel.changes = ForeignChanges(is_incomplete=True, is_loss_unexplained=True)
+        assert node.syncer.audit() == []
+        if node.syncer.needs_full:
+            audits_that_rewrite.append(number)
+            node.syncer.sync(node.store)
 
-    assert audits_that_rewrite(node, keeps_losing=True) == [0, 2, 6, 14, 30, 46]
-
-
-def test_table_is_rewritten_once_if_each_write_loses_notifications(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """This happens in a large cluster if another program commits to its own tables all the time."""
-    node = NftablesNode()
-
-    def apply(_commands: str) -> None:
-        node.kernel.changes.is_incomplete = True
-
-    monkeypatch.setattr(node.kernel, "apply", apply)
-    node.syncer.sync(node.store)
-
-    assert audits_that_rewrite(node, keeps_losing=False) == [0]
+    assert audits_that_rewrite == [0, 2, 6, 14, 30, 46]
 
 
 def test_flush_whose_notifications_were_lost_is_found_without_an_audit() -> None:
