@@ -188,6 +188,9 @@ class NoKernel:
     def restore(self, text: str) -> None:
         """Discard the input."""
 
+    def check_extensions(self) -> None:
+        """Report that every match and target works."""
+
     def save(self, table: str) -> str:
         """Return iptables-save output for an empty table."""
         return f"*{table}\nCOMMIT\n"

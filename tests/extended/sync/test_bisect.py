@@ -150,6 +150,9 @@ class RejectingKernel(Kernel):
     def is_dormant(self, table: str) -> bool:  # noqa: ARG002
         return False
 
+    def check_extensions(self) -> None:
+        pass
+
     def wake(self, table: str) -> None:
         pass
 

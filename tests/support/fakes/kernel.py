@@ -117,6 +117,9 @@ class FakeKernel:
                 stderr=str(error),
             ) from error
 
+    def check_extensions(self) -> None:
+        """Succeed. Missing extensions are only tested with the real iptables."""
+
     def save(self, table: str) -> str:
         """Return a table in the format of ``iptables-save -t TABLE``."""
         self._maybe_fail_read()

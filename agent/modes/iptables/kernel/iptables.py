@@ -41,13 +41,14 @@ from agent.modes.iptables.kernel.save_by_chain import (
 )
 from agent.modes.iptables.rules.base_chains import CANARY_TABLES
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
+from agent.modes.iptables.sync.kernel_interface import TableUpdate
 from agent.state.model import Family
 from agent.sync.foreign_changes import ForeignChanges
 from agent.sync.quarantine import RetryTimer
 from agent.sync.size_limit import BATCH_CHARS
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Sequence
 
     from agent.kernel.subprocess_runner import Runner, ToolResult
     from agent.kernel.table_monitor import TableMonitor
@@ -65,6 +66,14 @@ _DUMP_TIMEOUTS = {Backend.NFT: 10.0, Backend.LEGACY: 30.0}
 BATCH_SIZES = {Backend.NFT: BATCH_CHARS, Backend.LEGACY: math.inf}
 #: Without this match, most Services would be quarantined on a node that looks healthy.
 _LOAD_BALANCING_RULE = "-m statistic --mode random --probability 0.5 -j RETURN"
+#: These nat rules use all the other matches and targets that ordinary Services need.
+_ESSENTIAL_RULES = (
+    "-m addrtype --dst-type LOCAL -m conntrack --ctstate NEW -j MARK --or-mark 0x1",
+    "-p tcp -m tcp --dport 1 -m comment --comment probe -j DNAT --to-destination :1",
+    "-p udp -m udp --dport 1 -m mark --mark 0x1 -j MASQUERADE",
+)
+#: A legacy table of more than this many bytes is too slow to rewrite just for a probe.
+_LARGE_LEGACY_TABLE_BYTES = 1 << 20
 _NO_CHAIN = "No chain/target/match by that name"
 #: What iptables prints when it fails with errno 0. The message can be misleading: iptables-nft
 #: 1.8.10 sometimes prints it when the requested chain simply doesn't exist.
@@ -130,7 +139,18 @@ class Iptables:
                 already been updated.
         """
         with self._writing(text):
-            self._restore_or_raise(text)
+            self._restore_or_raise(text, action="restoring a transaction")
+
+    def check_extensions(self) -> None:
+        """Raise RestoreError unless the matches and targets that ordinary Services need all work.
+
+        A large legacy table only gets ``iptables-restore --test``. That reveals a broken iptables
+        installation, but doesn't consult the kernel.
+        """
+        legacy = read_size(self.family, "nat") if self.tool.backend is Backend.LEGACY else None
+        options = ["--test"] if legacy and legacy.size > _LARGE_LEGACY_TABLE_BYTES else []
+        action = "testing the matches and targets that all Services need"
+        self._restore_or_raise(_probe_input("nat", _ESSENTIAL_RULES), *options, action=action)
 
     def _writing(self, text: str) -> contextlib.AbstractContextManager[None]:
         """Return a context in which writing ``text`` isn't reported as another program's change."""
@@ -138,8 +158,8 @@ class Iptables:
             return self._watch.writing(text.count("\n"), transactions=text.count("\nCOMMIT"))
         return self._watch.writing() if self._watch else contextlib.nullcontext()
 
-    def _restore_or_raise(self, text: str) -> None:
-        result = self._run_restore(text)
+    def _restore_or_raise(self, text: str, *options: str, action: str) -> None:
+        result = self._run_restore(text, *options)
         if isinstance(self._watch, TableWatch):
             self._watch.identify_writer(result.pid)
         if result.status == 0:
@@ -149,7 +169,7 @@ class Iptables:
         table = restore_errors.rejected_table(kind, line, text)
         if table and self.tool.backend is Backend.LEGACY and not self._can_write(table):
             kind = RestoreErrorKind.BUSY
-        message = self._failure_message("restoring a transaction", result)
+        message = self._failure_message(action, result)
         raise RestoreError(message, kind, line=line, stderr=stderr_excerpt(result.err))
 
     def save(self, table: str) -> str:
@@ -262,11 +282,12 @@ class Iptables:
         unchanged = f"*{table}\n:{PROBE_CHAIN} - [0:0]\n-X {PROBE_CHAIN}\nCOMMIT\n"
         return self._run_restore(unchanged).status == 0
 
-    def _run_restore(self, text: str) -> ToolResult:
+    def _run_restore(self, text: str, *options: str) -> ToolResult:
         argv = [
             *self.tool.command(self.family, "-restore"),
             "--noflush",
             "--counters",
+            *options,
             *self._wait_args,
         ]
         with as_restore_error():
@@ -331,13 +352,17 @@ def _rule_error(iptables: Iptables, rule: str) -> RestoreError | None:
     This briefly adds the rule, because ``iptables-restore --test`` doesn't consult the kernel.
     It uses the filter table, since rewriting a large legacy nat table can take several seconds.
     """
-    start = f"*filter\n:{PROBE_CHAIN} - [0:0]\n"
     try:
-        iptables.restore(
-            f"{start}-A {PROBE_CHAIN} {rule}\nCOMMIT\n{start}-X {PROBE_CHAIN}\nCOMMIT\n"
-        )
+        iptables.restore(_probe_input("filter", [rule]))
     except RestoreError as error:
         if is_transient(error):
             raise ReadError(str(error)) from error
         return error
     return None
+
+
+def _probe_input(table: str, rules: Sequence[str]) -> str:
+    """Return the input that adds ``rules`` to a chain that sees no packets, and then deletes it."""
+    cleanup = TableUpdate(table)
+    cleanup.delete(PROBE_CHAIN)
+    return TableUpdate(table, {PROBE_CHAIN: rules}).text() + cleanup.text()

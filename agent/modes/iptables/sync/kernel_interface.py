@@ -84,6 +84,9 @@ class Kernel(Protocol):
             RestoreError: The input was rejected, or iptables-restore could not be run.
         """
 
+    def check_extensions(self) -> None:
+        """Raise RestoreError if a match or target that ordinary Services need doesn't work."""
+
     def save(self, table: str) -> str:
         """Return the table's chains and rules as ``iptables-save -t TABLE`` prints them.
 

@@ -195,7 +195,7 @@ class IptablesSyncer(FamilySyncer):
     # Writing -----------------------------------------------------------------------------
 
     def _repair(self, drift: Sequence[Drift], outcome: SyncResult) -> None:
-        """Write the pending changes and what has drifted, and decide whether a full sync follows."""
+        """Write the pending changes and what has drifted, and decide if a full sync follows."""
         damaged = {item.service for item in drift if item.service}
         chains = {(item.table, item.chain) for item in drift if item.chain}
         services = sorted(self._pending | damaged)
@@ -222,12 +222,17 @@ class IptablesSyncer(FamilySyncer):
 
     def _write_everything(self, outcome: SyncResult) -> None:
         """Read the kernel's rules, write the outdated chains, and delete the unused ones."""
+        is_first = not self.planner.accepted.shared  # no sync has succeeded yet
+        if is_first:
+            # A broken image would otherwise quarantine every Service, and so delete working rules.
+            self.kernel.check_extensions()
+
         self._audit.reset()
         self.rules.allow_tree(allowed=not self._tree_retry.is_waiting)
         known = self.rules.services.keys() | self.planner.accepted.services.keys()
         services = sorted(known | self._pending)
         view = read_view(self.kernel, self.rules)
-        if not self.planner.accepted.shared:  # no sync has succeeded yet
+        if is_first:
             self._inherited_udp |= view.udp_destinations
 
         # Each failure quarantines another Service, gives up the tree or raises, so this terminates.

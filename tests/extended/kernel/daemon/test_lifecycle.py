@@ -300,3 +300,27 @@ def test_quotation_mark_in_foreign_rules_does_not_block_the_sync(
     host.namespace.run(["xtables-nft-multi", "iptables", *rule])
 
     assert host.agent().start().get("/readyz").status == 200
+
+
+@pytest.mark.parametrize(
+    ("backend", "extension"), [("nft", "tcp"), ("nft", "udp"), ("legacy", "NAT")]
+)
+def test_agent_with_a_broken_iptables_keeps_the_old_rules_and_stays_unready(
+    host: Host, tmp_path: Path, backend: str, extension: str
+) -> None:
+    """A rolling update to such an image stops at the first node."""
+    libraries = tmp_path / "xtables"
+    libraries.mkdir()
+    for library in Path("/usr/lib").glob("*/xtables/*.so"):
+        if not library.stem.endswith(extension):
+            (libraries / library.name).symlink_to(library)
+    put_service(host)
+    old = host.agent(backend=backend).start()
+    old.stop()
+    rules = old.tables()
+
+    new = host.agent(backend=backend, environment={"XTABLES_LIBDIR": str(libraries)}).launch()
+    error = new.wait_logged("sync failed", family="IPv4")["error"]
+
+    assert "matches and targets that all Services need" in error
+    assert (new.tables(), new.get("/readyz").status) == (rules, 503)

@@ -18,6 +18,7 @@ from agent.errors import (
     RestoreErrorKind,
     ToolTimeoutError,
 )
+from agent.kernel.netlink import NetlinkSocket
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool
 from agent.modes.iptables.kernel.iptables import Iptables, probe
 from agent.modes.iptables.kernel.save_by_chain import UNREADABLE
@@ -53,20 +54,17 @@ def restore_error(iptables: Iptables, *lines: str) -> tuple[RestoreErrorKind, in
     return caught.value.kind, caught.value.line
 
 
-def test_restored_rules_are_read_back(iptables: Iptables) -> None:
+def test_restored_rules_are_read_back(iptables: Iptables, namespace: Namespace) -> None:
     rule = f"-A ONE -s {LOCALHOST[iptables.family]} -p tcp -j TWO"
     iptables.restore(f"*nat\n:ONE - [0:0]\n:TWO - [0:0]\n{rule}\nCOMMIT\n")
-    saved = iptables.save("nat").splitlines()
+    saved = namespace.call(iptables.save, "nat").splitlines()
 
     assert iptables.chain("nat", "ONE") == [rule]
     assert iptables.chain("nat", "TWO") == []
     assert iptables.chain("nat", "THREE") is None
     assert iptables.chain("nat", "PREROUTING") == []
-    assert [line for line in saved if line.startswith((":ONE", ":TWO", "-A"))] == [
-        ":ONE - [0:0]",
-        ":TWO - [0:0]",
-        rule,
-    ]
+    lines = [line for line in saved if line.startswith((":ONE", ":TWO", "-A"))]
+    assert sorted(lines) == [rule, ":ONE - [0:0]", ":TWO - [0:0]"]
 
 
 @pytest.mark.parametrize(
@@ -188,7 +186,7 @@ def test_rule_that_the_kernel_rejects_is_an_input_error(
     expected = commit if iptables.tool.backend is Backend.LEGACY else commit - 1
     assert rejection == (RestoreErrorKind.INPUT, expected)
     assert iptables.chain("filter", "ONE") == ["-A ONE -j ACCEPT"]
-    assert PROBE_CHAIN not in iptables.save("filter")
+    assert PROBE_CHAIN not in iptables.save_all()
 
 
 def test_first_table_is_written_once_if_the_second_is_rejected(iptables: Iptables) -> None:
@@ -246,7 +244,7 @@ def test_restore_error_has_the_path_of_an_unusable_lock_file(
     assert caught.value.kind is RestoreErrorKind.BROKEN
 
 
-def test_concurrent_restores_all_succeed(iptables: Iptables) -> None:
+def test_concurrent_restores_all_succeed(iptables: Iptables, namespace: Namespace) -> None:
     """Four threads add five chains each, and no restore may overwrite another's rules."""
     failures: list[BaseException] = []
 
@@ -265,7 +263,7 @@ def test_concurrent_restores_all_succeed(iptables: Iptables) -> None:
         thread.join()
 
     assert failures == []
-    assert iptables.save("nat").count("-j RETURN") == 20
+    assert namespace.call(iptables.save, "nat").count("-j RETURN") == 20
 
 
 def test_probe_finds_usable_families_and_counters(tool: Tool, namespace: Namespace) -> None:
@@ -304,14 +302,43 @@ def iptables_that_times_out(namespace: Namespace, *commands: str) -> Iptables:
     return Iptables(installed_tool(Backend.NFT), Family.V4, runner=BusyRunner(namespace))
 
 
-def test_nft_table_is_listed_by_chain_if_its_dump_times_out(namespace: Namespace) -> None:
+def test_nft_table_is_read_without_iptables_save(namespace: Namespace) -> None:
+    """It starts over after each commit by another program, so it may never finish."""
     iptables = iptables_that_times_out(namespace, "iptables-save")
 
     assert "\n:ONE - [0:0]\n-A ONE -j RETURN\n" in namespace.call(iptables.save, "nat")
 
 
-def test_timeout_of_the_dump_is_reported_if_listing_by_chain_fails(namespace: Namespace) -> None:
-    iptables = iptables_that_times_out(namespace, "iptables-save", "iptables-restore")
+def test_timeout_of_a_batch_is_a_timeout_of_the_dump(namespace: Namespace) -> None:
+    iptables = iptables_that_times_out(namespace, "iptables-restore")
 
-    with pytest.raises(DumpTimeoutError, match="iptables-save"):
+    with pytest.raises(DumpTimeoutError, match="iptables-restore"):
         namespace.call(iptables.save, "nat")
+
+
+def test_chains_are_listed_although_commits_interrupt_every_dump(
+    namespace: Namespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = {f"C{number}" for number in range(2000)}
+    restore(namespace, "nft", "nat", *(f":{name} - [0:0]" for name in names))
+    iptables = Iptables(installed_tool(Backend.NFT), Family.V4, runner=NamespaceRunner(namespace))
+    read = NetlinkSocket._read
+
+    def commit_and_read(channel: NetlinkSocket, action: str) -> bytes:
+        restore(namespace, "nft", "filter", "-A INPUT -j RETURN")
+        return read(channel, action)
+
+    monkeypatch.setattr(NetlinkSocket, "_read", commit_and_read)
+
+    assert namespace.call(iptables.chains, "nat") == names
+
+
+def test_large_legacy_table_passes_the_extension_check_unchanged(namespace: Namespace) -> None:
+    restore(namespace, "legacy", "nat", *["-A OUTPUT -j RETURN"] * 8000)
+    iptables = Iptables(
+        installed_tool(Backend.LEGACY), Family.V4, runner=NamespaceRunner(namespace)
+    )
+
+    namespace.call(iptables.check_extensions)
+
+    assert iptables.chain("nat", PROBE_CHAIN) is None
