@@ -39,7 +39,7 @@ from agent.daemon import preflight
 from agent.daemon.event_queue import EventQueue
 from agent.daemon.failover import Failover
 from agent.daemon.mode_choice import choose_mode
-from agent.daemon.rules_check import RulesCheck
+from agent.daemon.rules_check import find_service_rules
 from agent.daemon.settings_check import KernelCheck
 from agent.daemon.shutdown import CancellableRunner, Signals, StoppedError
 from agent.daemon.watchdog import Watchdog
@@ -201,12 +201,17 @@ class _Agent:
         timeout = config.sync_period * _MAX_PENDING_SYNC_PERIODS
         self._watchdog = Watchdog(max(timeout, _MIN_HANG_SECONDS))
         cleanups.callback(self._watchdog.close)
-        self._health = HealthState(
-            timeout, families, api_failure=watch_metrics.api_failure, is_hung=self._watchdog.is_hung
-        )
         modes = all_modes(config, SubprocessRunner())
-        self._rules_check = RulesCheck(self._health, modes, config.sync_period)
-        self._rules_check.step()
+        self._health = HealthState(
+            timeout,
+            families,
+            find_rules=functools.partial(find_service_rules, modes, families),
+            watches_node=not config.manifests,
+            unavailable={} if config.ip_families else missing,
+            api_failure=watch_metrics.api_failure,
+            is_hung=self._watchdog.is_hung,
+        )
+        self._health.step()
         self._source = self._make_source(client, watch_metrics)
         self._reporter = Reporter(
             metrics=self._metrics,
@@ -215,9 +220,7 @@ class _Agent:
             facts=self._describe(),
             mode=mode.name,
             node=settings.name,
-            watches_node=not config.manifests,
             failover=config.failover_level,
-            unavailable={} if config.ip_families else missing,
         )
 
         self._health_ports = HealthCheckServer(
@@ -230,8 +233,8 @@ class _Agent:
         cleanups.callback(self._failover.close)
 
         self._observers: list[Observer] = [
-            self._rules_check,  # must finish before the reporter declares the agent ready
-            self._reporter,  # logs, metrics, health, status and Kubernetes Events
+            self._reporter,  # logs, metrics, status and Kubernetes Events
+            self._health,  # the state behind /healthz, /livez and /readyz
             self._health_ports,  # opens health check node ports
             self._conntrack,  # deletes stale conntrack entries
             self._failover,  # keeps traffic away from failed endpoints and nodes
@@ -372,7 +375,7 @@ class _Agent:
                     return 1
                 self._controller.step()
                 self._failover.step()
-                self._rules_check.step()
+                self._health.step()
                 if self._controller.ready:
                     self._kernel_check.step()
         except BindError as error:

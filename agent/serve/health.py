@@ -18,6 +18,7 @@ connectivity beyond this node.
 from __future__ import annotations
 
 import json
+import math
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -25,11 +26,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from aiohttp import web
 
+from agent.cluster.objects import REQUIRED_KINDS
 from agent.serve.agent_status import rfc3339
 from agent.serve.http_server import HttpThread, Limits, Listener
 from agent.serve.responses import JSON
 from agent.state.addresses import WILDCARDS
-from agent.sync.events import HealthPortsChanged, NodeConfigChanged
+from agent.state.model import Family
+from agent.sync import events
 
 if TYPE_CHECKING:
     import concurrent.futures
@@ -41,7 +44,7 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.cluster.source import ApiFailure
     from agent.serve.metrics import Metrics
-    from agent.state.model import Family
+    from agent.state.node import NodeInfo
     from agent.sync.events import SyncEvent
 
 
@@ -72,11 +75,17 @@ class FamilyHealth:
 
 
 class HealthState:
-    """The state behind the health endpoints. Written by one thread, and readable from any.
+    """The state behind the health endpoints, derived from the main loop's events.
+
+    Only ``observe`` and ``step`` change it, on the main thread. Any thread may read it.
 
     Args:
         timeout: ``/healthz`` fails once a change has been pending for this many seconds.
         families: The IP families that the agent serves.
+        find_rules: Returns whether the kernel has Service rules, or None if it can't be read.
+        watches_node: Whether objects come from the API server rather than from manifest files. If
+            so, a missing Node object is treated as a deleted node and fails ``/healthz``.
+        unavailable: Maps each IP family that doesn't work on this node to the reason.
         api_failure: Returns the ongoing failure to get updates from the API server, or None.
         is_hung: Returns whether the main loop has stopped making progress.
         monotonic: The clock for timeouts.
@@ -88,11 +97,16 @@ class HealthState:
         timeout: float,
         families: Iterable[Family],
         *,
+        find_rules: Callable[[], bool | None] = lambda: None,
+        watches_node: bool = True,
+        unavailable: Mapping[Family, str] | None = None,
         api_failure: Callable[[], ApiFailure | None] = lambda: None,
         is_hung: Callable[[], bool] = lambda: False,
         monotonic: Callable[[], float] = time.monotonic,
         wall: Callable[[], float] = time.time,
     ) -> None:
+        self.watches_node = watches_node
+        self.unavailable = unavailable or {}
         self.api_failure = api_failure
         self.monotonic = monotonic
         self.wall = wall
@@ -101,31 +115,81 @@ class HealthState:
             family: FamilyHealth(updated_at=started, requested_at=started)
             for family in sorted(families, key=lambda key: key.value)
         }
-        self.lists_complete = False  # every required object kind has been listed at least once
-        self.found_rules = False  # the kernel had Service rules when we last knew
-        self.node_eligible = True  # the Node exists and is not about to be deleted
         # The Node's primary IP family ("IPv4" or "IPv6") if the agent can't serve it, or else "".
         self.unserved = ""
+        self._unlisted = set(REQUIRED_KINDS)  # the kinds whose initial list hasn't arrived
+        self._is_node_eligible = True  # the Node exists and is not about to be deleted
+        self._found_rules = False  # the kernel had Service rules when we last knew
+        self._find_rules = find_rules
+        self._find_rules_at = -math.inf
         self._timeout = timeout
         self._is_hung = is_hung
 
-    def set_pending(self, family: Family) -> None:
-        """Mark a family as needing a sync. The timeout runs from its oldest unsynced change."""
-        health = self.families[family]
+    def observe(self, event: SyncEvent) -> None:
+        """Apply an event, or ignore it if it has no effect on health."""
+        match event:
+            case events.ListChecked(kind):
+                self._unlisted.discard(kind)
+            case events.NodeChanged(info):
+                self._node_changed(info)
+            case events.SyncRequested():
+                self._sync_requested(event)
+            case events.Synced():
+                self._synced(event)
+            case events.SyncFailed(family):
+                self.families[family].is_failing = True
+            case events.ConflictChanged(family, ongoing):
+                self.families[family].is_contested = ongoing
+
+    def step(self) -> None:
+        """Look for Service rules in the kernel, twice per timeout, unless syncs prove they exist.
+
+        A rebooted node has no rules, whereas a restarted agent finds the previous ones in place.
+        """
+        if self._is_fully_synced:
+            self._found_rules = True
+        elif self.monotonic() >= self._find_rules_at:
+            if (found := self._find_rules()) is not None:
+                self._found_rules = found
+            self._find_rules_at = self.monotonic() + self._timeout / 2
+
+    def _node_changed(self, info: NodeInfo | None) -> None:
+        if info is None:
+            self._is_node_eligible = not self.watches_node
+            return
+        self._is_node_eligible = (info.exists or not self.watches_node) and not info.deleting
+        family = self.unavailable_primary_family(info)
+        self.unserved = family.value if family else ""
+
+    def unavailable_primary_family(self, info: NodeInfo) -> Family | None:
+        """Return the IP family of the Node's first IP if it doesn't work, and otherwise None.
+
+        That fails ``/healthz`` and ``/readyz``. kube-proxy would exit instead.
+        """
+        primary = Family.of(info.ips[0]) if info.ips else None
+        return primary if primary in self.unavailable else None
+
+    def _sync_requested(self, event: events.SyncRequested) -> None:
+        health = self.families[event.family]
+        health.has_services = event.has_services
         health.requested_at = self.wall()
-        if health.pending_since is None:
+        if health.pending_since is None:  # the timeout runs from the oldest unsynced change
             health.pending_since = self.monotonic()
 
-    def set_synced(self, family: Family) -> None:
-        """Record a successful sync, which clears the family's pending and failing states."""
-        health = self.families[family]
+    def _synced(self, event: events.Synced) -> None:
+        health = self.families[event.family]
+        health.has_quarantined = bool(event.syncer.quarantine.entries)
+        if not self._found_rules:
+            self._find_rules_at = -math.inf
+            if health.has_quarantined:
+                self.step()  # or the agent would be ready while other Services' health checks fail
         health.updated_at = self.wall()
         health.is_synced = True
         health.is_failing = False
         health.pending_since = None
 
     @property
-    def is_fully_synced(self) -> bool:
+    def _is_fully_synced(self) -> bool:
         """Whether the last sync of each IP family that matters succeeded for every Service."""
         families = self._relevant_families().values()
         return bool(families) and all(
@@ -135,7 +199,7 @@ class HealthState:
     @property
     def has_rules(self) -> bool:
         """Whether the node has Service rules, even if they are out of date."""
-        return self.is_fully_synced or self.found_rules
+        return self._is_fully_synced or self._found_rules
 
     @property
     def healthy(self) -> bool:
@@ -169,12 +233,12 @@ class HealthState:
         """Return the ``/healthz`` response: whether this node should receive traffic."""
         # As in kube-proxy, losing access to the API server doesn't count. An outage or an expired
         # certificate affects every node, so the load balancer would drop them all at once.
-        body: dict[str, Any] = {"nodeEligible": self.node_eligible}
+        body: dict[str, Any] = {"nodeEligible": self._is_node_eligible}
         if not self.has_rules:
             body["hasRules"] = False
         if self.unserved:
             body["unserved"] = self.unserved
-        is_eligible = self.node_eligible and not self.unserved
+        is_eligible = self._is_node_eligible and not self.unserved
         return self._build_response(body, healthy=self.healthy, is_eligible=is_eligible)
 
     def livez(self) -> HealthResponse:
@@ -191,8 +255,8 @@ class HealthState:
         }
         if self.unserved:
             synced[self.unserved] = False
-        ready = self.lists_complete and all(synced.values())
-        body = {"ready": ready, "listsComplete": self.lists_complete, "synced": synced}
+        ready = not self._unlisted and all(synced.values())
+        body = {"ready": ready, "listsComplete": not self._unlisted, "synced": synced}
         return HealthResponse(200 if ready else 503, body)
 
     def _build_response(
@@ -265,9 +329,9 @@ class HealthCheckServer(HttpThread):
 
     def observe(self, event: SyncEvent) -> None:
         """Update the listeners when the health check ports or the node port addresses change."""
-        if isinstance(event, HealthPortsChanged):
+        if isinstance(event, events.HealthPortsChanged):
             self.set_services(event.family, event.ports)
-        elif isinstance(event, NodeConfigChanged):
+        elif isinstance(event, events.NodeConfigChanged):
             self.set_addresses(event.view.family, event.view.node_port_ips)
 
     def set_addresses(

@@ -1,4 +1,4 @@
-"""Turn the agent's internal events into logs, metrics, health, status and Kubernetes Events.
+"""Turn the agent's internal events into logs, metrics, status and Kubernetes Events.
 
 The *status* is the summary of the agent's state that is served on ``/statusz``.
 
@@ -40,7 +40,7 @@ from agent.sync import events
 from agent.text import group_by
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from agent.serve.health import HealthState
     from agent.serve.http_server import Listener
@@ -71,13 +71,11 @@ class Reporter:
     """Reports the agent's events. ``observe`` and ``status`` may be called from any thread.
 
     Attributes:
+        health: Read for the status. It observes events itself, before or after the reporter.
         create_event: Posts a Kubernetes Event, for problems that need an operator's attention.
         facts: Details to display in the status, such as versions and settings.
         mode: The proxy mode, ``iptables`` or ``nftables``.
         node: This node's name.
-        watches_node: Whether objects come from the API server rather than from manifest files. If
-            so, a missing Node object is treated as a deleted node and fails ``/healthz``.
-        unavailable: Maps each IP family that doesn't work on this node to the reason.
     """
 
     metrics: Metrics
@@ -86,9 +84,7 @@ class Reporter:
     facts: dict[str, str]
     mode: str
     node: str
-    watches_node: bool
     failover: FailoverLevel = FailoverLevel.NONE
-    unavailable: Mapping[Family, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._families = {
@@ -131,7 +127,11 @@ class Reporter:
 
     @_report.register
     def _not_reported(
-        self, event: events.HealthPortsChanged | events.FlowsChanged | events.DestinationsChanging
+        self,
+        event: events.HealthPortsChanged
+        | events.FlowsChanged
+        | events.DestinationsChanging
+        | events.SyncRequested,
     ) -> None:
         """Ignore events that other parts of the agent act on, but that need no reporting."""
 
@@ -226,7 +226,6 @@ class Reporter:
         if event.kind in self._listed or event.kind not in REQUIRED_KINDS:
             return
         self._listed.add(event.kind)
-        self.health.lists_complete = self._listed.issuperset(REQUIRED_KINDS)
         for family in self._families.values():
             family.reasons["initial list"] += 1
         self._record(log.info, "initial list complete", kind=event.kind.value)
@@ -237,34 +236,22 @@ class Reporter:
     def _node_changed(self, event: events.NodeChanged) -> None:
         info = event.info
         exists = info is not None and info.exists
-        deleting = info is not None and info.deleting
-        self.health.node_eligible = (exists or not self.watches_node) and not deleting
-        self._missing_node = self.node if self.watches_node and not exists else ""
+        self._missing_node = self.node if self.health.watches_node and not exists else ""
         if info is not None:
             self._record(log.info, "node", node=self.node, **msgspec.to_builtins(info))
-            self._check_primary_family(info.ips)
+            if family := self.health.unavailable_primary_family(info):
+                text = "Node's primary IP family is unavailable"
+                reason = self.health.unavailable[family]
+                self._record(log.error, text, family=family.value, reason=reason)
             return
         self._record(
-            log.error if self.watches_node else log.warning,
+            log.error if self.health.watches_node else log.warning,
             "Node not found",
             node=self.node,
             unknown="zone, addresses, pod CIDR, and which endpoints are local",
             effect="in nftables mode, node ports need --node-ip or --nodeport-addresses",
             remedy="set hostnameOverride (--node-name) to the Node's name, or create the Node",
         )
-
-    def _check_primary_family(self, ips: Sequence[str]) -> None:
-        """Fail ``/healthz`` and ``/readyz`` if the primary IP family doesn't work on this node.
-
-        The Node's first IP determines the primary family. kube-proxy would exit instead.
-        """
-        primary = [Family.of(ip) for ip in ips[:1]]
-        self.health.unserved = ""
-        for family in self.unavailable.keys() & primary:
-            self.health.unserved = family.value
-            text = "Node's primary IP family is unavailable"
-            reason = self.unavailable[family]
-            self._record(log.error, text, family=family.value, reason=reason)
 
     @_report.register
     def _node_config_changed(self, event: events.NodeConfigChanged) -> None:
@@ -275,11 +262,6 @@ class Reporter:
         self._record(log.info, "node settings", **msgspec.to_builtins(view))
 
     # Syncs -------------------------------------------------------------------------------
-
-    @_report.register
-    def _sync_requested(self, event: events.SyncRequested) -> None:
-        self.health.families[event.family].has_services = event.has_services
-        self.health.set_pending(event.family)
 
     @_report.register
     def _synced(self, event: events.Synced) -> None:
@@ -304,8 +286,6 @@ class Reporter:
         )
 
         quarantined = event.syncer.quarantine.entries
-        self.health.families[family].has_quarantined = bool(quarantined)
-        self.health.set_synced(family)
         state = self._families[family]
         state.reasons.clear()
         state.status.last_sync = rfc3339(now)
@@ -360,15 +340,14 @@ class Reporter:
         if isinstance(error, RestoreError):
             details = {"error_kind": error.kind.value, "table": error.table, "rule": error.rule}
             details["service"] = str(error.service or "")
-        health = self.health.families[family]
-        health.is_failing = True
-        if health.is_ignored:
+        has_services = self.health.families[family].has_services
+        if not has_services:
             details["effect"] = f"none while no Service has an {family.value} address"
             details["remedy"] = family_remedy(family.value)
 
         self.metrics.measure_duration(family, event.seconds, full=event.full)
         self._record(
-            log.warning if health.is_ignored else log.error,
+            log.error if has_services else log.warning,
             "sync failed",
             family=family.value,
             full=event.full,
@@ -383,7 +362,7 @@ class Reporter:
         self._families[family].status.failures += 1
         self._families[family].status.sync_error = str(error)[:MAX_ERROR_CHARS]
         self._families[family].reasons["last sync failed"] += 1
-        if family in self.health.overdue_families():
+        if has_services and family in self.health.overdue_families():
             note = f"{family.value} rules have been out of date for too long: {error}"
             self.create_event(NodeEvent("RulesOutOfDate", "Sync", note))
 
@@ -475,7 +454,6 @@ class Reporter:
     @_report.register
     def _conflict_changed(self, event: events.ConflictChanged) -> None:
         family = event.family.value
-        self.health.families[event.family].is_contested = event.ongoing
         self.metrics.rules_contested.labels(family).set(event.ongoing)
         if not event.ongoing:
             self._record(log.info, "conflict with another program resolved", family=family)

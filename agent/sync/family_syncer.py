@@ -7,7 +7,6 @@ Service whose rules the kernel rejects is *quarantined*: left without rules and 
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from collections.abc import Set as AbstractSet

@@ -103,7 +103,6 @@ class InProcessController:
             facts={},
             mode="iptables",
             node=objects.NODE,
-            watches_node=True,
         )
         self._woken = threading.Event()
         self._has_failover_table = False
@@ -117,9 +116,9 @@ class InProcessController:
             submit=lambda _event: self._woken.set(),
             directory=NodeDirectory(None),
         )
-        # Disable audits (periodic drift checks) and periodic full syncs, which would delay the
-        # change being measured. bench.cases.audit measures audits separately.
-        periods = SyncPeriods(min_period=0.0, audit_period=_NEVER, full_period=_NEVER)
+        # Disable audits (periodic drift checks), which would delay the change being measured.
+        # bench.cases.audit measures audits separately.
+        periods = SyncPeriods(min_period=0.0, audit_period=_NEVER)
         scheduler = SyncScheduler(periods, time.monotonic, lambda: 0.0)
         triggers, takeover = PendingTriggerTimes(time.time()), Takeover(FakeLeftovers())
         family = FamilySync(Family.V4, writer, scheduler, triggers, takeover)
@@ -135,6 +134,7 @@ class InProcessController:
 
     def _report(self, event: SyncEvent) -> None:
         self._reporter.observe(event)
+        self._reporter.health.observe(event)
         self._health_server.observe(event)
         self._has_failover_table |= isinstance(event, FailoverChecked)
         if self._failover:

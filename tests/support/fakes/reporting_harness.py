@@ -13,6 +13,7 @@ from tests.support.fakes.controller_harness import ControllerHarness
 if TYPE_CHECKING:
     from agent.cluster.event_recorder import NodeEvent
     from agent.serve.agent_status import Status
+    from agent.sync.events import SyncEvent
 
 FACTS = {"node": "node-a", "agent": "onenth 0.1.0, Python 3.11", "iptables": "nft 1.8.9"}
 
@@ -22,17 +23,21 @@ class ReportingHarness(ControllerHarness):
 
     Attributes:
         notices: The Kubernetes Events that the reporter has asked to create.
+        has_rules: What the health checks find if they look for Service rules in the kernel.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.notices: list[NodeEvent] = []
+        self.has_rules = False
         self._metrics = Metrics(Family)
         self.reporter = Reporter(
             metrics=self._metrics,
             health=HealthState(
                 60.0,
                 Family,
+                find_rules=lambda: self.has_rules,
+                watches_node=False,
                 monotonic=lambda: self.now,
                 wall=lambda: 1_700_000_000 + self.now,
             ),
@@ -40,9 +45,13 @@ class ReportingHarness(ControllerHarness):
             facts=FACTS,
             mode="iptables",
             node="node-a",
-            watches_node=False,
         )
-        self.controller.report = self.reporter.observe
+        self.controller.report = self.publish
+
+    def publish(self, event: SyncEvent) -> None:
+        """Pass an event to both observers, in the opposite order to the daemon's."""
+        self.reporter.health.observe(event)
+        self.reporter.observe(event)
 
     def record(self, notice: NodeEvent) -> None:
         """Collect a Kubernetes Event in ``notices`` instead of sending it to an API server."""

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
 
-from agent.daemon.rules_check import RulesCheck
+from agent.daemon.rules_check import find_service_rules
 from agent.errors import ReadError
 from agent.modes.interface import ProxyMode
 from agent.serve.health import HealthState
@@ -15,9 +14,7 @@ from agent.state.model import Family
 from tests.support.decoded import endpoint_slice
 from tests.support.fakes.controller_harness import dual
 from tests.support.fakes.reporting_harness import ReportingHarness
-
-if TYPE_CHECKING:
-    from agent.sync.events import SyncEvent
+from tests.support.health import fail_sync, finish_sync
 
 
 @pytest.mark.parametrize(
@@ -29,14 +26,14 @@ def test_the_kernel_decides_once_a_sync_fails(
     """The mode has a single reading, so the kernel can't be read while syncs succeed."""
     mode = mock.create_autospec(ProxyMode, instance=True)
     mode.has_services.side_effect = [reading]
-    health = HealthState(60.0, [Family.V4])
-    check = RulesCheck(health, [mode], period=30.0)
-    health.set_synced(Family.V4)
-    check.step()
+    families = [Family.V4]
+    health = HealthState(60.0, families, find_rules=lambda: find_service_rules([mode], families))
+    finish_sync(health, Family.V4)
+    health.step()
 
-    health.families[Family.V4].is_failing = True
-    check.step()
-    check.step()
+    fail_sync(health, Family.V4)
+    health.step()
+    health.step()
 
     assert health.healthy is is_healthy
 
@@ -46,46 +43,24 @@ def test_an_unreadable_mode_does_not_hide_the_rules_of_another() -> None:
     unreadable, working = (mock.create_autospec(ProxyMode, instance=True) for _ in range(2))
     unreadable.has_services.side_effect = ReadError("cannot open the lock file")
     working.has_services.return_value = True
-    health = HealthState(60.0, [Family.V4])
 
-    RulesCheck(health, [unreadable, working], period=30.0).step()
-
-    assert health.healthy
+    assert find_service_rules([unreadable, working], [Family.V4])
 
 
 @pytest.mark.parametrize("has_other_rules", [True, False])
 def test_the_kernel_decides_right_after_a_sync_that_quarantines_services(
     *, has_other_rules: bool
 ) -> None:
-    """The node has just booted, so the first check finds no rules."""
+    """The node has just booted, so the first check finds no rules.
+
+    If the second check waited for the next ``step``, the agent would be ready while the other
+    Services' health checks still fail.
+    """
     harness = ReportingHarness()
-    mode = mock.create_autospec(ProxyMode, instance=True)
-    mode.has_services.return_value = False
-    check = RulesCheck(harness.reporter.health, [mode], period=30.0)
-    check.step()
+    harness.reporter.health.step()
 
-    def report(event: SyncEvent) -> None:
-        check.observe(event)
-        harness.reporter.observe(event)
-
-    harness.controller.report = report
-    harness.now += 1
     harness.kernels[Family.V4].refuse("10.96.0.7")
-    mode.has_services.return_value = has_other_rules
+    harness.has_rules = has_other_rules
     harness.list_all(dual("bad", 7), endpoint_slice("10.64.0.1", service="bad"))
-    check.step()
 
     assert harness.reporter.health.healthy is has_other_rules
-
-
-def test_rules_are_found_by_the_time_that_a_sync_with_quarantined_services_is_reported() -> None:
-    """Otherwise, the agent would be ready while the other Services' health checks still fail."""
-    harness = ReportingHarness()
-    mode = mock.create_autospec(ProxyMode, instance=True)
-    mode.has_services.return_value = True
-    harness.controller.report = RulesCheck(harness.reporter.health, [mode], period=30.0).observe
-
-    harness.kernels[Family.V4].refuse("10.96.0.7")
-    harness.list_all(dual("bad", 7), endpoint_slice("10.64.0.1", service="bad"))
-
-    assert harness.reporter.health.has_rules

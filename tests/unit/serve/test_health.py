@@ -13,7 +13,11 @@ import pytest
 from agent.cluster.source import ApiFailure
 from agent.serve.health import HealthState
 from agent.state.model import Family
+from agent.state.node import node_info
+from agent.sync.events import NodeChanged
 from tests.support.clock import Clock
+from tests.support.decoded import node
+from tests.support.health import fail_sync, finish_lists, finish_sync, request_sync
 
 TIMEOUT = 60.0
 V4, V6 = Family.V4, Family.V6
@@ -25,13 +29,17 @@ def health_state(clock: Clock) -> HealthState:
     The rules of an earlier agent are in place.
     """
     state = HealthState(
-        TIMEOUT, [V6, V4], monotonic=clock, wall=lambda: clock.now - 1000 + 1777636800
+        TIMEOUT,
+        [V6, V4],
+        find_rules=lambda: True,
+        monotonic=clock,
+        wall=lambda: clock.now - 1000 + 1777636800,
     )
-    state.found_rules = True
+    state.step()
     return state
 
 
-QUEUED, UPDATED = HealthState.set_pending, HealthState.set_synced
+QUEUED, UPDATED = request_sync, finish_sync
 
 #: Each scenario is (title, steps, IP families that end up overdue). Each step is (seconds to wait
 #: first, method to call or None, IP family to pass to it).
@@ -94,7 +102,7 @@ def test_healthz_fails_while_any_ip_family_has_an_overdue_change(
 def test_an_ineligible_node_fails_healthz_but_not_livez(*, eligible: bool) -> None:
     """A node is ineligible for traffic if its Node object is missing or about to be deleted."""
     state = health_state(Clock(1000.0))
-    state.node_eligible = eligible
+    state.observe(NodeChanged(node_info(node()) if eligible else None))
     healthz = msgspec.to_builtins(state.healthz().body)
     assert state.healthz().code == (200 if eligible else 503)
     assert healthz["nodeEligible"] is eligible
@@ -108,7 +116,7 @@ def test_an_ineligible_node_fails_healthz_but_not_livez(*, eligible: bool) -> No
 def test_losing_the_api_server_does_not_fail_healthz(*, is_denied: bool) -> None:
     failure = ApiFailure(is_denied=is_denied, seconds=3600.0, error="failed")
     state = HealthState(TIMEOUT, [V4], api_failure=lambda: failure)
-    state.set_synced(V4)
+    finish_sync(state, V4)
 
     assert state.healthz().code == 200
 
@@ -116,8 +124,8 @@ def test_losing_the_api_server_does_not_fail_healthz(*, is_denied: bool) -> None
 def test_the_body_reports_health_and_node_eligibility_separately() -> None:
     clock = Clock(1000.0)
     state = health_state(clock)
-    state.node_eligible = False
-    state.set_pending(V4)
+    state.observe(NodeChanged(None))
+    request_sync(state, V4)
     clock.now += 60
     healthz = msgspec.to_builtins(state.healthz().body)
     assert (healthz["healthy"], healthz["nodeEligible"]) == (False, False)
@@ -132,7 +140,7 @@ def test_the_body_matches_the_kube_proxy_format() -> None:
     clock = Clock(1000.0)
     state = health_state(clock)
     clock.now += 10
-    state.set_synced(V4)
+    finish_sync(state, V4)
     clock.now += 5
     assert msgspec.json.encode(state.healthz().body) == (
         b'{"lastUpdated":"2026-05-01T12:00:15.000000Z",'
@@ -140,7 +148,7 @@ def test_the_body_matches_the_kube_proxy_format() -> None:
         b'"status":{"IPv4":{"lastUpdated":"2026-05-01T12:00:10.000000Z","healthy":true},'
         b'"IPv6":{"lastUpdated":"2026-05-01T12:00:00.000000Z","healthy":true}}}'
     )
-    state.set_pending(V6)
+    request_sync(state, V6)
     clock.now += 60
     assert msgspec.json.encode(state.healthz().body) == (
         b'{"lastUpdated":"2026-05-01T12:00:10.000000Z",'
@@ -155,13 +163,13 @@ def test_readiness_requires_the_initial_lists_and_a_sync_of_every_ip_family() ->
     clock = Clock(1000.0)
     state = health_state(clock)
     seen = [state.readyz().code]
-    state.set_synced(V4)
+    finish_sync(state, V4)
     seen.append(state.readyz().code)
-    state.set_synced(V6)
+    finish_sync(state, V6)
     seen.append(state.readyz().code)
-    state.lists_complete = True
+    finish_lists(state)
     seen.append(state.readyz().code)
-    state.set_pending(V4)
+    request_sync(state, V4)
     clock.now += 1000
     seen.append(state.readyz().code)
     assert seen == [503, 503, 503, 200, 200]
@@ -185,8 +193,8 @@ def test_healthz_stays_healthy_during_concurrent_updates() -> None:
     for thread in threads:
         thread.start()
     for _ in range(2000):
-        state.set_pending(V4)
-        state.set_synced(V4)
+        request_sync(state, V4)
+        finish_sync(state, V4)
     stop.set()
     for thread in threads:
         thread.join()
@@ -197,10 +205,8 @@ def test_rules_go_stale_while_the_main_loop_hangs_outside_a_sync() -> None:
     """Changes may be waiting in the event queue. A failing family without Services is exempt."""
     clock = Clock(1000.0)
     state = HealthState(TIMEOUT, [V4, V6], is_hung=lambda: True, wall=clock)
-    state.set_synced(V4)
-    state.families[V6].is_failing = True
-    state.families[V6].has_services = False
+    finish_sync(state, V4)
     clock.now += 100
-    state.set_pending(V6)
+    fail_sync(state, V6, has_services=False)
 
     assert (state.last_queued(V4), state.last_queued(V6)) == (1100.0, 1000.0)

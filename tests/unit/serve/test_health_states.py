@@ -22,8 +22,10 @@ from agent.serve.http_server import HttpServer
 from agent.serve.metrics import Metrics
 from agent.state.model import Family
 from agent.state.node import node_info
+from agent.sync.events import NodeChanged
 from tests.support.decoded import node
 from tests.support.fakes.serving import free_ports
+from tests.support.health import fail_sync, finish_lists, finish_sync, request_sync
 from tests.support.wait import DEADLINE
 
 if TYPE_CHECKING:
@@ -47,9 +49,11 @@ class Agent:
         self.now = 1000.0
         self.wall_time = 1_777_636_800.0
         self.is_hung = False
+        self.has_old_rules = False
         self.state = HealthState(
             TIMEOUT,
             [V4, V6],
+            find_rules=lambda: self.has_old_rules,
             is_hung=lambda: self.is_hung,
             monotonic=lambda: self.now,
             wall=lambda: self.wall_time,
@@ -61,11 +65,11 @@ class Agent:
 
     def queue(self, *families: Family) -> None:
         for family in families or (V4, V6):
-            self.state.set_pending(family)
+            request_sync(self.state, family)
 
     def sync(self, *families: Family) -> None:
         for family in families or (V4, V6):
-            self.state.set_synced(family)
+            finish_sync(self.state, family)
 
     def wait(self, seconds: float) -> None:
         self.now += seconds
@@ -76,11 +80,11 @@ class Agent:
         An empty dict means that the Node doesn't exist.
         """
         info = node_info(node(**fields)) if fields else None
-        self.state.node_eligible = info is not None and not info.deleting
+        self.state.observe(NodeChanged(info))
 
     def start(self) -> None:
         """Finish the initial lists from the API server, and leave the first sync pending."""
-        self.state.lists_complete = True
+        finish_lists(self.state)
         self.queue()
 
     def run(self) -> None:
@@ -123,7 +127,8 @@ def idle(agent: Agent) -> None:
 
 
 def restarted(agent: Agent) -> None:
-    agent.state.found_rules = True
+    agent.has_old_rules = True
+    agent.state.step()
     agent.wait(3600)
 
 
@@ -148,8 +153,7 @@ def hung(agent: Agent) -> None:
 def ipv6_failing(agent: Agent, *, has_services: bool) -> None:
     """Simulate an agent whose IPv6 syncs have all failed, while IPv4 works."""
     first_ipv6_sync_overdue(agent)
-    agent.state.families[V6].is_failing = True
-    agent.state.families[V6].has_services = has_services
+    fail_sync(agent.state, V6, has_services=has_services)
 
 
 def with_node(agent: Agent, fields: dict[str, Any], before: Callable[[Agent], None]) -> None:

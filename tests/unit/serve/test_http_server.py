@@ -22,7 +22,9 @@ from agent.serve.metrics import Metrics
 from agent.serve.metrics_route import metrics_route
 from agent.serve.responses import constant
 from agent.state.model import Family
+from agent.sync.events import NodeChanged
 from tests.support.fakes.serving import ANY_PORT, ask, free_ports, serving
+from tests.support.health import request_sync
 from tests.support.threads import running_threads
 from tests.support.wait import until
 
@@ -341,8 +343,8 @@ def test_probe_responses_reflect_the_health_state_and_are_counted() -> None:
     metrics = Metrics([Family.V4])
     routes = probe_routes(state, metrics)
     with serving(HttpServer("test", ANY_PORT, routes)) as port:
-        state.node_eligible = False
-        state.set_pending(Family.V4)
+        state.observe(NodeChanged(None))
+        request_sync(state, Family.V4)
         assert ask(port, "/healthz")[0] == 503
         status, body, headers = ask(port, "/livez")
         assert status == 200

@@ -36,7 +36,8 @@ def _harness() -> ReportingHarness:
 def test_restarted_agent_stays_healthy_while_one_list_keeps_failing(missing: Kind) -> None:
     """An overloaded API server or a broken role can fail one kind's list, on all nodes at once."""
     harness = ReportingHarness()
-    harness.reporter.health.found_rules = True
+    harness.has_rules = True
+    harness.reporter.health.step()
     listed = lists(dual(), cluster.endpoint_slice("10.64.0.1"))
     harness.handle(*(event for event in listed if event.kind is not missing))
     harness.later(3600)
