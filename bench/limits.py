@@ -95,6 +95,8 @@ CHURN_CPU = 1.8
 #: The share of a core that audits use on a large legacy node. The agent spaces them out according
 #: to their CPU time, so this holds on any machine.
 AUDIT_LEGACY_SHARE = 0.05
+#: The same for an idle node on nft, where a round of audits takes about an hour.
+AUDIT_NFT_SHARE = 0.01
 #: ``onenth verify``, relative to iptables-save, which is the minimum cost of reading the rules.
 #: Results range from 2.15 to 2.55, depending on the machine.
 VERIFY_OVER_SAVE = 3.0

@@ -1,8 +1,8 @@
 """Measure an audit in iptables mode: the periodic check of the kernel's rules for drift.
 
-On the nft backend, netlink notifications tell the agent which chains other programs change, so an
-audit reads a sample of the chains only after a change that can't be attributed. On legacy, it
-always does, and the agent spaces the audits out to limit their CPU time.
+On the nft backend, netlink notifications tell the agent which chains other programs change, so it
+rarely reads a sample of the chains, except after a change that can't be attributed. On legacy,
+every audit does, and the agent spaces the audits out to limit their CPU time.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from agent.kernel.subprocess_runner import cpu_seconds_with_children
 from agent.modes.iptables.kernel.backend_choice import Backend
+from agent.modes.iptables.kernel.iptables import BATCH_SIZES
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from bench import limits
@@ -27,12 +28,15 @@ if TYPE_CHECKING:
 
 _MS_PER_SECOND = 1000.0
 _ROUNDS = 9
-#: The simulated time over which the share of a core is measured on legacy.
-_LEGACY_SECONDS = 600
+#: The simulated seconds over which each backend's share of a core is measured, and its limit.
+_IDLE_RUNS = {
+    Backend.NFT: (5400, limits.AUDIT_NFT_SHARE),
+    Backend.LEGACY: (600, limits.AUDIT_LEGACY_SHARE),
+}
 
 
 def measure(scale: Scale) -> Iterator[Figure]:
-    """Measure the CPU time of an audit on nft, and the share of a core that they use on legacy."""
+    """Measure the CPU time of an audit on nft, and the share of a core that idle audits use."""
     size = f"{scale.services} x {scale.endpoints}"
     state = store(scale.services, scale.endpoints)
     with EmptyTestbed(Backend.NFT) as testbed:
@@ -47,14 +51,16 @@ def measure(scale: Scale) -> Iterator[Figure]:
             name = f"audit, nft, {size}, {scenario}"
             yield Figure(name, median(cpu_ms), "ms", details={"ms": cpu_ms})
 
-    if not scale.quick:
-        with EmptyTestbed(Backend.LEGACY) as testbed:
-            share, cpu = testbed.call(_legacy_share, testbed, state)
-        name = f"audits, legacy, {size}, share of a core"
-        yield Figure(name, share, "x", limits.AUDIT_LEGACY_SHARE, note=f"{cpu:.2f} s per audit")
+    if scale.quick:
+        return
+    for backend, (seconds, limit) in _IDLE_RUNS.items():
+        with EmptyTestbed(backend) as testbed:
+            share, cpu = testbed.call(_idle_share, testbed, state, seconds)
+        name = f"audits, {backend.value}, {size}, share of a core"
+        yield Figure(name, share, "x", limit, note=f"up to {cpu:.2f} s per audit")
 
 
-def _legacy_share(testbed: EmptyTestbed, state: Store) -> tuple[float, float]:
+def _idle_share(testbed: EmptyTestbed, state: Store, seconds: int) -> tuple[float, float]:
     """Return the share of a core that audits use if they are always due, and the seconds for one.
 
     The syncer's clock skips the idle time between audits.
@@ -65,12 +71,16 @@ def _legacy_share(testbed: EmptyTestbed, state: Store) -> tuple[float, float]:
         return time.monotonic() + skipped
 
     writer = IptablesSyncer(
-        RuleSet(VIEW), testbed.kernel, clock, cpu_clock=cpu_seconds_with_children
+        RuleSet(VIEW, "auto"),
+        testbed.kernel,
+        clock,
+        batch_characters=BATCH_SIZES[testbed.kernel.tool.backend],
+        cpu_clock=cpu_seconds_with_children,
     )
     writer.sync(state)
     started = clock()
     cpu = []
-    while skipped < _LEGACY_SECONDS:
+    while skipped < seconds:
         cpu.append(_audit(writer))
         skipped += 1
     return sum(cpu) / (clock() - started), max(cpu)
