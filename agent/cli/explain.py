@@ -301,6 +301,9 @@ def _format_target_error(error: TargetWithoutRules) -> str:
     is_flag=True,
     help="Report an endpoint that has no route immediately, instead of checking again.",
 )
+# These two options are for the kubectl plugin, which reads the Kubernetes objects itself.
+@click.option("--no-objects", is_flag=True, hidden=True)
+@click.option("--pod-cidr", multiple=True, hidden=True)
 @rule_source_options
 @output_option
 @settings_options(*DESIRED_STATE_SETTINGS)
@@ -316,6 +319,8 @@ def explain(
     connect: bool,
     resolve: str,
     no_wait: bool,
+    no_objects: bool,
+    pod_cidr: tuple[str, ...],
     output: str,
 ) -> None:
     """Show the endpoints that a packet can reach, and why.
@@ -340,12 +345,10 @@ def explain(
     run = explain_packet if no_wait else explain_until_stable
     try:
         parsed = tuple(parse_target(target, proto or "", namespace) for target in targets)
-        explanations = run(
-            question=ExplainQuery(parsed, sender, interface, connect, resolve),
-            options=options,
-            config=resolve_node_config(loaded).config,
-            notify=print_notes,
+        question = ExplainQuery(
+            parsed, sender, interface, connect, resolve, not no_objects, pod_cidr
         )
+        explanations = run(question, options, resolve_node_config(loaded).config, print_notes)
     except (TargetError, SenderError) as error:
         raise Failure(str(error), EXIT_USAGE) from error
 

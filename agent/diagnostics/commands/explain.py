@@ -23,8 +23,8 @@ from agent.diagnostics.commands.explainer import Explainer
 from agent.diagnostics.commands.failover import apply_ejections, failover_table_of
 from agent.diagnostics.commands.node_facts import this_node
 from agent.diagnostics.commands.objects import ApiUnavailableError, node_name, node_warning
+from agent.diagnostics.commands.owners import Owners
 from agent.state.addresses import parse_ip
-from agent.state.model import Family
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.commands.actual_state import FamilyRules, RuleSource
     from agent.diagnostics.commands.explanation import ExplainQuery, Explanation
     from agent.diagnostics.commands.objects import Notify, Objects
+    from agent.state.model import Family
 
 #: Maximum number of extra runs to confirm that an endpoint has no route.
 _MAX_RECHECKS = 2
@@ -92,7 +93,7 @@ def explain_packet(
     families = {target.family for target in question.targets}
     if len(families) == 1 and None not in families:
         options = msgspec.structs.replace(options, family=families.pop())
-    actual, objects = _read(options, config, notify)
+    actual, objects = _read(question, options, config, notify)
     node = this_node(options)
 
     tables = {rules.family: failover_table_of(rules, options) for rules in actual}
@@ -101,7 +102,8 @@ def explain_packet(
         for rules in actual:
             apply_ejections(tables[rules.family], options, objects)
             desired = prepare_desired_for(rules.in_use, config, objects, node)
-            clusters[rules.family] = Cluster(objects, desired.node)
+            owners = Owners(objects.store, objects.source)
+            clusters[rules.family] = Cluster(objects, desired.node, owners)
 
     explainers = {
         rules.family: Explainer(
@@ -147,7 +149,7 @@ def _with_connections(
     results = connect_to(probes, name)
     completed = []
     for explanation in explanations:
-        explainer = explainers[Family.of(explanation.sender.source)]
+        explainer = explainers[explanation.family]
         tried = [results[probe] for probe in explanation.probes if probe in results]
         connections = tuple(map(explainer.locate, tried))
         completed.append(msgspec.structs.replace(explanation, connections=connections))
@@ -155,15 +157,17 @@ def _with_connections(
 
 
 def _read(
-    options: RuleSource, config: Config, notify: Notify
+    question: ExplainQuery, options: RuleSource, config: Config, notify: Notify
 ) -> tuple[list[FamilyRules], Objects | None]:
     """Read the rules and, if available, the Kubernetes objects. Warn about anything missing."""
-    try:
-        actual, objects = read_actual_and_desired(options, config, notify)
-    except ApiUnavailableError as error:  # the rules alone still show where packets go
-        notify(f"warning: {error}")
+    actual = objects = None
+    if question.reads_objects:
+        try:
+            actual, objects = read_actual_and_desired(options, config, notify)
+        except ApiUnavailableError as error:  # the rules alone still show where packets go
+            notify(f"warning: {error}")
+    if actual is None:
         actual = read_actual(options, config)
-        objects = None
 
     warnings = [warning for rules in actual for warning in rules.warnings]
     if objects is not None:

@@ -15,14 +15,14 @@ from agent.cluster.objects import Key
 from agent.diagnostics.checks.explain_target import (
     ServiceDestination,
     TargetWithoutRules,
+    destination_of,
     matching_ports,
     node_port_owner,
-    port_destinations,
 )
 from agent.diagnostics.checks.no_endpoints import explain_no_endpoints
+from agent.diagnostics.commands.owners import Owners, missing_rules_text
 from agent.diagnostics.trace.packet import ip_of
 from agent.diagnostics.trace.result import Effect
-from agent.nft.chain import MAX_COMMENT
 from agent.state.addresses import contains, is_loopback
 
 if TYPE_CHECKING:
@@ -41,14 +41,6 @@ HEALTH_CHECK = (
     "The proxy itself serves load balancer health checks on this port: 200 if the node has a ready"
     " endpoint, and 503 otherwise"
 )
-STALE = (
-    "no Service has this address and port, but the rules remain. If this persists, run"
-    " 'onenth status' to see why"
-)
-POSSIBLE_HEALTH_CHECK = (
-    "This may be a health check node port, which these rules do not show; set --kubeconfig or"
-    " --manifests to check"
-)
 
 
 class Cluster(NamedTuple):
@@ -56,6 +48,7 @@ class Cluster(NamedTuple):
 
     objects: Objects
     node: NodeConfig
+    owners: Owners
 
     def ports(self) -> Iterator[tuple[ServiceRecord, ServicePort]]:
         """Yield ``(Service, port)`` for every Service port in this IP family."""
@@ -69,35 +62,12 @@ class Cluster(NamedTuple):
                 return record, port
         return None
 
-    def owner(
-        self, destination: ServiceDestination, *, is_node_port: bool
-    ) -> tuple[ServiceRecord, ServicePort] | None:
-        """Return the ``(Service, port)`` that a destination belongs to, or None if not found.
-
-        If ``is_node_port`` is True, the destination also matches by node port, whatever its IP.
-        """
-        for record, port in self.ports():
-            has_number = is_node_port and port.node_port == destination.port
-            has_address = port.port == destination.port and destination.address in port.addresses
-            if port.protocol == destination.protocol and (has_number or has_address):
-                return record, port
-        return None
-
     def with_full_names(self, services: ServiceIndex) -> ServiceIndex:
-        """Return a copy of ``services`` in which truncated Service port names are complete.
-
-        In nftables mode, the names are read from comments in the ruleset, which are cut off at a
-        length limit. The full names come from the Service objects.
-        """
-        names = {}
-        for _, port in self.ports():
-            for dst in port_destinations(port):
-                names[port.name[:MAX_COMMENT], dst.protocol, dst.address, dst.port] = port.name
-
+        """Return a copy of ``services`` in which truncated Service port names are complete."""
         entries = []
         for entry in services.entries:
-            name = names.get((entry.service, entry.protocol, entry.address, entry.port))
-            entries.append(replace(entry, service=name or entry.service))
+            destination = self.owners.identify(services.family, destination_of(entry))
+            entries.append(replace(entry, service=destination.service))
         return replace(services, entries=tuple(entries))
 
     def cite_source(self, fact: str) -> str:
@@ -114,12 +84,12 @@ def unknown_target(
     needs_no_rules = any(
         target.service in cluster.objects.no_cluster_ip_reasons for cluster in clusters
     )
+    hints = []
     if reason := _no_proxy_rules(actual):
         message += f": {reason}"
     elif not needs_no_rules and (similar := _similar_services(target, known)):
-        message += f"; did you mean {' or '.join(similar)}?"
+        hints.append(f"Did you mean {' or '.join(similar)}?")
 
-    hints = []
     if any(rules.services.omits_reject_rules for rules in actual):
         hints.append("The dump is missing the filter table, which holds Services with no endpoints")
     if target.service:
@@ -154,14 +124,6 @@ def for_address(
         if is_file:
             hint = f"if {target.address} is a node IP, set --node-address {target.address}"
         yield f"{target.port} is a node port of {service}; {hint}"
-
-
-def for_owner(destination: ServiceDestination, cluster: Cluster) -> Iterator[str]:
-    """Yield hints that say which Service, if any, owns a destination that has no rules."""
-    if owner := cluster.owner(destination, is_node_port=not destination.address):
-        yield from _missing_rules(*owner, cluster)
-    else:
-        yield cluster.cite_source("no Service uses it")
 
 
 def for_endpoints(destination: ServiceDestination, cluster: Cluster) -> Iterator[str]:
@@ -282,9 +244,6 @@ def _for_service(target: ExplainTarget, clusters: Iterable[Cluster]) -> list[str
 
 
 def _missing_rules(record: ServiceRecord, port: ServicePort, cluster: Cluster) -> Iterator[str]:
-    yield cluster.cite_source(
-        f"{port.name} should have {cluster.node.family.value} rules: run 'onenth verify'"
-        " to see what is missing"
-    )
+    yield cluster.cite_source(missing_rules_text(port.name, cluster.node.family))
     for reason in explain_no_endpoints(record, port, cluster.node):
         yield f"No endpoint: {reason}"

@@ -35,6 +35,7 @@ from agent.diagnostics.commands import explain_hints
 from agent.diagnostics.commands.explanation import ExplainQuery, Explanation
 from agent.diagnostics.commands.ip_sets import is_in_ip_set
 from agent.diagnostics.commands.node_facts import pods_of_node
+from agent.diagnostics.commands.owners import POSSIBLE_HEALTH_CHECK
 from agent.diagnostics.failover.effective_level import EffectiveLevel, effective_level, with_notes
 from agent.diagnostics.trace.packet import Packet, ip_of
 from agent.diagnostics.trace.result import Condition, Effect, Outcome, PathEnd, Trace
@@ -117,7 +118,8 @@ class Explainer:
         self._kernel = node.kernel
         self._node_name = node_name
         self._node_addresses = node.host.addresses
-        self._pods = pods_of_node(node, rules.in_use, cluster.objects if cluster else None)
+        pod_cidrs = question.pod_cidrs or (cluster.objects.node.pod_cidrs if cluster else ())
+        self._pods = pods_of_node(node, rules.in_use, pod_cidrs)
         self._has_cilium = node.kernel is not None and has_interface(CILIUM_INTERFACE)
         self._tunnels = list_tunnels() if node.kernel else []
         self._node_ip = node_address(self._services, node.host)
@@ -185,11 +187,8 @@ class Explainer:
     def _with_health_check(self, destination: ServiceDestination) -> ServiceDestination:
         """Mark the destination as a health check node port if a Service object declares it."""
         if self._cluster and self._can_be_health_check(destination):
-            for _, port in self._cluster.ports():
-                if port.health_check_node_port == destination.port:
-                    return msgspec.structs.replace(
-                        destination, service=port.name, is_external=True, is_health_check=True
-                    )
+            family = self._rules.family
+            return self._cluster.owners.identify(family, destination, can_be_health_check=True)
         return destination
 
     def locate(self, connection: Connection) -> Connection:
@@ -242,13 +241,15 @@ class Explainer:
             has_cilium=is_bypassed,
             has_listener=self._has_listener(destination, address, result),
             passes_other_sources=self._passes_other_sources(sender, destination, address, result),
+            can_be_health_check=self._can_be_health_check(destination),
         )
 
         explanation = msgspec.structs.replace(
             explanation, result=self._adjusted_result(explanation)
         )
         hints = tuple(self._hints(target, explanation, address))
-        return msgspec.structs.replace(explanation, hints=hints)
+        explanation = msgspec.structs.replace(explanation, hints=hints)
+        return self._cluster.owners.compare(explanation) if self._cluster else explanation
 
     def _adjusted_result(self, explanation: Explanation) -> Reachability:
         """Return ``explanation.result``, adjusted for factors like sysctls, routes and Cilium."""
@@ -303,20 +304,15 @@ class Explainer:
             return without_endpoint
 
         # A packet that passes without DNAT normally means that a rule is missing, but is expected
-        # for a health check node port. If the destination could be such a port and there are no
-        # Service objects to confirm it, report the result as uncertain.
+        # for a health check node port. If the destination could be such a port, the result is
+        # uncertain until it has been compared with the Service objects.
         summary = reachability(result)
         passes_without_dnat = (summary, without_endpoint) == (
             Reachability.FAILS,
             Reachability.PASSES,
         )
-        if passes_without_dnat and not self._cluster and self._can_be_health_check(destination):
+        if passes_without_dnat and self._can_be_health_check(destination):
             return Reachability.DEPENDS
-
-        if self._cluster and destination.service and summary is not Reachability.FAILS:
-            owner = self._cluster.owner(destination, is_node_port=destination.is_external)
-            if not owner:
-                return Reachability.STALE
 
         # An endpoint that is itself a cluster IP can't work, as a connection is only DNATed once.
         if summary is Reachability.PASSES and explain_hints.for_cluster_ips(result, self._services):
@@ -414,17 +410,13 @@ class Explainer:
         result = explanation.trace
         if destination.is_health_check:
             yield explain_hints.HEALTH_CHECK
-        elif self._cluster and explanation.result is Reachability.STALE:
-            yield self._cluster.cite_source(explain_hints.STALE)
         elif self._is_untracked_for_node(destination, result):
             yield explain_hints.for_untracked(result, has_listener=explanation.has_listener)
         elif not explanation.has_rules:
             is_file = self._kernel is None
             yield from explain_hints.for_address(target, destination, self._rules, is_file=is_file)
-            if self._cluster is not None:
-                yield from explain_hints.for_owner(destination, self._cluster)
-            elif self._can_be_health_check(destination):
-                yield explain_hints.POSSIBLE_HEALTH_CHECK
+            if explanation.can_be_health_check:
+                yield POSSIBLE_HEALTH_CHECK
         elif not any(_reached_endpoints(result)):
             if self._cluster is not None and destination.service:
                 yield from explain_hints.for_endpoints(destination, self._cluster)

@@ -12,7 +12,7 @@ from agent.diagnostics.failover.effective_level import EffectiveLevel
 from agent.diagnostics.trace.result import Trace
 from agent.node_checks.findings import Finding
 from agent.state.addresses import bracketed
-from agent.state.model import Algorithm
+from agent.state.model import Algorithm, Family
 
 
 class ExplainQuery(msgspec.Struct, frozen=True):
@@ -25,6 +25,8 @@ class ExplainQuery(msgspec.Struct, frozen=True):
         interface: The incoming interface. If empty, the most likely interface is used.
         connect: Whether to also make real connections from this node to a sample of the endpoints.
         resolve: A DNS name to query UDP endpoints for when connecting, or an empty string.
+        reads_objects: Whether to read the Kubernetes objects, if there is a source for them.
+        pod_cidrs: The node's pod CIDRs. If empty, they are taken from its Node object.
     """
 
     targets: tuple[ExplainTarget, ...]
@@ -32,6 +34,8 @@ class ExplainQuery(msgspec.Struct, frozen=True):
     interface: str = ""
     connect: bool = False
     resolve: str = ""
+    reads_objects: bool = True
+    pod_cidrs: tuple[str, ...] = ()
 
 
 class Explanation(msgspec.Struct, frozen=True, tag="trace"):
@@ -56,6 +60,8 @@ class Explanation(msgspec.Struct, frozen=True, tag="trace"):
         has_listener: Whether the packet is delivered without DNAT to a listening local socket.
         passes_other_sources: Whether the rules block the IP that we made up for an external client,
             but allow other source IPs, as an allowlist would.
+        can_be_health_check: Whether the rules alone can't tell if the destination is a health check
+            node port.
         min_sync_period: The ``minSyncPeriod`` setting in seconds, or None for ``auto``.
     """
 
@@ -74,7 +80,13 @@ class Explanation(msgspec.Struct, frozen=True, tag="trace"):
     has_cilium: bool = False
     has_listener: bool = False
     passes_other_sources: bool = False
+    can_be_health_check: bool = False
     min_sync_period: float | None = None
+
+    @property
+    def family(self) -> Family:
+        """The IP family of the packet."""
+        return Family.of(self.sender.source)
 
     @property
     def has_rules(self) -> bool:

@@ -24,8 +24,9 @@ from agent.state.addresses import parse_cidr
 from agent.state.node import KernelFacts
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from agent.diagnostics.commands.actual_state import RuleSource
-    from agent.diagnostics.commands.objects import Objects
     from agent.diagnostics.reader_interface import ActualRules
 
 
@@ -66,11 +67,11 @@ def this_node(options: RuleSource) -> NodeFacts:
     return NodeFacts(host, facts, LIVE_KERNEL)
 
 
-def pods_of_node(node: NodeFacts, rules: ActualRules, objects: Objects | None) -> list[Pod]:
+def pods_of_node(node: NodeFacts, rules: ActualRules, pod_cidrs: Iterable[str] = ()) -> list[Pod]:
     """Return the local pods in the rules' IP family, as inferred from routes and neighbor entries.
 
-    If none are found, returns a made-up pod with an IP from the Node's pod CIDR, so that traffic
-    from a pod can still be simulated. The list is empty if the pod CIDR is unknown too.
+    If none are found, returns a made-up pod with an IP from ``pod_cidrs``, so that traffic from
+    a pod can still be simulated. The list is empty if the pod CIDR is unknown too.
 
     Raises:
         KernelError: The interfaces, neighbors or routes can't be listed.
@@ -80,7 +81,7 @@ def pods_of_node(node: NodeFacts, rules: ActualRules, objects: Objects | None) -
         links = Links(virtual_interfaces(), list_neighbors(rules.family))
         endpoints = sorted({endpoint.ip for endpoint in rules.endpoints()})
         pods = local_pods(node.kernel, links, rules.services, endpoints)
-    if pods or objects is None:
+    if pods:
         return pods
-    ranges = filter(None, map(parse_cidr, objects.node.pod_cidrs))
+    ranges = filter(None, map(parse_cidr, pod_cidrs))
     return [Pod(example_address(cidr)) for family, cidr in ranges if family is rules.family]

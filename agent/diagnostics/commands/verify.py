@@ -456,7 +456,7 @@ def _inconclusive_firewall_note(rules: FamilyRules, node: NodeFacts) -> str:
     if entry is None:
         return ""
 
-    pod = next(iter(pods_of_node(node, rules.in_use, None)), None)
+    pod = next(iter(pods_of_node(node, rules.in_use)), None)
     sender = find_sender("pod", services, node.host, pod=pod)
     packet = sender.packet(rules.family, entry.protocol, entry.address, entry.port)
     result = trace(rules.base_chains(), packet, node.host)

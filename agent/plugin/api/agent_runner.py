@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 #: Maximum number of concurrent commands. This limits the load on the API server, because
-#: ``explain`` and ``verify`` make each node list all Services.
+#: ``verify`` makes each node list all Services.
 MAX_PARALLEL = 32
 #: How long a Ready node and a NotReady node, respectively, may send nothing before we give up on
 #: it. These limits scale up in proportion if the request timeout is raised above its default.

@@ -145,6 +145,7 @@ class ServiceFacts:
         external_name: The DNS name without a trailing dot. Empty unless the type is ExternalName.
         other_proxy: The value of the ``service.kubernetes.io/service-proxy-name`` label, which
             makes onenth ignore the Service, or None if the label is absent.
+        record: The Service's ports and endpoints as an agent stores them.
         definition: An opaque value for detecting changes to the Service. Endpoints don't affect it.
     """
 
@@ -177,11 +178,12 @@ class ServiceFacts:
         store = Store(node_name="")
         store.replace_services([service])
         store.replace_slices(slices)
-        self._record = store.get(key_of(service)) or ServiceRecord(key_of(service))
+        self.record = store.get(key_of(service)) or ServiceRecord(key_of(service))
+        _, self._excess = store.oversized.get(key_of(service), ((), ""))
         self._ports: dict[tuple[Family, str], ServicePort] = {}
         self._endpoints: dict[tuple[Family, str], Sequence[Endpoint]] = {}
         for family in Family:
-            for port, endpoints in self._record.ports_with_endpoints(family):
+            for port, endpoints in self.record.ports_with_endpoints(family):
                 self._ports[family, port.name] = port
                 self._endpoints[family, port.name] = endpoints
 
@@ -276,8 +278,8 @@ class ServiceFacts:
         """Return messages that explain why the EndpointSlices give a port no endpoints."""
         port = self._ports.get((family, self.port_name(spec)))
         if port is None:
-            return []
-        return list(explain_no_endpoints(self._record, port, NodeConfig(name="", family=family)))
+            return [f"it is too large: {self._excess}"] if self._excess else []
+        return list(explain_no_endpoints(self.record, port, NodeConfig(name="", family=family)))
 
     def destinations(self, spec: PortSpec, family: Family) -> Iterator[ServiceDestination]:
         """Yield a port's cluster IP, node port, external addresses and health check node port."""

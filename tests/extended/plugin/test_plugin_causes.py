@@ -315,7 +315,7 @@ def test_one_command_traces_all_endpoints_on_a_node(
 
     lines = explain(cluster, "--from", "pod/client")
 
-    assert [argv[5:] for node, argv in cluster.commands if node == "node-1" and argv[1:]] == [
+    assert [argv[6:] for node, argv in cluster.commands if node == "node-1" and argv[1:]] == [
         ["10.64.0.1:8080/tcp", "10.64.0.2:8080/tcp"]
     ]
     assert [line for line in lines if "affects" in line] == [

@@ -19,8 +19,8 @@ import pytest
 import yaml
 
 from agent.plugin.api.agent_runner import MAX_PARALLEL
-from agent.plugin.explain.facts.node_traces import NodeTraces, decode_traces
 from agent.plugin.reports.responses import CommandOutput
+from tests.support import objects
 from tests.support.commands import VALID_DUMP
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved
 from tests.support.fakes.exec_cluster import FakeNode, pod
@@ -65,6 +65,7 @@ def api_objects() -> list[Object]:
     """
     service, endpoint_slice = web_objects(type="NodePort", externalTrafficPolicy="Local")
     service["metadata"]["name"] = "api"
+    service["spec"]["ports"][0]["nodePort"] = 30081
     endpoint_slice["metadata"]["labels"] = {"kubernetes.io/service-name": "api"}
     return [service, endpoint_slice]
 
@@ -231,11 +232,61 @@ def test_a_node_without_rules_for_the_service_is_reported(cluster: ExecCluster) 
     assert web_summaries(cluster)[1] == (["new"], "no rules found for shop/web", "")
 
 
-def test_no_period_is_added_between_a_question_and_the_hints_after_it() -> None:
-    result = {"type": "no-rules", "message": "did you mean a/b?", "hints": ["One", "Two"]}
-    output = CommandOutput(1, json.dumps([result]).encode())
+@pytest.mark.parametrize(
+    ("target", "note"),
+    [("web", "shop/web:http should have IPv4 rules"), ("wib", "Did you mean shop/wab:http")],
+)
+def test_similar_names_are_suggested_only_if_the_service_does_not_exist(
+    cluster: ExecCluster, target: str, note: str
+) -> None:
+    node = FakeNode("a", with_rules(VALID_DUMP.replace("shop/web", "shop/wab")))
+    cluster.reset([node], *web_objects())
 
-    assert decode_traces(output) == NodeTraces([], "did you mean a/b? One. Two")
+    ((_, diagnosis),) = groups(cluster, f"{target}:http")
+
+    assert [text[: len(note)] for text in diagnosis["notes"]] == [note]
+
+
+def test_missing_rules_for_a_contested_address_are_attributed_to_its_rightful_owner(
+    cluster: ExecCluster,
+) -> None:
+    """A tenant's Service lists the cluster IP of shop/web as an external IP."""
+    thief = objects.service("thief", "10.96.7.7", externalIPs=["10.96.0.1"])
+    without = with_rules(saved(rules_for(sample_store("web"))))
+    cluster.reset([FakeNode("a", without)], *web_objects(), thief)
+
+    ((_, diagnosis),) = groups(cluster, "10.96.0.1:80")
+
+    assert "shop/web:http should have IPv4 rules" in diagnosis["notes"][-1]
+
+
+@pytest.mark.parametrize(
+    ("target", "is_listed"), [("web", False), ("10.96.0.1:80", False), ("10.96.9.9:80", True)]
+)
+def test_all_services_are_listed_only_if_the_rules_do_not_lead_to_the_owner(
+    cluster: ExecCluster, target: str, *, is_listed: bool
+) -> None:
+    """An invalid Service in another namespace causes a warning if it is listed."""
+    invalid = objects.service("odd", "10.96.7.7", namespace="other", externalIPs=7)
+    cluster.reset(healthy_nodes(1), *web_objects(), invalid)
+
+    assert ("other/odd" in kubectl_onenth(cluster, "explain", target).stderr) == is_listed
+
+
+def test_a_node_without_pods_simulates_a_client_in_its_pod_cidr(cluster: ExecCluster) -> None:
+    """The firewall only forwards packets from this node's part of the cluster CIDR."""
+    run = with_firewall("! -s 10.64.5.0/24 -j DROP")
+    cluster.reset([FakeNode("a", run, pod_cidrs=["fd00::/64", "10.64.5.0/24"])], *web_objects())
+
+    assert web_summaries(cluster) == [(["a"], "1/3 to each of 3 endpoints", "")]
+
+
+def test_a_port_beyond_the_size_limit_is_blamed_on_the_limit(cluster: ExecCluster) -> None:
+    ports = [objects.port(number, name=f"p{number}") for number in range(1, 1002)]
+    huge = objects.service("huge", "10.96.7.7", namespace="shop", ports=ports)
+    cluster.reset(healthy_nodes(1), huge)
+
+    assert "it is too large" in kubectl_onenth(cluster, "explain", "huge:p1001").stdout
 
 
 def test_a_headless_service_passes_without_rules(cluster: ExecCluster) -> None:
@@ -401,9 +452,9 @@ def test_a_pod_client_is_traced_on_its_node_and_then_on_the_endpoint_nodes(
         "shop/web:http = 10.96.0.1:80/tcp, from pod client (10.64.0.77)",
         "  node-1: 1/3 to each of 3 endpoints",
     ]
-    assert [(node, argv[2:]) for node, argv in cluster.commands if argv != ["--version"]] == [
-        ("node-1", ["--no-wait", "--from=10.64.0.77", "--", "shop/web"]),
-        ("node-2", ["--no-wait", "--from=10.64.0.77", "--", "10.64.1.3:8080/tcp"]),
+    assert [(node, argv[-3:]) for node, argv in cluster.commands if argv != ["--version"]] == [
+        ("node-1", ["--from=10.64.0.77", "--", "shop/web"]),
+        ("node-2", ["--from=10.64.0.77", "--", "10.64.1.3:8080/tcp"]),
     ]
 
 

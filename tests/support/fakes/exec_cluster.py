@@ -80,16 +80,18 @@ class FakeNode:
     is_node_ready: bool = True
     in_thread: bool = False
     kubelet: Object | None = None
+    pod_cidrs: Sequence[str] = ()
 
     def objects(self) -> list[Object]:
         """Return the Node object and, if the node has an agent, the agent's Pod."""
-        node = objects.node(self.ip, name=self.name, labels=self.labels)
+        node = objects.node(self.ip, name=self.name, labels=self.labels, podCIDRs=self.pod_cidrs)
         node["status"]["conditions"] = [{"type": "Ready", "status": str(self.is_node_ready)}]
         if self.run is None:
             return [node]
         agent = pod(f"onenth-{self.name}", self.name, self.ip, namespace="kube-system")
         agent["metadata"]["labels"] = {"app.kubernetes.io/name": "onenth"}
         container = {"name": "onenth", "image": self.image or f"onenth:{self.version}"}
+        agent["spec"]["hostNetwork"] = True
         agent["spec"]["containers"] = [container | {"args": list(self.args)}]
         state = {"running": {}} if self.state == "running" else {"waiting": {"reason": self.state}}
         agent["status"]["containerStatuses"] = [

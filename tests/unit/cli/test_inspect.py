@@ -330,7 +330,7 @@ def test_no_other_name_is_suggested_for_a_headless_service(tmp_path: Path, dump:
 
     result = onenth("explain", "shop/web-h", "--from-file", dump, *agent_flags(directory))
 
-    assert "Error: no rules found for shop/web-h\n" in result.output
+    assert "Error: no rules found for shop/web-h\nAccording to" in result.output
 
 
 def test_explain_shows_why_a_local_policy_drops(tmp_path: Path) -> None:
@@ -349,7 +349,7 @@ def test_unknown_target_exits_with_status_1_and_a_suggestion(dump: str) -> None:
     result = onenth("explain", "shop/wab", "--from-file", dump)
 
     assert result.exit_code == 1
-    assert "no rules found for shop/wab; did you mean" in result.output
+    assert "no rules found for shop/wab\nDid you mean" in result.output
 
 
 def test_connect_cannot_be_used_with_a_dump(dump: str) -> None:
@@ -376,7 +376,7 @@ def test_explain_suggests_a_service_of_the_same_name_in_another_namespace(dump: 
     """``explain web`` means default/web, but only shop/web exists."""
     result = onenth("explain", "web", "--from-file", dump)
 
-    assert "no rules found for default/web; did you mean shop/web?" in result.output
+    assert "no rules found for default/web\nDid you mean shop/web?" in result.output
 
 
 @pytest.mark.parametrize(("namespace", "status"), [("shop", 1), ("default", 0)])

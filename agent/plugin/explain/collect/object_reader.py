@@ -6,10 +6,12 @@ import functools
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.checks.connections import MAX_ENDPOINTS
+from agent.diagnostics.commands.owners import Owners
 from agent.errors import InspectionError
 from agent.plugin.explain.facts.isolation import is_isolated
-from agent.plugin.explain.facts.node_traces import service_of
+from agent.plugin.explain.facts.node_traces import NodeTrace, service_of, traces_of
 from agent.plugin.objects.labels import labels_text
+from agent.state.store import Store
 
 if TYPE_CHECKING:
     from agent.plugin.api.cluster_client import ClusterClient
@@ -47,6 +49,30 @@ class ObjectReader:
                 facts.services[name] = service
             else:
                 facts.missing_services.add(name)
+
+    def compare_with_services(self, facts: Facts) -> None:
+        """Add what only the Service objects reveal, such as stale rules, to the client traces.
+
+        All of the cluster's Services are listed only as a last resort: if the target is an IP or a
+        node port that none of ``facts.services`` has.
+        """
+        owners = Owners(service.record for service in facts.services.values())
+        has_all_services = False
+        traces = filter(_needs_owner, facts.client_traces())
+        if not facts.target.service and not all(map(owners.find, traces)):
+            store = Store(node_name="")
+            try:
+                store.replace_services(self._api.services(""))
+            except InspectionError as error:
+                facts.errors.append(f"The rules were not compared with all Services: {error}")
+            else:
+                owners = Owners(store)
+                has_all_services = True
+
+        for node_traces in map(traces_of, facts.client_responses.values()):
+            for position, trace in enumerate(node_traces):
+                if has_all_services or owners.find(trace):
+                    node_traces[position] = owners.compare(trace)
 
     def add_pods_and_policies(self, facts: Facts) -> None:
         """Fetch all NetworkPolicies, and the pods in the Services' namespaces.
@@ -88,6 +114,11 @@ class ObjectReader:
             pods = self._api.pods("", label_selector=labels_text(service.selector))
             return sorted({pod.namespace for pod in pods} - {service.namespace})
         return []
+
+
+def _needs_owner(trace: NodeTrace) -> bool:
+    """Return False if something other than a Service, such as a DNS cache, gets the connection."""
+    return trace.can_be_health_check or not trace.has_listener
 
 
 def _policies_need_all_pods(facts: Facts) -> bool:

@@ -94,6 +94,9 @@ class PathCollector:
             # The target is an IP or a node port, so trace first to learn which Services own it.
             trace_on_client_nodes(self._agent_runner, facts, self.client_nodes)
             self._objects.add_services_in_rules(facts)
+            self._objects.compare_with_services(facts)
+            if not (facts.services or facts.missing_services or facts.errors):
+                self._objects.add_services_in_rules(facts)  # for a health check node port
             facts.ports = ports_in_rules(facts)
             self._read_objects(facts)
             take_snapshot(self._agent_runner.client, facts)
@@ -120,6 +123,7 @@ class PathCollector:
 
     def _trace(self, facts: Facts, nodes: Sequence[ClusterNode]) -> None:
         trace_on_client_nodes(self._agent_runner, facts, nodes)
+        self._objects.compare_with_services(facts)
         take_snapshot(self._agent_runner.client, facts)
 
     def _trace_outdated_nodes_again(self, facts: Facts) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from agent.diagnostics.checks.explain_target import service_argument
 from agent.diagnostics.trace.result import PathEnd
 from agent.errors import InspectionError
+from agent.nft.chain import MAX_COMMENT
 from agent.plugin.explain.facts.forwarded_packets import egress_source_ip
 from agent.plugin.explain.facts.model import FirstHop
 from agent.plugin.explain.facts.node_traces import NodeTraces, decode_traces, traces_of
@@ -43,7 +44,7 @@ def explain_arguments(sender: str, targets: Iterable[str], *options: str) -> lis
     # If an endpoint has no route, ``onenth explain`` normally waits and checks again, in case the
     # pod was just deleted. Pass --no-wait, because the plugin detects deleted pods itself by
     # rereading them after tracing.
-    return ["explain", JSON, "--no-wait", *options, "--", *targets]
+    return ["explain", JSON, "--no-wait", "--no-objects", *options, "--", *targets]
 
 
 def trace_on_client_nodes(
@@ -69,8 +70,11 @@ def trace_on_client_nodes(
     commands = []
     for family, sender in senders.items():
         if targets := _targets(facts, family):
-            arguments = explain_arguments(sender, targets, *options)
-            commands += [NodeCommand(node, arguments) for node in nodes]
+            for node in nodes:
+                # A node without pods makes up a client IP in its pod CIDR.
+                cidrs = (f"--pod-cidr={cidr}" for cidr in node.pod_cidrs)
+                arguments = explain_arguments(sender, targets, *options, *cidrs)
+                commands.append(NodeCommand(node, arguments))
 
     responses_by_node: dict[str, list[NodeTraces | NoResponse]] = {}
     for command, response in zip(commands, agent_runner.ask(commands, decode_traces), strict=True):
@@ -97,6 +101,8 @@ def _trace_first_hop(
     senders = _senders(facts)
     pod, target = facts.client.pod, facts.target
     node = facts.nodes.get(pod.spec.node_name, owner) if pod else owner
+    if facts.client.is_unspecified:
+        return owner, {None: "outside"}  # A node's IP only serves external destinations.
     if node is owner:
         return owner, senders
 
@@ -145,7 +151,9 @@ def _targets(facts: Facts, wanted_family: Family | None) -> list[str]:
         if wanted_family not in {None, family}:
             continue
         port = f"{destination.port}/{destination.protocol}"
-        if not (destination.is_external or facts.is_dns_only):
+        # In nftables mode, a node can't select a port by a name that is cut off in its rules.
+        is_truncated = target.port_name and len(destination.service) > MAX_COMMENT
+        if not (destination.is_external or facts.is_dns_only or is_truncated):
             targets.append(name)
         elif destination.address:
             targets.append(f"{bracketed(destination.address)}:{port}")
@@ -156,14 +164,13 @@ def _targets(facts: Facts, wanted_family: Family | None) -> list[str]:
 
 def _merge_responses(responses: Iterable[NodeTraces | NoResponse]) -> NodeTraces | NoResponse:
     """Merge a node's per-family responses. If any is a ``NoResponse``, return that instead."""
-    traces = []
-    message = ""
+    merged = NodeTraces([])
     for response in responses:
         if isinstance(response, NoResponse):
             return response
-        traces += response.traces
-        message = message or response.message
-    return NodeTraces(traces, message)
+        message = merged.message or response.message
+        merged = NodeTraces(merged.traces + response.traces, message, response.hints)
+    return merged
 
 
 def trace_on_endpoint_nodes(

@@ -125,7 +125,7 @@ def diagnose(traced: NodeTrace, expectations: Sequence[Expectation]) -> Diagnosi
         text=_append_kernel_faults(_summary(traced, with_names=True), traced),
         notes=tuple(map(truncate, notes + differences)),
         endpoints=tuple(sorted(traced.trace.endpoints)),
-        is_outdated=bool(differences),
+        is_outdated=bool(differences) or result is Reachability.STALE,
         cause="" if result is Reachability.PASSES else truncate(cause),
     )
 

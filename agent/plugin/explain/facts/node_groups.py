@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from agent.diagnostics.checks.reachability import Reachability
 from agent.diagnostics.checks.sender import Origin, Sender
+from agent.diagnostics.commands.owners import missing_rules_text
 from agent.diagnostics.trace.result import Trace
 from agent.plugin.explain.facts.changes import expected_endpoints
 from agent.plugin.explain.facts.diagnosis import (
@@ -143,7 +144,7 @@ def _on_client_nodes(facts: Facts) -> Iterator[DestinationGroups]:
         return
     if not facts.client_traces():
         results = [
-            _NodeResult(node, _diagnose_missing_rules(response))
+            _NodeResult(node, _diagnose_missing_rules(facts, response))
             for node, response in responses.items()
         ]
         yield DestinationGroups(facts.target.text, _group_by_diagnosis(results))
@@ -160,7 +161,7 @@ def _on_client_nodes(facts: Facts) -> Iterator[DestinationGroups]:
         sender = None
         for node, response in responses.items():
             if (node, key) not in traces:
-                results.append(_NodeResult(node, _diagnose_missing_rules(response)))
+                results.append(_NodeResult(node, _diagnose_missing_rules(facts, response)))
                 continue
             trace = traces[node, key]
             sender = sender or trace.sender
@@ -207,9 +208,12 @@ def _diagnose(
     return exclusion or diagnose(trace, expected_endpoints(facts, node, trace, destination))
 
 
-def _diagnose_missing_rules(response: NodeTraces) -> Diagnosis:
+def _diagnose_missing_rules(facts: Facts, response: NodeTraces) -> Diagnosis:
     text = "no rule matches this address and port" if response.traces else response.message
-    return Diagnosis(Reachability.FAILS, text, is_outdated=True)
+    notes = response.hints
+    if facts.ports and not response.traces:  # The Service exists, so its name isn't a typo.
+        notes = (missing_rules_text(facts.ports[0].name, facts.ports[0].family),)
+    return Diagnosis(Reachability.FAILS, text, notes=notes, is_outdated=True)
 
 
 def _title(

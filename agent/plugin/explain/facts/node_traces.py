@@ -47,11 +47,6 @@ class NodeTrace(Explanation, frozen=True, tag="trace"):
         check_probabilities(outcome.probability for outcome in self.trace.outcomes)
 
     @property
-    def family(self) -> Family:
-        """The IP family of the packet."""
-        return Family.of(self.sender.source)
-
-    @property
     def key(self) -> DestinationKey:
         """A key for matching this trace with other nodes' traces to the same destination."""
         return destination_key(self.family, self.destination)
@@ -83,11 +78,12 @@ class NodeTraces(msgspec.Struct, frozen=True):
     """One node's response to ``onenth explain``.
 
     ``message`` holds any warning that the command printed to stderr or, if ``traces`` is empty, the
-    reason why there are no traces.
+    reason why there are no traces. In that case, ``hints`` may suggest similar Service names.
     """
 
     traces: list[NodeTrace]
     message: str = ""
+    hints: tuple[str, ...] = ()
 
 
 def decode_traces(output: CommandOutput) -> NodeTraces:
@@ -102,10 +98,7 @@ def decode_traces(output: CommandOutput) -> NodeTraces:
 
     first = results[0]
     if isinstance(first, TargetWithoutRules):
-        text = first.message
-        for hint in first.hints:
-            text += f" {hint}" if text.endswith("?") else f". {hint}"
-        return NodeTraces([], truncate(text))
+        return NodeTraces([], truncate(first.message), tuple(map(truncate, first.hints)))
     return NodeTraces(
         [result for result in results if isinstance(result, NodeTrace)], output.message
     )
