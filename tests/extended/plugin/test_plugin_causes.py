@@ -306,6 +306,15 @@ def test_diagnosis_of_a_refusal_depends_on_the_result_from_the_endpoints_node(
     assert verdict in [conclusion["text"] for conclusion in report["conclusions"]]
 
 
+def test_one_command_both_traces_the_last_hop_and_connects(cluster: ExecCluster) -> None:
+    cluster.reset(nodes(connecting(), connecting()), *web_objects())
+
+    explain(cluster, "--connect")
+
+    commands = [argv for node, argv in cluster.commands if node == "node-1" and "explain" in argv]
+    assert ["--connect" in argv for argv in commands] == [False, True]
+
+
 def test_one_command_traces_all_endpoints_on_a_node(
     cluster: ExecCluster,
 ) -> None:

@@ -13,20 +13,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.checks.connections import CONNECT_TIMEOUT_SECONDS, sample_endpoints
+from agent.diagnostics.checks.connections import sample_endpoints
 from agent.plugin.explain.collect.snapshots import take_snapshot
-from agent.plugin.explain.collect.tracing import explain_arguments
-from agent.plugin.explain.facts.attempts import Attempt
+from agent.plugin.explain.collect.tracing import Batch, run_batches
 from agent.plugin.explain.facts.isolation import may_deny_attempt
-from agent.plugin.explain.facts.node_traces import connections_of, decode_traces
-from agent.plugin.objects.nodes import NodeCommand
 from agent.plugin.reports.responses import NoResponse, successful_responses
+from agent.state.model import Family
 from agent.text import group_by
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from agent.plugin.api.agent_runner import AgentRunner
+    from agent.plugin.explain.facts.attempts import Attempt
     from agent.plugin.explain.facts.model import CheckedPort, Facts
     from agent.plugin.objects.service_facts import ServiceEndpoint
 
@@ -35,8 +34,11 @@ MAX_CLIENT_NODES = 5
 MAX_ROUNDS = 3
 
 
-def connect_to_endpoints(agent_runner: AgentRunner, facts: Facts) -> None:
-    """Try a sample of endpoints, and store the last round's results in ``facts.connections``."""
+def connect_to_endpoints(agent_runner: AgentRunner, facts: Facts, traces: Sequence[Batch]) -> None:
+    """Try a sample of endpoints, and store the last round's results in ``facts.connections``.
+
+    The first round also runs ``traces``.
+    """
     connections = facts.connections
     connections.is_requested = True
     for number in range(MAX_ROUNDS):
@@ -45,9 +47,9 @@ def connect_to_endpoints(agent_runner: AgentRunner, facts: Facts) -> None:
         for port in ports:
             endpoints.update(filter(_can_be_tried, port.endpoints))
         connections.endpoint_count = len(endpoints)
-        connections.attempts = open_connections(
-            agent_runner, facts, _plan_connections(facts, ports)
-        )
+        plan = _plan_connections(facts, ports)
+        connections.attempts = open_connections(agent_runner, facts, plan, traces)
+        traces = ()
 
         changed_ips = take_snapshot(agent_runner.client, facts)
         connections.interrupted = {endpoint for endpoint in endpoints if endpoint.ip in changed_ips}
@@ -138,34 +140,33 @@ def _has_local_policy(facts: Facts, port: CheckedPort) -> bool:
 
 
 def open_connections(
-    agent_runner: AgentRunner, facts: Facts, plan: Mapping[str, Sequence[ServiceEndpoint]]
+    agent_runner: AgentRunner,
+    facts: Facts,
+    plan: Mapping[str, Sequence[ServiceEndpoint]],
+    traces: Sequence[Batch] = (),
 ) -> list[Attempt]:
     """Have each node in ``plan`` connect to the endpoints listed for it, and return the results.
 
     A node is skipped if it is unknown, can't run onenth, or is a client node that failed to respond
-    earlier. If a node reports a connection that isn't in ``plan``, that result is ignored. The raw
-    responses are appended to ``facts.connections.responses``.
+    earlier. ``traces`` are run too, if possible by the same commands, since most of a command's CPU
+    time goes into starting up.
     """
-    commands = []
+    pending = {}
     for name, endpoints in plan.items():
         is_unresponsive = isinstance(facts.client_responses.get(name), NoResponse)
-        if (
-            endpoints
-            and name in facts.nodes
-            and not (is_unresponsive or facts.is_unsupported(name))
-        ):
-            targets = [str(endpoint.probe) for endpoint in endpoints]
-            arguments = explain_arguments("node", targets, "--connect")
-            commands.append(NodeCommand(facts.nodes[name], arguments))
-    responses = agent_runner.ask(commands, decode_traces, duration=CONNECT_TIMEOUT_SECONDS)
+        if name in facts.nodes and not (is_unresponsive or facts.is_unsupported(name)):
+            pending[name] = endpoints
 
-    attempts = []
-    for command, response in zip(commands, responses, strict=True):
-        name = command.node.name
-        facts.connections.responses.append((name, response))
-        reported = {connection.probe: connection for connection in connections_of(response)}
-        for endpoint in plan[name]:
-            connection = reported.get(endpoint.probe)
-            if connection:
-                attempts.append(Attempt(name, endpoint.pod, endpoint.node, connection))
-    return attempts
+    batches = list(traces)
+    for position, batch in enumerate(traces):
+        endpoints = pending.get(batch.node, ())
+        family = Family.of(batch.sender)
+        shared = [endpoint for endpoint in endpoints if Family.of(endpoint.ip) is family]
+        if all(packet.endpoint in shared for packet in batch.packets):
+            batches[position] = batch._replace(connections=shared)
+            pending[batch.node] = [endpoint for endpoint in endpoints if endpoint not in shared]
+    batches += [Batch(name, "node", connections=rest) for name, rest in pending.items() if rest]
+
+    # Reports list the nodes in the order of their attempts.
+    attempts = run_batches(agent_runner, facts, batches)
+    return sorted(attempts, key=lambda attempt: list(plan).index(attempt.node))

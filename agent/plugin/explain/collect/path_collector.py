@@ -21,7 +21,11 @@ from agent.plugin.explain.collect.port_selection import (
     ports_of_target,
 )
 from agent.plugin.explain.collect.snapshots import take_first_snapshot, take_snapshot
-from agent.plugin.explain.collect.tracing import trace_on_client_nodes, trace_on_endpoint_nodes
+from agent.plugin.explain.collect.tracing import (
+    plan_endpoint_traces,
+    run_batches,
+    trace_on_client_nodes,
+)
 from agent.plugin.explain.facts.model import Facts
 from agent.plugin.explain.facts.node_groups import nodes_with_outdated_rules
 from agent.plugin.explain.facts.node_traces import traces_of
@@ -102,12 +106,13 @@ class PathCollector:
             take_snapshot(self._agent_runner.client, facts)
 
         self._trace_outdated_nodes_again(facts)
-        trace_on_endpoint_nodes(self._agent_runner, facts, self.client_nodes)
-        take_snapshot(self._agent_runner.client, facts)
-
+        traces = plan_endpoint_traces(facts, self.client_nodes)
         if connect:
-            connect_to_endpoints(self._agent_runner, facts)
+            connect_to_endpoints(self._agent_runner, facts, traces)
             probe_failing_pods(self._agent_runner, facts)
+        else:
+            run_batches(self._agent_runner, facts, traces)
+            take_snapshot(self._agent_runner.client, facts)
         return facts
 
     def collect_objects(self, target: ExplainTarget, service: ServiceFacts) -> Facts:

@@ -7,15 +7,22 @@ port to trace, and a *sender* is a value for ``--from``: a source IP, or a keywo
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from agent.diagnostics.checks.connections import CONNECT_TIMEOUT_SECONDS
 from agent.diagnostics.checks.explain_target import service_argument
 from agent.diagnostics.trace.result import PathEnd
 from agent.errors import InspectionError
 from agent.nft.chain import MAX_COMMENT
+from agent.plugin.explain.facts.attempts import Attempt
 from agent.plugin.explain.facts.forwarded_packets import egress_source_ip
 from agent.plugin.explain.facts.model import FirstHop
-from agent.plugin.explain.facts.node_traces import NodeTraces, decode_traces, traces_of
+from agent.plugin.explain.facts.node_traces import (
+    NodeTraces,
+    connections_of,
+    decode_traces,
+    traces_of,
+)
 from agent.plugin.node_commands import JSON, require_access
 from agent.plugin.objects.nodes import ClusterNode, NodeCommand
 from agent.plugin.reports.responses import NoResponse, successful_responses
@@ -35,6 +42,21 @@ if TYPE_CHECKING:
 #: also limit the work that a tenant's objects or a compromised node's response can cause.
 _MAX_COMMANDS = 32
 _MAX_TARGETS_PER_COMMAND = 20
+
+
+class Batch(NamedTuple):
+    """The work for one command whose targets are endpoints.
+
+    Attributes:
+        packets: The packets to trace, all of which arrive at ``node`` from ``sender``.
+        connections: The endpoints that ``node`` should connect to. Unless empty, this must include
+            the packets' endpoints, because a command connects to all of its targets.
+    """
+
+    node: str
+    sender: str
+    packets: Sequence[ForwardedPacket] = ()
+    connections: Sequence[ServiceEndpoint] = ()
 
 
 def explain_arguments(sender: str, targets: Iterable[str], *options: str) -> list[str]:
@@ -173,34 +195,54 @@ def _merge_responses(responses: Iterable[NodeTraces | NoResponse]) -> NodeTraces
     return merged
 
 
-def trace_on_endpoint_nodes(
-    agent_runner: AgentRunner, facts: Facts, client_nodes: Sequence[ClusterNode]
-) -> None:
-    """Continue the traces of packets that cross nodes, and store them in ``endpoint_responses``.
+def plan_endpoint_traces(facts: Facts, client_nodes: Sequence[ClusterNode]) -> list[Batch]:
+    """Return the batches that continue the traces of packets that cross nodes.
 
     One packet per endpoint is traced on the endpoint's node. If there are too many endpoints to
     trace them all, a sentence in ``facts.caveats`` says so.
     """
     packets = _packets_between_nodes(facts, client_nodes)
     packets_by_route = group_by(packets, lambda packet: (packet.endpoint.node, packet.source))
-    batches = []
-    commands = []
-    for name, source in list(packets_by_route)[:_MAX_COMMANDS]:
-        batch = packets_by_route[name, source][:_MAX_TARGETS_PER_COMMAND]
-        targets = [str(packet.endpoint.probe) for packet in batch]
-        node = facts.nodes.get(name, ClusterNode(name=name))
-        batches.append(batch)
-        commands.append(NodeCommand(node, explain_arguments(source, targets)))
-
-    for batch, response in zip(batches, agent_runner.ask(commands, decode_traces), strict=True):
-        for packet in batch:
-            facts.endpoint_responses.append((packet, _response_for(packet.endpoint, response)))
-
-    traced = len(facts.endpoint_responses)
+    batches = [
+        Batch(node, source, packets_by_route[node, source][:_MAX_TARGETS_PER_COMMAND])
+        for node, source in list(packets_by_route)[:_MAX_COMMANDS]
+    ]
+    traced = sum(len(batch.packets) for batch in batches)
     if traced < len(packets):
         facts.caveats.append(
             f"Only {traced} of {len(packets):,} endpoints were traced on their own nodes."
         )
+    return batches
+
+
+def run_batches(agent_runner: AgentRunner, facts: Facts, batches: Sequence[Batch]) -> list[Attempt]:
+    """Run a command for each batch, and return the results of the requested connections.
+
+    The traces are appended to ``facts.endpoint_responses``, and the raw responses of the commands
+    that connect to ``facts.connections.responses``.
+    """
+    commands = []
+    for name, sender, packets, connections in batches:
+        endpoints = connections or [packet.endpoint for packet in packets]
+        targets = [str(endpoint.probe) for endpoint in endpoints]
+        options = ["--connect"] if connections else []
+        node = facts.nodes.get(name, ClusterNode(name=name))
+        commands.append(NodeCommand(node, explain_arguments(sender, targets, *options)))
+    duration = CONNECT_TIMEOUT_SECONDS if any(batch.connections for batch in batches) else 0
+    responses = agent_runner.ask(commands, decode_traces, duration=duration)
+
+    attempts = []
+    for batch, response in zip(batches, responses, strict=True):
+        for packet in batch.packets:
+            facts.endpoint_responses.append((packet, _response_for(packet.endpoint, response)))
+        if batch.connections:
+            facts.connections.responses.append((batch.node, response))
+        reported = {connection.probe: connection for connection in connections_of(response)}
+        for endpoint in batch.connections:
+            connection = reported.get(endpoint.probe)
+            if connection:
+                attempts.append(Attempt(batch.node, endpoint.pod, endpoint.node, connection))
+    return attempts
 
 
 def _packets_between_nodes(
