@@ -7,6 +7,8 @@ codes are documented in docs/reference/commands.md.
 from __future__ import annotations
 
 import errno
+import functools
+import gc
 import os
 import re
 import sys
@@ -37,9 +39,17 @@ _OPTION_WITHOUT_VALUE = re.compile(r"-A|--all-namespaces|-h|--help|-\w.+|--.*=.*
 _SHORT_OPTION_WITH_EQUALS = re.compile(r"-[nlo]=")
 
 
+@functools.cache
 def load_command(name: str) -> click.Command:
     """Import ``agent.cli.<name>`` and return its command."""
-    command: click.Command = getattr(import_module(f"{__package__}.{name}"), name)
+    # Imported objects live until the process exits. Having the garbage collector scan them, during
+    # the import and again at exit, would take a quarter of a short command's CPU time.
+    gc.disable()
+    try:
+        command: click.Command = getattr(import_module(f"{__package__}.{name}"), name)
+        gc.freeze()
+    finally:
+        gc.enable()
     return command
 
 
