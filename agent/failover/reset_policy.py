@@ -2,8 +2,9 @@
 
 A connection is *stalled* if its client has sent data that the endpoint hasn't acknowledged. An
 endpoint is *abandoned* if Kubernetes has removed it or marked it unready, and its Service port has
-another ready endpoint. Most abandoned endpoints are healthy pods that are draining, so a connection
-is only reset after it has been stalled on one for ten seconds, with no reply to any client.
+another ready endpoint. Most abandoned endpoints are healthy pods that are draining, so nothing is
+reset until connections have been stalled on one for ten seconds, with no reply to any client. They
+share that timer, so that a connection pool waits only once.
 
 With ``failover`` set to ``full``, all connections to a node are reset as well, once
 ``agent.failover.node_detector`` has confirmed that the node is dead.
@@ -16,14 +17,21 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.state.model import FailoverLevel
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from agent.failover.sets import SetKey
     from agent.state.destinations import Destination
     from agent.state.ejection import Ejection
     from agent.state.removed_endpoints import RemovedEndpoints
 
+#: ``(a Service port's address, endpoint IP)``
+TimerKey = tuple[tuple[str, int], str]
+
 _STALL_SECONDS = 10.0
+#: How long a timer that has run out is kept after its last stalled connection.
+_RETENTION_SECONDS = 30.0
+#: A packet sent this far into a stall counts as a retransmission, which the rules can't identify.
+_RETRANSMISSION_SECONDS = 0.5
 #: An outage of up to this length resets nothing, even if the client's retransmissions have backed
 #: off so far that the next one comes after ``_STALL_SECONDS``.
 _TOLERATED_OUTAGE_SECONDS = 6.0
@@ -39,6 +47,7 @@ class Stall(NamedTuple):
         sent_at: When this connection last sent data to the silent endpoint.
     """
 
+    timer: TimerKey
     silent_since: float
     sent_at: float
 
@@ -51,35 +60,58 @@ class Stall(NamedTuple):
         """
         return self.sent_at - self.silent_since > _TOLERATED_OUTAGE_SECONDS
 
+    def has_retransmitted(self, since: float, now: float) -> bool:
+        """Return whether a client stalled at ``since`` has sent again, or has long backed off."""
+        return self.sent_at - since >= _RETRANSMISSION_SECONDS or now - since >= _STALL_SECONDS
+
 
 class StallTimer:
-    """Measures how long each connection has been stalled on an abandoned endpoint."""
+    """Measures how long each abandoned endpoint of a Service port has kept connections stalled."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_abandoned: Callable[[tuple[str, int], str], bool]) -> None:
+        self._is_abandoned = is_abandoned
+        #: When each endpoint was first and last seen with a stalled connection.
+        self.timers: dict[TimerKey, tuple[float, float]] = {}
         self._since: dict[SetKey, float] = {}
-        self._outlasted_at: dict[SetKey, float] = {}
+        self._resent_at: dict[SetKey, float] = {}
 
     def expired(self, stalls: Mapping[SetKey, Stall], now: float) -> list[SetKey]:
-        """Return the connections to reset, given all that are stalled on an abandoned endpoint.
-
-        A connection's timer starts over if it is missing from ``stalls`` or its endpoint replies.
-        """
+        """Return the connections to reset, given all that are stalled on an abandoned endpoint."""
+        self._update_timers(stalls, now)
         self._since = {
             connection: max(self._since.get(connection, now), stall.silent_since)
             for connection, stall in stalls.items()
         }
         # Later packets mustn't postpone the reset. ICMP errors undo a client's backoff (RFC 6069),
         # so it may never pause for long.
-        self._outlasted_at = {
-            connection: self._outlasted_at.get(connection, stall.sent_at)
+        self._resent_at = {
+            connection: self._resent_at.get(connection, stall.sent_at)
             for connection, stall in stalls.items()
-            if stall.outlasts_an_outage()
+            if stall.outlasts_an_outage() and stall.has_retransmitted(self._since[connection], now)
         }
+        run_out = {key for key, (first, _) in self.timers.items() if now - first >= _STALL_SECONDS}
         return [
             connection
-            for connection, sent_at in self._outlasted_at.items()
-            if now - sent_at >= _REPLY_SECONDS and now - self._since[connection] >= _STALL_SECONDS
+            for connection, sent_at in self._resent_at.items()
+            if now - sent_at >= _REPLY_SECONDS and stalls[connection].timer in run_out
         ]
+
+    def _update_timers(self, stalls: Mapping[SetKey, Stall], now: float) -> None:
+        # Only a timer that has run out survives without stalls, or brief outages would add up.
+        previous = self.timers
+        self.timers = {
+            key: (first, last)
+            for key, (first, last) in previous.items()
+            if last - first >= _STALL_SECONDS
+            and now - last < _RETENTION_SECONDS
+            and self._is_abandoned(*key)
+        }
+        for stall in stalls.values():
+            # A client that gave up during a brief outage stays listed, but proves nothing.
+            if stall.outlasts_an_outage() or now - stall.sent_at <= _TOLERATED_OUTAGE_SECONDS:
+                first, _ = previous.get(stall.timer, (now, now))
+                has_replied = stall.silent_since > first
+                self.timers[stall.timer] = now if has_replied else first, now
 
 
 class ResetPolicy:

@@ -24,7 +24,7 @@ from agent.state.destinations import Destinations
 from agent.sync.events import ConnectionsReset
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterator
 
     from agent.failover.reset_policy import ResetPolicy
     from agent.kernel.conntrack import ConntrackEntry
@@ -32,9 +32,15 @@ if TYPE_CHECKING:
     from agent.state.model import Family
 
 _POLL_SECONDS = 1.0
+_STALLED_POLL_SECONDS = 0.25
 _DELETE_BATCH_SIZE = 128
 #: The conntrack states in which a client can still be waiting for its endpoint.
 _OPEN_STATES = frozenset({"established", "fin_wait", "close_wait", "last_ack"})
+
+
+def _is_resettable(entry: ConntrackEntry) -> bool:
+    # The SYN-ACK that starts a reset wouldn't match an entry in another conntrack zone.
+    return conntrack.tcp_state(entry) in _OPEN_STATES and conntrack.is_in_default_zone(entry)
 
 
 class Resetter(Worker):
@@ -69,7 +75,7 @@ class Resetter(Worker):
         self._dead_nodes = dead_nodes
         self._can_reset = can_reset
         self._submit = submit
-        self._timer = StallTimer()
+        self._timer = StallTimer(self._is_abandoned)
         self._scanned_nodes = frozenset[str]()
 
     def step(self) -> float:
@@ -80,11 +86,11 @@ class Resetter(Worker):
         # A dead node accepts no new connections, so one scan per death is enough.
         dead = self._dead_nodes()
         if dead.nodes - self._scanned_nodes:
-            self._reset(self._connections_to_dead_nodes())
+            self._reset(list(filter(_is_resettable, self._connections_to_dead_nodes())))
         self._scanned_nodes = dead.nodes
 
         self._reset(self._expired_stalls())
-        return _POLL_SECONDS
+        return _STALLED_POLL_SECONDS if self._timer.timers else _POLL_SECONDS
 
     def _connections_to_dead_nodes(self) -> Iterator[ConntrackEntry]:
         for entry in conntrack.tcp_dnat(self._family):
@@ -100,30 +106,27 @@ class Resetter(Worker):
             entries = {
                 connection: entry
                 for connection, entry in conntrack.unacknowledged(self._family, list(sent_at))
-                if self._is_abandoned(entry)
+                if self._is_abandoned(entry.destination, entry.endpoint[0])
+                and _is_resettable(entry)
             }
             # Read this last, so that even a reply that has only just arrived prevents the reset.
             ips = {entry.endpoint[0] for entry in entries.values()}
             silent_since = replies.silent_since(self._family, ips)
 
-        stalls = {
-            connection: Stall(silent_since[entry.endpoint[0]], sent_at[connection])
-            for connection, entry in entries.items()
-            if entry.endpoint[0] in silent_since
-        }
+        stalls = {}
+        for connection, entry in entries.items():
+            destination = self.destinations.at("tcp", entry.destination)
+            if destination and (ip := entry.endpoint[0]) in silent_since:
+                port = destination.port  # all of its addresses share a timer
+                address = (port.cluster_ip, port.port) if port.cluster_ip else entry.destination
+                stalls[connection] = Stall((address, ip), silent_since[ip], sent_at[connection])
         return [entries[connection] for connection in self._timer.expired(stalls, time.monotonic())]
 
-    def _is_abandoned(self, entry: ConntrackEntry) -> bool:
-        destination = self.destinations.at("tcp", entry.destination)
-        return destination is not None and self._policy.is_abandoned(destination, entry.endpoint[0])
+    def _is_abandoned(self, address: tuple[str, int], ip: str) -> bool:
+        destination = self.destinations.at("tcp", address)
+        return destination is not None and self._policy.is_abandoned(destination, ip)
 
-    def _reset(self, candidates: Iterable[ConntrackEntry]) -> None:
-        # The SYN-ACK that starts a reset wouldn't match an entry in another conntrack zone.
-        entries = [
-            entry
-            for entry in candidates
-            if conntrack.tcp_state(entry) in _OPEN_STATES and conntrack.is_in_default_zone(entry)
-        ]
+    def _reset(self, entries: list[ConntrackEntry]) -> None:
         if not entries:
             return
 

@@ -18,8 +18,11 @@ DRAINING = {"ready": False, "serving": True, "terminating": True}
 UNREADY = {"ready": False, "serving": False}
 RED_IS_DEAD = Ejection(frozenset({"red"}), frozenset({"192.0.2.2"}))
 FIRST, SECOND = (("10.1.9.9", port, "10.96.0.1", 80) for port in (40001, 40002))
+KEY = ("10.96.0.1", 80), A
 #: An endpoint that has ignored a minute of retransmissions by time 0.
-LONG_STALL = Stall(silent_since=-60, sent_at=-5)
+LONG_STALL = Stall(KEY, silent_since=-60, sent_at=-5)
+#: When Linux sends and retransmits a request on a LAN, in seconds.
+BACKOFF = (0, 0.2, 0.4, 0.8, 1.6, 3.3, 6.6, 13.3)
 
 
 class Services(IndexedStore):
@@ -111,9 +114,13 @@ def test_tenant_cannot_place_another_services_endpoint_on_a_dead_node() -> None:
     assert not services.is_on_red(A)
 
 
+def new_timer() -> StallTimer:
+    return StallTimer(is_abandoned=lambda _address, _ip: True)
+
+
 def first_expiry(stall: Stall) -> int | None:
     """Report the same stall every second from time 0, and return when its timer expires."""
-    timer = StallTimer()
+    timer = new_timer()
     return next((now for now in range(200) if timer.expired({FIRST: stall}, now)), None)
 
 
@@ -121,10 +128,10 @@ def first_expiry(stall: Stall) -> int | None:
     ("stall", "expected"),
     [
         pytest.param(LONG_STALL, 10, id="stalled-before-the-removal"),
-        pytest.param(Stall(-2, 4.5), 10, id="packets-lost-for-6.5-s"),
-        pytest.param(Stall(-2, 4), None, id="packets-lost-for-6-s"),
-        pytest.param(Stall(-2, 11.5), 13, id="latest-packet-gets-a-second"),
-        pytest.param(Stall(-1, -40), None, id="replied-then-ignored-another-client"),
+        pytest.param(Stall(KEY, -2, 4.5), 10, id="packets-lost-for-6.5-s"),
+        pytest.param(Stall(KEY, -2, 4), None, id="packets-lost-for-6-s"),
+        pytest.param(Stall(KEY, -2, 11.5), 13, id="latest-packet-gets-a-second"),
+        pytest.param(Stall(KEY, -1, -40), None, id="replied-then-ignored-another-client"),
     ],
 )
 def test_stall_expires_after_ten_seconds_if_it_outlasts_an_outage(
@@ -134,20 +141,13 @@ def test_stall_expires_after_ten_seconds_if_it_outlasts_an_outage(
 
 
 def test_client_that_never_backs_off_is_reset_on_time() -> None:
-    timer = StallTimer()
-    expiries = [now for now in range(12) if timer.expired({FIRST: Stall(-2, now - 0.2)}, now)]
+    timer = new_timer()
+    expiries = [now for now in range(12) if timer.expired({FIRST: Stall(KEY, -2, now - 0.2)}, now)]
     assert expiries == [10, 11]
 
 
-def test_each_connection_has_its_own_timer() -> None:
-    timer = StallTimer()
-    timer.expired({FIRST: LONG_STALL}, 0)
-    timer.expired({FIRST: LONG_STALL, SECOND: LONG_STALL}, 1)
-    assert timer.expired({FIRST: LONG_STALL, SECOND: LONG_STALL}, 10) == [FIRST]
-
-
 def test_timer_starts_over_if_the_stall_is_interrupted() -> None:
-    timer = StallTimer()
+    timer = new_timer()
     timer.expired({FIRST: LONG_STALL}, 0)
     timer.expired({}, 1)
     timer.expired({FIRST: LONG_STALL}, 2)
@@ -155,7 +155,77 @@ def test_timer_starts_over_if_the_stall_is_interrupted() -> None:
 
 
 def test_timer_starts_over_after_a_reply_between_two_polls() -> None:
-    timer = StallTimer()
+    timer = new_timer()
     timer.expired({FIRST: LONG_STALL}, 0)
-    stall = Stall(silent_since=3, sent_at=10)
-    assert [timer.expired({FIRST: stall}, now) for now in (12, 13)] == [[], [FIRST]]
+    stall = Stall(KEY, silent_since=3, sent_at=10)
+    assert [timer.expired({FIRST: stall}, now) for now in (11, 20, 21)] == [[], [], [FIRST]]
+
+
+def run_out(timer: StallTimer) -> StallTimer:
+    """Get a first connection reset at time 10."""
+    assert [timer.expired({FIRST: LONG_STALL}, now) for now in (0, 10)] == [[], [FIRST]]
+    return timer
+
+
+def seconds_until_reset(
+    timer: StallTimer, start: float, stall: Stall = LONG_STALL, sends: tuple[float, ...] = BACKOFF
+) -> float | None:
+    """Stall a second connection at ``start``, and poll four times per second until it's reset."""
+    for elapsed in (poll / 4 for poll in range(80)):
+        sent_at = start + max(offset for offset in sends if offset <= elapsed)
+        if timer.expired({SECOND: stall._replace(sent_at=sent_at)}, start + elapsed):
+            return elapsed
+    return None
+
+
+@pytest.mark.parametrize(("start", "expected"), [(11, 2), (39, 2), (40, 10)])
+def test_further_connections_skip_the_wait_for_thirty_seconds(start: int, expected: int) -> None:
+    timer = run_out(new_timer())
+    timer.expired({}, start)
+    assert seconds_until_reset(timer, start) == expected
+
+
+def test_each_stalled_connection_extends_the_thirty_seconds() -> None:
+    timer = run_out(new_timer())
+    seconds_until_reset(timer, 35)
+    timer.expired({}, 60)
+    assert seconds_until_reset(timer, 60) == 2
+
+
+def test_connection_takes_over_a_running_timer() -> None:
+    timer = new_timer()
+    timer.expired({FIRST: LONG_STALL}, 0)
+    assert seconds_until_reset(timer, 4) == 6
+
+
+def test_further_connection_must_retransmit_to_skip_the_wait() -> None:
+    assert seconds_until_reset(run_out(new_timer()), 11, sends=(0, 4)) == 5
+
+
+@pytest.mark.parametrize(
+    "stall",
+    [
+        pytest.param(Stall(KEY, 11, 0), id="endpoint-replied"),
+        pytest.param(Stall((("10.96.0.1", 80), B), -60, 0), id="other-endpoint"),
+        pytest.param(Stall((("10.96.0.1", 443), A), -60, 0), id="other-port"),
+    ],
+)
+def test_timer_that_has_run_out_does_not_apply(stall: Stall) -> None:
+    assert seconds_until_reset(run_out(new_timer()), 30, stall) == 10
+
+
+def test_timer_is_forgotten_if_the_endpoint_serves_again_while_nothing_is_stalled() -> None:
+    serving = set[str]()
+    timer = run_out(StallTimer(lambda _, ip: ip not in serving))
+    serving.add(A)
+    timer.expired({}, 11)
+    serving.clear()
+    assert seconds_until_reset(timer, 12) == 10
+
+
+def test_client_that_gave_up_in_a_brief_outage_does_not_run_out_the_timer() -> None:
+    timer = new_timer()
+    stall = Stall(KEY, silent_since=0, sent_at=3.3)
+    for now in range(4, 20):
+        timer.expired({FIRST: stall}, now)
+    assert seconds_until_reset(timer, 20, stall) == 10

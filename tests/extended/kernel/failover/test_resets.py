@@ -20,7 +20,7 @@ from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.kernel import conntrack
 from agent.kernel.netlink import NetlinkSocket
 from agent.state.model import Family
-from tests.support.netns.endpoints import PENDING, RESET, send_packets
+from tests.support.netns.endpoints import PENDING, RESET, retransmissions, send_packets
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios
 from tests.support.netns.running import NFTABLES
 from tests.support.objects import TARGET
@@ -107,6 +107,26 @@ def stalled_connection_is_reset_and_an_idle_one_survives(
         stall_until_reset(cluster, service, dead, path)
         dead.filter()
         assert idle.peers() == [dead.ip]
+
+
+@scenarios.add(*FAMILIES, everywhere=True)
+def pool_waits_only_once(cluster: FailoverCluster, family: int) -> None:
+    """A connection that is used after the first reset overtakes one that needs the full wait."""
+    dead, other, successor = cluster.endpoints(3, family)
+    service, control = cluster.service([dead]), cluster.service([other])
+    with (
+        cluster.connect(service, 1, "external node-port") as pooled,
+        cluster.connect(control, 1) as waiting,
+    ):
+        pooled.wait(), waiting.wait()
+        other.die()
+        cluster.set_endpoints(control, [successor])
+        stall_until_reset(cluster, service, dead)
+
+        waiting.expect(waiting.sockets, ask=True)
+        until(lambda: retransmissions(waiting.sockets[0]) >= 4)
+        assert pooled.peers() == [RESET]
+        assert waiting.wait(1) == {PENDING: 1}
 
 
 @scenarios.add(*({"path": path} for path in PATHS), everywhere=True)
