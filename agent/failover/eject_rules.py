@@ -21,13 +21,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.failover.probe_rules import probe_chains
-from agent.failover.sets import (
-    CONNECTION,
-    ENDPOINT,
-    SERVICE,
-    destination_rules,
-    overflow_check_rule,
-)
+from agent.failover.sets import CONNECTION, ENDPOINT, SERVICE, destination_rules, overflow_rule
 from agent.nft.chain import NftChain, commented
 from agent.state.model import Family
 
@@ -59,8 +53,8 @@ def add_ejection_chains(
     # Replies aren't recorded while an IP is in ``just-replied``, so update ``last-reply`` as well.
     # Otherwise, a tenant could make a live pod look dead by provoking ICMP errors from it.
     clear_unresponsive = (
-        "ip saddr @unresponsive delete @unresponsive { ip saddr } delete @silent { ip saddr }"
-        " update @last-reply { ip saddr } add @just-replied { ip saddr }"
+        "ip saddr @unresponsive add @just-replied { ip saddr } delete @unresponsive { ip saddr }"
+        " delete @silent { ip saddr } update @last-reply { ip saddr }"
     )
     late_reply = "delete @silent { ip saddr } update @last-reply { ip saddr }"
     # Most replies end at this rule, because there is nothing new to record.
@@ -111,24 +105,27 @@ def _reply_tracking_chains() -> dict[str, NftChain]:
     # The same for a UDP datagram to a Service address that is known to send replies.
     datagram = destination_rules("eject-udp", "goto expect", protocol="udp")
     # In both cases, the endpoint counts as unresponsive until its next reply.
-    expect = commented(f"add @unresponsive {{ {ENDPOINT} }}", "awaiting a reply")
+    expect = commented(f"add @unresponsive {{ {ENDPOINT} }} goto recheck", "awaiting a reply")
+    # If another CPU has paused tracking in the meantime, the awaited reply would go unnoticed.
+    clear = f"delete @unresponsive {{ {ENDPOINT} }} delete @silent {{ {ENDPOINT} }}"
+    recheck = commented(f"{ENDPOINT} @just-replied {clear}", "a reply has just arrived")
     # Handles a packet from an endpoint to a client, at most once per endpoint every 0.2 s.
     record_reply = (
         commented(f"ct mark {_RESET_MARK} accept", "the packets of a reset are not replies"),
-        commented(f"delete @unresponsive {{ {ENDPOINT} }}", "no longer awaiting a reply"),
-        commented(f"delete @silent {{ {ENDPOINT} }}", "no longer silent"),
+        commented(f"add @just-replied {{ {ENDPOINT} }}", "pause tracking before clearing the sets"),
+        commented(clear, "no longer awaiting a reply"),
         commented(f"update @last-reply {{ {ENDPOINT} }}", "record the time of the reply"),
-        overflow_check_rule("last-reply", ENDPOINT),
-        commented(f"add @just-replied {{ {ENDPOINT} }}", "briefly pause reply tracking"),
+        overflow_rule("last-reply", f"meta l4proto tcp {ENDPOINT} != @last-reply"),
         commented(
             f"meta l4proto udp update @replying {{ {SERVICE} }}", "this UDP port sends replies"
         ),
-        overflow_check_rule("replying", SERVICE, "meta l4proto udp"),
+        overflow_rule("replying", f"meta l4proto udp {SERVICE} != @replying"),
     )
     return {
         "no-recent-reply": NftChain(no_recent_reply),
         "datagram": NftChain(datagram),
         "expect": NftChain((expect,)),
+        "recheck": NftChain((recheck,)),
         "record-reply": NftChain(record_reply),
     }
 
@@ -144,23 +141,23 @@ def _stall_tracking_chains() -> dict[str, NftChain]:
     # Waiting for a second packet, a second later, keeps delayed ACKs, slow links and the odd lost
     # packet from raising an alarm. If either set is full, the endpoint never becomes overdue.
     data = (
+        commented(f"{ENDPOINT} @silent goto unacknowledged", "more data without a reply"),
         commented(
-            f"{ENDPOINT} != @silent update @ack-pending {{ {ENDPOINT} }}"
-            f" add @silent {{ {ENDPOINT} }}",
+            f"update @ack-pending {{ {ENDPOINT} }} add @silent {{ {ENDPOINT} }} goto recheck",
             "the first data since the last reply",
         ),
-        overflow_check_rule("silent", ENDPOINT),
-        commented(f"{ENDPOINT} @silent {ENDPOINT} != @ack-pending goto overdue", "still no ACK"),
+        overflow_rule("silent"),
     )
-    overdue = (
-        commented(f"meta l4proto tcp update @stalled {{ {CONNECTION} }}", "record the time"),
-        overflow_check_rule("stalled", CONNECTION),
-        commented("goto expect", "suspect the endpoint's node"),
+    unacknowledged = (
+        commented(f"{ENDPOINT} @ack-pending return", "the ACK is not overdue yet"),
+        commented("jump expect", "suspect the endpoint's node"),
+        commented(f"meta l4proto tcp update @stalled {{ {CONNECTION} }} return", "record the time"),
+        overflow_rule("stalled"),
     )
     return {
         "from-client": NftChain(from_client),
         "data": NftChain(data),
-        "overdue": NftChain(overdue),
+        "unacknowledged": NftChain(unacknowledged),
     }
 
 

@@ -170,22 +170,22 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
     # the handshake to ``replied-late``, so that the ``translated`` chain can mark the destination
     # as slow when the client's next SYN arrives.
     late = (
-        commented("update @slow { ip saddr . tcp sport }", "mark the endpoint as slow"),
-        commented(
-            "ip saddr . tcp sport != @slow update @slow-ports { tcp sport }"
-            f" {sets.count_overflow('slow')}",
-            "the slow set is full, so mark all endpoints with this port as slow",
-        ),
+        commented("jump mark-slow", "exempt the endpoint from short timeouts"),
         commented("meta l4proto tcp update @replied-late { @th,64,16 }", "record the late reply"),
         # Without its conntrack entry, the SYN-ACK keeps the endpoint's source IP. The client
         # wouldn't recognize it and would send an RST, aborting any retry to the same endpoint.
         commented("tcp dport . @th,64,16 @retried drop", "superseded by a retry"),
+    )
+    mark_slow = (
+        commented("update @slow { ip saddr . tcp sport } return", "mark the endpoint as slow"),
+        sets.overflow_rule("slow", "update @slow-ports { tcp sport }"),
     )
     return {
         "prerouting": NftChain(entry, hook="type filter hook prerouting priority -99"),
         "output": NftChain(entry, hook="type filter hook output priority -99"),
         "translated": NftChain(translated),
         "late": NftChain(late),
+        "mark-slow": NftChain(mark_slow),
     }
 
 
@@ -213,13 +213,9 @@ def _syn_chains(family: Family) -> dict[str, NftChain]:
     attempt = (
         commented("jump masquerading", "masquerade all attempts alike"),
         commented(f"ip {ttl} < {_MIN_TTL} accept", "traceroute is not retried"),
-        commented(
-            f"meta l4proto tcp {CONNECTION} != @connecting add @connecting {{ {CONNECTION} }}"
-            " goto first",
-            "first attempt",
-        ),
         commented(f"meta l4proto tcp {CONNECTION} @connecting goto retry-attempt", "retry attempt"),
-        sets.overflow_check_rule("connecting", CONNECTION),
+        commented(f"meta l4proto tcp add @connecting {{ {CONNECTION} }} goto first", "not a retry"),
+        sets.overflow_rule("connecting"),
     )
     return {"connect": NftChain(connect), "syn": NftChain(syn), "attempt": NftChain(attempt)}
 
@@ -227,20 +223,17 @@ def _syn_chains(family: Family) -> dict[str, NftChain]:
 def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
     """Return the chains that count a handshake's attempts and shorten their conntrack timeouts."""
 
-    def accept_with(policy: str) -> str:
+    def expire_with(policy: str) -> NftChain:
         record = "update @endpoints { ip daddr . tcp dport }"
-        return f'{record} ct timeout set "{policy}" accept' if has_timeouts else "accept"
+        rule = f'{record} ct timeout set "{policy}" accept' if has_timeouts else "accept"
+        return NftChain((commented(rule, "shorten the timeout"), sets.overflow_rule("endpoints")))
 
     is_fast = f"ip daddr . tcp dport != @slow {SERVICE} != @slow tcp dport != @slow-ports"
-    one_second = commented(
-        f"{is_fast} {accept_with('handshake')}",
-        "expire an unanswered conntrack entry before the next SYN",
-    )
+    one_second = commented(f"{is_fast} goto expire-handshake", "expire before the next SYN")
 
     # A first attempt gets the one-second timeout, unless its endpoint or destination is slow.
     first = (
         one_second,
-        sets.overflow_check_rule("endpoints", "ip daddr . tcp dport", is_fast),
         commented(f"tcp dport @slow-ports {sets.count_overflow('slow')}", "no retry on this port"),
         commented(
             f"meta l4proto tcp add @timed {{ {CONNECTION} }} {_FLAG_CLIENT}",
@@ -260,7 +253,7 @@ def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
             f" update @connecting {{ {CONNECTION} }} goto shorten",
             "more attempts can follow",
         ),
-        sets.overflow_check_rule("attempts", "ip saddr . tcp sequence"),
+        sets.overflow_rule("attempts", "ip saddr . tcp sequence != @attempts"),
         commented(
             f"meta l4proto tcp delete @connecting {{ {CONNECTION} }}",
             "last attempt: keep the default timeout and let any reply through",
@@ -272,7 +265,7 @@ def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
     # already marked as slow keep the default timeout.
     shorten = (
         commented(
-            f"{is_fast} {SERVICE} != @known-good {accept_with('patient-handshake')}",
+            f"{is_fast} {SERVICE} != @known-good goto expire-patient-handshake",
             "no recent success at this destination, so allow two seconds",
         ),
         one_second,
@@ -281,6 +274,7 @@ def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
         "first": NftChain(first),
         "retry-attempt": NftChain(retry),
         "shorten": NftChain(shorten),
+        **{f"expire-{policy}": expire_with(policy) for policy in _SYN_TIMEOUTS},
     }
 
 
@@ -412,7 +406,7 @@ def _finish_chains() -> dict[str, NftChain]:
 def _refusal_chains() -> dict[str, NftChain]:
     """Return the chains that turn a refusal into a nudge, drop it, or pass it to the client."""
     count = f"@nudged {{ {HANDSHAKE_KEY} {_match_first(_MAX_HIDDEN_REFUSALS)} }}"
-    is_first = f"tcp flags == rst | ack {HANDSHAKE_KEY} != @nudged add {count}"
+    is_first = f"tcp flags == rst | ack {HANDSHAKE_KEY} != @nudged"
     # Records the endpoint that caused a refusal or ICMP routing error, so that steering avoids it.
     record_failure = (
         commented(
@@ -431,11 +425,11 @@ def _refusal_chains() -> dict[str, NftChain]:
     refusal = (
         commented("jump record-failure", "record the refusal for steering and diagnostics"),
         commented(f"meta l4proto tcp {CONNECTION} != @connecting goto finish", "not retried"),
-        sets.overflow_check_rule("clients", f"{CLIENT} . {CLIENT}"),
+        sets.overflow_rule("clients", f"{CLIENT} . {CLIENT} != @clients"),
         commented("jump choose", "look for a good alternate"),
         commented(
             f"tcp dport . @th,64,16 != @retried {CONNECTION} != @restarted"
-            f" {SERVICE} @accepting {is_first} goto nudge",
+            f" {SERVICE} @accepting {is_first} jump nudge",
             "no good alternate, but the destination has just accepted a connection",
         ),
         commented("goto finish", "the client gets the refusal"),
@@ -447,8 +441,7 @@ def _refusal_chains() -> dict[str, NftChain]:
     # returns to the ``refusal`` chain.
     good_alternate = (
         steering_rules.RESTORE_SOURCE,
-        commented(f"{is_first} goto nudge", "the first refusal"),
-        sets.overflow_check_rule("nudged", HANDSHAKE_KEY, "tcp flags == rst | ack"),
+        commented(f"{is_first} jump nudge", "the first refusal"),
         commented(
             f"tcp flags == rst | ack {SERVICE} @known-good update {count} drop",
             "the second refusal: the client tries again after a second",
@@ -458,11 +451,10 @@ def _refusal_chains() -> dict[str, NftChain]:
     # Rewrites the RST into a nudge. "tcp flags set" does nothing on Linux 7.3, so a raw write
     # changes the flags from RST|ACK to ACK. Raw writes don't update the checksum, so the same write
     # compensates for clearing RST (value 4) by raising the window from 0 to 4.
+    rewrite = f"tcp window set 0 @th,104,24 set 0x100004 tcp ackseq set {NUDGE_ACK_NUMBER}"
     nudge = (
-        commented(
-            f"tcp window set 0 @th,104,24 set 0x100004 tcp ackseq set {NUDGE_ACK_NUMBER} accept",
-            "the RST becomes a nudge",
-        ),
+        commented(f"tcp flags & rst == rst add {count} {rewrite} accept", "RST becomes a nudge"),
+        sets.overflow_rule("nudged"),
     )
     return {
         "record-failure": NftChain(record_failure),

@@ -379,13 +379,13 @@ def count_overflow(name: str) -> str:
     return f'counter name "{overflow_counter(name)}"'
 
 
-def overflow_check_rule(name: str, key: str, match: str = "meta l4proto tcp") -> str:
-    """Return a rule that counts an overflow if ``key`` is missing from the set ``name``.
+def overflow_rule(name: str, match: str = "") -> str:
+    """Return a rule that counts the packets that satisfy ``match`` as overflows of a set.
 
-    Place it after the rule that adds ``key``, where a missing key means that the set is full. Only
-    packets that satisfy the nft expression ``match`` are checked.
+    Place it after a rule that adds to the set and leaves the chain. Only look the key up again if
+    no rule deletes from the set, because another CPU can do that between any two rules.
     """
-    return f'{match} {key} != @{name} {count_overflow(name)} comment "the set {name} is full"'
+    return f'{match} {count_overflow(name)} comment "the set {name} is full"'.lstrip()
 
 
 def declarations(level: FailoverLevel) -> list[str]:

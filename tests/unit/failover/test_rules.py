@@ -38,6 +38,14 @@ def test_all_sets_are_bounded_used_and_readable_by_an_old_nft(
         assert ("size" in declaration) is (name not in STATIC_SETS), name
 
 
+def test_no_overflow_is_inferred_from_an_element_that_another_cpu_can_delete() -> None:
+    text = rules.replace_table(Family.V4, FailoverLevel.EJECT, {})
+    counting = "\n".join(re.findall(r'.*counter name "[\w-]+-full".*', text))
+    must_be_missing = set(re.findall(r"!= @([\w-]+)", counting))
+    assert must_be_missing
+    assert not must_be_missing & set(re.findall(r"delete @([\w-]+)", text))
+
+
 def test_retry_level_has_no_ejection_or_reset_rules() -> None:
     text = rules.replace_table(Family.V4, FailoverLevel.RETRY, {})
     assert not re.search(r"@(unresponsive|resetting|eject)|reject with", text)

@@ -267,6 +267,22 @@ def test_rules_report_a_full_set_that_hides_a_stalled_connection(name: str) -> N
             until(lambda: cluster.node.call(table.overflows)[name], min_pause=0.2)
 
 
+@pytest.mark.parametrize(("chain", "name"), [("data", "silent"), ("expect", "unresponsive")])
+def test_reply_on_another_cpu_leaves_no_endpoint_under_suspicion(chain: str, name: str) -> None:
+    """An extra rule stands in for the other CPU, which pauses reply tracking at the worst time."""
+    with FailoverCluster(NFTABLES, "eject") as cluster:
+        service = cluster.service(cluster.endpoints(2))
+        cluster.agent.stop()  # or the agent would undo the test's changes to the table
+        pause = f"add @just-replied {{ {sets.ENDPOINT} timeout 1h }}"
+        cluster.nft(f"insert rule {TABLE} {chain} {pause}")
+        with cluster.connect(service, 1) as clients:
+            clients.wait()
+            cluster.nft(f"flush set {TABLE} just-replied")
+            if chain == "data":
+                clients.peers()
+            assert "elements" not in cluster.nft(f"list set {TABLE} {name}")
+
+
 def test_status_and_metric_show_a_full_set() -> None:
     with FailoverCluster(NFTABLES, "retry") as cluster:
         service = cluster.service(cluster.endpoints(2))
