@@ -63,6 +63,7 @@ def add_ejection_chains(
         "skip replies while tracking is paused",
     )
     first_rules = {
+        **_reset_rules(has_reject=has_reject),
         "prerouting": (skip_reply,),
         "output": (skip_reply,),
         "reply": (commented(f"{is_reply} jump record-reply", "reply from an endpoint"),),
@@ -88,13 +89,7 @@ def add_ejection_chains(
         )
         for name, chain in retry_chains.items()
     }
-    return {
-        **extended,
-        **_reply_tracking_chains(),
-        **_stall_tracking_chains(),
-        **probe_chains(),
-        **_reset_chains(has_reject=has_reject),
-    }
+    return {**extended, **_reply_tracking_chains(), **_stall_tracking_chains(), **probe_chains()}
 
 
 def _reply_tracking_chains() -> dict[str, NftChain]:
@@ -161,8 +156,8 @@ def _stall_tracking_chains() -> dict[str, NftChain]:
     }
 
 
-def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
-    """Return the chains that reset a client's connection to a dead endpoint.
+def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
+    """Return the rules that reset a client's connection to a dead endpoint, keyed by chain.
 
     The agent doesn't know which sequence number the client would accept in an RST, so it starts a
     three-packet exchange:
@@ -175,7 +170,7 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
 
     The agent deletes the conntrack entry right after step 1. A local client has normally replied by
     then, but a remote client's ACK arrives later, when a firewall would drop it as invalid. The
-    chains handle both cases, and run between conntrack and DNAT, ahead of any firewall.
+    rules handle both cases, and run between conntrack and DNAT, ahead of any firewall.
     """
     source = "ip saddr . tcp sport"
     destination = "ip daddr . tcp dport"
@@ -214,9 +209,7 @@ def _reset_chains(*, has_reject: bool) -> dict[str, NftChain]:
     )
     return {
         # Rejects the challenge ACK of a client in a pod or on another machine.
-        "reset-prerouting": NftChain(reject, hook="type filter hook prerouting priority -199"),
+        "early-prerouting": reject,
         # Handles the forged SYN-ACK, the challenge ACK of a host-network client, and the RST.
-        "reset-output": NftChain(
-            (trigger, *reject, stray_trigger, reset), hook="type filter hook output priority -199"
-        ),
+        "early-output": (trigger, *reject, stray_trigger, reset),
     }

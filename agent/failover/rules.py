@@ -125,11 +125,11 @@ def chains(
 
 
 def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
-    """Return the base chains, which run right after DNAT, and the chains they dispatch to."""
+    """Return the base chains, which run before and after DNAT, and the chains they dispatch to."""
     connected = "ct status assured accept"
     if level >= FailoverLevel.EJECT:  # dead node detection must see all replies and UDP requests
         connected = f"ct direction original meta l4proto tcp {connected}"
-    # Sees every packet. Only DNATed connections and late SYN-ACKs are processed further.
+    # Sees every packet right after DNAT. Only DNATed connections are processed further.
     entry = (
         commented(connected, "skip established connections"),  # most packets end at this rule
         commented("ct status dnat goto translated", "DNATed connections"),
@@ -139,11 +139,12 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
             f"tcp flags == rst tcp sequence {NUDGE_ACK_NUMBER} drop",
             "client's RST in response to a nudge",
         ),
-        commented(
-            "ct state invalid tcp flags & (syn | ack | rst) == syn | ack"
-            " ip saddr . tcp sport @endpoints goto late",
-            "SYN-ACK arrived after its conntrack entry expired",
-        ),
+    )
+    # Runs right after conntrack, before a firewall can drop the packet as invalid.
+    early = commented(
+        "ct state invalid tcp flags & (syn | ack | rst) == syn | ack"
+        " ip saddr . tcp sport @endpoints goto late",
+        "SYN-ACK arrived after its conntrack entry expired",
     )
 
     # Handles DNATed connections. Dispatches replies, SYNs that create a conntrack entry, and RSTs
@@ -181,6 +182,8 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
         sets.overflow_rule("slow", "update @slow-ports { tcp sport }"),
     )
     return {
+        "early-prerouting": NftChain((early,), hook="type filter hook prerouting priority -199"),
+        "early-output": NftChain((early,), hook="type filter hook output priority -199"),
         "prerouting": NftChain(entry, hook="type filter hook prerouting priority -99"),
         "output": NftChain(entry, hook="type filter hook output priority -99"),
         "translated": NftChain(translated),

@@ -43,7 +43,7 @@ from tests.support.netns.failover_cluster import (
     Service,
     count_packets,
 )
-from tests.support.netns.running import BACKENDS, NFTABLES, flows
+from tests.support.netns.running import BACKENDS, NFTABLES, flows, iptables
 from tests.support.objects import TARGET
 from tests.support.wait import until
 
@@ -258,11 +258,17 @@ def late_reply_is_dropped_once_the_client_has_retransmitted(cluster: FailoverClu
     assert untranslated() == 0
 
 
-@scenarios.add()
-def late_reply_from_a_host_network_endpoint_is_recorded(cluster: FailoverCluster) -> None:
-    (selected,) = cluster.outcomes(cluster.service(cluster.endpoints(2, place="host")), 1)
+@scenarios.add({"place": "remote"}, {"place": "host"})
+def late_reply_is_recorded_before_a_firewall_drops_it(cluster: FailoverCluster, place: str) -> None:
+    """Dropping invalid packets in the mangle table is a common hardening rule."""
+    endpoints = cluster.endpoints(2, place=place)
+    (selected,) = cluster.outcomes(cluster.service(endpoints), 1)
+    chain = "OUTPUT" if place == "host" else "PREROUTING"
+    rule = f"-t mangle -A {chain} -s {selected} -m conntrack --ctstate INVALID -j DROP"
+    iptables(cluster.node, "nft", *rule.split())
     packet = tcp_segment((selected, TARGET), (CLIENT_IPS[V4], 9), flags=SYN | ACK, sequence=1)
-    send_packets(cluster.node, [packet])
+    with contextlib.suppress(PermissionError):  # a local sender learns of the drop
+        send_packets(endpoints[0].namespace, [packet])
     assert f"{selected} . {TARGET}" in cluster.nft("list set ip onenth-failover slow")
 
 
