@@ -186,9 +186,10 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
     # The conntrack entry may have disappeared since the agent read it. If the SYN-ACK stayed
     # invalid, the ``late`` chain would take it for a reply from the dead endpoint.
     stray_trigger = commented(f"{is_trigger} notrack", "forged SYN-ACK without a conntrack entry")
+    is_ack = "tcp flags & (syn | ack | rst) == ack"  # ECN can add flags to any ACK
     reject = (
         commented(
-            f"ct mark {_RESET_MARK} tcp flags == ack {verdict}",
+            f"ct mark {_RESET_MARK} ct direction original {is_ack} {verdict}",
             "reset a connection that is still tracked",
         ),
         # This must precede DNAT, which drops a local client's packet if the endpoint has no route.
@@ -200,7 +201,7 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
         ),
         commented("ct state established accept", "skip established connections"),
         commented(
-            f"tcp flags == ack {source} . {destination} @resetting {verdict}",
+            f"{is_ack} {source} . {destination} @resetting {verdict}",
             "reset a connection whose conntrack entry was deleted",
         ),
     )

@@ -136,7 +136,7 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
         # Drop the RST that a client sends in response to a nudge. The DNAT match above misses this
         # RST, because the refusal has already destroyed the conntrack entry.
         commented(
-            f"tcp flags == rst tcp sequence {NUDGE_ACK_NUMBER} drop",
+            f"tcp flags & rst == rst tcp sequence {NUDGE_ACK_NUMBER} drop",
             "client's RST in response to a nudge",
         ),
     )
@@ -160,7 +160,7 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
             "SYN with a newly selected endpoint",
         ),
         commented(
-            f"tcp flags == rst tcp sequence != {NUDGE_ACK_NUMBER} {CONNECTION} @connecting"
+            f"tcp flags & rst == rst tcp sequence != {NUDGE_ACK_NUMBER} {CONNECTION} @connecting"
             " goto restart",
             "the client resets the ACK of a socket in TIME_WAIT",
         ),
@@ -409,7 +409,7 @@ def _finish_chains() -> dict[str, NftChain]:
 def _refusal_chains() -> dict[str, NftChain]:
     """Return the chains that turn a refusal into a nudge, drop it, or pass it to the client."""
     count = f"@nudged {{ {HANDSHAKE_KEY} {_match_first(_MAX_HIDDEN_REFUSALS)} }}"
-    is_first = f"tcp flags == rst | ack {HANDSHAKE_KEY} != @nudged"
+    is_first = f"tcp flags & rst == rst {HANDSHAKE_KEY} != @nudged"
     # Records the endpoint that caused a refusal or ICMP routing error, so that steering avoids it.
     record_failure = (
         commented(
@@ -446,15 +446,16 @@ def _refusal_chains() -> dict[str, NftChain]:
         steering_rules.RESTORE_SOURCE,
         commented(f"{is_first} jump nudge", "the first refusal"),
         commented(
-            f"tcp flags == rst | ack {SERVICE} @known-good update {count} drop",
+            f"tcp flags & rst == rst {SERVICE} @known-good update {count} drop",
             "the second refusal: the client tries again after a second",
         ),
     )
 
     # Rewrites the RST into a nudge. "tcp flags set" does nothing on Linux 7.3, so a raw write
-    # changes the flags from RST|ACK to ACK. Raw writes don't update the checksum, so the same write
+    # clears RST and keeps the other flags. Raw writes don't update the checksum, so the same write
     # compensates for clearing RST (value 4) by raising the window from 0 to 4.
-    rewrite = f"tcp window set 0 @th,104,24 set 0x100004 tcp ackseq set {NUDGE_ACK_NUMBER}"
+    clear_rst = "tcp window set 0 @th,104,24 set @th,104,24 ^ 0x40004"
+    rewrite = f"{clear_rst} tcp ackseq set {NUDGE_ACK_NUMBER}"
     nudge = (
         commented(f"tcp flags & rst == rst add {count} {rewrite} accept", "RST becomes a nudge"),
         sets.overflow_rule("nudged"),

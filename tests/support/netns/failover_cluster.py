@@ -454,6 +454,16 @@ def count_packets(namespace: Namespace, hook: str, match: str) -> Callable[[], i
     return read
 
 
+def add_ece_flag(namespace: Namespace, match: str) -> None:
+    """Set ECN's ECE flag on outgoing TCP packets that match an nftables expression.
+
+    A raw write doesn't update the checksum, so the unused urgent pointer makes up for the flag.
+    """
+    rewrite = "@th,104,8 set @th,104,8 | 0x40 @th,144,16 set 0xffbf"
+    chain = f"chain ece {{ type filter hook output priority 0; {match} {rewrite}; }}"
+    namespace.run(["nft", f"table inet ece {{ {chain}; }}"])
+
+
 def _slice_entry(endpoint: Endpoint) -> dict[str, Any]:
     entry = objects.endpoint(endpoint.ip, endpoint.node)
     if endpoint.is_terminating:

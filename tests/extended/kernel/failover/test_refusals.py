@@ -38,6 +38,7 @@ from tests.support.netns.failover_cluster import (
     FailoverCluster,
     Scenarios,
     Service,
+    add_ece_flag,
     count_packets,
 )
 from tests.support.netns.running import BACKENDS, NFTABLES, flows
@@ -243,6 +244,22 @@ def reply_to_a_nudge_does_not_leave_the_node(cluster: FailoverCluster, path: str
     resets = count_packets(cluster.node, "output" if "host" in path else "prerouting", match)
     assert connect_once(cluster, service, path)[1] == 2
     assert resets() == 0
+
+
+@scenarios.add()
+def nudge_works_if_both_resets_have_extra_flags(cluster: FailoverCluster) -> None:
+    refusing, *endpoints = cluster.endpoints(3)
+    refusing.refuse()
+    service = cluster.service(endpoints)
+    cluster.select(service, refusing)
+    to_service = f"ip daddr {service.address()[0]} tcp flags & rst == rst"
+    add_ece_flag(refusing.namespace, f"ip saddr {refusing.ip} tcp flags & rst == rst")
+    add_ece_flag(cluster.clients["pod"], to_service)
+    sent = count_packets(cluster.clients["pod"], "postrouting", to_service)
+    leaked = count_packets(cluster.node, "prerouting", to_service)
+    with cluster.connect(service, 1) as clients:
+        assert failures(clients.wait().elements()) == 0
+        assert (sent(), leaked()) == (1, 0)
 
 
 @scenarios.add()

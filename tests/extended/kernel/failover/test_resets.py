@@ -21,7 +21,7 @@ from agent.kernel import conntrack
 from agent.kernel.netlink import NetlinkSocket
 from agent.state.model import Family
 from tests.support.netns.endpoints import PENDING, RESET, retransmissions, send_packets
-from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios
+from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios, add_ece_flag
 from tests.support.netns.running import NFTABLES
 from tests.support.objects import TARGET
 from tests.support.wait import stays, until
@@ -351,6 +351,20 @@ def one_request_gets_all_connections_to_a_dead_node_reset(
         clients.expect(clients.sockets[:1], ask=True)
         clients.expect(clients.sockets[1:], ask=False)
         assert clients.wait() == {RESET: 2}
+
+
+@full_scenarios.add()
+def client_that_is_reporting_congestion_is_reset(cluster: FailoverCluster) -> None:
+    """With ECN, the challenge ACK can have ECE set. An idle client sends nothing else to reject."""
+    node = cluster.other_node()
+    service = cluster.service(node.pods)
+    with cluster.connect(service, 1) as clients:
+        clients.wait()
+        add_ece_flag(cluster.clients["pod"], f"ip daddr {service.address()[0]} tcp flags == ack")
+        node.die()
+        clients.expect(clients.sockets, ask=False)
+        cluster.set_endpoints(service, [])
+        assert clients.wait() == {RESET: 1}
 
 
 @full_scenarios.add(*FAMILIES)
