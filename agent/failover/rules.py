@@ -56,6 +56,11 @@ _IS_SYN = "tcp flags & (syn | ack | rst) == syn"
 #: keep the common case fast, the ``forget`` chain, which cleans up that state, runs only for
 #: flagged clients.
 _FLAG_CLIENT = f"update @clients {{ {CLIENT} . {CLIENT} }}"
+#: Only for retransmitted SYNs, because a first SYN could only match another handshake's reply.
+_MARK_SLOW_DESTINATION = commented(
+    f"{_IS_SYN} @th,32,16 @replied-late update @slow {{ {SERVICE} }}",
+    "this handshake got a late reply, so mark its destination as slow",
+)
 #: Maps the name of each conntrack timeout policy to its SYN_SENT timeout, in seconds.
 _SYN_TIMEOUTS = {"handshake": 1, "patient-handshake": 2}
 #: How many retries get a shortened timeout. The retry after those is the last attempt.
@@ -152,13 +157,10 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
     translated = (
         commented("ct direction reply goto reply", "packets for the client"),
         commented(
-            f"{_IS_SYN} @th,32,16 @replied-late update @slow {{ {SERVICE} }}",
-            "this handshake got a late reply, so mark its destination as slow",
-        ),
-        commented(
             f"{_IS_SYN} ct status & confirmed == 0 goto connect",
             "SYN with a newly selected endpoint",
         ),
+        _MARK_SLOW_DESTINATION,
         commented(
             f"tcp flags & rst == rst tcp sequence != {NUDGE_ACK_NUMBER} {CONNECTION} @connecting"
             " goto restart",
@@ -168,8 +170,7 @@ def _entry_chains(level: FailoverLevel) -> dict[str, NftChain]:
 
     # Handles a SYN-ACK whose conntrack entry has expired, and marks the endpoint as slow. Without
     # the entry, we can't tell which destination the client connected to. The chain therefore adds
-    # the handshake to ``replied-late``, so that the ``translated`` chain can mark the destination
-    # as slow when the client's next SYN arrives.
+    # the handshake to ``replied-late``, so that the client's next SYN marks the destination.
     late = (
         commented("jump mark-slow", "exempt the endpoint from short timeouts"),
         commented("meta l4proto tcp update @replied-late { @th,64,16 }", "record the late reply"),
@@ -246,6 +247,7 @@ def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
 
     # Counts a retry. The fifth retry is the last, and keeps the default timeout.
     retry = (
+        _MARK_SLOW_DESTINATION,
         commented(
             f'counter name "{RETRIES_COUNTER}" update @retried {{ tcp sport . @th,32,16 }}'
             f" {_FLAG_CLIENT}",

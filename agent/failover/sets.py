@@ -230,11 +230,13 @@ _NO_REPLY_SETS = (
     ),
     # ``replied-late`` is keyed by sequence number alone. A late reply may be addressed to a
     # masqueraded IP and port, and no conntrack entry is left to map them back to the client's.
+    # The small size keeps a pod from covering every key, and so marking all destinations as slow.
     DynamicSet(
         "replied-late",
         KeyType("upper 16 sequence bits", "tcp window"),
         STEERING_SECONDS,
         "The handshake got a reply after its conntrack entry had expired.",
+        size=256,
     ),
     DynamicSet(
         "slow",

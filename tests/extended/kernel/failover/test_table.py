@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 import yaml
+from scapy.layers.inet import IP, TCP
 
 from agent.diagnostics.failover.reader import read_refusals
 from agent.diagnostics.failover.refusals import Refusals
@@ -222,6 +223,20 @@ def test_connections_wait_for_slow_endpoints_even_if_the_slow_set_is_full() -> N
         with cluster.connect(service, 5, "external node-port") as clients:
             assert failures(clients.wait().elements()) == 0
             assert set(map(retransmissions, clients.sockets)) == {1}
+
+
+def test_stray_syn_acks_do_not_turn_off_retries_for_other_services() -> None:
+    """A tenant's pod sends late replies for a range of sequence numbers, including the victim's."""
+    with FailoverCluster(NFTABLES, "retry") as cluster:
+        (hostile,) = cluster.outcomes(cluster.service(cluster.endpoints(2)), 1)
+        dead, healthy = endpoints = cluster.endpoints(2)
+        dead.die()
+        victim = cluster.service(endpoints)
+        cluster.select(victim, dead, dead, healthy)
+        header = IP(src=hostile, dst=NODE_IPS[V4])
+        replies = [TCP(sport=objects.TARGET, flags="SA", ack=bits << 16) for bits in range(400)]
+        send_packets(dead.namespace, [bytes(header / reply) for reply in replies])
+        assert cluster.outcomes(victim, 1, sequence=399 << 16) == {healthy.ip: 1}
 
 
 def test_rules_report_each_essential_set_if_it_is_full() -> None:
