@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING
 
 from agent.failover import eject_rules, sets, steering_rules
 from agent.failover.features import Feature
-from agent.failover.sets import CLIENT, CONNECTION, ENDPOINT, HANDSHAKE_KEY, SERVICE
+from agent.failover.sets import CLIENT, CONNECTION, ENDPOINT, FLAG_CLIENT, HANDSHAKE_KEY, SERVICE
 from agent.nft.chain import NftChain, commented
 from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 
@@ -52,10 +52,6 @@ RECOVERED_COUNTER = "recovered"
 NUDGE_ACK_NUMBER = 0x6E756467
 
 _IS_SYN = "tcp flags & (syn | ack | rst) == syn"
-#: Flags a client whose handshake needs extra state in the sets, such as a count of refusals. To
-#: keep the common case fast, the ``forget`` chain, which cleans up that state, runs only for
-#: flagged clients.
-_FLAG_CLIENT = f"update @clients {{ {CLIENT} . {CLIENT} }}"
 #: Only for retransmitted SYNs, because a first SYN could only match another handshake's reply.
 _MARK_SLOW_DESTINATION = commented(
     f"{_IS_SYN} @th,32,16 @replied-late update @slow {{ {SERVICE} }}",
@@ -208,7 +204,7 @@ def _syn_chains(family: Family) -> dict[str, NftChain]:
             for words in _TCP_HEADER_WORDS
         ),
         commented(
-            f"meta l4proto tcp update @fast-open {{ {CONNECTION} }} {_FLAG_CLIENT}",
+            f"meta l4proto tcp update @fast-open {{ {CONNECTION} }} {FLAG_CLIENT}",
             "a SYN with data is never retried, so the agent must keep its conntrack entry",
         ),
     )
@@ -229,7 +225,7 @@ def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
 
     def expire_with(policy: str) -> NftChain:
         record = "update @endpoints { ip daddr . tcp dport }"
-        rule = f'{record} ct timeout set "{policy}" accept' if has_timeouts else "accept"
+        rule = f'{record} ct timeout set "{policy}" goto expiring' if has_timeouts else "accept"
         return NftChain((commented(rule, "shorten the timeout"), sets.overflow_rule("endpoints")))
 
     is_fast = f"ip daddr . tcp dport != @slow {SERVICE} != @slow tcp dport != @slow-ports"
@@ -240,7 +236,7 @@ def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
         one_second,
         commented(f"tcp dport @slow-ports {sets.count_overflow('slow')}", "no retry on this port"),
         commented(
-            f"meta l4proto tcp add @timed {{ {CONNECTION} }} {_FLAG_CLIENT}",
+            f"meta l4proto tcp add @timed {{ {CONNECTION} }} {FLAG_CLIENT}",
             "measure whether replies are still slow",
         ),
     )
@@ -250,7 +246,7 @@ def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
         _MARK_SLOW_DESTINATION,
         commented(
             f'counter name "{RETRIES_COUNTER}" update @retried {{ tcp sport . @th,32,16 }}'
-            f" {_FLAG_CLIENT}",
+            f" {FLAG_CLIENT}",
             "count the retry, which supersedes earlier attempts",
         ),
         commented(
@@ -418,7 +414,7 @@ def _refusal_chains() -> dict[str, NftChain]:
             f"ct protocol tcp update @refusing {{ {SERVICE} . {ENDPOINT} }}", "for all clients"
         ),
         commented(
-            f"ct protocol tcp {CONNECTION} @connecting {_FLAG_CLIENT}"
+            f"ct protocol tcp {CONNECTION} @connecting {FLAG_CLIENT}"
             f" update @refused {{ {SERVICE} . {CLIENT} . {ENDPOINT} }}",
             "for this client",
         ),

@@ -44,6 +44,10 @@ HANDSHAKE_KEY = f"{CLIENT} . {SERVICE} . tcp ackseq"
 #: acknowledgment numbers. These bits are equal in all but one of every 65,536 handshakes.
 SYN_KEY = f"{CLIENT} . {SERVICE} . @th,32,16"
 SYN_REPLY_KEY = f"{CLIENT} . {SERVICE} . @th,64,16"
+#: Flags a client whose handshake needs extra state in the sets, such as a count of refusals. To
+#: keep the common case fast, the ``forget`` chain, which cleans up that state, runs only for
+#: flagged clients.
+FLAG_CLIENT = f"update @clients {{ {CLIENT} . {CLIENT} }}"
 
 # Static sets and maps.
 

@@ -54,7 +54,7 @@ _TO_NODE = f"ct original ip daddr @{sets.NODE_IPS}"
 def chains(masquerade_bit: int) -> dict[str, NftChain]:
     """Return the steering chains, keyed by name.
 
-    The chains in ``agent.failover.rules`` jump to ``choose`` and ``masquerading``.
+    The chains in ``agent.failover.rules`` jump to ``choose``, ``masquerading`` and ``expiring``.
     ``masquerade_bit`` is the packet mark bit that the Service's rules set to request masquerading.
     """
     return {
@@ -72,11 +72,7 @@ def _choice_chains() -> dict[str, NftChain]:
     """
     # Records whether the retry must be masqueraded like the refused SYN, then searches for a slot.
     choose = (
-        commented(
-            f"meta l4proto tcp {CLIENT} . {ENDPOINT} @clients"
-            f" delete @masqueraded {{ {CONNECTION} }}",
-            "hairpin masquerading does not carry over to the retry",
-        ),
+        commented("jump hairpin", "the client may have refused its own SYN"),
         commented(
             f"{_IS_MASQUERADED} update @steer-masqueraded {{ {SYN_REPLY_KEY} }}",
             "masquerade the retry even if its source port changes",
@@ -175,7 +171,7 @@ def _dnat_chains() -> dict[str, NftChain]:
 
     # Sends a retry for a ``not-random`` destination to a random slot that it hasn't tried yet.
     after_timeout = (
-        commented(f"update @clients {{ {CLIENT} . {CLIENT} }}", "an attempt has failed"),
+        commented(sets.FLAG_CLIENT, "an attempt has failed"),
         commented(f"{CLIENT} . {CLIENT} != @clients return", "the set clients is full"),
         *(
             commented(
@@ -244,7 +240,24 @@ def _masquerade_chains(mask: str) -> dict[str, NftChain]:
         ),
         commented(f"ip saddr . ip daddr @clients {mark}", "the endpoint is the client itself"),
     )
+
+    # Handles an attempt that will be retried if it times out. Recognizing a hairpin takes an entry
+    # in ``clients``, so first rule out clients that aren't endpoints, and unsteered retries.
+    expiring = tuple(
+        f"meta mark & {mask} != 0 ip saddr . tcp dport @endpoints {rule}"
+        for rule in sets.destination_rules(sets.NOT_RANDOM, f"{sets.FLAG_CLIENT} goto hairpin")
+    )
+    # iptables mode marks every hairpin attempt, so its mark doesn't tell whether a retry needs one.
+    # Leave the retries to the Service's rules, by treating every alternate as tried.
+    skip_alternates = " ".join(f"add @tried-{slot} {{ {CONNECTION} }}" for slot in SLOTS)
+    hairpin = commented(
+        f"{CLIENT} . {ENDPOINT} @clients {_IS_MASQUERADED} {skip_alternates}"
+        f" delete @masqueraded {{ {CONNECTION} }}",
+        "do not steer after a masqueraded hairpin attempt",
+    )
     return {
+        "expiring": NftChain(expiring),
+        "hairpin": NftChain((hairpin,)),
         "masquerading": NftChain(masquerading),
         "remember-mark": NftChain(remember),
         "restore-mark": NftChain(restore),

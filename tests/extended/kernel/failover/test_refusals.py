@@ -42,8 +42,8 @@ from tests.support.netns.failover_cluster import (
     count_packets,
 )
 from tests.support.netns.running import BACKENDS, NFTABLES, flows
-from tests.support.objects import NODE, OTHER_NODE, TARGET
-from tests.support.wait import until
+from tests.support.objects import NODE, TARGET
+from tests.support.wait import stays, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -394,34 +394,31 @@ def pod_can_be_steered_to_itself(cluster: FailoverCluster) -> None:
     assert cluster.outcomes(cluster.service([refusing, itself]), COUNT) == {itself.ip: COUNT}
 
 
-@scenarios.add(everywhere=True)
-def retry_after_a_refused_hairpin_keeps_the_source_ip(cluster: FailoverCluster) -> None:
-    """A pod's SYN to itself is masqueraded, but the retry to another endpoint must not be."""
-    pod = cluster.testbed.pods[0]
-    cluster.clients["endpoint"] = pod.namespace
-    itself = Endpoint(pod.ips[V4], pod.namespace, NODE)
-    other = Endpoint(CLIENT_IPS[V4], cluster.clients["external"], OTHER_NODE)
-    cluster.servers.serve(other)
-    service = cluster.service([itself, other])
-    assert source_ips(cluster, service, "endpoint cluster-ip") == {itself.ip}
-
-
-@scenarios.add(everywhere=True)
-def retry_after_a_dropped_hairpin_keeps_the_source_ip(cluster: FailoverCluster) -> None:
-    """A pod's SYN to itself is masqueraded, then lost. A retry to another pod isn't masqueraded."""
-    pod = cluster.testbed.pods[1]
-    itself = Endpoint(pod.ips[V4], pod.namespace, NODE)
-    (other,) = cluster.endpoints(1)
-    service = cluster.service([itself, other])
-    match = f"ct direction original ct original ip daddr {service.address()[0]} ip daddr"
-    chain = f"chain forward {{ type filter hook forward priority 0; {match} {itself.ip} drop; }}"
-    cluster.nft(f"table ip no-hairpin {{ {chain}; }}")
-    cluster.add_element("clients", itself.ip, itself.ip)
-    masqueraded = count_packets(cluster.node, "forward", f"{match} {other.ip} meta mark != 0")
-    with cluster.connect(service, 48):
-        # Without retries, only about half of the 48 connections would reach ``other``.
-        until(lambda: other.accepted >= 36)
-    assert masqueraded() == 0
+@scenarios.add(
+    *(
+        {"fault": fault, "algorithm": algorithm, "kind": kind}
+        for fault, algorithm in (("reject", "random"), ("drop", "random"), ("drop", "round-robin"))
+        for kind in ("cluster-ip", "node-port")
+    ),
+    everywhere=True,
+)
+def retry_after_a_hairpin_is_masqueraded_like_a_first_attempt(
+    cluster: FailoverCluster, fault: str, algorithm: str, kind: str
+) -> None:
+    """A pod's SYN to itself is always masqueraded, but one to another pod only for a node port."""
+    (itself,), (other,) = cluster.endpoints(1, place="local"), cluster.endpoints(1)
+    cluster.clients["endpoint"] = itself.namespace
+    verdict = "reject with tcp reset" if fault == "reject" else "drop"
+    itself.filter(f"tcp dport {TARGET} {verdict}")
+    other.die()
+    service = cluster.service([itself, other], algorithm=algorithm)
+    cluster.add_element("accepting", *service.address(kind))
+    wrong_source = itself.ip if kind == "node-port" else f"!= {itself.ip}"
+    match = f"ip daddr {other.ip} ip saddr {wrong_source}"
+    wrong = count_packets(other.namespace, "prerouting", match)
+    with cluster.connect(service, 64, f"endpoint {kind}", source=itself.ip):
+        until(lambda: itself.connects & other.connects)
+        assert stays(lambda: wrong() == 0, 1)
 
 
 @scenarios.add()
