@@ -30,9 +30,8 @@ if TYPE_CHECKING:
 
 #: Magic sequence number of the SYN-ACK that the agent forges to reset a client's connection.
 RESET_TRIGGER_SEQUENCE = 0x6F6E656E
-#: The conntrack mark of a connection that is being reset. Overwriting another program's mark is
-#: harmless, because the agent is about to delete the entry.
-_RESET_MARK = 0x6F6E0000
+#: Identifies an entry that is being reset. A conntrack mark won't do, as firewalls overwrite those.
+_REPLY_TUPLE = f"{ENDPOINT} . ct reply proto-src . ct reply ip daddr . ct reply proto-dst"
 #: The combined size of the largest IPv4 and TCP headers. Any longer packet carries data.
 _MAX_HEADER_BYTES = 120
 
@@ -87,9 +86,9 @@ def add_ejection_chains(
         name: NftChain(
             (*first_rules.get(name, ()), *chain.rules, *last_rules.get(name, ())), chain.hook
         )
-        for name, chain in retry_chains.items()
+        for name, chain in {**retry_chains, **_stall_tracking_chains()}.items()
     }
-    return {**extended, **_reply_tracking_chains(), **_stall_tracking_chains(), **probe_chains()}
+    return {**extended, **_reply_tracking_chains(), **probe_chains()}
 
 
 def _reply_tracking_chains() -> dict[str, NftChain]:
@@ -106,7 +105,7 @@ def _reply_tracking_chains() -> dict[str, NftChain]:
     recheck = commented(f"{ENDPOINT} @just-replied {clear}", "a reply has just arrived")
     # Handles a packet from an endpoint to a client, at most once per endpoint every 0.2 s.
     record_reply = (
-        commented(f"ct mark {_RESET_MARK} accept", "the packets of a reset are not replies"),
+        commented(f"meta l4proto tcp {_REPLY_TUPLE} @reset-entries accept", "a reset is no reply"),
         commented(f"add @just-replied {{ {ENDPOINT} }}", "pause tracking before clearing the sets"),
         commented(clear, "no longer awaiting a reply"),
         commented(f"update @last-reply {{ {ENDPOINT} }}", "record the time of the reply"),
@@ -162,8 +161,8 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
     The agent doesn't know which sequence number the client would accept in an RST, so it starts a
     three-packet exchange:
 
-    1. The agent forges a SYN-ACK from the endpoint, which marks the conntrack entry and adds the
-       connection to the ``resetting`` set. Because the SYN-ACK belongs to an established
+    1. The agent forges a SYN-ACK from the endpoint, which adds the connection to the
+       ``resetting`` and ``reset-entries`` sets. Because the SYN-ACK belongs to an established
        connection, it passes the client's NetworkPolicy.
     2. The client replies with a challenge ACK, which carries the sequence number that it expects.
     3. A rule rejects that ACK, which makes the kernel send a valid RST.
@@ -179,19 +178,16 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
     # ``doff 5`` means no TCP options, which rules out a real server with the same sequence number.
     is_trigger = f"tcp sequence {RESET_TRIGGER_SEQUENCE} tcp flags == syn | ack tcp doff 5"
     trigger = commented(
-        f"{is_trigger} ct mark set {_RESET_MARK} update @resetting {{ {CONNECTION} }}"
-        f" delete @stalled {{ {CONNECTION} }}",
+        f"{is_trigger} update @reset-entries {{ {_REPLY_TUPLE} }}"
+        f" update @resetting {{ {CONNECTION} }} delete @stalled {{ {CONNECTION} }}",
         "forged SYN-ACK that triggers a reset",
     )
     # The conntrack entry may have disappeared since the agent read it. If the SYN-ACK stayed
     # invalid, the ``late`` chain would take it for a reply from the dead endpoint.
     stray_trigger = commented(f"{is_trigger} notrack", "forged SYN-ACK without a conntrack entry")
     is_ack = "tcp flags & (syn | ack | rst) == ack"  # ECN can add flags to any ACK
+    tracked = commented(f"{is_ack} {_REPLY_TUPLE} @reset-entries {verdict}", "reset while tracked")
     reject = (
-        commented(
-            f"ct mark {_RESET_MARK} ct direction original {is_ack} {verdict}",
-            "reset a connection that is still tracked",
-        ),
         # This must precede DNAT, which drops a local client's packet if the endpoint has no route.
         # Requiring "assured" leaves out the entries that a client can create without any reply.
         commented(
@@ -213,4 +209,5 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
         "early-prerouting": reject,
         # Handles the forged SYN-ACK, the challenge ACK of a host-network client, and the RST.
         "early-output": (trigger, *reject, stray_trigger, reset),
+        "from-client": (tracked,),
     }

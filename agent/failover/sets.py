@@ -176,6 +176,7 @@ _DESTINATION = KeyType("destination", _ADDRESS_AND_PORT)
 _CONNECTION = KeyType(
     "client, client port, destination", f"ip saddr . tcp sport . {_ADDRESS_AND_PORT}"
 )
+_REPLY_TUPLE = KeyType("endpoint, client after SNAT", _CONNECTION.types)
 _SYN = KeyType(
     "client, destination, upper 16 sequence bits", f"ip saddr . {_ADDRESS_AND_PORT} . tcp window"
 )
@@ -371,6 +372,7 @@ DYNAMIC_SETS = {
         DynamicSet("ack-pending", _ADDRESS, 1, "The silent endpoint's ACK isn't overdue yet."),
         STALLED,
         RESETTING,
+        DynamicSet("reset-entries", _REPLY_TUPLE, 3, "The conntrack entry is being reset."),
     ),
 }
 

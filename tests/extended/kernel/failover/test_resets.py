@@ -38,19 +38,22 @@ FAMILIES = ({"family": V4}, {"family": V6})
 
 
 class StrictCluster(FailoverCluster):
-    """A cluster whose node has unusual conntrack settings, and drops all invalid packets."""
+    """A cluster whose node has unusual conntrack settings and an intrusive firewall.
+
+    The firewall drops invalid packets and overwrites conntrack marks like ``CONNMARK --save-mark``.
+    """
 
     def __init__(self) -> None:
         super().__init__("nft", "eject")
 
     def _start(self) -> None:
         super()._start()
-        settings = {"loose": 0, "timeout_unacknowledged": 900, "timeout_max_retrans": 600}
-        for name, value in settings.items():
+        for name, value in {"loose": 0, "be_liberal": 1}.items():
             self.node.write_sysctl(f"net/netfilter/nf_conntrack_tcp_{name}", value)
+        rules = "ct state invalid drop; ct mark set meta mark;"
         chains = "".join(
-            f"chain {hook} {{ type filter hook {hook} priority 0; ct state invalid drop; }}\n"
-            for hook in ("input", "forward", "output")
+            f"chain {hook} {{ type filter hook {hook} priority mangle; {rules} }}\n"
+            for hook in ("prerouting", "input", "forward", "output")
         )
         self.nft(f"table inet firewall {{\n{chains}}}\n")
 
