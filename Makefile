@@ -21,7 +21,7 @@ REPOSITORY ?= example/onenth
 CHILDREN ?= $(shell nproc)
 VM_TESTS ?= $(addprefix tests/extended/kernel/,failover/test_refusals.py takeover/test_takeover.py \
   linux/test_conntrack.py linux/test_testbed.py packets/test_services.py) \
-  -k 'ipvs_mode or virtual_servers or nft-ipvs or sctp or all_protocols \
+  -k 'ipvs_mode or virtual_servers or nft-ipvs or sctp or all_protocols or flowtable \
   or nftables-second_syn or nftables-nudge or nftables-third_syn or nftables-unresponsive_alternate'
 BIN := .venv/bin
 # Many tests spend their time waiting for an agent process, so it takes five workers to keep two
@@ -151,7 +151,7 @@ flood: ## measure sync and health check latency while the agent's ports are floo
 	@hack/setup.sh test-all
 	@$(BIN)/python -m tests.soak.flood $(BACKEND:%=--backend %)
 
-vm: ## run IPVS, SCTP and failover tests on Debian 12's kernel in QEMU (VM_TESTS=pytest arguments, BLOCKED_MODULES=names)
+vm: ## run IPVS, SCTP, flowtable and failover tests on Debian 12's kernel in QEMU (VM_TESTS=pytest arguments, BLOCKED_MODULES=names)
 	@hack/setup.sh vm
 	@hack/vm.sh $(VM_TESTS) $(PYTEST_ARGS)
 

@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.errors import NetlinkError, UnsupportedError, error_from_errno
-from agent.kernel import sysctl
 from agent.kernel.netlink import (
     ATTRIBUTES_OFFSET,
     FAMILIES,
@@ -75,6 +74,9 @@ _STATUS_MASK = 26
 _FILTER_PROTOCOL = 1 << 3
 #: IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED (linux/netfilter/nf_conntrack_tcp.h).
 _DATA_UNACKNOWLEDGED = 0x10
+#: IP_CT_TCP_FLAG_BE_LIBERAL. The kernel sets it on connections that it offloads to a flowtable or
+#: picks up midstream. The ``nf_conntrack_tcp_be_liberal`` sysctl doesn't affect it.
+_BE_LIBERAL = 0x08
 #: The responses to a batch of lookups must all fit in the socket's receive buffer.
 _MAX_LOOKUPS_PER_BATCH = 32
 
@@ -261,21 +263,15 @@ def unacknowledged(
     """Look up TCP connections, and yield ``(key, entry)`` if the client has unacknowledged data.
 
     Each key is ``(client IP, client port, destination IP, destination port)``. Only the default
-    conntrack zone is searched.
+    conntrack zone is searched. Connections that have ever been in a flowtable are skipped, because
+    their ACKs may have bypassed conntrack.
     """
-    if not keys:
-        return
-    # While data is unacknowledged, conntrack limits an entry to one of these timeouts. An entry
-    # with more time left has a stale flag, because a flowtable let the ACK bypass conntrack.
-    timeouts = sysctl.tcp_timeouts()
-    max_seconds = max(timeouts.get(name, 0) for name in ("unacknowledged", "max_retrans"))
-
     for first in range(0, len(keys), _MAX_LOOKUPS_PER_BATCH):
         batch = keys[first : first + _MAX_LOOKUPS_PER_BATCH]
         for entry in _get(family, [_original_tcp_tuple(family, key) for key in batch]):
             key = *client_of(family, entry), *entry.destination
             flags = _protocol_info(entry).get(_PROTOINFO_TCP_FLAGS_ORIGINAL, b"\0")[0]
-            is_unacknowledged = flags & _DATA_UNACKNOWLEDGED and seconds_left(entry) <= max_seconds
+            is_unacknowledged = flags & _DATA_UNACKNOWLEDGED and not flags & _BE_LIBERAL
             # A lookup can also match another connection's reply tuple.
             if is_unacknowledged and key in batch:
                 yield key, entry

@@ -17,10 +17,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.kernel import conntrack
+from agent.kernel.sysctl import read_int
 from agent.state.model import Family
-from agent.testbed.testbed import NODE_IPS, PORT, Testbed
+from agent.testbed.testbed import BRIDGE, NODE_IPS, PORT, Testbed
 from tests.support.netns.requirements import has_protocol
 from tests.support.netns.running import add_flows, flows
+from tests.support.wait import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -192,30 +194,52 @@ def test_an_entry_in_a_zone_is_deleted(cluster: Cluster) -> None:
     assert cluster.entries() == []
 
 
-def test_unacknowledged_data_is_reported_unless_the_flag_may_be_stale(cluster: Cluster) -> None:
-    """A flowtable leaves the flag set, but gives the entry a longer timeout than fits the flag.
+def unacknowledged(cluster: Cluster, *sockets: socket.socket) -> list[socket.socket]:
+    """Return the client sockets for which the node reports unacknowledged data."""
+    by_key = {(*sock.getsockname()[:2], *sock.getpeername()[:2]): sock for sock in sockets}
+    reported = conntrack.unacknowledged(cluster.family, list(by_key))
+    return [by_key[key] for key, _ in cluster.testbed.node.call(list, reported)]
 
-    Not every kernel has flowtables, so the test lowers the timeouts that fit instead.
-    """
-    node, address = cluster.testbed.node, (cluster.pod(0), PORT)
+
+def connect(cluster: Cluster) -> socket.socket:
+    return cluster.testbed.client.call(socket.create_connection, (cluster.pod(0), PORT))
+
+
+def test_unacknowledged_data_is_reported_unless_conntrack_missed_packets(cluster: Cluster) -> None:
+    """A connection that is picked up midstream gets the same flag as one in a flowtable."""
     cluster.dnat_to_pod(1)  # an unrelated NAT rule, to enable conntrack in the namespace
-    idle, stalled = (
-        cluster.testbed.client.call(socket.create_connection, address) for _ in range(2)
-    )
-    with idle, stalled:
-        keys = [(*sock.getsockname()[:2], *address) for sock in (idle, stalled)]
+    with connect(cluster) as picked_up:
+        cluster.testbed.node.run(["conntrack", "--flush"])
+        picked_up.send(b"who\n")
+        picked_up.recv(100)
+        with connect(cluster) as idle, connect(cluster) as stalled:
+            cluster.iptables("-A", "FORWARD", "-p", "tcp", "-j", "DROP")
+            for sock in (picked_up, stalled):
+                sock.send(b"who\n")
+            assert unacknowledged(cluster, picked_up, idle, stalled) == [stalled]
 
-        def unacknowledged() -> list[object]:
-            return [key for key, _ in conntrack.unacknowledged(cluster.family, keys)]
 
-        cluster.iptables("-A", "FORWARD", "-p", "tcp", "-j", "DROP")
-        stalled.send(b"who\n")
-        before = node.call(unacknowledged)
-        for name in ("unacknowledged", "max_retrans"):
-            node.write_sysctl(f"net/netfilter/nf_conntrack_tcp_timeout_{name}", 100)
-        after = node.call(unacknowledged)
+def test_data_acknowledged_through_a_flowtable_is_not_reported(cluster: Cluster) -> None:
+    """Only replies bypass conntrack, so the entry leaves the flowtable with a stale flag."""
+    node = cluster.testbed.node
+    timeout = "net/netfilter/nf_flowtable_tcp_timeout"
+    if node.call(read_int, timeout) is None:
+        pytest.skip("this kernel has no flowtables: run `make vm`")
+    node.write_sysctl(timeout, 3)
+    flowtable = f"flowtable fast {{ hook ingress priority 0; devices = {{ {BRIDGE} }}; }}"
+    chain = "chain offload { type filter hook forward priority 0; flow add @fast; }"
+    node.run(["nft", f"table inet firewall {{ {flowtable}; {chain}; }}"])
 
-    assert (before, after) == ([keys[1]], [])
+    def is_offloaded() -> bool:
+        return any("OFFLOAD" in flow for flow in flows(node, family=cluster.family.value.lower()))
+
+    with connect(cluster) as client:
+        for _ in range(3):
+            client.send(b"who\n")
+            client.recv(100)
+        assert is_offloaded()
+        until(lambda: not is_offloaded(), min_pause=0.5)
+        assert unacknowledged(cluster, client) == []
 
 
 def test_thousands_of_entries_are_read_and_deleted(namespace: Namespace) -> None:
