@@ -234,7 +234,7 @@ def _timeout_chains(*, has_timeouts: bool) -> dict[str, NftChain]:
     # A first attempt gets the one-second timeout, unless its endpoint or destination is slow.
     first = (
         one_second,
-        commented(f"tcp dport @slow-ports {sets.count_overflow('slow')}", "no retry on this port"),
+        sets.overflow_rule("slow", "tcp dport @slow-ports"),
         commented(
             f"meta l4proto tcp add @timed {{ {CONNECTION} }} {FLAG_CLIENT}",
             "measure whether replies are still slow",

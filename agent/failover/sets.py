@@ -327,7 +327,6 @@ SILENT = DynamicSet(
 STALLED = DynamicSet(
     "stalled", _CONNECTION, 130, "The client sent data while the endpoint's ACK was overdue."
 )
-RESETTING = DynamicSet("resetting", _CONNECTION, 3, "The client's next packet gets an RST.")
 
 #: While one of these sets is full, some connections get no failover. Each set has an overflow
 #: counter so that the agent can report this.
@@ -371,7 +370,7 @@ DYNAMIC_SETS = {
         SILENT,
         DynamicSet("ack-pending", _ADDRESS, 1, "The silent endpoint's ACK isn't overdue yet."),
         STALLED,
-        RESETTING,
+        DynamicSet("resetting", _CONNECTION, 3, "The client's next packet gets an RST."),
         DynamicSet("reset-entries", _REPLY_TUPLE, 3, "The conntrack entry is being reset."),
     ),
 }
@@ -382,18 +381,13 @@ def overflow_counter(name: str) -> str:
     return f"{name}-full"
 
 
-def count_overflow(name: str) -> str:
-    """Return the nft statement that counts an overflow of one of the ``ESSENTIAL_SETS``."""
-    return f'counter name "{overflow_counter(name)}"'
-
-
 def overflow_rule(name: str, match: str = "") -> str:
     """Return a rule that counts the packets that satisfy ``match`` as overflows of a set.
 
     Place it after a rule that adds to the set and leaves the chain. Only look the key up again if
     no rule deletes from the set, because another CPU can do that between any two rules.
     """
-    return f'{match} {count_overflow(name)} comment "the set {name} is full"'.lstrip()
+    return f'{match} counter name "{overflow_counter(name)}" comment "{name} is full"'.lstrip()
 
 
 def declarations(level: FailoverLevel) -> list[str]:

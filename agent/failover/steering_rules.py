@@ -227,7 +227,8 @@ def _masquerade_chains(mask: str) -> dict[str, NftChain]:
         commented(
             f"meta l4proto tcp update @masqueraded {{ {CONNECTION} }} return", "save the mark"
         ),
-        commented(f"{sets.count_overflow('masqueraded')} accept", "set is full: do not retry"),
+        sets.overflow_rule("masqueraded"),
+        commented("accept", "do not retry"),
     )
 
     # Requests masquerading if an earlier SYN of the handshake was masqueraded, or if the chosen
