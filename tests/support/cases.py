@@ -546,7 +546,8 @@ def cluster_ip_from_outside(_: Scene) -> None:
     WEB,
     "the Service's load balancer has no address yet",
     client=f"ext {node_ip(2)}:80",
-    remedy="External clients can use the node port 30080",
+    shows="node port 30080",
+    status=0,
 )
 def load_balancer_pending(scene: Scene) -> None:
     """The cluster has no load balancer controller, so the Service never gets an external IP."""

@@ -193,11 +193,15 @@ class ServiceFacts:
         return self.is_headless or bool(self.external_name)
 
     @property
-    def is_load_balancer_pending(self) -> bool:
-        """Whether this is a LoadBalancer Service with no ``status.loadBalancer.ingress`` yet."""
+    def has_load_balancer(self) -> bool:
+        """Whether ``status.loadBalancer.ingress`` lists an IP or a hostname."""
         status = self._service.status
-        has_ingress = status and status.load_balancer and status.load_balancer.ingress
-        return self._service.spec.type == "LoadBalancer" and not has_ingress
+        return bool(status and status.load_balancer and status.load_balancer.ingress)
+
+    @property
+    def is_load_balancer_pending(self) -> bool:
+        """Whether this is a LoadBalancer Service that is still waiting for an address."""
+        return self._service.spec.type == "LoadBalancer" and not self.has_load_balancer
 
     @property
     def has_health_check(self) -> bool:

@@ -67,12 +67,15 @@ def _fails_on_own_node(failures: Sequence[Attempt]) -> Conclusion:
     place = "its own node" if len(failures) == 1 else "their own nodes"
     endpoints = _format_endpoints(failures)
     text = f"connections to {endpoints} fail even from {place}: {_format_results(failures)}"
+    return Conclusion(text, tuple(_failure_notes(failures)), _severity(failures))
 
-    # If firewall rules explain every failure, report a note rather than a definite problem. Rules
-    # that block connections from the endpoint's own node might still allow those from client pods.
-    is_firewalled = all(failure.connection.rule for failure in failures)
-    severity = Severity.NOTE if is_firewalled else Severity.FAULT
-    return Conclusion(text, tuple(_failure_notes(failures)), severity)
+
+def _severity(failures: Sequence[Attempt]) -> Severity:
+    """Return NOTE if the connecting nodes' own rules explain every failure, or else FAULT.
+
+    A firewall that blocks a node's own connections may still forward those of its pods.
+    """
+    return Severity.NOTE if all(failure.connection.rule for failure in failures) else Severity.FAULT
 
 
 def _reachable_only_from_own_node(facts: Facts, failures: Sequence[Attempt]) -> Conclusion:
@@ -100,7 +103,7 @@ def _reachable_only_from_own_node(facts: Facts, failures: Sequence[Attempt]) -> 
         text = f"pod {first.pod} is reachable from its own node"
     else:
         text = f"{first.label} is reachable from its own node"
-    severity = Severity.NOTE if caveat else Severity.FAULT
+    severity = Severity.NOTE if caveat else _severity(failures)
     clients = "some other nodes" if nodes_in_both_roles else abbreviate_list(client_nodes)
     return Conclusion(f"{text}, but not from {clients}", tuple(notes), severity)
 
@@ -113,7 +116,7 @@ def _fails_from_other_nodes(facts: Facts, failures: Sequence[Attempt]) -> Conclu
         return Conclusion(text, (*notes, caveat), severity=Severity.NOTE)
     endpoints = {failure.endpoint for failure in failures}
     unreachable = endpoints.difference(facts.connections.accepting(endpoints))
-    return Conclusion(text, tuple(notes), Severity.FAULT if unreachable else Severity.NOTE)
+    return Conclusion(text, tuple(notes), _severity(failures) if unreachable else Severity.NOTE)
 
 
 def _unknown_policies_caveat(facts: Facts) -> str:

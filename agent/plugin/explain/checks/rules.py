@@ -47,8 +47,11 @@ def check(facts: Facts) -> Iterator[Conclusion]:
 def _is_explained_by_service_or_pods(facts: Facts) -> bool:
     """Return whether the Service and pod checks already explain the failure.
 
-    If the Service is missing or has no endpoints, the state of the rules is only a symptom.
+    If the Service is missing or has no endpoints, the state of the rules is only a symptom. If
+    another proxy serves it, it isn't supposed to have rules.
     """
+    if facts.service and facts.service.other_proxy is not None and not facts.client_traces():
+        return True
     if facts.ports and all(port.endpoints for port in facts.ports):
         return False
     return has_fault(service.check(facts)) or has_fault(pods.check(facts))

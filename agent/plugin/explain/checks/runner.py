@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from agent.plugin.explain.facts.model import Facts
 
 #: Order matters. The first failure found becomes the report's headline, so checks for root causes
-#: must come before checks for their symptoms.
+#: must come before checks for their symptoms. Without a failure, the same goes for notes.
 CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
     service.check,
     pods.check,
@@ -43,6 +43,8 @@ CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
     lambda facts: dns.check(facts, run_checks),
     external_name.check,
     ejection.check,
+    policies.remarks,
+    service.remarks,
 )
 
 

@@ -14,9 +14,9 @@ from agent.plugin.explain.facts.model import MAX_DIRECT_ENDPOINTS, Facts
 from agent.text import abbreviate_list
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
-    from agent.diagnostics.checks.explain_target import ExplainTarget, ServiceDestination
+    from agent.diagnostics.checks.explain_target import ExplainTarget
     from agent.plugin.objects.service_facts import ServiceFacts
 
 
@@ -31,8 +31,14 @@ def check(facts: Facts) -> Iterator[Conclusion]:
             yield _missing_service(facts)
     elif facts.client.is_external and _is_cluster_ip(facts):
         yield _only_internal(facts)
+
+
+def remarks(facts: Facts) -> Iterator[Conclusion]:
+    """Yield notes that are true of many working Services, and so rank below all other notes."""
     if facts.is_dns_only:
         yield from _unchecked_addresses(facts)
+    elif facts.service and facts.service.is_load_balancer_pending and facts.client.can_be_external:
+        yield _pending_load_balancer(facts)
 
 
 def _check_spec(facts: Facts, service: ServiceFacts) -> Iterator[Conclusion]:
@@ -41,13 +47,15 @@ def _check_spec(facts: Facts, service: ServiceFacts) -> Iterator[Conclusion]:
     if service.other_proxy is not None and not service.is_dns_only:
         label = f"{LABEL_PROXY_NAME}={service.other_proxy}"
         note = "The Service only works if that proxy is running, which was not checked."
-        yield Conclusion(f"onenth ignores the Service because it has the label {label}", (note,))
+        text = f"onenth ignores the Service because it has the label {label}"
+        yield Conclusion(text, (note,), Severity.INCONCLUSIVE)
     elif (service.families or service.is_dns_only) and not service.matching_specs(facts.target):
         yield _missing_port(facts.target, service)
+    elif facts.client.is_external and not external and service.has_load_balancer:
+        text = "its load balancer doesn't use the nodes' rules, and was not checked"
+        yield Conclusion(text, severity=Severity.INCONCLUSIVE)
     elif facts.client.is_external and not external:
         yield _only_internal(facts)
-    elif service.is_load_balancer_pending and facts.client.can_be_external:
-        yield _pending_load_balancer(external)
 
 
 def _is_cluster_ip(facts: Facts) -> bool:
@@ -93,16 +101,10 @@ def _missing_port(target: ExplainTarget, service: ServiceFacts) -> Conclusion:
     return Conclusion(text)
 
 
-def _pending_load_balancer(external: Sequence[ServiceDestination]) -> Conclusion:
-    """Report a pending load balancer as a failure, or as a note if the Service has externalIPs."""
-    text = "the Service's load balancer has no address yet"
-    has_external_ip = any(destination.address for destination in external)
-    severity = Severity.NOTE if has_external_ip else Severity.FAULT
-    for destination in external:
-        if not destination.address:
-            remedy = f"External clients can use the {destination.label}."
-            return Conclusion(text, (remedy,), severity)
-    return Conclusion(text, severity=severity)
+def _pending_load_balancer(facts: Facts) -> Conclusion:
+    labels = [dst.label for _, dst in facts.destinations or () if dst.is_external]
+    notes = (f"Its other external addresses are: {abbreviate_list(labels)}.",) if labels else ()
+    return Conclusion("the Service's load balancer has no address yet", notes, Severity.NOTE)
 
 
 def _only_internal(facts: Facts) -> Conclusion:

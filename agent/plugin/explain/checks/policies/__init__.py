@@ -24,7 +24,7 @@ from agent.plugin.explain.facts.isolation import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator
 
     from agent.plugin.explain.facts.forwarded_packets import ForwardedPacket
     from agent.plugin.explain.facts.model import CheckedPort, Facts
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 def check(facts: Facts) -> list[Conclusion]:
-    """Report the connections that NetworkPolicies deny, and anything that couldn't be checked.
+    """Report the connections that NetworkPolicies deny.
 
     A denied connection is downgraded from a failure to a note in two cases:
 
@@ -42,9 +42,7 @@ def check(facts: Facts) -> list[Conclusion]:
       Service's port instead of its targetPort.
     """
     policies = facts.policies
-    if policies is None:
-        return [Conclusion("NetworkPolicies were not checked", severity=Severity.NOTE)]
-    if not policies.policies:
+    if policies is None or not policies.policies:
         return []
 
     packets = list(facts.packets())
@@ -66,14 +64,19 @@ def check(facts: Facts) -> list[Conclusion]:
         elif open_ports and not denial.is_mistake:
             conclusion = conclusion.downgraded()
         conclusions.append(conclusion)
-    return [*conclusions, *_unchecked_endpoints(facts, packets)]
+    return conclusions
 
 
-def _unchecked_endpoints(facts: Facts, packets: Sequence[ForwardedPacket]) -> Iterator[Conclusion]:
+def remarks(facts: Facts) -> Iterator[Conclusion]:
+    """Report what ``check`` couldn't evaluate."""
+    if facts.policies is None:
+        yield Conclusion("NetworkPolicies were not checked", severity=Severity.NOTE)
+    if facts.policies is None or not facts.policies.policies:
+        return
     if any(len(port.endpoints) > MAX_EVALUATED for port in facts.ports):
         text = f"NetworkPolicies were checked for only {MAX_EVALUATED} endpoints per port"
         yield Conclusion(text, severity=Severity.NOTE)
-    if facts.changed_ips and not packets and is_isolated(facts):
+    if facts.changed_ips and not any(facts.packets()) and is_isolated(facts):
         text = "NetworkPolicies were not checked, because no packet has reached a known pod"
         yield Conclusion(text, severity=Severity.INCONCLUSIVE)
 

@@ -1,0 +1,49 @@
+"""Test that the plugin reports a failure only with evidence, and never puts a note before it.
+
+``shop.explain`` returns the *verdict* (the first line of output) and the exit code.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.support.shop import (
+    CONNECTING,
+    NODE_PORT,
+    Shop,
+    accepts_only_from_own_node,
+    service,
+)
+
+if TYPE_CHECKING:
+    from tests.support.objects import Object
+
+PENDING: Object = {**NODE_PORT, "type": "LoadBalancer"}
+
+
+@pytest.mark.parametrize("forbidden", [set(), {"networkpolicies"}])
+def test_suspicious_setting_comes_before_routine_notes(shop: Shop, forbidden: set[str]) -> None:
+    shop.forbidden = forbidden
+    shop.dns = shop.dns[:1]
+    assert shop.explain("svc/web", *service(**PENDING))[0].startswith("the cluster's DNS")
+
+
+def test_service_of_another_proxy_needs_no_rules(shop: Shop) -> None:
+    web, *others = service()
+    web["metadata"]["labels"] = {"service.kubernetes.io/service-proxy-name": "other"}
+    verdict, status = shop.explain("svc/web", web, *others)
+    assert (verdict.startswith("onenth ignores the Service"), status) == (True, 0)
+
+
+def test_load_balancer_that_targets_pods_needs_no_node_port(shop: Shop) -> None:
+    web, *others = service(type="LoadBalancer")
+    web["status"] = {"loadBalancer": {"ingress": [{"hostname": "web.example.org"}]}}
+    assert shop.explain("svc/web --from=outside", web, *others)[1] == 0
+
+
+def test_firewall_for_a_nodes_own_connections_is_no_evidence_about_pods(shop: Shop) -> None:
+    rule = {"rule": "filter OUTPUT rule 1"}
+    shop.connect = lambda node, endpoint: accepts_only_from_own_node(node, endpoint) | rule
+    assert shop.explain(CONNECTING, *service())[1] == 0
