@@ -70,6 +70,11 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
     is_ready: bool = True
     agent: AgentPod | None = None
     is_unsupported: bool = False
+    external_ips: tuple[str, ...] = ()
+
+    def has_address(self, ip: str) -> bool:
+        """Return whether ``ip`` is one of the node's InternalIP or ExternalIP addresses."""
+        return ip in self.ips or ip in self.external_ips
 
 
 class NodeCommand(NamedTuple):
@@ -128,6 +133,7 @@ def _cluster_node(node: NodeObject, agents: list[AgentPod]) -> ClusterNode:
         is_ready=_Condition("Ready", "True") in (node.status.conditions or ()),
         agent=max(agents, key=lambda pod: (pod.is_ready, not pod.not_running), default=None),
         is_unsupported=not agents and _is_unsupported(labels),
+        external_ips=tuple(entry.address for entry in addresses if entry.type == "ExternalIP"),
     )
 
 

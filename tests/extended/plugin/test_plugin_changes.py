@@ -284,7 +284,7 @@ def test_node_that_gains_a_local_endpoint_is_checked_again(shop: Shop) -> None:
 
     shop.before_command = start_pod
     verdict = "the rules let connections pass on node-1"
-    assert shop.explain("svc/web --node=node-1", *before) == (verdict, 0)
+    assert shop.explain("svc/web --node=node-1 --from=pod", *before) == (verdict, 0)
 
 
 @pytest.mark.parametrize(

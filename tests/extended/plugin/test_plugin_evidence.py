@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.support.shop import (
+    BALANCER,
     CONNECTING,
     NODE_PORT,
     Shop,
     accepts_only_from_own_node,
+    server,
     service,
 )
 
@@ -47,3 +49,27 @@ def test_firewall_for_a_nodes_own_connections_is_no_evidence_about_pods(shop: Sh
     rule = {"rule": "filter OUTPUT rule 1"}
     shop.connect = lambda node, endpoint: accepts_only_from_own_node(node, endpoint) | rule
     assert shop.explain(CONNECTING, *service())[1] == 0
+
+
+@pytest.mark.parametrize(
+    ("policy", "arguments", "beginning", "status"),
+    [
+        ("external", "svc/web", "the rules let connections pass", 0),
+        ("external", "svc/web --from=outside", "connections to node port 30080/tcp are dropped", 0),
+        ("external", "10.200.0.5:80", "connections to 10.200.0.5:80/tcp are dropped", 0),
+        ("internal", "svc/web", "connections are dropped on node-1", 0),
+        ("internal", "svc/web --from=pod", "connections fail on node-1", 1),
+    ],
+)
+def test_local_policy_fails_on_a_selected_node_only_for_clients_tied_to_it(
+    shop: Shop, policy: str, arguments: str, beginning: str, status: int
+) -> None:
+    spec: Object = {**BALANCER, f"{policy}TrafficPolicy": "Local"}
+    verdict, code = shop.explain(f"{arguments} --node=node-1", *service(server(2), **spec))
+    assert (verdict[: len(beginning)], code) == (beginning, status)
+
+
+def test_local_policy_fails_if_no_node_has_an_endpoint(shop: Shop) -> None:
+    web, endpoint_slice, pod = service(server(2), internalTrafficPolicy="Local")
+    del endpoint_slice["endpoints"][0]["nodeName"]
+    assert shop.explain("svc/web", web, endpoint_slice, pod)[1] == 1

@@ -91,15 +91,15 @@ def _first_warning(facts: Facts, destinations: Sequence[DestinationGroups]) -> s
     # traffic. Don't mention that if a load balancer's health check avoids those nodes, or if the
     # user asked about the Service by name without specifying a client.
     is_about_service = facts.client.is_unspecified and bool(facts.target.service)
-    ignores_external_drops = has_health_check or is_about_service
 
     for destination in destinations:
+        is_avoided = has_health_check and not destination.fails_everywhere
         for group in destination.groups:
             if group.diagnosis.result is Reachability.PASSES:
                 continue
             if not group.diagnosis.intent:
                 return _group_text(facts, destination, group, "may fail")
-            if not (destination.external and ignores_external_drops):
+            if not (destination.external and (is_avoided or is_about_service)):
                 return _group_text(facts, destination, group, "are dropped")
     return ""
 

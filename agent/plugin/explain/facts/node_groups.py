@@ -70,21 +70,29 @@ class DestinationGroups(msgspec.Struct, frozen=True):
     endpoints' nodes handle the packets that arrive from one source IP.
 
     ``external`` is the destination's display name if it is meant for clients outside the cluster,
-    such as a node port. Otherwise it is empty.
+    such as a node port. Otherwise it is empty. ``has_alternative`` means that clients can use
+    other nodes if these have no local endpoint.
     """
 
     title: str
     groups: list[NodeGroup]
     family: Family | None = None
     external: str = ""
+    has_alternative: bool = False
+
+    @property
+    def fails_everywhere(self) -> bool:
+        """Whether all of these nodes block connections, on purpose or not."""
+        return all(group.diagnosis.result is Reachability.FAILS for group in self.groups)
 
     @property
     def faults(self) -> list[NodeGroup]:
         """The groups where connections fail.
 
-        Intentional drops, as with a Local traffic policy, only count if every group fails.
+        Intentional drops, as with a Local traffic policy, only count if every group fails and the
+        client has no alternative.
         """
-        if all(group.diagnosis.result is Reachability.FAILS for group in self.groups):
+        if self.fails_everywhere and not self.has_alternative:
             return self.groups
         return [group for group in self.groups if group.diagnosis.is_fault]
 
@@ -170,7 +178,18 @@ def _on_client_nodes(facts: Facts) -> Iterator[DestinationGroups]:
 
         title = _title(facts, family, destination, sender)
         external = truncate(destination.label) if destination.is_external else ""
-        yield DestinationGroups(title, _group_by_diagnosis(results), family, external)
+        groups = _group_by_diagnosis(results)
+        has_alternative = _has_alternative(facts, destination)
+        yield DestinationGroups(title, groups, family, external, has_alternative)
+
+
+def _has_alternative(facts: Facts, destination: ServiceDestination) -> bool:
+    """Return whether some node has an endpoint, and nothing ties the client to the traced nodes."""
+    if destination.is_external:
+        is_tied = any(node.has_address(facts.target.address) for node in facts.nodes.values())
+    else:
+        is_tied = not facts.client.is_unspecified
+    return not is_tied and any(endpoint.node in facts.nodes for endpoint in facts.endpoints())
 
 
 def _destinations(facts: Facts) -> Sequence[tuple[Family, ServiceDestination]]:
