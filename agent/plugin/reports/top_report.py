@@ -18,7 +18,6 @@ from agent.plugin.reports.cluster_report import (
 )
 from agent.plugin.reports.lines import Line, format_node_count, node_list, paragraph, section, table
 from agent.plugin.reports.responses import check_counts, check_endpoints, successful_responses
-from agent.state.model import Algorithm
 from agent.text import pluralize, truncate
 
 if TYPE_CHECKING:
@@ -146,9 +145,11 @@ def top_report(
     results = successful_responses(responses)
     rows = [(node, row) for node in results for row in results[node].rows if _matches(row, name)]
     ports = _sum_ports(rows, service)
-    warnings = {node: _warnings(result, name) for node, result in results.items()}
+    warnings = {node: _warnings(result) for node, result in results.items()}
 
     verdict = _verdict(ports, list(results), len(responses))
+    if service and service.is_dns_only:
+        verdict = "connections are not counted, because the Service has no cluster IP"
     scope = name if "/" in name else f"namespace {name}" if name else "all namespaces"
     return TopReport(
         *assess(
@@ -201,13 +202,9 @@ def _failure_state(row: EndpointRow) -> str:
     return next((state for state, applies in states.items() if applies), "")
 
 
-def _warnings(result: NodeConnections, name: str) -> Iterator[str]:
+def _warnings(result: NodeConnections) -> Iterator[str]:
     if result.connections:
         yield f"connections are missing from EST and UNANS: {result.connections}"
-    for row in result.rows:
-        if row.fair is False and _matches(row, name):
-            expected = "random" if row.algorithm is Algorithm.RANDOM else "even"
-            yield f"the traffic distribution for {row.service} is NOT {expected}"
 
 
 def _verdict(ports: Sequence[PortTotals], checked: Sequence[str], total: int) -> str:

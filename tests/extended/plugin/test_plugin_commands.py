@@ -16,7 +16,6 @@ from agent import __version__
 from agent.diagnostics.checks.connection_stats import EndpointRow
 from agent.plugin.reports.responses import CommandOutput
 from agent.serve.agent_status import AgentState, OtherNodes, QuarantinedService, UnprotectedNodes
-from agent.state.model import Algorithm
 from tests.support.commands import VALID_DUMP
 from tests.support.fakes.exec_cluster import FakeNode
 from tests.support.plugin import (
@@ -263,29 +262,18 @@ def test_top_does_not_double_count_established_connections_under_a_local_policy(
     assert rows[1] == ["10.64.0.1:8080", "2.0", "100%", "20", "4", "0"]
 
 
-@pytest.mark.parametrize(
-    ("algorithm", "fair", "warnings"),
-    [
-        (Algorithm.RANDOM, False, ["a: the traffic distribution for shop/web:http is NOT random"]),
-        (
-            Algorithm.ROUND_ROBIN,
-            False,
-            ["a: the traffic distribution for shop/web:http is NOT even"],
-        ),
-        (Algorithm.SOURCE_HASH, None, []),
-    ],
-)
-def test_top_distribution_warning_depends_on_the_algorithm(
-    cluster: ExecCluster, algorithm: Algorithm, *, fair: bool | None, warnings: list[str]
-) -> None:
-    """Uneven traffic gets no warning with source-hash, where client IPs decide the split."""
-    parts = (endpoint_row("10.64.0.1", 9.0, 900), endpoint_row("10.64.0.2", 1.0, 100))
-    row = connections(*parts, algorithm=algorithm, fair=fair)
-    cluster.reset([node_with_stats("a", row)], *web_objects())
+def test_top_does_not_repeat_one_nodes_statistical_alarm(cluster: ExecCluster) -> None:
+    """In a large cluster, some node is bound to see an uneven split by chance."""
+    parts = (endpoint_row("10.64.0.1", 6.5, 65), endpoint_row("10.64.0.2", 3.5, 35))
+    cluster.reset([node_with_stats("a", connections(*parts, fair=False))], *web_objects())
 
-    lines = kubectl_onenth(cluster, "top", "svc/web").stdout.splitlines()
+    assert "Warnings" not in kubectl_onenth(cluster, "top", "svc/web").stdout
 
-    assert [line.strip() for line in lines if "distribution" in line] == warnings
+
+def test_top_does_not_claim_that_a_headless_service_has_no_endpoints(cluster: ExecCluster) -> None:
+    cluster.reset([node_with_stats("a")], *web_objects(clusterIP="None", clusterIPs=["None"]))
+
+    assert "has no cluster IP" in kubectl_onenth(cluster, "top", "svc/web").stdout
 
 
 def test_top_names_a_failing_endpoints_pod_and_the_nodes_reporting_it(cluster: ExecCluster) -> None:
