@@ -115,9 +115,9 @@ def verify(invocation: Invocation, *, all_namespaces: bool, diff: bool) -> None:
     Example: kubectl onenth verify -A
     """
     namespace = "" if all_namespaces else invocation.namespace
-    report = node_commands.verify_nodes(
-        invocation.agent_runner, invocation.nodes(), namespace, diff=diff
-    )
+    nodes = invocation.nodes()
+    invocation.agent_runner.client.require_namespace(namespace)
+    report = node_commands.verify_nodes(invocation.agent_runner, nodes, namespace, diff=diff)
     _finish(invocation, report, fail_on_problems=True)
 
 
@@ -171,6 +171,8 @@ def top(
             problem = "specify one Service such as svc/web or svc/web:PORT-NAME, or -A for all"
             raise click.BadParameter(problem, param_hint="SERVICE")
         name = target.text
+    else:
+        invocation.agent_runner.client.require_namespace(name)
 
     def measure() -> ClusterReport:
         invocation.agent_runner.forget_dead_nodes()

@@ -145,6 +145,21 @@ class ClusterClient(Client):
         )
         return ServiceFacts(decoded, with_selector, slices)
 
+    def require_namespace(self, name: str) -> None:
+        """Raise InspectionError if a namespace is known not to exist. An empty name means all."""
+        if name in {"", "default"}:
+            return
+        try:
+            # Try Services first, since listing Namespaces takes a cluster-wide permission.
+            exists = self._list(_SERVICES, name, msgspec.Raw) or self._list(
+                _NAMESPACES, "", msgspec.Raw, field_selector=f"metadata.name={name}"
+            )
+        except InspectionError as error:
+            self._warn(f"could not check that the namespace {name} exists: {error}")
+            return
+        if not exists:
+            raise InspectionError(f"there is no namespace {name}. Correct -n, or use -A for all.")
+
     def policies(self) -> Policies:
         """Return all NetworkPolicies, along with the namespace labels needed to evaluate them."""
         policies = self._list(_POLICIES, "", NetworkPolicy)

@@ -17,7 +17,7 @@ from agent.diagnostics.checks.connection_stats import EndpointRow
 from agent.plugin.reports.responses import CommandOutput
 from agent.serve.agent_status import AgentState, OtherNodes, QuarantinedService, UnprotectedNodes
 from tests.support.commands import VALID_DUMP
-from tests.support.fakes.exec_cluster import FakeNode
+from tests.support.fakes.exec_cluster import FakeNode, namespace_object
 from tests.support.plugin import (
     agent_status,
     connections,
@@ -78,7 +78,7 @@ def test_verify_counts_but_hides_findings_in_other_namespaces(
     cluster: ExecCluster, option: str, shown: int, hidden: int
 ) -> None:
     """The only finding is in the namespace shop, so ``-n other`` hides it and ``-A`` shows it."""
-    cluster.reset([FakeNode("a", UNEVEN)])
+    cluster.reset([FakeNode("a", UNEVEN)], namespace_object("other"))
 
     report = json.loads(kubectl_onenth(cluster, "verify", option, "-o", "json").stdout)
 
@@ -87,7 +87,7 @@ def test_verify_counts_but_hides_findings_in_other_namespaces(
 
 def test_verify_reports_a_node_wide_finding_in_every_namespace(cluster: ExecCluster) -> None:
     """A firewall that drops all forwarded packets affects the Services in any namespace."""
-    cluster.reset([FakeNode("a", with_firewall())])
+    cluster.reset([FakeNode("a", with_firewall())], namespace_object("other"))
 
     assert kubectl_onenth(cluster, "verify", "-n", "other").exit_code == 1
 
@@ -325,3 +325,18 @@ def test_verify_diff_shows_a_wrong_rule_once_for_all_nodes(cluster: ExecCluster)
     result = kubectl_onenth(cluster, "verify", "--diff")
 
     assert "a, b:\n~ IPv4 nat KUBE-SERVICES\n  - -j X\n" in result.stdout
+
+
+@pytest.mark.parametrize("command", ["verify", "top"])
+def test_unknown_namespace_is_an_error(cluster: ExecCluster, command: str) -> None:
+    result = kubectl_onenth(cluster, command, "-n", "typo")
+
+    assert ("there is no namespace typo" in result.stderr, result.exit_code) == (True, 2)
+
+
+@pytest.mark.parametrize("forbidden", [set(), {"namespaces"}])
+def test_namespace_without_services_is_verified(cluster: ExecCluster, forbidden: set[str]) -> None:
+    cluster.set_objects(namespace_object("empty"))
+    cluster.forbidden = forbidden
+
+    assert kubectl_onenth(cluster, "verify", "-n", "empty").exit_code == 0

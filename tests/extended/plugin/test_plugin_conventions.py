@@ -21,7 +21,7 @@ from agent.diagnostics.checks.connection_stats import EndpointRow
 from agent.plugin.commands import plugin
 from agent.plugin.completions import completion_lines
 from tests.support import programs
-from tests.support.fakes.exec_cluster import FakeNode, pod
+from tests.support.fakes.exec_cluster import FakeNode, namespace_object, pod
 from tests.support.plugin import (
     connections,
     healthy_nodes,
@@ -86,6 +86,7 @@ def test_context_and_namespace_are_selected_as_in_kubectl(
     cluster: ExecCluster, tmp_path: Path, command: str, namespace: str
 ) -> None:
     """Of the two files in KUBECONFIG, the first sets the current context."""
+    cluster.set_objects(namespace_object(namespace))
     first = copy_config(cluster, tmp_path / "a", "a", namespace="first")
     second = copy_config(cluster, tmp_path / "b", "b", namespace="second")
     copy_config(cluster, tmp_path / "c", "c")

@@ -110,6 +110,10 @@ def pod(name: str, node: str, *ips: str, namespace: str = "shop") -> Object:
     }
 
 
+def namespace_object(name: str) -> Object:
+    return {"kind": "Namespace", "metadata": {"name": name}}
+
+
 class ExecCluster:
     """A context manager that runs the fake API server in a background thread.
 
@@ -159,7 +163,10 @@ class ExecCluster:
 
     def set_objects(self, *others: Object) -> None:
         """Replace all objects except the Nodes and agent Pods. Safe while a command is running."""
-        self._objects = [*(obj for node in self._nodes.values() for obj in node.objects()), *others]
+        items = [*(obj for node in self._nodes.values() for obj in node.objects()), *others]
+        if not any(obj["kind"] == "Namespace" for obj in others):
+            items.append(namespace_object("shop"))
+        self._objects = items
 
     def __enter__(self) -> Self:
         self._thread.start()
