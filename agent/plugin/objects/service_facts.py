@@ -76,7 +76,8 @@ class ServiceWithSelector(Struct, frozen=True):
 
 class _Reference(msgspec.Struct, frozen=True):
     name: str = ""
-    kind: str = "Pod"
+    kind: str = ""
+    namespace: str = ""
 
 
 class _EndpointWithPod(SliceEndpoint, frozen=True):
@@ -165,11 +166,15 @@ class ServiceFacts:
         self._service = service
 
         self._locations: dict[str, Location] = {}
+        #: The endpoint IPs whose ``targetRef`` is a Pod in the Service's own namespace.
+        self.pod_ips: set[str] = set()
         #: The addresses that DNS returns for a headless Service.
         self.ready_addresses: list[str] = []
         for ip, endpoint in _endpoints_by_ip(slices).items():
             target = endpoint.target_ref
-            pod = target.name if target and target.kind == "Pod" else ""
+            pod = target.name if target and target.kind in {"", "Pod"} else ""
+            if target and target.kind == "Pod" and target.namespace in {"", self.namespace}:
+                self.pod_ips.add(ip)
             self._locations[ip] = Location(pod, endpoint.node_name or "")
             if not endpoint.conditions or endpoint.conditions.ready is not False:
                 self.ready_addresses.append(ip)

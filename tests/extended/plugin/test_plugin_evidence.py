@@ -12,6 +12,7 @@ import pytest
 from tests.support.shop import (
     BALANCER,
     CONNECTING,
+    NO_ANSWER,
     NODE_PORT,
     Shop,
     accepts_only_from_own_node,
@@ -73,3 +74,31 @@ def test_local_policy_fails_if_no_node_has_an_endpoint(shop: Shop) -> None:
     web, endpoint_slice, pod = service(server(2), internalTrafficPolicy="Local")
     del endpoint_slice["endpoints"][0]["nodeName"]
     assert shop.explain("svc/web", web, endpoint_slice, pod)[1] == 1
+
+
+def without_its_pod(namespace: str = "shop") -> list[Object]:
+    """Return a selectorless Service, and a slice that refers to a missing pod in ``namespace``."""
+    web, endpoint_slice, _ = service(server(2), selector={})
+    endpoint_slice["endpoints"][0]["targetRef"] |= {"kind": "Pod", "namespace": namespace}
+    return [web, endpoint_slice]
+
+
+@pytest.mark.parametrize(
+    ("option", "unrouted_ip", "status"), [("", "", 0), ("", "10.64.1.2", 1), ("--connect", "", 1)]
+)
+def test_deleted_pod_comes_before_its_symptoms(
+    shop: Shop, option: str, unrouted_ip: str, status: int
+) -> None:
+    shop.connect = lambda *_: NO_ANSWER
+    shop.without_route = {"node-2": unrouted_ip}
+    verdict, code = shop.explain(f"svc/web {option}", *without_its_pod())
+    cause = "the EndpointSlices look stale: found no pod web-2 at 10.64.1.2"
+    assert (verdict.partition(";")[0], code) == (cause, status)
+
+
+@pytest.mark.parametrize(("option", "namespace"), [("--connect", "shop"), ("", "other")])
+def test_pod_that_exists_elsewhere_is_not_called_stale(
+    shop: Shop, option: str, namespace: str
+) -> None:
+    verdict, _ = shop.explain(f"svc/web {option}", *without_its_pod(namespace))
+    assert verdict.endswith("connections pass on all 2 nodes")

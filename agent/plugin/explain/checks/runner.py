@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
     service.check,
     pods.check,
-    target_ports.check,
     endpoint_slices.check,
+    target_ports.check,
     policies.check,
     rules.check,
     listeners.check,

@@ -53,6 +53,11 @@ class PodIndex:
         """Return all known pods in a namespace, including terminated ones."""
         return list(self._by_namespace.get(namespace, {}).values())
 
+    def is_gone(self, service: ServiceFacts, endpoint: ServiceEndpoint) -> bool:
+        """Return whether an endpoint's pod is known to be deleted, terminated or at another IP."""
+        is_known = service.namespace in self._by_namespace and endpoint.ip in service.pod_ips
+        return is_known and self.of_endpoint(endpoint) is None
+
     def running(self) -> Iterator[Party]:
         """Yield an ``(IP, pod)`` pair for each IP of each pod that hadn't terminated when added."""
         for (_, ip), pod in self._by_name_and_ip.items():
