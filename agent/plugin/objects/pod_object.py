@@ -84,6 +84,7 @@ class _PodSpec(Struct, frozen=True):
     node_name: str = ""
     containers: list[_Container] | None = None
     init_containers: list[_Container] | None = None
+    subdomain: str = ""
     host_network: bool = False
     dns_policy: str = "ClusterFirst"
     dns_config: _DnsConfig = _DnsConfig()

@@ -16,6 +16,7 @@ from tests.support.shop import (
     NODE_PORT,
     Shop,
     accepts_only_from_own_node,
+    headless,
     server,
     service,
 )
@@ -102,3 +103,12 @@ def test_pod_that_exists_elsewhere_is_not_called_stale(
 ) -> None:
     verdict, _ = shop.explain(f"svc/web {option}", *without_its_pod(namespace))
     assert verdict.endswith("connections pass on all 2 nodes")
+
+
+@pytest.mark.parametrize("subdomain", ["", "web", "peers", "typo"])
+def test_subdomain_is_noted_only_if_no_service_has_that_name(shop: Shop, subdomain: str) -> None:
+    pod = server(1)
+    pod["spec"]["subdomain"] = subdomain
+    peers = service(pod, name="peers", ip="10.96.0.2")[0]
+    verdict, status = shop.explain("svc/web", *headless(pod), peers)
+    assert (f"subdomain is {subdomain}," in verdict, status) == (subdomain == "typo", 0)

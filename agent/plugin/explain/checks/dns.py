@@ -48,6 +48,8 @@ def check(facts: Facts, run_checks: _Runner) -> Iterator[Conclusion]:
     if dns is None:
         return
     yield from _check_domain(dns)
+    if dns.unnamed_pod:
+        yield _wrong_subdomain(dns.unnamed_pod)
     if pod:
         yield from _check_host_aliases(pod, dns.service)
     if pod and uses_node_resolver(pod):
@@ -64,6 +66,12 @@ def _check_domain(dns: DnsFacts) -> Iterator[Conclusion]:
     if dns.kubelet.cluster_domain and dns.target.domain not in {"", domain}:
         text = f"the cluster's domain is {domain}, not {dns.target.domain}"
         yield Conclusion(text, (f"Use the name {full_name(dns.target.service, domain)}.",))
+
+
+def _wrong_subdomain(pod: PodObject) -> Conclusion:
+    cause = f"its subdomain is {pod.spec.subdomain}, but no Service of that name selects it"
+    note = "A StatefulSet's serviceName must be the name of its headless Service."
+    return Conclusion(f"pod {pod.name} has no DNS name: {cause}", (note,), Severity.NOTE)
 
 
 def _check_host_aliases(pod: PodObject, service: ServiceFacts) -> Iterator[Conclusion]:

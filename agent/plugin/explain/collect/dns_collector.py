@@ -101,6 +101,8 @@ class DnsCollector:
         Everything that this collector has found is stored in ``facts.dns``.
         """
         dns = facts.dns = self._dns
+        if dns.service.is_headless:
+            dns.unnamed_pod = self._unnamed_pod(facts.pods.selected_by(dns.service) or ())
         is_from_pod = facts.client.pod or facts.client.sender in {"", "pod"}
         if is_from_pod:
             dns.outage = self._outage()
@@ -124,6 +126,15 @@ class DnsCollector:
         dns.is_server_assumed = not configured_dns_servers(pod, dns.kubelet)
         if pod and not uses_node_resolver(pod):
             self._add_dns_path(pod)
+
+    def _unnamed_pod(self, pods: Iterable[PodObject]) -> PodObject | None:
+        """Return the first pod with another subdomain, unless that Service also selects it."""
+        for pod in pods:
+            name = f"{pod.namespace}/{pod.spec.subdomain}"
+            if pod.spec.subdomain and name != self._dns.service.name:
+                service = self._optional_service(name)
+                return None if service and service.selects(pod) else pod
+        return None
 
     def _first_server(self, pod: PodObject | None) -> str:
         """Return the first DNS server in one of the pod's IP families, or "" if none is known."""

@@ -100,6 +100,8 @@ class DnsFacts:
         cluster_ips: The cluster IPs of the cluster DNS Service.
         outage: Facts about the cluster DNS Service if it is down, or None otherwise. It counts as
             down if it had no endpoints both before and after the target was traced.
+        unnamed_pod: A pod of a headless Service that has no DNS name of its own, because its
+            ``subdomain`` isn't the name of a Service that selects it.
         external_name_lookups: With ``--connect``, the lookups of ``externalName`` values.
         dns_server: The IP of the client's first DNS server. Empty if unknown or not needed.
         is_server_assumed: Whether ``dns_server`` defaulted to the DNS Service's IP because the
@@ -114,6 +116,7 @@ class DnsFacts:
     kubelet: KubeletDns = dataclasses.field(default_factory=KubeletDns)
     cluster_ips: Sequence[str] = ()
     outage: Facts | None = None
+    unnamed_pod: PodObject | None = None
     external_name_lookups: list[Lookup] = dataclasses.field(default_factory=list)
     dns_server: str = ""
     is_server_assumed: bool = False
