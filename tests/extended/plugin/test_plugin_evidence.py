@@ -112,3 +112,10 @@ def test_subdomain_is_noted_only_if_no_service_has_that_name(shop: Shop, subdoma
     peers = service(pod, name="peers", ip="10.96.0.2")[0]
     verdict, status = shop.explain("svc/web", *headless(pod), peers)
     assert (f"subdomain is {subdomain}," in verdict, status) == (subdomain == "typo", 0)
+
+
+def test_hint_about_a_broad_selector_shows_the_values_that_differ(shop: Shop) -> None:
+    key = "app.kubernetes.io/component"
+    pods = server(1, "shop", **{key: "storefront"}), server(2, "shop", **{key: "admin"})
+    shop.explain("svc/web", *service(*pods))
+    assert f"pods that differ in {key} (storefront, admin)." in shop.output

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.checks.check_firewalls import is_network_policy_rule
@@ -10,7 +9,6 @@ from agent.plugin.explain.checks.conclusion import Conclusion, has_fault
 from agent.plugin.explain.facts.isolation import is_isolated, may_deny_attempt
 from agent.plugin.explain.facts.node_traces import service_of, traces_of
 from agent.plugin.explain.output.verdict import checked_nodes
-from agent.plugin.objects.labels import labels_text
 from agent.plugin.reports.lines import pod_list
 from agent.state.model import FailoverLevel
 from agent.text import WIDTH, abbreviate_list, pluralize, truncate, unique
@@ -21,6 +19,8 @@ if TYPE_CHECKING:
     from agent.plugin.explain.facts.model import Facts
 
 
+#: Maximum number of label keys to compare, which limits the work that a tenant can cause.
+_MAX_LABELS = 100
 _NO_REQUEST = "hung servers and a client's http_proxy, because no request was sent"
 
 
@@ -37,8 +37,8 @@ def list_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> list[str]:
         caveats += _network_policy_caveats(path)
         caveats += _program_caveats(path)
     if _has_passed(facts, conclusions):
-        caveats += _traffic_policy_caveats(facts)
         caveats += _selected_pod_caveats(facts)
+        caveats += _traffic_policy_caveats(facts)
         caveats += _failover_caveats(facts)
         caveats += _unsupported_node_caveats(facts)
 
@@ -78,15 +78,13 @@ def unchecked_subjects(facts: Facts, conclusions: Sequence[Conclusion]) -> dict[
 
 
 def brief_caveats(caveats: Sequence[str], subjects: Collection[str]) -> list[str]:
-    """Condense the caveats to at most two lines, for output without ``-o wide``.
+    """Condense the caveats to at most two sentences, for output without ``-o wide``.
 
-    The first line is the most important caveat, shortened to fit. The second lists up to three
-    ``subjects``, as in "Not checked: return routes; see -o wide." If there are no subjects but a
-    caveat was shortened or omitted, the second line just points to ``-o wide``.
+    The first is the most important caveat. The second lists up to three ``subjects``, as in "Not
+    checked: return routes; see -o wide." If there are no subjects but a caveat was omitted, it just
+    points to ``-o wide``.
     """
-    lines = []
-    if caveats:
-        lines.append(textwrap.shorten(caveats[0], WIDTH, placeholder=" ..."))
+    lines = list(caveats[:1])
     if subjects:
         texts = (f"Not checked: {', '.join(list(subjects)[:n])}; see -o wide." for n in (3, 2, 1))
         lines.append(next(text for text in texts if len(text) <= WIDTH))
@@ -152,20 +150,19 @@ def _program_caveats(facts: Facts) -> Iterator[str]:
 def _selected_pod_caveats(facts: Facts) -> Iterator[str]:
     """Yield up to two caveats about the selector of each Service that has endpoints.
 
-    The first lists the selected pods that aren't endpoints. The second warns if the endpoints' pods
-    have differing labels, which suggests that the selector matches more than one workload.
+    The first names the labels in which the endpoints' pods differ, in case the selector matches
+    more than one workload. The second lists the selected pods that aren't endpoints.
     """
     serving_pods = {endpoint.pod for endpoint in facts.endpoints()}
     for service in unique(port.service for port in facts.ports if port.endpoints):
-        unused_pods = []
-        label_sets = []
-        for pod in facts.pods.selected_by(service) or ():
-            if pod.name in serving_pods:
-                label_sets.append(f"({labels_text(pod.template_labels)})")
-            else:
-                unused_pods.append(pod.name)
-        if unused_pods:
+        pods = facts.pods.selected_by(service) or ()
+        label_sets = [pod.template_labels for pod in pods if pod.name in serving_pods]
+        differences = []
+        for key in sorted({key for labels in label_sets for key in labels})[:_MAX_LABELS]:
+            values = unique(labels.get(key, "unset") for labels in label_sets)
+            if len(values) > 1:
+                differences.append(f"{key} ({abbreviate_list(values)})")
+        if differences:
+            yield f"The selector matches pods that differ in {abbreviate_list(differences)}."
+        if unused_pods := [pod.name for pod in pods if pod.name not in serving_pods]:
             yield f"Selected but not currently serving these ports: {pod_list(unused_pods)}."
-        label_sets = unique(label_sets)
-        if len(label_sets) > 1:
-            yield f"The selector matches pods with different labels: {abbreviate_list(label_sets)}."
