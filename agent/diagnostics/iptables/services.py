@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 _NODE_PORT_CHAINS = {chain_names.NODEPORTS, chain_names.EXTERNAL_SERVICES}
 _NODE_PORT_HINT = "nodePortAddresses (--nodeport-addresses) selects the addresses"
 _LOCALHOST_HINT = (
-    "this requires iptables.localhostNodePorts (--iptables-localhost-nodeports), and"
+    "this requires iptables.localhostNodePorts (--iptables-localhost-nodeports) and the sysctl"
+    " net.ipv4.conf.all.route_localnet=1, which an unprivileged agent can't set. Also,"
     " nodePortAddresses (--nodeport-addresses) must be empty or include the address"
 )
 _ACTION_BY_TARGET = {

@@ -110,6 +110,7 @@ def test_explain_names_the_setting_needed_for_localhost_node_ports() -> None:
 
     assert code == 1
     assert "are not served on 127.0.0.1: this requires iptables.localhostNodePorts" in text
+    assert "route_localnet=1" in text
 
 
 def test_verify_lists_what_it_cannot_check_in_a_dump() -> None:
