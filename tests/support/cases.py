@@ -922,6 +922,27 @@ def ok_firewall_admits_some_clients(scene: Scene) -> None:
     firewall(scene, 1, "prerouting priority -150", rule)
 
 
+@healthy(
+    FURTHER, "connections pass", command="192.168.50.80:30080", client="ext 192.168.50.80:30080"
+)
+def ok_node_port_at_virtual_ip(scene: Scene) -> None:
+    """The client uses an IP of n1 that the Node object doesn't list, as with keepalived."""
+    node_port(scene)
+    address = "192.168.50.80/32 dev eth0"
+    scene.commands.append((1, f"ip address add {address}", f"ip address delete {address}"))
+
+
+@healthy(
+    FURTHER, "connections pass", command="192.168.50.81:30080", client="ext 192.168.50.81:30080"
+)
+def ok_node_port_at_cloud_ip(scene: Scene) -> None:
+    """The network translates n1's ExternalIP, so the node itself never sees that address."""
+    node_port(scene)
+    scene.external_ips[1] = "192.168.50.81"
+    rule = f"OUTPUT -t nat -d 192.168.50.81 -j DNAT --to {node_ip(1)}"
+    scene.commands.append((0, f"iptables-nft -A {rule}", "nft flush ruleset"))
+
+
 @healthy(FURTHER, ALL_WORK, command=FROM_CONNECT)
 def ok_dns_cache_at_cluster_ip(scene: Scene) -> None:
     """A node-local cache intercepts queries to the kube-dns cluster IP, bypassing its endpoints."""

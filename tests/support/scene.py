@@ -103,6 +103,7 @@ class Scene:
         commands: ``(node, shell command, undo command)`` tuples. Each shell command runs after the
             node's Service rules have been installed.
         host_sockets: Each node's own listening sockets, in the format of ``ScenePod.listens``.
+        external_ips: The ExternalIP in the Node object of each node that has one.
         dns_servers: The kubelet's ``clusterDNS`` setting on each node.
         dns_failure: The DNS response code, such as ``SERVFAIL``, for every name in the cluster
             domain. Empty if DNS works.
@@ -127,6 +128,7 @@ class Scene:
         self.others: list[Object] = []
         self.commands: list[tuple[int, str, str]] = []
         self.host_sockets: dict[int, list[tuple[str, int, str]]] = {}
+        self.external_ips: dict[int, str] = {}
         self.dns_servers = dict.fromkeys(NODES, DNS_IP)
         self.domain = "cluster.local"
         self.dns_failure = ""

@@ -36,7 +36,7 @@ _MAX_PORT = 65535
 
 
 class TargetError(ValueError):
-    """The target is malformed or ambiguous."""
+    """The target is malformed."""
 
 
 class ExplainTarget(msgspec.Struct, frozen=True):
@@ -152,6 +152,11 @@ def _parse_service(text: str, namespace: str) -> ExplainTarget:
             " port name or number), ADDR:PORT (with IPv6 addresses in brackets) or a node port"
             " number"
         )
+    if "/" not in name and "." in service:
+        raise TargetError(
+            f"{text!r} is not the DNS name of a Service. For a pod's name, such as"
+            " db-0.db.shop.svc, specify its headless Service, db.shop.svc"
+        )
     return ExplainTarget(full_name, service, port_name, domain=domain)
 
 
@@ -187,9 +192,6 @@ def find_destinations(
     ``IP:PORT`` gives a destination even if it has no rules.
 
     ``local`` lists the node's IPs, so that ``NODE_IP:PORT`` can be recognized as a node port.
-
-    Raises:
-        TargetError: The Service uses the target's port number for more than one protocol.
     """
     if target.service:
         return _cluster_ips(target, services)
@@ -248,17 +250,11 @@ def _cluster_ips(target: ExplainTarget, services: ServiceIndex) -> list[ServiceD
             by_port.setdefault((entry.service, entry.port, entry.protocol), destination_of(entry))
 
     ports = [(dst.service.partition(":")[2], dst.port, dst) for dst in by_port.values()]
-    destinations = [
+    return [
         destination
         for destination in matching_ports(target, ports)
         if target.protocol in {"", destination.protocol}
     ]
-    if target.port_name.isdecimal() and len({dst.protocol for dst in destinations}) > 1:
-        choices = ", ".join(f"{dst.protocol} ({dst.service})" for dst in destinations)
-        raise TargetError(
-            f"{target.text} matches more than one port: {choices}; select one with --proto"
-        )
-    return destinations
 
 
 def destination_of(entry: DispatchEntry) -> ServiceDestination:

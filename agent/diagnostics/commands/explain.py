@@ -87,7 +87,6 @@ def explain_packet(
         InspectionError: The rules or the objects can't be read, or the rules can't be traced.
         HostError: A required binary or privilege is missing.
         SenderError: The sender is invalid.
-        TargetError: A target is ambiguous.
     """
     # If all targets are IPs in the same family, skip reading the other family's rules.
     families = {target.family for target in question.targets}

@@ -135,7 +135,6 @@ class Explainer:
 
         Raises:
             SenderError: The client that the user named is invalid.
-            TargetError: The target is ambiguous.
         """
         if target.family not in {None, self._rules.family}:
             return []

@@ -119,3 +119,22 @@ def test_hint_about_a_broad_selector_shows_the_values_that_differ(shop: Shop) ->
     pods = server(1, "shop", **{key: "storefront"}), server(2, "shop", **{key: "admin"})
     shop.explain("svc/web", *service(*pods))
     assert f"pods that differ in {key} (storefront, admin)." in shop.output
+
+
+@pytest.mark.parametrize("name", ["web-1.web", "web-1.web.shop.svc.cluster.local:8080"])
+def test_dns_name_of_a_pod_is_not_reported_as_a_missing_service(shop: Shop, name: str) -> None:
+    _, status = shop.explain(name, *headless())
+    assert ("headless" in shop.output, status) == (True, 2)
+
+
+def test_proxying_load_balancer_needs_no_rules_for_its_ip(shop: Shop) -> None:
+    web, *others = service(**BALANCER)
+    web["status"]["loadBalancer"]["ingress"][0]["ipMode"] = "Proxy"
+    verdict, status = shop.explain("10.200.0.5:80", web, *others)
+    assert ("proxies to the Service shop/web" in verdict, status) == (True, 2)
+
+
+def test_process_on_a_node_needs_no_rules(shop: Shop) -> None:
+    shop.trace_fields = {"node-1": {"has_listener": True}}
+    verdict, status = shop.explain("192.0.2.1:443", *service())
+    assert ("served by a process on the node" in verdict, status) == (True, 2)

@@ -68,6 +68,7 @@ class FakeNode:
     name: str
     run: RunCommand | None
     ip: str = "192.0.2.10"
+    external_ip: str = ""
     labels: dict[str, str] = dataclasses.field(default_factory=dict)
     version: str = __version__
     image: str = ""
@@ -86,6 +87,8 @@ class FakeNode:
         """Return the Node object and, if the node has an agent, the agent's Pod."""
         node = objects.node(self.ip, name=self.name, labels=self.labels, podCIDRs=self.pod_cidrs)
         node["status"]["conditions"] = [{"type": "Ready", "status": str(self.is_node_ready)}]
+        if self.external_ip:
+            node["status"]["addresses"].append({"type": "ExternalIP", "address": self.external_ip})
         if self.run is None:
             return [node]
         agent = pod(f"onenth-{self.name}", self.name, self.ip, namespace="kube-system")
@@ -93,6 +96,7 @@ class FakeNode:
         container = {"name": "onenth", "image": self.image or f"onenth:{self.version}"}
         agent["spec"]["hostNetwork"] = True
         agent["spec"]["containers"] = [container | {"args": list(self.args)}]
+        agent["spec"]["hostNetwork"] = True
         state = {"running": {}} if self.state == "running" else {"waiting": {"reason": self.state}}
         agent["status"]["containerStatuses"] = [
             container | {"ready": self.is_ready, "state": state}

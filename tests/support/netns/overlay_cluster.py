@@ -190,6 +190,7 @@ class OverlayCluster(contextlib.ExitStack):
             f"n{number}",
             functools.partial(_run, self._hosts[number], self._flags(number)),
             ip=node_ip(number),
+            external_ip=scene.external_ips.get(number, ""),
             state="CrashLoopBackOff" if number == scene.stopped else "running",
             in_thread=True,
             kubelet={"clusterDNS": [scene.dns_servers[number]], "clusterDomain": scene.domain},

@@ -533,13 +533,10 @@ def test_port_is_selected_by_name_or_number(dns: str, argv: Sequence[str], headi
     assert result.output.count(" = 10.96.0.5") == 1
 
 
-def test_ambiguous_port_number_requires_the_proto_option(dns: str) -> None:
-    """The error lists the matching ports and their protocols."""
+def test_port_number_selects_all_of_its_protocols(dns: str) -> None:
     result = onenth("explain", "shop/dns:53", "--from-file", dns)
 
-    assert result.exit_code == 2
-    assert "shop/dns:53 matches more than one port" in result.output
-    assert "udp (shop/dns:dns), tcp (shop/dns:dns-tcp); select one with --proto" in result.output
+    assert result.output.count(" = 10.96.0.5") == 2
     assert onenth("explain", "shop/dns:53", "--proto", "sctp", "--from-file", dns).exit_code == 1
 
 

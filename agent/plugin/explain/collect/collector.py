@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.cluster.objects import Key
+from agent.cluster.objects import Ingress, Key, key_of
+from agent.diagnostics.checks.explain_target import parse_target
 from agent.errors import InspectionError
 from agent.plugin.explain.collect.dns_collector import DnsCollector
 from agent.plugin.explain.collect.path_collector import PathCollector
@@ -16,7 +17,8 @@ from agent.plugin.explain.facts.changes import discard_transient_failures
 from agent.plugin.explain.facts.model import DnsFacts, Facts
 from agent.plugin.explain.facts.request import ExplainRequest, ServiceClient
 from agent.plugin.objects.nodes import ClusterNode, nodes_to_check
-from agent.state.addresses import parse_ip
+from agent.plugin.objects.pod_object import ips_by_family
+from agent.state.addresses import bracketed, parse_ip
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,14 +36,14 @@ def collect_facts(agent_runner: AgentRunner, request: ExplainRequest) -> Facts:
 
     Raises:
         InspectionError: The cluster can't be queried, the client pod doesn't exist, the client has
-            no IP in the target's IP family, or the target is a pod IP.
+            no IP in the target's IP family, or the target exists but isn't a Service.
     """
     paths = _path_collector(agent_runner, request)
     target = request.target
     service = agent_runner.client.service_facts(target.service)
     if service is None:
-        facts = paths.collect(target, None, connect=request.connect)
-        _reject_pod_address(agent_runner.client, facts)
+        facts = _collect_other_target(paths, request)
+        _reject_unsupported_target(agent_runner.client, facts)
     else:
         dns = DnsCollector(agent_runner, paths, DnsFacts(target, service), connect=request.connect)
         target, service = dns.follow_external_names()
@@ -55,6 +57,30 @@ def collect_facts(agent_runner: AgentRunner, request: ExplainRequest) -> Facts:
             0, f"Pod {request.deleted_client} was deleted, so this result is for any pod."
         )
     return facts
+
+
+def _collect_other_target(paths: PathCollector, request: ExplainRequest) -> Facts:
+    """Collect the facts for an IP, a node port or a Service that doesn't exist."""
+    target = request.target
+    facts = paths.collect(target, None, connect=request.connect)
+    if any(outcome.local for trace in facts.client_traces() for outcome in trace.trace.outcomes):
+        return facts
+    if _has_rules(facts) or not (target.family and target.port):
+        return facts
+
+    # In most clouds, a node doesn't have its ExternalIP. The network translates it on the way in.
+    for node in facts.nodes.values():
+        ip = ips_by_family(node.ips).get(target.family)
+        if ip and target.address in node.external_ips:
+            internal = parse_target(f"{bracketed(ip)}:{target.port}", target.protocol)
+            facts = paths.collect(internal, None, connect=request.connect)
+            facts.caveats.insert(0, f"The result assumes that {target.address} is NATed to {ip}.")
+            break
+    return facts
+
+
+def _has_rules(facts: Facts) -> bool:
+    return any(trace.has_rules for trace in facts.client_traces())
 
 
 def _path_collector(agent_runner: AgentRunner, request: ExplainRequest) -> PathCollector:
@@ -119,20 +145,45 @@ def _pod_with_address(api: ClusterClient, address: str) -> PodObject | None:
     return None
 
 
-def _reject_pod_address(api: ClusterClient, facts: Facts) -> None:
-    """Raise InspectionError if the target is a pod IP, because ``explain`` only checks Services.
+def _reject_unsupported_target(api: ClusterClient, facts: Facts) -> None:
+    """Raise InspectionError if the target is something that works without Service rules.
 
-    Otherwise, the report would present the lack of Service rules for that IP as a problem.
+    Otherwise, the report would present the lack of such rules as a problem.
     """
-    address = facts.target.address
-    if not address or any(trace.has_rules for trace in facts.client_traces()):
+    target = facts.target
+    if _has_rules(facts) or not (target.address or target.service):
         return
     try:
-        pod = _pod_with_address(api, address)
+        if target.service:
+            owner = _describe_pod_name(api, target.service)
+        else:
+            owner = _describe_address(api, facts)
     except InspectionError:
-        return  # Fall back to reporting that no Service has this IP, which is still true.
-    if pod:
-        raise InspectionError(
-            f"{address} is the address of pod {pod.namespace}/{pod.name}, but explain checks"
-            " Services. Specify a Service that selects this pod (a headless one works too)."
-        )
+        return  # Fall back to reporting that there is no such Service, which is still true.
+    if owner:
+        raise InspectionError(f"{owner}. Specify a Service by name (a headless one works too).")
+
+
+def _describe_pod_name(api: ClusterClient, service: str) -> str:
+    """Recognize ``POD.SERVICE``, which was parsed as ``SERVICE.NAMESPACE``, or return ""."""
+    subdomain, _, name = service.partition("/")
+    for candidate in api.services("", field_selector=f"metadata.name={subdomain}"):
+        key = key_of(candidate)
+        if api.pod(Key(key.namespace, name)):
+            return f"{name}.{subdomain} is the name of a pod of the Service {key}"
+    return ""
+
+
+def _describe_address(api: ClusterClient, facts: Facts) -> str:
+    """Say what has the target IP and needs no rules for it, or return "" if nothing is found."""
+    address = facts.target.address
+    if pod := _pod_with_address(api, address):
+        return f"{address} is the address of pod {pod.namespace}/{pod.name}"
+
+    for service in api.services(""):
+        balancer = service.status.load_balancer if service.status else None
+        if balancer and Ingress(address, "Proxy") in (balancer.ingress or ()):
+            return f"{address} is a load balancer that proxies to the Service {key_of(service)}"
+
+    has_listener = any(trace.has_listener for trace in facts.client_traces())
+    return f"{facts.target.text} is served by a process on the node" if has_listener else ""

@@ -84,7 +84,7 @@ def trace_on_client_nodes(
     target = facts.target
     options = [f"--proto={target.protocol}"] if target.protocol else []
     senders = _senders(facts)
-    owners = [node for node in facts.nodes.values() if target.address in node.ips]
+    owners = [node for node in facts.nodes.values() if node.has_address(target.address)]
     if len(owners) == 1:
         first_node, senders = _trace_first_hop(agent_runner, facts, owners[0], options)
         nodes = [first_node]

@@ -37,6 +37,7 @@ from agent.plugin.explain.facts.node_traces import (
 )
 from agent.plugin.reports.cluster_report import group_nodes
 from agent.plugin.reports.responses import successful_responses
+from agent.state.addresses import is_loopback
 from agent.state.model import Family
 from agent.text import abbreviate_list, group_by, truncate
 
@@ -172,6 +173,8 @@ def _on_client_nodes(facts: Facts) -> Iterator[DestinationGroups]:
                 results.append(_NodeResult(node, _diagnose_missing_rules(facts, response)))
                 continue
             trace = traces[node, key]
+            if not trace.has_rules and _is_node_port_at_ip(facts, destination):
+                continue  # The IP, such as a keepalived VIP, belongs to another node.
             sender = sender or trace.sender
             diagnosis = _diagnose(facts, node, trace, destination)
             results.append(_NodeResult(node, diagnosis, trace.trace))
@@ -181,6 +184,15 @@ def _on_client_nodes(facts: Facts) -> Iterator[DestinationGroups]:
         groups = _group_by_diagnosis(results)
         has_alternative = _has_alternative(facts, destination)
         yield DestinationGroups(title, groups, family, external, has_alternative)
+
+
+def _is_node_port_at_ip(facts: Facts, destination: ServiceDestination) -> bool:
+    """Return whether the destination is a node port, at an IP that isn't the Service's own."""
+    declared = [
+        dst for port in facts.ports for dst in port.service.destinations(port.spec, port.family)
+    ]
+    is_node_port = replace(destination, address="") in declared
+    return is_node_port and destination not in declared and not is_loopback(destination.address)
 
 
 def _has_alternative(facts: Facts, destination: ServiceDestination) -> bool:
