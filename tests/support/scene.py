@@ -18,6 +18,7 @@ from tests.support.fakes.exec_cluster import pod
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from tests.support.netns.neighbors import Firewall
     from tests.support.objects import Object
 
 NODES = (1, 2, 3)
@@ -108,6 +109,9 @@ class Scene:
         dns_failure: The DNS response code, such as ``SERVFAIL``, for every name in the cluster
             domain. Empty if DNS works.
         stopped: The node whose onenth agent crashed before shop/web was created, or 0 for none.
+        proxy: ``onenth`` or ``kube-proxy`` to run that proxy on each node. If empty, the output of
+            ``onenth render`` is loaded instead, which is faster.
+        firewall: A real firewall to run on each node, configured as the docs describe.
     """
 
     def __init__(self) -> None:
@@ -134,6 +138,8 @@ class Scene:
         self.dns_failure = ""
         self.stopped = 0
         self.mode = "iptables"
+        self.proxy = ""
+        self.firewall: Firewall | None = None
 
     def change_pods(self, prefix: str = "web", **fields: Any) -> None:
         """Set ``ScenePod`` attributes on every pod whose name starts with ``prefix``."""

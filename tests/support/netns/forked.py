@@ -93,11 +93,15 @@ class ForkedProcess:
 
 
 def run_onenth(
-    namespace: Namespace, *arguments: str, stdin: str = "", check: bool = False
+    namespace: Namespace,
+    *arguments: str,
+    stdin: str = "",
+    check: bool = False,
+    environment: dict[str, str] | None = None,
 ) -> subprocess.CompletedProcess[str]:
     """Run an onenth command in a namespace, and return its exit status and output.
 
-    With ``check``, the test fails unless the exit status is 0.
+    With ``check``, the test fails unless the exit status is 0. ``environment`` adds variables.
     """
     with tempfile.TemporaryDirectory() as directory:
         source, output, errors = (Path(directory, name) for name in ("stdin", "stdout", "stderr"))
@@ -107,7 +111,7 @@ def run_onenth(
             arguments,
             streams=(source, output, errors),
             directory=Path.cwd(),
-            environment=dict(os.environ),
+            environment=os.environ | (environment or {}),
         )
         try:
             status = process.wait(120)

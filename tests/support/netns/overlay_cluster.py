@@ -15,7 +15,9 @@ import functools
 import json
 import select
 import socket
+import tempfile
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from pyroute2 import Conntrack
@@ -28,12 +30,14 @@ from tests.support.commands import onenth
 from tests.support.fakes import dns_server
 from tests.support.fakes.exec_cluster import ExecCluster, FakeNode
 from tests.support.netns.forked import run_onenth
+from tests.support.netns.kubeproxy import KubeProxy
+from tests.support.netns.neighbors import Neighbors
+from tests.support.netns.running import RunningAgent, serve_api
 from tests.support.scene import EXTERNAL, NODES, node_ip
 from tests.support.wait import DEADLINE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
     from tests.support.objects import Object
     from tests.support.scene import Scene, ScenePod
@@ -46,6 +50,9 @@ _SLOTS = (11, 12, 13, 53)
 _CONNECTIONS = 30
 #: Seconds after which a client that expects a timeout gives up.
 _SHORT_TIMEOUT_SECONDS = 0.25
+_POD_CIDRS = ("10.244.0.0/16", "fd00:244::/32")
+#: This covers the nodes, but not the host outside the cluster.
+_NODE_CIDR = "192.168.50.0/28"
 _RESULTS = {0: "works", errno.ECONNREFUSED: "refused"}
 
 
@@ -90,9 +97,17 @@ class OverlayCluster(contextlib.ExitStack):
             self._receivers.clear()
             for number in reversed(NODES):
                 stack.callback(self._hosts[number].run, ["nft", "flush ruleset"])
-                self._write_rules(scene, number)
+                if scene.firewall:
+                    neighbors = stack.enter_context(Neighbors(self._hosts[number]))
+                    neighbors.start(scene.firewall)
+                    neighbors.configure_as_documented(scene.firewall, _POD_CIDRS[:1], [_NODE_CIDR])
+                if not scene.proxy:
+                    self._write_rules(scene, number)
                 self._hosts[number].call(_flush_conntrack)
             self._write_manifests(scene.objects())
+            if scene.proxy:
+                for proxy in [self._launch_proxy(stack, scene, number) for number in NODES]:
+                    proxy.wait_ready()
             for number, command, reverse in scene.commands:
                 self._hosts[number].run(["sh", "-ec", command])
                 stack.callback(self._hosts[number].run, ["sh", "-ec", reverse])
@@ -176,19 +191,48 @@ class OverlayCluster(contextlib.ExitStack):
             items.remove(scene.service)
         self._write_manifests(items)
         for family in {"IPv4", *scene.service["spec"]["ipFamilies"]}:
-            options = (f"--family={family}", f"--proxy-mode={scene.mode}", *self._flags(number))
-            rules = onenth("render", *options, "--cluster-cidr=10.244.0.0/16,fd00:244::/32").stdout
+            options = (
+                f"--family={family}",
+                f"--proxy-mode={scene.mode}",
+                f"--node-name=n{number}",
+                f"--manifests={self._manifests}",
+            )
+            rules = onenth("render", *options, "--cluster-cidr", ",".join(_POD_CIDRS)).stdout
             restore = "iptables-nft-restore" if family == "IPv4" else "ip6tables-nft-restore"
             program = [restore, "-n"] if scene.mode == "iptables" else ["nft", "-f", "-"]
             self._hosts[number].run(program, stdin=rules)
 
-    def _flags(self, number: int) -> tuple[str, str]:
-        return f"--manifests={self._manifests}", f"--node-name=n{number}"
+    def _launch_proxy(self, stack: contextlib.ExitStack, scene: Scene, number: int) -> RunningAgent:
+        node, name = self._hosts[number], f"n{number}"
+        directory = Path(tempfile.mkdtemp(prefix=name, dir=self._manifests.parent))
+        if scene.proxy == "onenth":
+            variables = self._environment(scene, number)
+            backend = "nft" if scene.mode == "iptables" else scene.mode
+            proxy = RunningAgent(
+                node, directory, None, backend=backend, environment=variables, node=name
+            )
+        else:
+            api = stack.enter_context(serve_api(node))
+            api.put(*json.loads(self._manifests.read_bytes())["items"])
+            settings = {"hostnameOverride": name, "clusterCIDR": ",".join(_POD_CIDRS)}
+            proxy = KubeProxy(node, directory, api, mode=scene.mode, settings=settings)
+        stack.callback(proxy.close)
+        return proxy.launch()
+
+    def _environment(self, scene: Scene, number: int) -> dict[str, str]:
+        """Return the environment of an agent's container, which the plugin's commands inherit."""
+        return {
+            "NODE_NAME": f"n{number}",
+            "ONENTH_MANIFESTS": str(self._manifests),
+            "ONENTH_CLUSTER_CIDR": ",".join(_POD_CIDRS),
+            "ONENTH_PROXY_MODE": scene.mode,
+        }
 
     def _node(self, scene: Scene, number: int) -> FakeNode:
         return FakeNode(
             f"n{number}",
-            functools.partial(_run, self._hosts[number], self._flags(number)),
+            functools.partial(_run, self._hosts[number], self._environment(scene, number)),
+            args=["observe" if scene.proxy == "kube-proxy" else "run"],
             ip=node_ip(number),
             external_ip=scene.external_ips.get(number, ""),
             state="CrashLoopBackOff" if number == scene.stopped else "running",
@@ -280,6 +324,6 @@ def _set_up_node(node: Namespace, number: int) -> None:
             _ip(node, neighbor, f"route add {pods} via {gateway} dev flannel.1 onlink")
 
 
-def _run(node: Namespace, flags: Sequence[str], arguments: Sequence[str]) -> CommandOutput:
-    result = run_onenth(node, arguments[0], *flags, *arguments[1:])
+def _run(node: Namespace, environment: dict[str, str], arguments: Sequence[str]) -> CommandOutput:
+    result = run_onenth(node, *arguments, environment=environment)
     return CommandOutput(result.returncode, result.stdout.encode(), result.stderr.encode())
