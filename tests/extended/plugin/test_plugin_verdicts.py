@@ -212,9 +212,16 @@ def test_ip_targets_and_node_clients_need_no_dns(shop: Shop, arguments: str) -> 
 def test_dns_without_endpoints_is_only_a_note_if_pods_may_use_another_server(
     shop: Shop, kubelet: Object | None, client: str
 ) -> None:
-    shop.dns, shop.kubelet = dns_service()[:1], kubelet
+    dns, _, pod = dns_service()
+    pod["status"]["conditions"] = [{"type": "Ready", "status": "False"}]
+    shop.dns, shop.kubelet = [dns, pod], kubelet
     verdict, status = shop.explain(f"svc/web {client}", *service())
-    assert ("no pod matches" in verdict, status) == (True, 0)
+    assert ("no pod is ready" in verdict, status) == (True, 0)
+
+
+def test_dns_service_that_was_replaced_and_scaled_to_zero_is_not_mentioned(shop: Shop) -> None:
+    shop.dns, shop.kubelet = dns_service()[:1], {"clusterDNS": ["169.254.169.254"]}
+    assert shop.explain("svc/web --connect", *service()) == ("connections pass on all 2 nodes", 0)
 
 
 @pytest.mark.parametrize(("server_ip", "status"), [("203.0.113.53", 1), ("127.0.0.1", 0)])

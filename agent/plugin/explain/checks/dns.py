@@ -97,7 +97,10 @@ def _node_resolver_note(pod: PodObject) -> Conclusion:
 
 def _explain_outage(dns: DnsFacts, outage: Facts) -> Iterator[Conclusion]:
     """Report why the DNS Service has no endpoints. It's a failure if pods are known to use it."""
-    is_used = dns.dns_server in dns.cluster_ips and not dns.is_server_assumed
+    is_bypassed = dns.dns_server not in dns.cluster_ips
+    if is_bypassed and not any(outage.pods.selected_by(port.service) for port in outage.ports):
+        return  # It was scaled to zero in favor of another server.
+    is_used = not (is_bypassed or dns.is_server_assumed)
     for cause in pods.check(outage):
         text = f"the cluster's DNS {outage.target.service} has no ready endpoint: {cause.text}"
         yield Conclusion(text, cause.notes, Severity.FAULT if is_used else Severity.NOTE)
