@@ -92,7 +92,7 @@ def test_every_service_in_a_new_cluster_is_healthy_from_every_pod(
     """``explain`` reports no problems, even from system pods that bypass the cluster's DNS.
 
     CoreDNS, the control plane and onenth's agents use their node's DNS servers on purpose, which
-    must not be mistaken for a misconfiguration.
+    must get no more than a note.
     """
     pods, services = system_object_names(cluster, "pods"), system_object_names(cluster, "services")
     commands = [f"explain {service} --connect" for service in services]
@@ -101,7 +101,9 @@ def test_every_service_in_a_new_cluster_is_healthy_from_every_pod(
     reports = run_plugin(environment, commands)
 
     assert any("coredns" in pod for pod in pods)
-    assert [report for report in reports if report["status"] or report["conclusions"]] == []
+    assert [report for report in reports if report["status"]] == []
+    notes = [conclusion["text"] for report in reports for conclusion in report["conclusions"]]
+    assert [note for note in notes if "uses its node's DNS server" not in note] == []
 
 
 def test_a_healthy_service_is_not_reported_as_broken_during_rollouts(
