@@ -43,6 +43,7 @@ from tests.faults.schedule import FAILOVER, Breaks, algorithms_of
 from tests.faults.traffic import INTERVAL
 from tests.support import objects
 from tests.support.kubeconfig import single_context
+from tests.support.netns.busy_neighbor import busy_neighbor
 from tests.support.netns.running import NFTABLES, RunningAgent, iptables, serve_api, tables
 from tests.support.wait import DEADLINE
 
@@ -143,6 +144,9 @@ class Run:
             clean(self.node)
             self._add_foreign_rules()
             self._add_stale_failover_tables()
+            if table := self.schedule.busy_table:
+                chain = f"BUSY-{FOREIGN}"
+                stack.enter_context(busy_neighbor(self.node, self._iptables, table, chain))
             certificates = self.stage.certificates
             self.api = stack.enter_context(
                 serve_api(

@@ -31,6 +31,9 @@ FAMILIES = ((0, 1), (0, 1), (0, 1), (0,), (1,))
 #: Inclusive ranges from which the number of steps and each step's duration are drawn.
 STEPS = (2, 4)
 SECONDS = (0.1, 1.2)
+#: The choices for ``Schedule.busy_table``. Half of the runs stay quiet, because another program's
+#: commits wake the agent up, which could hide a change that it has missed.
+_BUSY_TABLES = ("", "", "filter", "nat")
 #: Probability of a second simultaneous fault.
 _SECOND_FAULT_PROBABILITY = 0.3
 #: The name prefix (``Fault.domain``) of the faults that test failover, the agent's feature for
@@ -118,11 +121,15 @@ class Schedule:
     failover: FailoverLevel
     algorithm: Algorithm
     steps: tuple[Step, ...]
+    #: The table in which another program keeps editing its own chain, or "" on a quiet node. Unlike
+    #: a fault, this lasts for the whole run, so it also affects the agent's startup and recoveries.
+    busy_table: str
 
     def __str__(self) -> str:
         names = "+".join(("IPv4", "IPv6")[n] for n in self.families)
         scheme = "https" if self.tls else "http"
-        return f"{self.backend} {self.layout} {names} {scheme} {self.failover} {self.algorithm}"
+        agent = f"{self.backend} {self.layout} {names} {scheme} {self.failover} {self.algorithm}"
+        return f"{agent} busy-{self.busy_table}" if self.busy_table else agent
 
 
 def algorithms_of(backend: str) -> tuple[Algorithm, ...]:
@@ -177,7 +184,10 @@ def draw(
     if level and general and failover_faults:
         _add_fault(rng, steps, rng.choice(failover_faults), catalogue)
     algorithm = rng.choice(algorithms_of(backend))
-    return Schedule(seed, backend, layout, families, tls, level, algorithm, tuple(steps))
+    busy_table = rng.choice(_BUSY_TABLES)
+    return Schedule(
+        seed, backend, layout, families, tls, level, algorithm, tuple(steps), busy_table
+    )
 
 
 def _add_fault(

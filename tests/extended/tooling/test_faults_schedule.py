@@ -39,6 +39,14 @@ def test_fifty_seeds_cover_all_faults_backends_and_families() -> None:
     } == {FailoverLevel.RETRY, FailoverLevel.EJECT, FailoverLevel.FULL}
 
 
+def test_fifty_seeds_run_each_backend_on_both_quiet_and_busy_nodes() -> None:
+    schedules = [draw(seed, FAULTS) for seed in range(179, 229)]
+
+    for backend in ("nft", "legacy", "nftables"):
+        tables = {schedule.busy_table for schedule in schedules if schedule.backend == backend}
+        assert tables == {"", "filter", "nat"}
+
+
 def test_a_schedule_meets_the_requirements_of_its_faults() -> None:
     """A fault is only scheduled in a configuration where it can take effect.
 
