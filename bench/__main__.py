@@ -28,6 +28,7 @@ from bench.cases import (
     packets,
     plugin,
     refusals,
+    repair,
     rollouts,
     sizing,
     startup,
@@ -51,6 +52,7 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Figure]]] = {
     "storm": storm.measure,
     "churn": churn.measure,
     "audit": audit.measure,
+    "repair": repair.measure,
     "first": first.measure,
     "endpoint": endpoint.measure,
     "nftables": nftables.measure,
@@ -81,6 +83,7 @@ SLOW = {
     "nodes",
     "plugin",
     "refusals",
+    "repair",
     "rollouts",
     "traffic",
 }

@@ -72,6 +72,9 @@ WIDE_CHANGE_MEDIAN_QUICK = 2.0
 #: The agent's own CPU time for one change with 10,000 Services, relative to the same change with
 #: 100 Services. The cost must depend on the size of the change, not of the cluster.
 OWN_CHANGE_GROWTH = 1.5
+#: The time to restore a flushed jump on nft, relative to an endpoint change, while another program
+#: commits three times per second. Services are down until then, so a repair can't wait for a dump.
+REPAIR_OVER_CHANGE = 5.0
 
 # A burst ("storm") of endpoint changes within a few seconds
 
