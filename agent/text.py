@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from typing import TYPE_CHECKING, TypeVar
 
@@ -15,6 +16,9 @@ K = TypeVar("K")
 WIDTH = 80
 MAX_NAMES = 3
 _MAX_SIMPLE_DENOMINATOR = 9
+#: A password can contain an unescaped slash. So an ``@`` only counts as part of the path if the URL
+#: starts with a well-formed host and port.
+_USERINFO = re.compile(r"^(?!\s*(?:\w+://)?(?:[\w.-]+|\[.*\])(?::\d+)?/)(\s*\w+://|).*@", re.DOTALL)
 
 
 def pluralize(number: int, one: str, many: str = "") -> str:
@@ -88,3 +92,8 @@ def in_namespace(service: str, namespace: str) -> bool:
     whole node rather than one Service, and such results always pass.
     """
     return not service or not namespace or service.startswith(f"{namespace}/")
+
+
+def without_userinfo(url: str) -> str:
+    """Remove ``user:password@`` from a URL, which may be malformed or have no scheme."""
+    return _USERINFO.sub(r"\1", url)

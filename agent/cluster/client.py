@@ -51,6 +51,7 @@ from agent.cluster.http_proxy import configure_proxy
 from agent.cluster.objects import Kind
 from agent.cluster.source import SourceError, WatchObserver
 from agent.cluster.tls import describe_failure, error_chain
+from agent.text import without_userinfo
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -421,6 +422,8 @@ def _status_error(response: BaseHTTPResponse) -> StatusError:
 
 
 def _validate_server_url(url: str) -> str:
+    # urllib3 ignores a password in the URL, but it would show up in errors, logs and metrics.
+    url = without_userinfo(url)
     try:
         parts = urlsplit(url)
         is_valid = parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0

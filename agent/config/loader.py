@@ -43,7 +43,7 @@ from agent.config.unused_settings import unused_settings
 from agent.config.value_types import as_text
 from agent.state.addresses import WILDCARDS, split_endpoint
 from agent.state.model import Family
-from agent.text import normalize_flag
+from agent.text import normalize_flag, without_userinfo
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -277,7 +277,7 @@ def _overridden_file_values(
             continue
         in_file = file_values[key]
         if override := _describe_override(context, setting, in_file):
-            yield f"{key}: {in_file} (file): overridden by {override}"
+            yield f"{key}: {without_userinfo(in_file)} (file): overridden by {override}"
 
 
 def _unused_variables(context: click.Context, sources: dict[str, Source]) -> Iterator[str]:
@@ -296,7 +296,7 @@ def _unused_variables(context: click.Context, sources: dict[str, Source]) -> Ite
             and sources[key] == "flag"
             and (override := _describe_override(context, setting, text))
         ):
-            yield f"{name}={text}: overridden by {override}"
+            yield f"{name}={without_userinfo(text)}: overridden by {override}"
 
 
 def _describe_override(context: click.Context, setting: Setting, text: str) -> str:

@@ -16,6 +16,7 @@ import click
 
 from agent.state.addresses import bracketed, parse_cidr, parse_ip
 from agent.state.model import Family
+from agent.text import without_userinfo
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,7 +65,7 @@ class ValueType(click.ParamType[Any]):
         """Strip and parse a string. Raises ``click.BadParameter`` if it is invalid."""
         text = value.strip()
         if not text.isprintable():
-            self.fail(f"{text!r} contains control characters", param, ctx)
+            self.fail(f"{without_userinfo(text)!r} contains control characters", param, ctx)
         try:
             return self._read(text)
         except ValueError as error:
@@ -269,6 +270,7 @@ def _parse_interface(text: str) -> str:
 
 
 def _parse_url(text: str) -> str:
+    text = without_userinfo(text)  # never sent to the server, and must not be displayed
     if text and "://" not in text:  # client-go also accepts host:port
         text = f"https://{text}"
     parts = urllib.parse.urlsplit(text)

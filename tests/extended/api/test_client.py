@@ -478,3 +478,15 @@ def test_exit_during_a_request_does_not_abort(pod: Path) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
 
     assert done.returncode == 0, done.stderr
+
+
+def test_error_omits_the_password_in_a_kubeconfigs_server(tmp_path: Path, closed_port: int) -> None:
+    server = f"https://me:secret@127.0.0.1:{closed_port}"
+    path = tmp_path / "kubeconfig"
+    path.write_text(
+        "current-context: a\ncontexts: [{name: a, context: {cluster: a}}]\n"
+        f"clusters: [{{name: a, cluster: {{server: '{server}'}}}}]\n"
+    )
+
+    with pytest.raises(UnreachableError, match=f"at https://127.0.0.1:{closed_port}: "):
+        _list_services(make_client(str(path)))

@@ -83,3 +83,27 @@ def test_short_options_select_an_ip_family(arguments: list[str], family: str) ->
         click.echo(family or "None")
 
     assert CliRunner().invoke(show, arguments).output == f"{family}\n"
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "https://me:secret@api:6443",
+        "me:secret@api:6443",
+        "https://me:secret/@secret@api",
+        "ftp://me:secret@api",
+        "https://me:secret@api\tx",
+    ],
+)
+@pytest.mark.parametrize("flags", [[], ["--api-server=other"]], ids=["used", "overridden"])
+def test_config_omits_the_password_in_the_api_servers_url(url: str, flags: list[str]) -> None:
+    output = CliRunner().invoke(cli, ["config", *flags], env={"ONENTH_API_SERVER": url}).output
+
+    assert "api" in output
+    assert "secret" not in output
+
+
+def test_an_at_sign_in_the_api_servers_path_is_kept() -> None:
+    url = "https://gateway:8443/clusters/me@prod"
+
+    assert url in CliRunner().invoke(cli, ["config", f"--api-server={url}"]).output
