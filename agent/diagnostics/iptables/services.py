@@ -71,13 +71,13 @@ def index_services(index: RuleIndex) -> ServiceIndex:
 
 
 def index_endpoints(index: RuleIndex) -> Iterator[IndexedEndpoint]:
-    """Yield the endpoint of each KUBE-SEP chain that has a DNAT rule.
+    """Yield the endpoint of each KUBE-SEP chain that has a DNAT rule and isn't pending deletion.
 
     ``affinity_list`` is set to the chain's name, which session affinity rules reuse as the name of
     the endpoint's ``xt_recent`` list.
     """
     for chain in index.tables.tables.get("nat", {}):
-        if not chain.startswith(chain_names.SEP):
+        if not chain.startswith(chain_names.SEP) or index.is_pending_deletion(chain):
             continue
         if endpoint := index.endpoint_of(chain):
             ip, port = split_endpoint(endpoint)

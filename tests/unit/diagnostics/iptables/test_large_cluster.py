@@ -11,6 +11,7 @@ import re
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.iptables.checks import verify
+from agent.diagnostics.iptables.services import index_endpoints
 from agent.node_checks.findings import FindingKind
 from tests.support.commands import agent_flags, manifests, onenth
 from tests.support.fakes.dumps import DumpEditor, index_of, rules_for, sample_store, saved
@@ -51,6 +52,13 @@ def test_stale_endpoint_chain_is_counted_but_not_a_finding(tmp_path: Path) -> No
 
     assert result.exit_code == 0
     assert "  1 chain left by removed endpoints, pending deletion\n" in result.output
+
+
+def test_stale_endpoint_chain_is_not_an_endpoint() -> None:
+    """Otherwise, ``verify`` would demand a route to the deleted pod."""
+    ips = {endpoint.ip for endpoint in index_endpoints(index_of(STALE_ENDPOINT_DUMP))}
+
+    assert ips == {"10.64.0.1", "10.64.0.2", "10.64.1.3"}
 
 
 def test_unreferenced_service_chain_is_a_finding() -> None:
