@@ -14,6 +14,7 @@ import msgspec
 from agent.diagnostics.iptables.match_evaluator import as_fraction, evaluate_rule
 from agent.diagnostics.iptables.tables import Tables, target_name
 from agent.diagnostics.iptables.target_effects import NO_OP_TARGETS, apply_target
+from agent.diagnostics.trace.claims import Claim, claim_for
 from agent.diagnostics.trace.path import BaseChain, Move, Path
 from agent.diagnostics.trace.result import (
     INCOMING_INTERFACE,
@@ -26,10 +27,11 @@ from agent.modes.iptables.syntax.rule import Recent
 from agent.text import probability_text
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from agent.diagnostics.iptables.match_evaluator import MatchResult
     from agent.diagnostics.trace.actions import Action
+    from agent.diagnostics.trace.packet import PacketState
     from agent.modes.iptables.syntax.save_parser import Chain, Entry
 
 #: The priority of each table's chain at each hook (``linux/netfilter_ipv4.h``).
@@ -44,6 +46,8 @@ _PRIORITIES = {
 _NOISE = re.compile(r"-m (comment|tcp|udp|sctp) |--comment |-m statistic --mode random |-[jg] .*")
 _PROBABILITY = re.compile(r"--probability ([0-9.]+)")
 _SOURCE_SET_MATCH = re.compile(r"-m set .*--match-set \S+ src")
+#: Matches a single, possibly negated option that gives the same result if it is tested again.
+_REPEATABLE = re.compile(r"-m (?:set|physdev|addrtype|owner) (! )?(--\S+(?: [^-! ]\S*){0,2})")
 _NTH = re.compile(r"-m statistic --mode nth --every (\d+)(?: --packet \d+)?")
 
 
@@ -111,7 +115,9 @@ class IptablesTable:
         if (target_name(rule.rule.target) or "LOG") in NO_OP_TARGETS:
             return [Move(path)]
         if condition is not None:
-            return [self._apply_target(location, rule, path.then(condition)), Move(path)]
+            matching, other = path.fork(condition, list(_claims(result, path.packet.state)))
+            moves = [self._apply_target(location, rule, branch) for branch in matching]
+            return moves + [Move(branch) for branch in other]
         taken = self._apply_target(location, rule, path.times(result.probability))
         return [taken, Move(path.times(1 - result.probability))]
 
@@ -152,6 +158,18 @@ def _condition(result: MatchResult) -> Condition | None:
     subjects = tuple(map(_subject, result.unknown))
     uses_client_set = any(map(_SOURCE_SET_MATCH.match, result.unknown))
     return Condition(" and ".join(parts), seconds, subjects, uses_client_set) if parts else None
+
+
+def _claims(result: MatchResult, state: PacketState) -> Iterator[Claim | None]:
+    for match in result.unknown:
+        if parts := _REPEATABLE.fullmatch(match):
+            after_nat = state.endpoint, state.masqueraded, state.source
+            yield Claim(f"{parts[2]} {after_nat}", prefix="", holds=not parts[1])
+            continue
+        option, _, value = match.removeprefix("! ").partition(" ")
+        yield claim_for(option, value, state, holds=not match.startswith("! "))
+    if result.affinity or result.probability != 1:
+        yield None
 
 
 def _subject(match: str) -> str:

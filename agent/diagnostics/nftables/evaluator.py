@@ -34,6 +34,7 @@ from agent.diagnostics.nftables.rule import (
     NamedStatement,
     Nat,
     Payload,
+    Prefix,
     RandomNumber,
     SetReference,
     SetUpdate,
@@ -42,6 +43,7 @@ from agent.diagnostics.nftables.rule import (
 )
 from agent.diagnostics.trace import actions
 from agent.diagnostics.trace.actions import LOOPBACK, WHOLE_MARK, Action, NextStep
+from agent.diagnostics.trace.claims import Claim, claim_for
 from agent.diagnostics.trace.path import HOOKS, BaseChain, Move, Path
 from agent.diagnostics.trace.result import (
     INCOMING_INTERFACE,
@@ -77,6 +79,12 @@ _VERDICTS = {
 _INTERFACES = {
     **dict.fromkeys(("meta iif", "meta iifname"), INCOMING_INTERFACE),
     **dict.fromkeys(("meta oif", "meta oifname"), OUTGOING_INTERFACE),
+}
+#: The iptables equivalents of the fields that a path can make claims about.
+_CLAIM_OPTIONS = {
+    **dict.fromkeys(("meta iif", "meta iifname"), "-i"),
+    **dict.fromkeys(("meta oif", "meta oifname"), "-o"),
+    **dict.fromkeys(("ip saddr", "ip6 saddr"), "-s"),
 }
 _NAMED_ACTIONS: dict[str, Callable[[PacketState], Action]] = {
     "notrack": actions.disable_tracking,
@@ -194,13 +202,14 @@ class _RuleEvaluator:
             return self._apply_action(_NAMED_ACTIONS[name](path.packet.state), path)
         return self._fork(_unknown_condition(name), path)
 
-    def _fork(self, condition: Condition, path: Path) -> list[Path]:
+    def _fork(self, condition: Condition, path: Path, claim: Claim | None = None) -> list[Path]:
         """Fork the path, and return the branch on which ``condition`` holds.
 
         The other branch skips to the next rule.
         """
-        self._moves.append(Move(path))
-        return [path.then(condition)]
+        matching, other = path.fork(condition, [claim])
+        self._moves += map(Move, other)
+        return matching
 
     def _compare(self, comparison: Comparison, path: Path, evaluation: Evaluation) -> list[Path]:
         name = comparison.right.name if isinstance(comparison.right, SetReference) else ""
@@ -218,7 +227,8 @@ class _RuleEvaluator:
         if seconds:
             return self._fork(_unknown_condition(f"@{name}"), path)
         if result is None:
-            return self._fork(_unknown_comparison(comparison), path)
+            claim = _claim(comparison, path.packet.state)
+            return self._fork(_unknown_comparison(comparison), path, claim)
         self._moves.append(Move(path))
         return []
 
@@ -235,7 +245,13 @@ class _RuleEvaluator:
             if is_certain:
                 self._apply_verdict(element.data, path)
                 return
-            self._apply_verdict(element.data, path.then(_unknown_condition(describe(lookup.key))))
+            claim = _claim(Comparison(lookup.key, "==", element.key), path.packet.state)
+            matching, other = path.fork(_unknown_condition(describe(lookup.key)), [claim])
+            for branch in matching:
+                self._apply_verdict(element.data, branch)
+            if not other:
+                return
+            (path,) = other
         self._moves.append(Move(path))
 
     def _apply_verdict(self, verdict: Verdict, path: Path) -> None:
@@ -266,6 +282,14 @@ def _unknown_comparison(comparison: Comparison) -> Condition:
         return _unknown_condition(name)
     verb = "is not" if comparison.operator == "!=" else "is"
     return _unknown_condition(name, f"{verb} {comparison.right}")
+
+
+def _claim(comparison: Comparison, state: PacketState) -> Claim | None:
+    match comparison:
+        case Comparison(left, "==" | "!=" as operator, str(value) | Prefix(value)):
+            option = _CLAIM_OPTIONS.get(describe(left), "")
+            return claim_for(option, value.replace("*", "+"), state, holds=operator == "==")
+    return None
 
 
 def _expressions(statement: Statement) -> tuple[Expression | None, ...]:

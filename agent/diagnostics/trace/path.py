@@ -20,11 +20,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from agent.diagnostics.trace.actions import Action
+    from agent.diagnostics.trace.claims import Claim
     from agent.diagnostics.trace.packet import PacketAtHook, PacketState
     from agent.diagnostics.trace.result import RuleLocation
 
 #: The netfilter hooks for IP packets, spelled like the built-in iptables chains.
 HOOKS = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
+#: A path stops recording claims at this number, so that a long allowlist stays cheap to trace.
+_MAX_CLAIMS = 32
 
 
 class Path(NamedTuple):
@@ -36,12 +39,14 @@ class Path(NamedTuple):
             by that ``Condition``.
         probability: The fraction of packets that take this path, or 0 if it depends on a condition.
         end: Why the packet goes no further, or None if it continues.
+        claims: What the matches so far imply about the unknown fields of the packet.
     """
 
     packet: PacketAtHook
     steps: Steps = ()
     probability: Fraction = Fraction(1)
     end: PathEnd | None = None
+    claims: frozenset[Claim] = frozenset()
 
     @property
     def conditions(self) -> tuple[Condition, ...]:
@@ -52,6 +57,34 @@ class Path(NamedTuple):
         """Return a copy with ``step`` appended. Appending a condition sets the probability to 0."""
         probability = self.probability if isinstance(step, Step) else Fraction()
         return self._replace(steps=(*self.steps, step), probability=probability)
+
+    def fork(
+        self, condition: Condition, claims: Sequence[Claim | None]
+    ) -> tuple[list[Path], list[Path]]:
+        """Return the branch on which a condition holds, and the one on which it doesn't.
+
+        ``claims`` has an item for each match in the condition, which is None if the match makes no
+        claim. Either list is empty if its branch would contradict this path.
+        """
+        undecided = []
+        for claim in claims:
+            result = claim.given(self.claims) if claim else None
+            if result is False:
+                return [], [self]
+            if result is None:
+                undecided.append(claim)
+        if not undecided:
+            return [self], []
+
+        matching = self.then(condition)
+        if len(self.claims) >= _MAX_CLAIMS:
+            return [matching], [self]
+        matching = matching._replace(claims=self.claims.union(filter(None, undecided)))
+
+        # If a condition with several matches is false, we can't tell which match failed.
+        only = undecided[0] if len(undecided) == 1 else None
+        opposite = {only._replace(holds=not only.holds)} if only else set()
+        return [matching], [self._replace(claims=self.claims | opposite)]
 
     def after(self, action: Action, rule: RuleLocation, *, text: str, summary: str) -> Path:
         """Return the path that results from applying a rule's action.
@@ -128,7 +161,8 @@ def merge(paths: Iterable[Path], base: int) -> list[Path]:
 
     A path that depends on a condition is dropped if another path leaves the packet in the same
     state, because later rules treat both alike. If every path to a state depends on a condition,
-    the shortest is kept as an example.
+    the shortest is kept as an example. Paths to the same state keep only the claims that they
+    share, because each may stand for those that were dropped.
 
     Args:
         paths: Paths that have reached the same point in a chain.
@@ -136,16 +170,18 @@ def merge(paths: Iterable[Path], base: int) -> list[Path]:
             then can be ignored as trailing jumps or conditions.
     """
     merged: dict[tuple[PacketState, Steps], Path] = {}
-    states: set[PacketState] = set()
+    claims: dict[PacketState, frozenset[Claim]] = {}
     for path in sorted(paths, key=lambda path: 0 if path.probability else len(path.steps)):
-        if not path.probability and path.packet.state in states:
+        state = path.packet.state
+        is_redundant = not path.probability and state in claims
+        claims[state] = claims.get(state, path.claims) & path.claims
+        if is_redundant:
             continue
-        states.add(path.packet.state)
 
         end = len(path.steps)
         while end > base and _is_jump_or_condition(path.steps[end - 1]):
             end -= 1
-        key = path.packet.state, path.steps[:end]
+        key = state, path.steps[:end]
         if key in merged:
             merged[key] = merged[key]._replace(
                 probability=merged[key].probability + path.probability
@@ -154,7 +190,7 @@ def merge(paths: Iterable[Path], base: int) -> list[Path]:
             merged[key] = path
         else:
             merged[key] = path._replace(steps=path.steps[:end])
-    return list(merged.values())
+    return [path._replace(claims=claims[state]) for (state, _), path in merged.items()]
 
 
 def _is_jump_or_condition(step: Step | Condition) -> bool:

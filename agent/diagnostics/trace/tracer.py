@@ -43,6 +43,7 @@ from agent.diagnostics.trace.result import (
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from agent.diagnostics.trace.claims import Claim
     from agent.diagnostics.trace.path import Move, RuleTable
 
 #: The priority at which the kernel calls all nat chains of a hook.
@@ -113,6 +114,8 @@ class _Tracer:
         #: several paths lead there, the one with the fewest conditions is used.
         self._packet_conditions: dict[PacketState, _Conditions] = {}
         self._outcome_conditions: dict[Outcome, _Conditions] = {}
+        #: For each packet state, the claims that all paths to it share.
+        self._claims: dict[PacketState, frozenset[Claim]] = {}
         #: Whether a packet that the node sent to itself has looped back through ``lo``.
         self._has_looped_back = False
         #: Paths that got a terminal verdict, such as ACCEPT or DROP, under the current base chain.
@@ -173,6 +176,7 @@ class _Tracer:
         after: _Packets = {}
         paths: dict[Steps, Fraction] = {}
         conditions_after: dict[PacketState, _Conditions] = {}
+        claims_after: dict[PacketState, frozenset[Claim]] = {}
         for state in packets:
             for path in self._paths_through(chain, state):
                 probability = packets[state] * path.probability
@@ -183,6 +187,7 @@ class _Tracer:
                     conditions_after[new] = min(
                         conditions_after.get(new, conditions), conditions, key=len
                     )
+                    claims_after[new] = claims_after.get(new, path.claims) & path.claims
                     after[new] = after.get(new, Fraction()) + probability
                 else:
                     self._add_outcome(
@@ -194,13 +199,14 @@ class _Tracer:
                     )
 
         self._packet_conditions |= conditions_after
+        self._claims |= claims_after
         if any(paths):
             self._traces.append(TableTrace(chain.table.name, chain.hook, list(paths.items())))
         return after
 
     def _paths_through(self, chain: BaseChain, state: PacketState) -> list[Path]:
         """Return one packet's paths through a base chain, with the chain's policy applied."""
-        start = Path(self._at_hook(chain, state))
+        start = Path(self._at_hook(chain, state), claims=self._claims.get(state, frozenset()))
         if chain.is_nat and not self._needs_nat(chain.hook, state):
             return [start]
 

@@ -186,3 +186,16 @@ def test_allowing_one_source_clears_the_finding_for_a_health_check_node_port(nod
 
     assert HEALTH in before
     assert after == []
+
+
+@pytest.mark.parametrize(
+    "first", ["ip saddr 198.51.100.0/24 accept", "ip saddr vmap { 198.51.100.0/24 : accept }"]
+)
+def test_a_rule_that_no_source_can_reach_is_not_blamed(node: Node, first: str) -> None:
+    node.serve(*WEB)
+
+    _, warnings = node.verify(
+        "forward priority 0", f"{first}; ip saddr != 198.51.100.0/24 accept; drop"
+    )
+
+    assert [text for text in warnings if "blocks" in text] == []

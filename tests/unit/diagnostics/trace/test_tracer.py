@@ -447,3 +447,39 @@ def test_only_source_lookups_depend_on_a_client_set(field: str, *, expected: boo
     rules = tables(f"-A FORWARD -m set --match-set a {field} -j DROP")
 
     assert trace(rules, packet("172.17.0.2"), HOST).depends_on_client_set is expected
+
+
+@pytest.mark.parametrize(
+    ("rules", "can_drop"),
+    [
+        (["FORWARD -i eth0 -j A", "A -i eth1 -j DROP"], False),
+        (["FORWARD -o eth0 -j A", "A ! -o eth+ -j DROP"], False),
+        (["FORWARD -i eth+ -j ACCEPT", "FORWARD -i eth0 -j DROP"], False),
+        (["FORWARD -i eth0 -j ACCEPT", "FORWARD ! -i eth0 -j ACCEPT", "FORWARD -j DROP"], False),
+        (["FORWARD -s 10.0.0.0/8 -j A", "A -s 192.168.0.0/16 -j DROP"], False),
+        (["FORWARD -m set --match-set a src -j A", "A -m set ! --match-set a src -j DROP"], False),
+        (["FORWARD -m set --match-set a src -j A", "A -m set ! --match-set b src -j DROP"], True),
+        (["FORWARD -s 10.0.0.0/8 -j A", "A -s 10.1.0.0/16 -j DROP"], True),
+        (["FORWARD -i eth1 -j ACCEPT", "FORWARD -i eth10 -j DROP"], True),
+        (["FORWARD -i eth0 -o eth1 -j ACCEPT", "FORWARD -i eth0 -j DROP"], True),
+        (["FORWARD -i eth0 -j A", "A -j RETURN", "FORWARD -i eth0 -j DROP"], True),
+    ],
+)
+def test_a_path_is_followed_only_if_its_conditions_can_all_hold(
+    rules: list[str], *, can_drop: bool
+) -> None:
+    any_client = packet("10.64.0.1", interface=None, source_avoids=())
+
+    result = trace(tables(*(f"-A {rule}" for rule in rules)), any_client, HOST)
+
+    assert (PathEnd.DROPPED in possible_verdicts(result)) is can_drop
+
+
+def test_conditions_cannot_contradict_those_in_an_earlier_table() -> None:
+    rules = tables("-A FORWARD -i eth1 -m mark --mark 0x1 -j DROP")
+    marking = tables("-A PREROUTING -i eth0 -j MARK --set-xmark 0x1/0x1", table="mangle")
+    rules.tables |= marking.tables
+
+    result = trace(rules, packet("10.64.0.1", interface=None), HOST)
+
+    assert possible_verdicts(result) == {PathEnd.PASSED}
