@@ -15,6 +15,8 @@ K = TypeVar("K")
 
 WIDTH = 80
 MAX_NAMES = 3
+#: Longer lines and paragraphs are truncated, because they may quote an untrusted dump.
+MAX_PARAGRAPH_CHARS = 4000
 _MAX_SIMPLE_DENOMINATOR = 9
 #: A password can contain an unescaped slash. So an ``@`` only counts as part of the path if the URL
 #: starts with a well-formed host and port.
@@ -59,19 +61,27 @@ def truncate(text: str, limit: int = 600, *, keep_end: bool = False) -> str:
     return f"{text[:half]} [...] {text[-half:]}" if keep_end else f"{text[:limit]}..."
 
 
+def printable(text: str) -> str:
+    """Backslash-escape unprintable characters so that they can't control the terminal."""
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+
+
 def probability_text(probability: Fraction) -> str:
     """Format a probability as a fraction if it is simple (1/12, 2/3), or else as a decimal."""
     is_simple = probability.numerator == 1 or probability.denominator <= _MAX_SIMPLE_DENOMINATOR
     return str(probability) if is_simple else f"{float(probability):.4g}"
 
 
-def wrap_paragraph(text: str, first: int, rest: int, width: int = WIDTH) -> list[str]:
+def wrap_paragraph(
+    text: str, first: int, rest: int, width: int = WIDTH, *, limit: int = MAX_PARAGRAPH_CHARS
+) -> list[str]:
     """Wrap text, indenting the first line by ``first`` spaces and the others by ``rest``.
 
-    Words are never split, even at hyphens, so a line can exceed ``width``.
+    Words are never split, even at hyphens, so a line can exceed ``width``. The text is first
+    truncated to ``limit`` characters.
     """
     return textwrap.wrap(
-        text,
+        truncate(text, limit),
         width,
         initial_indent=" " * first,
         subsequent_indent=" " * rest,

@@ -9,7 +9,7 @@ import click
 import yaml
 
 from agent.config.value_types import parse_duration
-from agent.text import wrap_paragraph
+from agent.text import MAX_PARAGRAPH_CHARS, printable, truncate, wrap_paragraph
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -60,7 +60,7 @@ class Failure(click.ClickException):
     """An error that Click prints as ``Error: <message>`` before exiting with status ``code``."""
 
     def __init__(self, message: str, code: int) -> None:
-        super().__init__(message)
+        super().__init__(_sanitized(truncate(message, MAX_PARAGRAPH_CHARS).split("\n")))
         self.exit_code = code  # type: ignore[misc]  # a ClassVar, but Click reads it per instance
 
 
@@ -103,21 +103,23 @@ def family_option(command: C) -> C:
 def print_notes(*notes: str) -> None:
     """Print each note to stderr as a wrapped paragraph, keeping stdout machine-readable."""
     for note in notes:
-        click.echo("\n".join(wrap_paragraph(note, 0, 2)), err=True)
+        click.echo(_sanitized(wrap_paragraph(note, 0, 2)), err=True)
 
 
-def print_result(
-    output: str, result: Any, lines: Iterable[str], *, only_ascii: bool = False
-) -> None:
-    """Print a command's result to stdout.
+def print_result(output: str, result: Any, lines: Iterable[str]) -> None:
+    """Print a command's result to stdout, escaping unprintable characters.
 
     Args:
         output: The format: ``text``, ``json`` or ``yaml``.
         result: The data to serialize as JSON or YAML.
         lines: The text version of the result. Not consumed for the other formats.
-        only_ascii: Escape non-ASCII characters in YAML. They are always escaped in JSON.
     """
     if output == "yaml":
-        click.echo(yaml.safe_dump(result, sort_keys=False, allow_unicode=not only_ascii), nl=False)
+        click.echo(yaml.safe_dump(result, sort_keys=False), nl=False)
     else:
-        click.echo(json.dumps(result, indent=2) if output == "json" else "\n".join(lines))
+        click.echo(json.dumps(result, indent=2) if output == "json" else _sanitized(lines))
+
+
+def _sanitized(lines: Iterable[str]) -> str:
+    """Join lines that may quote rules or objects, making them safe to send to a terminal."""
+    return "\n".join(printable(truncate(line, MAX_PARAGRAPH_CHARS)) for line in lines)

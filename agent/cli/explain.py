@@ -254,7 +254,7 @@ def complete_target(ctx: click.Context, _: click.Parameter, incomplete: str) -> 
     except (InspectionError, KernelError):
         return []
     known = {name for rules in actual for name in rules.services.service_ports()}
-    return sorted(name for name in known if name.startswith(incomplete))
+    return sorted(name for name in known if name.startswith(incomplete) and name.isprintable())
 
 
 def _format_target_error(error: TargetWithoutRules) -> str:

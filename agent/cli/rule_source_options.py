@@ -37,7 +37,14 @@ def rule_source_options(command: Callable[..., None]) -> Callable[..., None]:
             addresses=node_address,
         )
         with exit_on_read_error():
-            command(options=options, **rest)
+            try:
+                command(options=options, **rest)
+            except (ValueError, RecursionError) as error:
+                # Most values are parsed on first use. Those from the kernel are always valid.
+                if not from_file or isinstance(error, ParseError):
+                    raise
+                reason = "the dump has a value that is malformed or nested too deeply"
+                raise InspectionError(f"{reason} ({error}). Pass an unedited dump") from error
 
     for option in (
         click.option(

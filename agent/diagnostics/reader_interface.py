@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 #: iptables-save prints a table, such as ``*nat``, after any comments, or nothing if there is none.
 _IPTABLES_SAVE_START = re.compile(r"(?:#.*\n|\s)*(?:\*[a-z]+\n|\Z)")
+#: Matching that pattern takes memory for each leading comment or blank character.
+_MAX_HEADER_CHARS = 65_536
 _NFT_JSON_START = re.compile(r'\s*\{\s*"nftables"')
 
 
@@ -45,7 +47,7 @@ class Dump(NamedTuple):
     @property
     def is_iptables_save(self) -> bool:
         """Whether the text starts like the output of ``iptables-save``."""
-        return _IPTABLES_SAVE_START.match(self.text) is not None
+        return _IPTABLES_SAVE_START.match(self.text[:_MAX_HEADER_CHARS]) is not None
 
     @property
     def is_nft_json(self) -> bool:

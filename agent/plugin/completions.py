@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from click.shell_completion import ShellComplete
 
 from agent.errors import InspectionError
-from agent.plugin.reports.lines import printable
+from agent.text import printable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

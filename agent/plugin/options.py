@@ -12,9 +12,8 @@ from agent.cli.common import EXIT_CANNOT_INSPECT, Failure, Seconds
 from agent.errors import InspectionError
 from agent.plugin.completions import complete_nodes
 from agent.plugin.objects.nodes import nodes_to_check
-from agent.plugin.reports.lines import printable
 from agent.plugin.terminal import TEXT_FORMATS, Terminal
-from agent.text import wrap_paragraph
+from agent.text import printable, wrap_paragraph
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

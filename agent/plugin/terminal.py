@@ -17,7 +17,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress
 from rich.text import Text
 
 from agent.cli.common import print_result
-from agent.plugin.reports.lines import Line, printable
+from agent.plugin.reports.lines import Line
+from agent.text import printable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -66,7 +67,7 @@ class Terminal:
             self._console.print(_sanitized_text(self._lines(report)), soft_wrap=True)
         else:
             fields = msgspec.to_builtins(report, enc_hook=str)
-            print_result(self._output, fields, (), only_ascii=True)
+            print_result(self._output, fields, ())
 
     def refresh(self, measure: Callable[[], ClusterReport], interval: float) -> None:
         """Run a full-screen live display, like top(1), until the user presses Ctrl-C.

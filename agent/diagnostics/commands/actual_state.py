@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import codecs
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.reader_interface import ModeReader
     from agent.diagnostics.trace.path import BaseChain
 
+_MAX_DUMP_BYTES = 256 << 20
 _USE_MANIFESTS = "but --from-file expects a rule dump. Pass manifests with --manifests (-f)"
 
 
@@ -167,7 +169,13 @@ def _read_dump(options: RuleSource) -> Dump:
     is_stdin = options.file == "-"
     name = "standard input" if is_stdin else options.file
     try:
-        data = sys.stdin.buffer.read() if is_stdin else Path(options.file).read_bytes()
+        with nullcontext(sys.stdin.buffer) if is_stdin else Path(options.file).open("rb") as file:
+            data = file.read(_MAX_DUMP_BYTES + 1)
+        if len(data) > _MAX_DUMP_BYTES:
+            raise InspectionError(
+                f"{name} is larger than {_MAX_DUMP_BYTES >> 20} MiB. Run this command on the node,"
+                " without --from-file"
+            )
         is_utf16 = data.startswith(codecs.BOM_UTF16_LE)  # written by PowerShell's ">"
         text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
     except IsADirectoryError as error:

@@ -52,6 +52,7 @@ from agent.diagnostics.trace.result import (
     Effect,
     RuleLocation,
 )
+from agent.diagnostics.trace.tracer import limit_paths
 from agent.state.addresses import bracketed
 from agent.state.model import Family
 
@@ -153,6 +154,7 @@ class _RuleEvaluator:
                 for selected, share in self._selections(statement, path):
                     part = path.times(share) if share else path
                     next_paths += self._evaluate_statement(statement, part, selected)
+                    limit_paths(len(next_paths) + len(self._moves))
             paths = next_paths
         return self._moves + [Move(path) for path in paths]
 
@@ -316,6 +318,7 @@ def _random_selections(statement: Statement) -> list[tuple[int, Fraction | None]
             # The rule only tests for 0, so the value 1 can represent all nonzero values.
             return [(0, Fraction(1, modulus)), (1, Fraction(modulus - 1, modulus))]
     size = random_size(*_expressions(statement))
+    limit_paths(size)
     if size == 1:
         return [(0, None)]
     return [(number, Fraction(1, size)) for number in range(size)]

@@ -52,6 +52,8 @@ if TYPE_CHECKING:
 _VERDICTS = {"accept", "drop", "reject", "return", "continue", "jump", "goto"}
 _OPERATORS = {"&", "|", "^", "<<", ">>"}
 _RANDOM = {"numgen", "jhash", "symhash"}
+#: The kernel's limit on the expressions in a rule (``NFT_RULE_MAXEXPRS``).
+_MAX_STATEMENTS = 128
 _TABLE = re.compile(r"table (\w+) (\S+) \{")
 _CHAIN = re.compile(r"\tchain (\S+) \{")
 _RULE = re.compile(r"\t\t(.*) # handle (\d+)")
@@ -154,6 +156,8 @@ def _add(table: ListedTable, item: _Item, texts: dict[tuple[str, int], str]) -> 
     elif chain:
         table.chains.setdefault(chain.name, [])
     elif rule := item.rule:
+        if len(rule.expr) > _MAX_STATEMENTS:
+            raise ParseError(f"a rule in {rule.chain} has more than {_MAX_STATEMENTS} statements")
         rules = table.chains.setdefault(rule.chain, [])
         text = texts.get((rule.chain, rule.handle), "")
         rules.append(ListedRule(len(rules) + 1, text, tuple(_statements(rule.expr)), rule.comment))

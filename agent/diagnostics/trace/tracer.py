@@ -54,6 +54,12 @@ _CONNTRACK_PRIORITY = -200
 BUDGET = 1_000_000
 #: Maximum nesting depth of jumps and gotos.
 _MAX_DEPTH = 100
+#: Maximum number of paths at a time. The largest Service has two for each of 10,000 endpoints.
+_MAX_PATHS = 50_000
+#: A long path takes more time and memory to extend, so this many steps count as an evaluation.
+_STEPS_PER_EVALUATION = 32
+#: Arbitrary probabilities don't cancel out as 1/n does, so their product can grow without bound.
+_MAX_DENOMINATOR = 2**4096
 _ENDS = {
     NextStep.DROP: PathEnd.DROPPED,
     NextStep.REJECT: PathEnd.REJECTED,
@@ -63,6 +69,12 @@ _ENDS = {
 
 class TraceLimitError(Exception):
     """The trace was abandoned because the rules have too many paths, nest too deeply or loop."""
+
+
+def limit_paths(count: int) -> None:
+    """Raise TraceLimitError if ``count`` paths are too many to keep in memory."""
+    if count > _MAX_PATHS:
+        raise TraceLimitError("the rules have too many paths to trace")
 
 
 def trace(
@@ -181,6 +193,7 @@ class _Tracer:
             for path in self._paths_through(chain, state):
                 probability = packets[state] * path.probability
                 paths[path.steps] = paths.get(path.steps, Fraction()) + probability
+                limit_paths(max(len(paths), len(after)))
                 new = path.packet.state
                 conditions = self._packet_conditions.get(state, ()) + path.conditions
                 if path.end is None:
@@ -207,6 +220,7 @@ class _Tracer:
     def _paths_through(self, chain: BaseChain, state: PacketState) -> list[Path]:
         """Return one packet's paths through a base chain, with the chain's policy applied."""
         start = Path(self._at_hook(chain, state), claims=self._claims.get(state, frozenset()))
+        self._charge(start, 1)
         if chain.is_nat and not self._needs_nat(chain.hook, state):
             return [start]
 
@@ -300,14 +314,19 @@ class _Tracer:
         for rule in table.rules(name):
             following: list[Path] = []
             for path in paths:
-                self._budget -= 1
-                if self._budget < 0:
-                    raise TraceLimitError("the rules have too many paths to trace, or form a loop")
-                for move in table.apply_rule(name, rule, path):
+                moves = table.apply_rule(name, rule, path)
+                self._charge(path, max(len(moves) - 1, 1))
+                for move in moves:
                     following += self._follow_verdict(table, move, depth, returned)
+                    limit_paths(len(following) + len(returned) + len(self._finished))
             if following != paths:
                 paths = merge(following, len(start.steps))
         return merge(returned + paths, len(start.steps)) if returned else paths
+
+    def _charge(self, path: Path, evaluations: int) -> None:
+        self._budget -= evaluations * (1 + len(path.steps) // _STEPS_PER_EVALUATION)
+        if self._budget < 0 or path.probability.denominator > _MAX_DENOMINATOR:
+            raise TraceLimitError("the rules have too many paths to trace, or form a loop")
 
     def _follow_verdict(
         self, table: RuleTable, move: Move, depth: int, returned: list[Path]

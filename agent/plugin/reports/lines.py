@@ -26,14 +26,10 @@ class Line(NamedTuple):
     style: str = ""
 
 
-def printable(text: str) -> str:
-    """Backslash-escape unprintable characters so that they can't control the terminal."""
-    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
-
-
 def paragraph(text: str, indent: int = 0, style: str = "") -> list[Line]:
     """Wrap text at 80 columns, indenting continuation lines by two extra spaces."""
-    return [Line(line, style) for line in wrap_paragraph(text, indent, indent + 2)]
+    lines = wrap_paragraph(text, indent, indent + 2, limit=len(text))  # -o wide lists every node
+    return [Line(line, style) for line in lines]
 
 
 def advice(text: str, indent: int = 0) -> list[Line]:
