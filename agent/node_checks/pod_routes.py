@@ -44,7 +44,7 @@ def check_pod_routes(
     pods = [ip for ip in default_routed if any(ipaddress.ip_address(ip) in cidr for cidr in ranges)]
     routes_to_pods = (
         route
-        for route in _routes_via_other_nodes(routes)
+        for route in routes_via_other_nodes(routes)
         if any(route.network.network_address in cidr for cidr in ranges)
         and kernel.route(route.gateway) != "lo"
     )
@@ -69,7 +69,7 @@ def _default_routed_ips(
     ]
 
 
-def _routes_via_other_nodes(routes: Sequence[Route]) -> list[Route]:
+def routes_via_other_nodes(routes: Sequence[Route]) -> list[Route]:
     """Return the routes via a gateway that isn't a default gateway, presumably another node."""
     routers = {route.gateway for route in routes if not route.network.prefixlen}
     return [route for route in routes if route.gateway and route.gateway not in routers]

@@ -2,7 +2,8 @@
 
 The check *traces* (simulates) a packet through the node's rules for each *destination*: a cluster
 IP and port, a node port, and so on. Cluster IPs are traced from a pod and from the node itself, and
-all other destinations from an external client.
+all other destinations from an external client. This node's own endpoints are also traced from other
+nodes, whose connections arrive already DNATed.
 
 A rule is reported as a problem (a *finding*) only if it blocks a whole kind of client: all pods,
 all external clients, or the node itself. The following are not findings:
@@ -28,13 +29,14 @@ from agent.diagnostics.trace.packet import Packet, ip_of
 from agent.diagnostics.trace.result import PathEnd, Step
 from agent.diagnostics.trace.tracer import trace
 from agent.node_checks.findings import Finding, FindingKind
-from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, is_loopback
+from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, is_loopback, split_endpoint
 from agent.state.model import Family
 from agent.text import abbreviate_list
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
+    from agent.diagnostics.checks.peers import Peers
     from agent.diagnostics.checks.service_index import ServiceIndex
     from agent.diagnostics.trace.packet import Host
     from agent.diagnostics.trace.path import BaseChain
@@ -50,6 +52,8 @@ _MAX_LISTED = 5
 _MAX_CANDIDATES = 50
 #: If the first client pod is blocked, try up to this many others.
 _MAX_EXTRA_PODS = 2
+#: Maximum number of a Service port's local endpoints to trace from other nodes.
+_MAX_LOCAL_ENDPOINTS = 3
 _LOOPBACK = {Family.V4: "127.0.0.0/8", Family.V6: "::1/128"}
 #: Name prefixes of the interfaces that CNI plugins create for local pods.
 _POD_PREFIXES = (
@@ -80,6 +84,8 @@ class _Client(enum.Enum):
     POD = "pods"
     NODE = "this node"
     OUTSIDE = "external clients"
+    REMOTE_POD = "pods on other nodes"
+    REMOTE_NODE = "other nodes"
 
 
 class _Destination(NamedTuple):
@@ -115,6 +121,9 @@ class NodeRules(NamedTuple):
         load_balancer_ports: The node ports of LoadBalancer Services, or None if unknown. In that
             case, any Service with an external address is assumed to be a LoadBalancer, because
             nftables-mode rules don't distinguish load balancer IPs from ``externalIPs``.
+        peers: The clients on other nodes.
+        local_ips: The IPs of this node and its pods.
+        node_local_ports: The Service ports whose ``internalTrafficPolicy`` is Local.
         incomplete_tables: Tables that couldn't be read in full. They are never blamed for blocking
             a packet, since an unread rule might accept it first.
     """
@@ -126,6 +135,9 @@ class NodeRules(NamedTuple):
     endpoints: Collection[str]
     health_ports: Mapping[int, str]
     load_balancer_ports: Collection[int] | None
+    peers: Peers
+    local_ips: Collection[str]
+    node_local_ports: Collection[str]
     incomplete_tables: Collection[str] = ()
 
 
@@ -263,6 +275,8 @@ class _FirewallTracer:
         packet = self._packet(destination, client)
         result = trace(self._rules.chains, packet, self._host)
         blocked = self._blocked_endpoints(result, destination)
+        if client is _Client.NODE and destination.service not in self._rules.node_local_ports:
+            self._add_local_endpoints(destination, result.endpoints)
 
         # If a rule blocks external clients with some exceptions, such as an allowlist of source
         # IPs, report a warning rather than a finding.
@@ -288,6 +302,20 @@ class _FirewallTracer:
                 self.closed_node_ports[rule].append(destination)
             else:
                 self.blocked.setdefault(rule, defaultdict(list))[client].append(destination)
+
+    def _add_local_endpoints(self, cluster_ip: _Destination, endpoints: Iterable[str]) -> None:
+        """Record the rules that keep other nodes from reaching the endpoints on this node.
+
+        firewalld, for example, accepts by default only the connections that this node has DNATed.
+        """
+        local = sorted(text for text in endpoints if ip_of(text) in self._rules.local_ips)
+        for ip, port in map(split_endpoint, local[:_MAX_LOCAL_ENDPOINTS]):
+            endpoint = cluster_ip._replace(address=ip, port=port)
+            for client, packets in self._packets_from_peers(endpoint).items():
+                results = [trace(self._rules.chains, packet, self._host) for packet in packets]
+                outcomes = [outcome for result in results for outcome in result.outcomes]
+                if outcomes and (rule := self._blocking_rule(outcomes)):
+                    self.blocked.setdefault(rule, defaultdict(list))[client].append(endpoint)
 
     def _has_open_load_balancer(self, node_port: _Destination) -> bool:
         """Return whether the node port's Service has a load balancer IP that isn't firewalled."""
@@ -357,6 +385,20 @@ class _FirewallTracer:
             return replace(packet, source=self._pods[0], interface=self._host.route(self._pods[0]))
         pod_ranges = self._rules.services.pod_ranges if client is _Client.OUTSIDE else ()
         return from_any_source(replace(packet, interface=self._host.route(outside)), pod_ranges)
+
+    def _packets_from_peers(self, endpoint: _Destination) -> dict[_Client, list[Packet]]:
+        packet = Packet(self._family, endpoint.protocol, "", endpoint.address, endpoint.port)
+        from_pods, from_nodes = (
+            [replace(packet, source=ip, interface=self._host.route(ip)) for ip in sources]
+            for sources in self._rules.peers
+        )
+        if from_pods and self._host.is_local(endpoint.address):
+            # On the way to a node's IP, the source and the interface depend on the CNI plugin.
+            anywhere = replace(from_pods[0], interface=None, avoids=("lo",))
+            return {_Client.REMOTE_NODE: [from_any_source(anywhere)]}
+        if self._rules.services.masquerade_all:
+            return {_Client.REMOTE_NODE: from_nodes}
+        return {_Client.REMOTE_POD: from_pods, _Client.REMOTE_NODE: from_nodes}
 
     def _other_packets(self, packet: Packet, client: _Client) -> Iterator[tuple[Packet, str]]:
         """Yield variants of ``packet`` with another source pod or incoming interface.

@@ -18,12 +18,13 @@ import msgspec
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
 from agent.diagnostics.checks.changes import ChainDiff
-from agent.diagnostics.checks.check_firewalls import NodeRules, check_firewalls
+from agent.diagnostics.checks.check_firewalls import NodeRules, check_firewalls, check_tunnel
 from agent.diagnostics.checks.check_loopback import check_loopback
 from agent.diagnostics.checks.explain_target import service_argument
 from agent.diagnostics.checks.inferred_settings import differing_settings
+from agent.diagnostics.checks.peers import Peers, find_peers
 from agent.diagnostics.checks.reachability import Reachability, reachability
-from agent.diagnostics.checks.sender import find_sender
+from agent.diagnostics.checks.sender import find_sender, node_address
 from agent.diagnostics.checks.stability import (
     TERMINATING,
     Observation,
@@ -48,6 +49,7 @@ from agent.diagnostics.commands.objects import node_name, node_warning
 from agent.diagnostics.trace.tracer import TraceLimitError, trace
 from agent.errors import LeftoverError, ParseError
 from agent.kernel.interface_addresses import interface_names
+from agent.kernel.route_table import list_tunnels
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.node_checks.findings import Finding, FindingKind
 from agent.node_checks.kernel_settings import (
@@ -400,6 +402,7 @@ def _check_firewalls(
     node_rules = _node_rules(rules, node, objects)
     deadline = time.process_time() + _FIREWALL_SECONDS
     try:
+        tunnel_findings = list(_check_tunnels(node_rules))
         report = check_firewalls(node_rules, lambda: time.process_time() < deadline)
         notes.not_checked.append(_inconclusive_firewall_note(rules, node))
     except (ParseError, TraceLimitError) as error:
@@ -409,12 +412,29 @@ def _check_firewalls(
     notes.warnings += report.warnings
     if report.untraced:
         notes.not_checked.append(f"firewalls for {report.untraced:,} {rules.family.value} ports")
-    return list(report.findings)
+    return [*tunnel_findings, *report.findings]
+
+
+def _check_tunnels(rules: NodeRules) -> Iterator[Finding]:
+    interfaces = set(map(rules.host.route, rules.peers.pods))
+    for tunnel in list_tunnels() if interfaces else ():
+        node_ip = tunnel.local or node_address(rules.services, rules.host)
+        if tunnel.name in interfaces and Family.of(node_ip) is rules.services.family:
+            yield from check_tunnel(rules.chains, rules.host, tunnel, node_ip)
 
 
 def _node_rules(rules: FamilyRules, node: NodeFacts, objects: Objects | None) -> NodeRules:
     records = objects.store if objects else ()
-    ports = [port for record in records for port in record.service_ports(rules.family)]
+    ports = dict(pair for record in records for pair in record.ports_with_endpoints(rules.family))
+    endpoints = [endpoint for listed in ports.values() for endpoint in listed]
+    local = {endpoint.ip for endpoint in endpoints if endpoint.local} | node.host.addresses
+    peers = Peers()
+    if node.kernel:
+        local |= {pod.ip for pod in pods_of_node(node, rules.in_use)}
+        remote = {endpoint.ip for endpoint in endpoints if endpoint.node} - local
+        pod_ranges = rules.services.pod_ranges
+        peers = find_peers(node.kernel, rules.family, pod_ranges, local=local, remote=remote)
+
     load_balancer_ports = {port.node_port for port in ports if port.load_balancer_ips}
     tables = (mode_rules.kernel_tables for mode_rules in rules.by_mode)
     return NodeRules(
@@ -429,6 +449,9 @@ def _node_rules(rules: FamilyRules, node: NodeFacts, objects: Objects | None) ->
             if port.health_check_node_port
         },
         load_balancer_ports=load_balancer_ports if objects else None,
+        peers=peers,
+        local_ips=local,
+        node_local_ports={port.name for port in ports if port.internal_local},
         incomplete_tables={
             name for known in tables if known.has_unreadable_rules for name in known.names
         },
