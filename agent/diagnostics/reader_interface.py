@@ -122,6 +122,9 @@ class ActualRules(Protocol):
     def base_chains(self) -> Sequence[BaseChain]:
         """Return the chains attached to netfilter hooks, where packet traces start."""
 
+    def has_firewall(self) -> bool:
+        """Return whether another program's rules or chain policies might block packets."""
+
     def count_rules(self) -> int:
         """Count the proxy's rules, in the same way that the agent does for its status report."""
 

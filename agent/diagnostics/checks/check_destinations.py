@@ -45,6 +45,7 @@ _UPLINK = "(uplink)"
 #: How many destinations to trace from three simulated clients: an external host, the node and a
 #: pod. To save time, any further cluster IPs are traced only from the external host.
 _MAX_FULLY_TRACED = 100
+_MAX_SOURCE_RANGES = 10
 #: A problem's kind and message. The destination is added later, when it is reported to the user.
 _Problem = tuple[FindingKind, str]
 
@@ -149,10 +150,10 @@ class _DestinationChecker:
             yield self._finding(destination, FindingKind.SERVICE_MISSING, "has no rule")
             return
 
-        # Add a client in each of the loadBalancerSourceRanges. Also use a local endpoint as a
+        # Add a client in the first few loadBalancerSourceRanges. Also use a local endpoint as a
         # client, to test hairpin traffic (a pod reaching itself through the Service).
         ranges = port.source_ranges if destination.address in port.load_balancer_ips else ()
-        sources = [str(ipaddress.ip_network(cidr)[-1]) for cidr in ranges]
+        sources = [str(ipaddress.ip_network(cidr)[-1]) for cidr in ranges[:_MAX_SOURCE_RANGES]]
         sources += [endpoint.ip for endpoint in selection.reachable if endpoint.local][:1]
         clients = self._clients(destination, node)
         clients += [self._client(source, node) for source in sources]

@@ -18,7 +18,8 @@ all external clients, or the node itself. The following are not findings:
 from __future__ import annotations
 
 import enum
-from collections import Counter, defaultdict
+import itertools
+from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
@@ -27,7 +28,7 @@ from agent.diagnostics.checks.sender import NON_POD_BRIDGES, node_address
 from agent.diagnostics.checks.service_index import DispatchAction, destination_text
 from agent.diagnostics.trace.packet import Packet, ip_of
 from agent.diagnostics.trace.result import PathEnd, Step
-from agent.diagnostics.trace.tracer import trace
+from agent.diagnostics.trace.tracer import TraceLimitError, trace
 from agent.node_checks.findings import Finding, FindingKind
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, is_loopback, split_endpoint
 from agent.state.model import Family
@@ -43,8 +44,14 @@ if TYPE_CHECKING:
     from agent.diagnostics.trace.result import Outcome, RuleLocation, Trace
     from agent.state.model import Tunnel
 
-#: Trace at least this many destinations, even if the time budget has run out.
-_MIN_TRACED = 20
+#: The CPU time after which the rest of a Service, a namespace, or the whole check is skipped.
+_SERVICE_SECONDS = 0.5
+_NAMESPACE_SECONDS = 2.0
+_TOTAL_SECONDS = 2.0
+#: A destination counts this much at most toward the total, so a few large ones can't use it up.
+_MAX_COUNTED_SECONDS = 0.05
+#: Limit on the rule evaluations in one trace, apart from those needed to find the Service.
+_TRACE_BUDGET = 20_000
 #: Maximum number of destinations that a message lists for each kind of client.
 _MAX_LISTED = 5
 #: Traces from a pod need a source IP, preferably that of a pod on this node. To find one, look up
@@ -99,6 +106,10 @@ class _Destination(NamedTuple):
     is_health_check: bool = False
 
     @property
+    def namespace(self) -> str:
+        return self.service.partition("/")[0]
+
+    @property
     def is_node_port(self) -> bool:
         return not self.address and not self.is_health_check
 
@@ -148,37 +159,50 @@ class FirewallReport(NamedTuple):
         findings: One for each rule that blocks all pods, all external clients or the node itself.
         warnings: Messages about rules that block only some clients, or that block a LoadBalancer
             Service's node port, which may be unused.
-        untraced: The number of destinations that were skipped because time ran out.
+        untraced: The destinations that were skipped because they are too large or time ran out.
     """
 
     findings: tuple[Finding, ...] = ()
     warnings: tuple[str, ...] = ()
-    untraced: int = 0
+    untraced: tuple[str, ...] = ()
 
 
-def check_firewalls(rules: NodeRules, has_time: Callable[[], bool]) -> FirewallReport:
+def check_firewalls(rules: NodeRules, cpu_time: Callable[[], float]) -> FirewallReport:
     """Trace a connection to each destination, and report the firewall rules that block it.
 
-    After the first 20 destinations, the check ends as soon as ``has_time`` returns False.
+    Each Service and namespace has its own time limit, measured with ``cpu_time`` in seconds, so
+    that one tenant can't keep the others from being checked.
 
     Raises:
         ParseError: A rule contains an invalid value.
-        TraceLimitError: The rules have too many paths to trace.
     """
     destinations = _sort_for_coverage(_destinations(rules))
     check = _FirewallTracer(rules, destinations)
-    untraced = 0
-    for number, destination in enumerate(destinations):
-        if number >= _MIN_TRACED and not has_time():
-            untraced = len(destinations) - number
-            break
-        for client in destination.clients:
-            check.add(destination, client)
+    untraced = []
+    total = 0.0
+    spent: dict[str, float] = defaultdict(float)
+    for destination in destinations:
+        service = destination.service.partition(":")[0]
+        limits = {service: _SERVICE_SECONDS, destination.namespace: _NAMESPACE_SECONDS}
+        if total > _TOTAL_SECONDS or any(spent[name] > limits[name] for name in limits):
+            untraced.append(str(destination))
+            continue
+
+        started = cpu_time()
+        try:
+            for client in destination.clients:
+                check.add(destination, client)
+        except TraceLimitError:
+            untraced.append(str(destination))
+        seconds = cpu_time() - started
+        total += min(seconds, _MAX_COUNTED_SECONDS)
+        for name in limits:
+            spent[name] += seconds
 
     family = rules.services.family
     findings = tuple(_finding(family, rule, blocked) for rule, blocked in check.blocked.items())
     closed = [_node_port_warning(rule, ports) for rule, ports in check.closed_node_ports.items()]
-    return FirewallReport(findings, (*check.warnings.values(), *closed), untraced)
+    return FirewallReport(findings, (*check.warnings.values(), *closed), tuple(untraced))
 
 
 def _destinations(rules: NodeRules) -> Iterable[_Destination]:
@@ -204,19 +228,20 @@ def _destinations(rules: NodeRules) -> Iterable[_Destination]:
 def _sort_for_coverage(destinations: Iterable[_Destination]) -> list[_Destination]:
     """Sort the destinations so that a check that runs out of time still covers a varied sample.
 
-    Group them by type and protocol (TCP cluster IPs, UDP node ports and so on), and take one from
-    each group in turn. Destinations that repeat a port number within their group, such as a second
-    TCP cluster IP with port 80, go at the end.
+    Group them by namespace, type and protocol (TCP cluster IPs, UDP node ports and so on), and take
+    one from each group in turn. Destinations that repeat a port number within their group, such as
+    a second TCP cluster IP with port 80, go at the end.
     """
-    seen: Counter[object] = Counter()
+    counters: dict[object, Iterator[int]] = defaultdict(itertools.count)
     ranks = {}
     for destination in destinations:
         has_address = bool(destination.address)
         kind = destination.clients, destination.protocol, has_address, destination.is_health_check
-        port = kind, destination.port
-        seen[port] += 1
-        seen[kind, "round", seen[port]] += 1
-        ranks[destination] = seen[port], seen[kind, "round", seen[port]]
+        group = destination.namespace, kind
+        repeat = next(counters["port", group, destination.port])
+        turn = next(counters["turn", group, repeat])
+        # Within a turn, alternate between the types, however many namespaces there are.
+        ranks[destination] = repeat, turn, next(counters["type", kind, repeat, turn])
     return sorted(ranks, key=ranks.__getitem__)
 
 
@@ -273,7 +298,7 @@ class _FirewallTracer:
             return  # node ports are served only on loopback, which other hosts can't reach
 
         packet = self._packet(destination, client)
-        result = trace(self._rules.chains, packet, self._host)
+        result = self._trace(packet)
         blocked = self._blocked_endpoints(result, destination)
         if client is _Client.NODE and destination.service not in self._rules.node_local_ports:
             self._add_local_endpoints(destination, result.endpoints)
@@ -312,7 +337,7 @@ class _FirewallTracer:
         for ip, port in map(split_endpoint, local[:_MAX_LOCAL_ENDPOINTS]):
             endpoint = cluster_ip._replace(address=ip, port=port)
             for client, packets in self._packets_from_peers(endpoint).items():
-                results = [trace(self._rules.chains, packet, self._host) for packet in packets]
+                results = [self._trace(packet) for packet in packets]
                 outcomes = [outcome for result in results for outcome in result.outcomes]
                 if outcomes and (rule := self._blocking_rule(outcomes)):
                     self.blocked.setdefault(rule, defaultdict(list))[client].append(endpoint)
@@ -323,7 +348,7 @@ class _FirewallTracer:
         ports = self._rules.load_balancer_ports
         if destination is None or (ports is not None and node_port.port not in ports):
             return False
-        result = trace(self._rules.chains, self._packet(destination, _Client.OUTSIDE), self._host)
+        result = self._trace(self._packet(destination, _Client.OUTSIDE))
         return not self._blocked_endpoints(result, destination)
 
     def _unblocked_endpoints(
@@ -338,7 +363,7 @@ class _FirewallTracer:
 
         ``blocked`` comes from an earlier trace that used another source pod or incoming interface.
         """
-        result = trace(self._rules.chains, packet, self._host)
+        result = self._trace(packet)
         still_blocked = self._blocked_endpoints(result, destination)
         if "" in still_blocked:
             return []
@@ -350,6 +375,10 @@ class _FirewallTracer:
             # though all other pods are blocked. Don't count it.
             return [endpoint for endpoint in passing if ip_of(endpoint) != packet.source]
         return passing
+
+    def _trace(self, packet: Packet) -> Trace:
+        budget = trace_budget(self._rules.services)
+        return trace(self._rules.chains, packet, self._host, budget=budget)
 
     def _warn(self, rule: RuleLocation | None, client: _Client, qualifier: str) -> None:
         if rule and self._is_firewall(rule):
@@ -496,6 +525,11 @@ def is_kubernetes_rule(rule: RuleLocation) -> bool:
     return is_proxy_rule or is_network_policy_rule(rule)
 
 
+def trace_budget(services: ServiceIndex) -> int:
+    """Return the number of rule evaluations to allow for a trace that can be skipped."""
+    return _TRACE_BUDGET + 2 * len(services.entries)
+
+
 def from_any_source(packet: Packet, pod_ranges: Iterable[str] = ()) -> Packet:
     """Return a copy of the packet whose source IP is a wildcard.
 
@@ -510,7 +544,7 @@ def check_tunnel(
 ) -> Iterator[Finding]:
     """Yield a finding if a VXLAN tunnel's UDP packets to ``node_ip`` are blocked from all sources.
 
-    Raises the same exceptions as ``check_firewalls``.
+    Raises the same exceptions as ``trace``.
     """
     family = Family.of(node_ip)
     packet = Packet(

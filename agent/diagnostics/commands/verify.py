@@ -18,7 +18,12 @@ import msgspec
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
 from agent.diagnostics.checks.changes import ChainDiff
-from agent.diagnostics.checks.check_firewalls import NodeRules, check_firewalls, check_tunnel
+from agent.diagnostics.checks.check_firewalls import (
+    NodeRules,
+    check_firewalls,
+    check_tunnel,
+    trace_budget,
+)
 from agent.diagnostics.checks.check_loopback import check_loopback
 from agent.diagnostics.checks.explain_target import service_argument
 from agent.diagnostics.checks.inferred_settings import differing_settings
@@ -69,6 +74,7 @@ from agent.node_setup.leftovers import (
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS
 from agent.state.model import FAILOVER_TABLE, Family, Proxy
 from agent.state.store import DesiredState
+from agent.text import abbreviate_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -84,8 +90,6 @@ if TYPE_CHECKING:
 
 #: Maximum number of endpoint IPs to look up routes for. If there are more, we sample them evenly.
 _MAX_ROUTES = 10_000
-#: CPU time budget per IP family for simulating Service connections against firewall rules.
-_FIREWALL_SECONDS = 0.5
 #: The suggested fix for a leftover that is known to be unused. It is printed after "should be:".
 _CLEANUP_REMEDY = "removed with 'onenth cleanup --leftovers' if that proxy has stopped"
 #: The suggested fix for a leftover that might belong to the running proxy.
@@ -397,22 +401,23 @@ def _check_failover(
 def _check_firewalls(
     rules: FamilyRules, node: NodeFacts, objects: Objects | None, notes: _Notes
 ) -> list[Finding]:
-    if rules.services.proxy is None:
+    has_firewall = any(mode_rules.has_firewall() for mode_rules in rules.by_mode)
+    if rules.services.proxy is None or not has_firewall:
         return []
+
     node_rules = _node_rules(rules, node, objects)
-    deadline = time.process_time() + _FIREWALL_SECONDS
+    findings: list[Finding] = []
     try:
-        tunnel_findings = list(_check_tunnels(node_rules))
-        report = check_firewalls(node_rules, lambda: time.process_time() < deadline)
+        report = check_firewalls(node_rules, time.process_time)
+        findings += report.findings
+        notes.warnings += report.warnings
+        if report.untraced:
+            notes.not_checked.append(f"firewalls for {abbreviate_list(report.untraced)}")
+        findings += _check_tunnels(node_rules)
         notes.not_checked.append(_inconclusive_firewall_note(rules, node))
     except (ParseError, TraceLimitError) as error:
         notes.not_checked.append(f"firewalls in {rules.in_use.where}: {error}")
-        return []
-
-    notes.warnings += report.warnings
-    if report.untraced:
-        notes.not_checked.append(f"firewalls for {report.untraced:,} {rules.family.value} ports")
-    return [*tunnel_findings, *report.findings]
+    return findings
 
 
 def _check_tunnels(rules: NodeRules) -> Iterator[Finding]:
@@ -482,7 +487,7 @@ def _inconclusive_firewall_note(rules: FamilyRules, node: NodeFacts) -> str:
     pod = next(iter(pods_of_node(node, rules.in_use)), None)
     sender = find_sender("pod", services, node.host, pod=pod)
     packet = sender.packet(rules.family, entry.protocol, entry.address, entry.port)
-    result = trace(rules.base_chains(), packet, node.host)
+    result = trace(rules.base_chains(), packet, node.host, budget=trace_budget(services))
     if reachability(result) is not Reachability.DEPENDS and not result.queues:
         return ""
     return (

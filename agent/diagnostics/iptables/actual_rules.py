@@ -12,6 +12,7 @@ from agent.diagnostics.iptables.desired_from_rules import infer_node_config
 from agent.diagnostics.iptables.diff import diff
 from agent.diagnostics.iptables.rule_index import RuleIndex
 from agent.diagnostics.iptables.services import index_endpoints, index_services
+from agent.diagnostics.iptables.tables import target_name
 from agent.diagnostics.reader_interface import NO_TABLES
 from agent.errors import InspectionError
 from agent.modes.iptables.rules import chain_names
@@ -114,6 +115,19 @@ class IptablesRules:
         if legacy := self._live.legacy_firewall:
             chains += evaluator.base_chains(legacy, prefix="iptables-legacy ")
         return chains
+
+    def has_firewall(self) -> bool:
+        """Return whether another program's rules or chain policies might block packets."""
+        tables = list(self._tables.tables.values())
+        if self._live and self._live.legacy_firewall:
+            tables += self._live.legacy_firewall.tables.values()
+        return any(
+            chain.policy == "DROP"
+            or any(target_name(entry.rule.target) in {"DROP", "REJECT"} for entry in chain.entries)
+            for table in tables
+            for name, chain in table.items()
+            if not name.startswith("KUBE-")
+        )
 
     def count_rules(self) -> int:
         """Count the rules in the proxy's chains, excluding the jumps from built-in chains."""

@@ -11,6 +11,7 @@ from agent.diagnostics.checks.check_destinations import ProxyRules, check_destin
 from agent.diagnostics.checks.service_index import IndexedEndpoint, ServiceIndex
 from agent.diagnostics.nftables import evaluator
 from agent.diagnostics.nftables.diff import diff_table, table_finding
+from agent.diagnostics.nftables.rule import Verdict, VerdictMap
 from agent.diagnostics.nftables.services import (
     check_table,
     endpoint_addresses,
@@ -18,8 +19,9 @@ from agent.diagnostics.nftables.services import (
     service_table,
 )
 from agent.diagnostics.reader_interface import NO_TABLES
-from agent.modes.nftables.rules.chains import declarations, endpoint_maps
+from agent.modes.nftables.rules.chains import GUARD_TABLE, declarations, endpoint_maps
 from agent.modes.nftables.rules.map_numbers import MapNumbers
+from agent.modes.nftables.rules.proxy_tables import PROXIES
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.nft.listing import Listing
 from agent.state.model import Proxy
@@ -69,6 +71,9 @@ class NftablesRules:
         self.family = family
         self.warnings = warnings
         self._table = service_table(tables, kube_proxy_runs=kube_proxy_runs)
+        self._other_tables = [
+            table for table in tables if table.name not in {*PROXIES, GUARD_TABLE}
+        ]
         self._list_own_table = list_own_table
         self._chains = [chain for table in tables for chain in evaluator.base_chains(table)]
         self.services = ServiceIndex(family=family)
@@ -80,6 +85,10 @@ class NftablesRules:
     def base_chains(self) -> list[BaseChain]:
         """Return the base chains at the IP hooks, including those in other programs' tables."""
         return self._chains
+
+    def has_firewall(self) -> bool:
+        """Return whether another program's rules or chain policies might block packets."""
+        return any(map(_can_block, self._other_tables))
 
     def count_rules(self) -> int:
         """Count the rules and set or map elements in the proxy's table.
@@ -131,6 +140,14 @@ class NftablesRules:
             return None
         actual = Listing(self._list_own_table())
         return list(diff_table(_desired_table(desired, actual), actual))
+
+
+def _can_block(table: ListedTable) -> bool:
+    for _, statement in table.statements():
+        match statement:
+            case Verdict("drop" | "reject") | VerdictMap():
+                return True
+    return any(hook.policy == "drop" for hook in table.hooks.values())
 
 
 def _desired_table(desired: DesiredState, actual: Listing) -> DesiredTable:

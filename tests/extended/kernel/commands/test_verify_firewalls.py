@@ -199,3 +199,16 @@ def test_a_rule_that_no_source_can_reach_is_not_blamed(node: Node, first: str) -
     )
 
     assert [text for text in warnings if "blocks" in text] == []
+
+
+def test_a_huge_service_does_not_hide_a_rule_that_blocks_another(node: Node) -> None:
+    """In iptables mode, there is a path from each source range to each endpoint."""
+    ranges = [f"198.18.{number // 100}.{number % 100 * 2}/32" for number in range(5000)]
+    big = objects.service("big", "10.96.0.9", type="LoadBalancer", loadBalancerSourceRanges=ranges)
+    big["status"] = {"loadBalancer": {"ingress": [{"ip": "198.51.100.9"}]}}
+    pods = [f"10.64.1.{number}" for number in range(1, 101)]
+    node.serve(*WEB, big, objects.endpoint_slice("big", *pods))
+
+    (finding,), _ = node.verify("prerouting priority -300", "tcp dport 30080 drop")
+
+    assert NODE_PORT in finding
