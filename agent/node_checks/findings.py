@@ -31,7 +31,6 @@ class FindingKind(enum.Enum):
     ADDRESS_CONFLICT = "address-conflict"
     # Another program's rules block Service traffic or interfere with the proxy's rules.
     JUMP_SHADOWED = "jump-shadowed"
-    GUARD_SHADOWED = "guard-shadowed"
     UNTRACKED = "untracked"
     MARK_LOST = "mark-lost"
     FIREWALL = "firewall"

@@ -146,6 +146,11 @@ def _read_kernel(readers: Sequence[ModeReader], families: Sequence[Family]) -> l
             known += results
             families = [rules.family for rules in results]  # skip families the kernel doesn't have
     kube_proxy = detect_kube_proxy()
+    if kube_proxy.mode == "ipvs":
+        raise InspectionError(
+            "kube-proxy runs in ipvs mode, and only iptables and nftables rules can be inspected."
+            " Use 'ipvsadm -Ln' to list its Services"
+        )
     return [
         FamilyRules(tuple(rules for rules in known if rules.family is family), kube_proxy)
         for family in families

@@ -219,7 +219,7 @@ def _check_once(
             if objects
             else None
         )
-        findings += _check_proxy(rules.in_use, desired)
+        findings += _check_proxy(rules.in_use, desired, notes)
         if diff:
             diffs += _diff(rules.in_use, desired, notes)
         table = tables[rules.family]
@@ -351,11 +351,22 @@ def _desired_state(
     return DesiredState(settings, desired.store)
 
 
-def _check_proxy(actual: ActualRules, desired: DesiredState | None) -> list[Finding]:
+def _check_proxy(actual: ActualRules, desired: DesiredState | None, notes: _Notes) -> list[Finding]:
     if actual.services.proxy is None:
         text = "no Service proxy rules found, from either kube-proxy or onenth"
         return [Finding(kind=FindingKind.NO_RULES, family=actual.family, text=text)]
-    return actual.verify(desired)
+
+    findings = []
+    for finding in actual.verify(desired):
+        # Connections don't need the proxy's filter rules. If bypassing them does harm, the traces
+        # in _check_firewalls and _check_loopback show it.
+        is_bypass = finding.kind is FindingKind.JUMP_SHADOWED
+        if is_bypass and finding.table == "filter" and finding.number:
+            place = f"{finding.family.value} filter {finding.chain} rule {finding.number}"
+            notes.warnings.append(f"{place}: {finding.text}")
+        else:
+            findings.append(finding)
+    return findings
 
 
 def _diff(actual: ActualRules, desired: DesiredState | None, notes: _Notes) -> list[ChainDiff]:
@@ -526,7 +537,9 @@ def _check_kernel(
         yield from check_bridges(kernel, family, sample)
 
     lists = ((endpoint.affinity_list, endpoint.service) for endpoint in endpoints)
-    yield from check_affinity_lists(kernel, family, lists)
+    # A full list may hold mostly expired entries, and connections work either way.
+    for full in check_affinity_lists(kernel, family, lists):
+        notes.warnings.append(f"{full.service}: {full.text} (should be: {full.expected})")
 
 
 def _check_leftovers(

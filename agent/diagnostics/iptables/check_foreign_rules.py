@@ -39,12 +39,9 @@ _TERMINATING_TARGETS = {
     *("ACCEPT", "DROP", "REJECT", "DNAT", "SNAT", "MASQUERADE", "REDIRECT", "NETMAP"),
     *("QUEUE", "NFQUEUE"),
 }
-_SHADOWED_DESCRIPTIONS = {
-    FindingKind.JUMP_SHADOWED: "the Service proxy's chains",
-    FindingKind.GUARD_SHADOWED: "the rule that protects 127.0.0.0/8",
-}
 #: Recursion limit for following jumps. Chains nested any deeper are assumed to return.
 _MAX_DEPTH = 64
+_DNS_PORT = 53
 
 
 def check_foreign_rules(tables: Tables, services: ServiceIndex, mark: int) -> Iterator[Finding]:
@@ -75,7 +72,7 @@ def _check_jumps(tables: Tables) -> Iterator[Finding]:
         entries = tables.entries(*chain)
         jumps = [entry for entry in entries if target_name(entry.rule.target) in PROXY_CHAINS]
         if jumps:
-            yield from _check_shadowed(tables, FindingKind.JUMP_SHADOWED, chain, jumps[-1])
+            yield from _check_shadowed(tables, chain, jumps[-1], "the Service proxy's chains")
 
 
 def _check_localnet_guard(tables: Tables) -> Iterator[Finding]:
@@ -84,23 +81,23 @@ def _check_localnet_guard(tables: Tables) -> Iterator[Finding]:
     desired = canonical(localnet_guard())
     guard = next((e for e in tables.entries(*chain) if canonical(e.rule) == desired), None)
     if guard is not None:
-        yield from _check_shadowed(tables, FindingKind.GUARD_SHADOWED, chain, guard)
+        yield from _check_shadowed(tables, chain, guard, "the rule that protects 127.0.0.0/8")
 
 
 def _check_shadowed(
-    tables: Tables, kind: FindingKind, chain: ChainId, protected: Entry
+    tables: Tables, chain: ChainId, protected: Entry, description: str
 ) -> Iterator[Finding]:
     """Report the first foreign rule before ``protected`` that no packet gets past."""
     for entry in tables.entries(*chain)[: protected.number - 1]:
         name = target_name(entry.rule.target)
         if name in PROXY_CHAINS or not is_unconditional(entry.rule):
             continue
+        if name in {"MASQUERADE", "SNAT"}:
+            return  # this does the job of KUBE-POSTROUTING
         exits_chain = name == "RETURN" or is_goto(entry.rule.target)
         if exits_chain or not _can_return(tables=tables, table=chain[0], target=name, known={}):
-            text = (
-                f"this {name} rule keeps all packets from reaching {_SHADOWED_DESCRIPTIONS[kind]}"
-            )
-            yield _finding(tables, kind, chain, text, entry)
+            text = f"this {name} rule keeps all packets from reaching {description}"
+            yield _finding(tables, FindingKind.JUMP_SHADOWED, chain, text, entry)
             return
 
 
@@ -175,6 +172,8 @@ def _pick_sample_address(tables: Tables, services: ServiceIndex) -> DispatchEntr
     masquerade mark, so the trace can reveal a rule that clears it.
     """
     entries = [entry for entry in services.entries if entry.table == "nat" and entry.is_specific]
+    # NodeLocal DNSCache disables conntrack for the DNS Service on purpose.
+    entries = [entry for entry in entries if entry.port != _DNS_PORT]
     for entry in entries:
         if not entry.is_external or entry.source_ranges:
             continue

@@ -22,6 +22,7 @@ from agent.diagnostics.trace.tracer import trace
 from agent.state.model import Family
 from tests.support.commands import VALID_DUMP, agent_flags, manifests, onenth
 from tests.support.fakes.calico import with_calico
+from tests.support.fakes.dumps import rules_for, sample_store, saved
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -173,3 +174,33 @@ def test_rules_after_an_nfqueue_target_are_still_traced() -> None:
 
     assert "Another program may drop connections: raw PREROUTING rule 1 queues them" in text
     assert code == 1
+
+
+def test_accepting_all_forwarded_packets_is_only_a_warning() -> None:
+    code, text = run(with_forward_rule("-j ACCEPT"), "verify")
+
+    assert "warning: IPv4 filter FORWARD rule 1: this ACCEPT rule keeps all packets" in text
+    assert code == 0
+
+
+def test_dropping_all_forwarded_packets_fails_verify() -> None:
+    code, text = run(with_forward_rule("-j DROP"), "verify")
+
+    assert "IPv4 filter FORWARD rule 1 [firewall]" in text
+    assert code == 1
+
+
+def test_masquerading_all_packets_passes_verify() -> None:
+    dump = VALID_DUMP.replace(
+        "\n-A POSTROUTING ", "\n-A POSTROUTING -j MASQUERADE\n-A POSTROUTING "
+    )
+
+    assert run(dump, "verify")[0] == 0
+
+
+def test_node_local_dns_cache_passes_verify() -> None:
+    """The cache serves the DNS Service's cluster IP itself, without conntrack."""
+    raw = "*raw\n:OUTPUT ACCEPT [0:0]\n-A OUTPUT -d 10.96.0.5/32 -j NOTRACK\nCOMMIT\n"
+    only_dns = saved(rules_for(sample_store("web", "api", "sticky", "empty")))
+
+    assert run(raw + only_dns, "verify")[0] == 0

@@ -15,8 +15,11 @@ import sys
 
 import pytest
 
+from agent.diagnostics.commands import actual_state
+from agent.kernel.kube_proxy_mode import KubeProxy
 from agent.testbed.testbed import Testbed
 from tests.support import programs
+from tests.support.commands import onenth
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.node_with_rules import FLAGS, VIPS, Node
 from tests.support.paths import ROOT
@@ -197,3 +200,16 @@ def test_a_rule_that_iptables_cannot_print_is_listed_as_not_checked(node: Node) 
         assert "IPv4, iptables-nft: 23 rules, 1 Service port" in result.stdout
     finally:
         node.namespace.run(["nft", "delete", "rule", "ip", "nat", "PREROUTING", "handle", handle])
+
+
+@pytest.mark.parametrize("command", ["verify", "explain default/web"])
+def test_kube_proxy_in_ipvs_mode_is_unsupported_rather_than_broken(
+    node: Node, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    kube_proxy = KubeProxy(is_running=True, mode="ipvs")
+    monkeypatch.setattr(actual_state, "detect_kube_proxy", lambda: kube_proxy)
+
+    result = node.namespace.call(onenth, *command.split())
+
+    assert result.exit_code == 2
+    assert "kube-proxy runs in ipvs mode" in result.stderr

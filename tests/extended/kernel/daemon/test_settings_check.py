@@ -87,7 +87,7 @@ def test_cluster_ips_without_a_route_are_reported(node: Node, tmp_path: Path, ba
 def test_verify_reports_a_full_session_affinity_list(node: Node) -> None:
     """Session affinity uses xt_recent, which by default remembers 100 clients per endpoint.
 
-    ``verify`` must pass with 99 clients in the list, and report a problem with 100.
+    ``verify`` must pass quietly with 99 clients in the list, and with a warning with 100.
     """
     service = objects.service("web", VIPS[0], sessionAffinity="ClientIP")
     items = [service, objects.endpoint_slice("web", objects.endpoint("10.64.0.11"))]
@@ -96,12 +96,12 @@ def test_verify_reports_a_full_session_affinity_list(node: Node) -> None:
     for family in objects.FAMILIES:
         node.hold(family)
     node.namespace.call(remember_clients, 99)
-    node.onenth("verify", "-4")
+    assert "affinity" not in node.onenth("verify", "-4").stderr
     node.namespace.call(remember_clients, 100)
 
-    (finding,) = findings(node, "-4")
-    assert finding["service"] == "default/web"
-    assert "the kernel remembers 100 clients" in finding["text"]
+    (warning,) = json.loads(node.onenth("verify", "-4", "-ojson").stdout)["warnings"]
+    assert warning.startswith("default/web: ")
+    assert "the kernel remembers 100 clients" in warning
 
 
 def remember_clients(count: int) -> None:

@@ -221,7 +221,7 @@ FAULTS = {
         FindingKind.JUMP_SHADOWED, _shadow_output_jump, "OUTPUT", number=1
     ),
     "a rule before the localnet guard": Fault(
-        FindingKind.GUARD_SHADOWED,
+        FindingKind.JUMP_SHADOWED,
         lambda d: d.insert("-A KUBE-FIREWALL -j ACCEPT", "-A KUBE-FIREWALL"),
         "KUBE-FIREWALL",
         number=1,
