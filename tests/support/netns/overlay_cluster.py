@@ -120,6 +120,10 @@ class OverlayCluster(contextlib.ExitStack):
             self.api.accepts = lambda name, port: self._accepts(scene.pods[name], port)
             yield
 
+    def host(self, number: int) -> Namespace:
+        """Return the network namespace of node ``n<number>``."""
+        return self._hosts[number]
+
     def outcomes(self, scene: Scene, client: str, address: str, *, is_patient: bool) -> set[str]:
         """Open several TCP connections or send one datagram, and return the distinct results.
 

@@ -1,0 +1,99 @@
+"""Test that ``onenth verify`` blames a real firewall exactly if it blocks connections.
+
+The firewall runs on node n2, which has one of shop/web's two pods. The client is on n1.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.support.commands import onenth
+from tests.support.netns.neighbors import FIREWALLS, Firewall, Neighbors
+from tests.support.netns.overlay_cluster import OverlayCluster
+from tests.support.scene import NODES, WEB_IP, Scene, node_ip
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+POD_CIDR = "10.244.0.0/16"
+NODE_CIDR = "192.168.50.8/29"
+NETWORKS = ("overlay", "routed")
+
+
+@pytest.fixture(name="cluster", scope="module")
+def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OverlayCluster]:
+    with OverlayCluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        cluster.build()
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agent.diagnostics.checks.stability.SETTLE_SECONDS", 0)
+
+
+@contextlib.contextmanager
+def firewalled(cluster: OverlayCluster, firewall: Firewall, network: str) -> Iterator[Neighbors]:
+    """Make shop/web a NodePort Service, and start a firewall with its default settings on n2."""
+    scene = Scene()
+    scene.mode = "nftables"  # firewalld flushes iptables, and no agent is running to repair that
+    scene.service["spec"]["type"] = "NodePort"
+    scene.service["spec"]["ports"][0]["nodePort"] = 30080
+    if network == "routed":
+        for node, other in itertools.permutations(NODES, 2):
+            route = f"10.244.{other}.0/24 via {node_ip(other)}"
+            overlay = f"10.244.{other}.0/24 via 10.244.{other}.0 dev flannel.1 onlink"
+            scene.commands.append(
+                (node, f"ip route replace {route}", f"ip route replace {overlay}")
+            )
+
+    with cluster.running(scene), Neighbors(cluster.host(2)) as neighbors:
+        neighbors.start(firewall)
+        yield neighbors
+
+
+def findings(cluster: OverlayCluster) -> list[str]:
+    result = cluster.host(2).call(onenth, "verify", "-ojson")
+    return [finding["text"] for finding in json.loads(result.stdout)["findings"]]
+
+
+def works(cluster: OverlayCluster, client: str, *, is_patient: bool = False) -> bool:
+    """Return whether the client pod reaches the cluster IP, or ``ext`` reaches n1's node port."""
+    address = f"{node_ip(1)}:30080" if client == "ext" else f"{WEB_IP}:80"
+    return cluster.outcomes(Scene(), client, address, is_patient=is_patient) == {"works"}
+
+
+@pytest.mark.parametrize("network", NETWORKS)
+@pytest.mark.parametrize("firewall", FIREWALLS)
+def test_a_firewall_is_blamed_until_it_is_set_up_as_documented(
+    cluster: OverlayCluster, firewall: Firewall, network: str
+) -> None:
+    with firewalled(cluster, firewall, network) as neighbors:
+        assert not works(cluster, "client")
+        assert any("from pods on other nodes to 10.244.2." in text for text in findings(cluster))
+
+        neighbors.configure_as_documented(firewall, [POD_CIDR], [NODE_CIDR])
+
+        assert works(cluster, "client", is_patient=True)
+        assert works(cluster, "ext", is_patient=True)
+        assert findings(cluster) == []
+
+
+@pytest.mark.parametrize(
+    ("network", "expected"),
+    [("overlay", "blocks the VXLAN packets"), ("routed", "from other nodes to 10.244.2.")],
+)
+def test_firewalld_is_blamed_if_it_trusts_only_the_pods(
+    cluster: OverlayCluster, network: str, expected: str
+) -> None:
+    with firewalled(cluster, "firewalld", network) as neighbors:
+        neighbors.run(f"firewall-cmd --zone=trusted --add-source={POD_CIDR}")
+
+        assert not works(cluster, "ext")
+        (finding,) = findings(cluster)
+        assert expected in finding
