@@ -540,9 +540,9 @@ def from_any_source(packet: Packet, pod_ranges: Iterable[str] = ()) -> Packet:
 
 
 def check_tunnel(
-    chains: Iterable[BaseChain], host: Host, tunnel: Tunnel, node_ip: str
+    chains: Iterable[BaseChain], host: Host, tunnel: Tunnel, node_ip: str, pod_ranges: Iterable[str]
 ) -> Iterator[Finding]:
-    """Yield a finding if a VXLAN tunnel's UDP packets to ``node_ip`` are blocked from all sources.
+    """Yield a finding if a VXLAN tunnel's UDP packets to ``node_ip`` are blocked from all nodes.
 
     Raises the same exceptions as ``trace``.
     """
@@ -550,7 +550,8 @@ def check_tunnel(
     packet = Packet(
         family, "udp", EXAMPLE_EXTERNAL_IPS[family], node_ip, tunnel.port, tunnel.underlay
     )
-    outcomes = trace(chains, from_any_source(packet), host).outcomes
+    only_pods = [cidr for cidr in pod_ranges if not contains(cidr, node_ip)]
+    outcomes = trace(chains, from_any_source(packet, only_pods), host).outcomes
     rule = max(outcomes, key=lambda outcome: outcome.probability).by
     if rule and all(outcome.end in {PathEnd.DROPPED, PathEnd.REJECTED} for outcome in outcomes):
         yield Finding(

@@ -475,7 +475,13 @@ class Explainer:
         for tunnel in self._tunnels:
             node_ip = tunnel.local or self._node_ip
             if tunnel.name in interfaces and Family.of(node_ip) is self._rules.family:
-                yield from check_tunnel(self._rules.base_chains(), self._host, tunnel, node_ip)
+                yield from check_tunnel(
+                    self._rules.base_chains(),
+                    self._host,
+                    tunnel,
+                    node_ip,
+                    self._services.pod_ranges,
+                )
 
     def _passes_to_endpoint(self, address: str, result: Trace) -> bool:
         """Return whether the packet can pass and is addressed directly to a pod or an endpoint.

@@ -436,7 +436,9 @@ def _check_tunnels(rules: NodeRules) -> Iterator[Finding]:
     for tunnel in list_tunnels() if interfaces else ():
         node_ip = tunnel.local or node_address(rules.services, rules.host)
         if tunnel.name in interfaces and Family.of(node_ip) is rules.services.family:
-            yield from check_tunnel(rules.chains, rules.host, tunnel, node_ip)
+            yield from check_tunnel(
+                rules.chains, rules.host, tunnel, node_ip, rules.services.pod_ranges
+            )
 
 
 def _node_rules(rules: FamilyRules, node: NodeFacts, objects: Objects | None) -> NodeRules:
