@@ -20,6 +20,7 @@ from agent.diagnostics.checks.check_firewalls import (
     check_tunnel,
     from_any_source,
     is_kubernetes_rule,
+    trace_budget,
 )
 from agent.diagnostics.checks.check_hairpin import check_hairpin
 from agent.diagnostics.checks.explain_target import (
@@ -37,7 +38,7 @@ from agent.diagnostics.commands.ip_sets import is_in_ip_set
 from agent.diagnostics.commands.node_facts import pods_of_node
 from agent.diagnostics.commands.owners import POSSIBLE_HEALTH_CHECK
 from agent.diagnostics.failover.effective_level import EffectiveLevel, effective_level, with_notes
-from agent.diagnostics.trace.packet import Packet, ip_of
+from agent.diagnostics.trace.packet import ip_of
 from agent.diagnostics.trace.result import Condition, Effect, Outcome, PathEnd, Trace
 from agent.diagnostics.trace.tracer import TraceLimitError, trace
 from agent.errors import InspectionError, ParseError
@@ -65,6 +66,8 @@ if TYPE_CHECKING:
 
 #: Maximum number of node ports and external addresses to trace in addition to the cluster IPs.
 _MAX_OTHER_ADDRESSES = 20
+#: A generous estimate of the rules that a packet meets after its endpoint has been selected.
+_RULES_PER_ENDPOINT = 200
 #: Name prefixes of the interfaces through which a node with Cilium reaches its pods.
 _CILIUM_INTERFACES = ("lxc", "cilium_host")
 
@@ -293,7 +296,13 @@ class Explainer:
         if passes or sender.origin is not Origin.OUTSIDE:
             return False
         packet = sender.packet(self._rules.family, destination.protocol, address, destination.port)
-        any_source = self._trace_packet(from_any_source(packet, self._services.pod_ranges))
+        packet = from_any_source(packet, self._services.pod_ranges)
+        # Allow each endpoint to be traced again, but not once for each of many source ranges.
+        budget = trace_budget(self._services) + _RULES_PER_ENDPOINT * len(result.endpoints)
+        try:
+            any_source = trace(self._rules.base_chains(), packet, self._host, budget=budget)
+        except TraceLimitError:
+            return True  # so many rules match on the source that this client proves nothing
         reached = _reached_endpoints(any_source)
         return reached > _reached_endpoints(result) and reached >= any_source.endpoints
 
@@ -394,9 +403,6 @@ class Explainer:
 
     def _trace(self, sender: Sender, destination: ServiceDestination, address: str) -> Trace:
         packet = sender.packet(self._rules.family, destination.protocol, address, destination.port)
-        return self._trace_packet(packet)
-
-    def _trace_packet(self, packet: Packet) -> Trace:
         try:
             return trace(self._rules.base_chains(), packet, self._host)
         except (TraceLimitError, ParseError) as error:

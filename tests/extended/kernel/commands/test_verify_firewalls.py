@@ -201,14 +201,29 @@ def test_a_rule_that_no_source_can_reach_is_not_blamed(node: Node, first: str) -
     assert [text for text in warnings if "blocks" in text] == []
 
 
-def test_a_huge_service_does_not_hide_a_rule_that_blocks_another(node: Node) -> None:
-    """In iptables mode, there is a path from each source range to each endpoint."""
+def huge_service() -> tuple[objects.Object, ...]:
+    """Return a Service that in iptables mode has 5,000 paths to each of its 100 endpoints."""
     ranges = [f"198.18.{number // 100}.{number % 100 * 2}/32" for number in range(5000)]
     big = objects.service("big", "10.96.0.9", type="LoadBalancer", loadBalancerSourceRanges=ranges)
     big["status"] = {"loadBalancer": {"ingress": [{"ip": "198.51.100.9"}]}}
     pods = [f"10.64.1.{number}" for number in range(1, 101)]
-    node.serve(*WEB, big, objects.endpoint_slice("big", *pods))
+    return big, objects.endpoint_slice("big", *pods)
+
+
+def test_a_huge_service_does_not_hide_a_rule_that_blocks_another(node: Node) -> None:
+    node.serve(*WEB, *huge_service())
 
     (finding,), _ = node.verify("prerouting priority -300", "tcp dport 30080 drop")
 
     assert NODE_PORT in finding
+
+
+def test_explain_passes_a_service_with_thousands_of_source_ranges(
+    node: Node, namespace: Namespace
+) -> None:
+    node.serve(*huge_service())
+    namespace.write_sysctl("net/ipv4/ip_forward", 1)
+
+    result = namespace.call(invoke, "explain", "default/big")
+
+    assert result.exit_code == 0, result.output
