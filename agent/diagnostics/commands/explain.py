@@ -150,8 +150,7 @@ def _with_connections(
     for explanation in explanations:
         explainer = explainers[explanation.family]
         tried = [results[probe] for probe in explanation.probes if probe in results]
-        connections = tuple(map(explainer.locate, tried))
-        completed.append(msgspec.structs.replace(explanation, connections=connections))
+        completed.append(explainer.with_connections(explanation, tried))
     return completed
 
 
