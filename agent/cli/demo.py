@@ -12,7 +12,9 @@ sends the client's retransmitted SYN to another pod.
 from __future__ import annotations
 
 import os
+import re
 import signal
+import socket
 import tempfile
 import time
 from pathlib import Path
@@ -20,6 +22,7 @@ from typing import TYPE_CHECKING
 
 import click
 import yaml
+from prometheus_client.parser import text_string_to_metric_families
 from rich.console import Console
 
 from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure
@@ -29,6 +32,7 @@ from agent.diagnostics.checks.connection_stats import p_value
 from agent.kernel import nftables_netlink
 from agent.kernel.local_http import LocalHttpError, fetch
 from agent.kernel.subprocess_runner import PYTHON_MODULE, python_environment
+from agent.kernel.sysctl import TCP_BE_LIBERAL
 from agent.testbed import testbed
 from agent.testbed.namespaces import Child, NamespaceError, Tally
 from agent.testbed.testbed import Pod, Testbed
@@ -54,6 +58,11 @@ _CONNS_PER_LEVEL = 300
 #: refuses a connection, the agent's nftables failover rules prompt the client to retransmit after
 #: about 10 ms.
 _CONNECT_TIMEOUT_SECONDS = 0.25
+_INVALID_PACKETS = 5
+_DROP_COUNTER = "kubeproxy_iptables_ct_state_invalid_dropped_packets_total"
+_SYNC_DURATION = "kubeproxy_sync_proxy_rules_duration_seconds"
+#: The parts of a rule that the demo leaves out, to fit the rule on one line.
+_RULE_DETAILS = re.compile(r' -m comment --comment "[^"]*"| -m tcp| -m statistic --mode random')
 
 
 @click.command
@@ -67,16 +76,14 @@ _CONNECT_TIMEOUT_SECONDS = 0.25
     type=click.IntRange(min=1),
     default=3000,
     show_default=True,
-    help="Number of connections in each of the four rounds.",
+    help="Number of connections in each round.",
 )
 def demo(*, backend: str | None, connections: int) -> None:
     """Demonstrate onenth in network namespaces.
 
-    A client opens four rounds of connections to a Service: to its cluster IP, to its node port,
-    while a pod is being removed, and after the removal. Each pod's share is compared with the
-    expected 1/n, except during the removal. The demo then kills a pod without warning, and counts
-    the failed connections at the failover levels "none" and "retry", using a 250 ms connect
-    timeout.
+    Shows a Service's rules, and compares each pod's share of real connections with the expected
+    1/n. Then removes a pod under load, kills one with and without failover, and shows the rule
+    that drops INVALID packets and the agent's metrics.
 
     Requires root. The exit status is 0 only if every result is as expected. Nothing outside the
     namespaces is changed, and they are deleted at the end, even after Ctrl-C.
@@ -131,9 +138,6 @@ class _Demo:
 
     def run(self, connections: int) -> None:
         pods = self._bed.pods
-        self._heading("A node, three pods and a client, in network namespaces")
-        for pod in pods:
-            self._console.out(f"  {pod.name}  {pod.ips[0]}:{testbed.PORT}")
         servers = self._bed.serve()
 
         self._manifests.mkdir()
@@ -144,32 +148,30 @@ class _Demo:
             self._write_endpoints(level, pods)
 
         self._start_agent()
-        self._show_distribution(
-            pods=pods, kind="cluster IP", address=CLUSTER_IP, port=PORT, count=connections
-        )
-        self._show_distribution(
-            pods=pods,
-            kind="node port",
-            address=testbed.NODE_IPS[0],
-            port=NODE_PORT,
-            count=connections,
-        )
+        self._show_chains()
+        self._heading(f"The client connects to the cluster IP {CLUSTER_IP}:{PORT}")
+        self._show_distribution(pods, connections)
+        tally = self._bed.connect(self._bed.client, testbed.NODE_IPS[0], NODE_PORT, count=100)
+        self._check(f"node port {NODE_PORT} works too", passed=tally.answered == 100)
         self._show_removal(pods, connections)
         self._show_failover(pods[-1], servers[-1])
+        self._show_invalid_rule()
+        self._show_metrics()
         self._stop_agent()
 
     def _start_agent(self) -> None:
         argv = [*PYTHON_MODULE, "agent", "run", "--manifests", str(self._manifests)]
         argv += ["--hostname-override", _NODE, "--iptables-backend", self._backend]
         argv += ["--cluster-cidr", ",".join(testbed.CLUSTER_CIDRS), "--conntrack-max-per-core", "0"]
-        argv += ["--iptables-min-sync-period", "100ms", "--log-format", "json"]
+        argv += ["--iptables-min-sync-period", "100ms", "--iptables-sync-period", "2s"]
+        argv += ["--log-format", "json"]
 
         # Drop the user's ONENTH_* variables, which are meant for their real agent.
         environment = {k: v for k, v in os.environ.items() if not k.startswith(ENV_PREFIX)}
         environment["XTABLES_LOCKFILE"] = str(self._directory / "xtables.lock")
         environment = python_environment(environment)
 
-        self._heading(f"The agent starts on the node, with iptables-{self._backend}")
+        self._heading(f"The agent starts on a simulated node, with iptables-{self._backend}")
         started = time.monotonic()
         with self._log.open("w", encoding="utf-8") as log:
             self._agent = self._bed.start(
@@ -208,14 +210,22 @@ class _Demo:
             return False
         return code == 200
 
-    def _show_distribution(
-        self, pods: Sequence[Pod], kind: str, address: str, port: int, count: int
-    ) -> None:
-        """Open ``count`` connections, and check each pod's share against the expected 1/n."""
-        self._heading(f"{pluralize(count, 'connection')} to the {kind} {address}:{port}")
-        tally = self._bed.connect(self._bed.client, address, port, count=count)
-        self._check_all_succeeded(tally, count)
+    def _rules(self, table: str, text: str) -> list[str]:
+        """Read a table from the kernel, and return the rules that contain ``text``, abridged."""
+        dump = self._bed.node.run([f"iptables-{self._backend}-save", "-t", table]).stdout
+        return [_RULE_DETAILS.sub("", line) for line in dump.splitlines() if text in line]
 
+    def _show_chains(self) -> None:
+        self._heading("The rules for a Service with three pods, read from the kernel (abridged)")
+        rules = self._rules("nat", '"demo/web')
+        for chain in ("KUBE-SERVICES", "KUBE-SVC-", "KUBE-SEP-"):
+            for rule in rules:
+                if rule.startswith(f"-A {chain}") and not rule.endswith("KUBE-MARK-MASQ"):
+                    self._console.out(f"  {rule}")
+
+    def _show_distribution(self, pods: Sequence[Pod], count: int) -> None:
+        """Open ``count`` connections, and check each pod's share against the expected 1/n."""
+        tally = self._bed.connect(self._bed.client, CLUSTER_IP, PORT, count=count)
         counts = [tally.answers.get(pod.name, 0) for pod in pods]
         for pod, answered in zip(pods, counts, strict=True):
             share = answered / max(tally.answered, 1)
@@ -224,8 +234,8 @@ class _Demo:
 
         probability = p_value(counts)
         self._check(
-            f"evenly distributed (chi-square test, p = {probability:.2f})",
-            passed=probability > P_MIN and sum(counts) == tally.answered,
+            f"all answered, and evenly distributed (chi-square test, p = {probability:.2f})",
+            passed=probability > P_MIN and sum(counts) == count,
         )
 
     def _show_removal(self, pods: Sequence[Pod], count: int) -> None:
@@ -243,7 +253,7 @@ class _Demo:
         self._write_endpoints("web", remaining)
         self._wait(
             "the removed endpoint's rule is still in the kernel",
-            lambda: not self._has_rule(removed),
+            lambda: not self._rules("nat", f'"demo/web -> {removed.ips[0]}:'),
         )
         self._check_all_succeeded(stream.tally(), count)
 
@@ -253,13 +263,7 @@ class _Demo:
             f" {before.answers.get(removed.name, 0)} of them to {removed.name}",
             passed=after.answers == before.answers and not after.failed and before.answered == 90,
         )
-        self._show_distribution(
-            pods=remaining, kind="cluster IP", address=CLUSTER_IP, port=PORT, count=count
-        )
-
-    def _has_rule(self, pod: Pod) -> bool:
-        rules = self._bed.node.run([f"iptables-{self._backend}-save", "-t", "nat"]).stdout
-        return f'"demo/web -> {pod.ips[0]}:' in rules
+        self._show_distribution(remaining, count)
 
     def _show_failover(self, killed: Pod, server: Child) -> None:
         """Kill a pod's server, and show how many connections fail at each failover level."""
@@ -281,8 +285,40 @@ class _Demo:
         )
 
     def _has_failover(self) -> bool:
-        _, metrics = self._bed.node.call(fetch, "http://127.0.0.1:10249", "/metrics", 30.0)
-        return b'onenth_failover_available{ip_family="IPv4"} 1' in metrics
+        return self._metrics()["onenth_failover_available"] == 1
+
+    def _metrics(self) -> dict[str, float]:
+        """Scrape the agent, and map each metric's name to its value, leaving out IPv6."""
+        _, body = self._bed.node.call(fetch, "http://127.0.0.1:10249", "/metrics", 30.0)
+        return {
+            sample.name: sample.value
+            for metric in text_string_to_metric_families(body.decode())
+            for sample in metric.samples
+            if sample.labels.get("ip_family") != "IPv6"
+        }
+
+    def _show_invalid_rule(self) -> None:
+        self._heading(f"The client sends {_INVALID_PACKETS} packets that conntrack marks INVALID")
+        self._bed.client.call(_send_invalid_packets, self._bed.pods[0].ips[0])
+        rules = self._rules("filter", "--ctstate INVALID")
+        self._check("KUBE-FORWARD has an INVALID DROP rule for them", passed=bool(rules))
+
+        self._bed.node.write_sysctl(TCP_BE_LIBERAL, 1)
+        self._wait(
+            "the INVALID DROP rule is still in the kernel",
+            lambda: not self._rules("filter", "--ctstate INVALID"),
+        )
+        self._check("the rule goes away when nf_conntrack_tcp_be_liberal is set", passed=True)
+
+    def _show_metrics(self) -> None:
+        self._heading("From the agent's /metrics")
+        metrics = self._metrics()
+        syncs = metrics[f"{_SYNC_DURATION}_count"]
+        mean = metrics[f"{_SYNC_DURATION}_sum"] / syncs
+        self._console.out(f"  {_SYNC_DURATION}  {mean:.3f} (mean of {syncs:.0f} syncs)")
+        drops = metrics.get(_DROP_COUNTER)
+        value = "needs nfacct in the kernel" if drops is None else f"{drops:.0f}"
+        self._console.out(f"  {_DROP_COUNTER}  {value}")
 
     def _count_failures(self, level: str) -> Tally:
         # Connect one at a time, to keep the demo reliable. The failover rules tell a client's
@@ -322,6 +358,13 @@ class _Demo:
     def _check_all_succeeded(self, tally: Tally, count: int) -> None:
         claim = f"{tally.answered:,} of {pluralize(count, 'connection')} were answered"
         self._check(claim, passed=tally.answered == count)
+
+
+def _send_invalid_packets(ip: str) -> None:
+    """Send TCP segments whose header is all zeros."""
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP) as sender:
+        for _ in range(_INVALID_PACKETS):
+            sender.sendto(bytes(20), (ip, 0))
 
 
 def _bar(share: float, expected: float) -> str:

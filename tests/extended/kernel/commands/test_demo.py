@@ -43,6 +43,7 @@ def namespaces_of(process: subprocess.Popen[str]) -> list[Path]:
     return list(RUN_DIR.glob(f"onenth-{process.pid}-*"))
 
 
+@pytest.mark.usefixtures("counters")
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_demo_passes_all_checks(backend: str) -> None:
     """The demo shows that load is balanced evenly, and that Services work after the agent stops.
@@ -53,8 +54,11 @@ def test_demo_passes_all_checks(backend: str) -> None:
     output, _ = process.communicate(timeout=DEADLINE)
 
     assert process.returncode == 0, output
-    assert output.count("evenly distributed") == 3
-    assert output.count("600 of 600 connections were answered") == 4
+    assert output.count("evenly distributed") == 2
+    assert "600 of 600 connections were answered" in output
+    assert re.findall(r"--probability (\S+)", output) == ["0.33333333349", "0.50000000000"]
+    assert "ok      the rule goes away when nf_conntrack_tcp_be_liberal is set" in output
+    assert "invalid_dropped_packets_total  5\n" in output
     assert "90 established connections continue" in output
     assert "the connect timeout is 250 ms" in output
     assert re.search(r"failover: none +[1-9]\d* of 300 connections failed", output)
@@ -93,7 +97,7 @@ def test_demo_reports_why_the_agent_cannot_start(tmp_path: Path) -> None:
 
 
 def test_an_uneven_distribution_fails_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The demo reports a failure for each of its three statistical checks of load balancing.
+    """The demo reports a failure for each of its two statistical checks of load balancing.
 
     The test makes any distribution count as uneven by requiring an impossible p-value of 1.1.
 
@@ -105,6 +109,8 @@ def test_an_uneven_distribution_fails_the_check(monkeypatch: pytest.MonkeyPatch)
     shown = io.StringIO()
     failed = run("nft", Console(file=shown, width=120), connections=90)
 
-    assert [claim.partition(" (")[0] for claim in failed] == ["evenly distributed"] * 3
+    assert [claim.partition(" (")[0] for claim in failed] == [
+        "all answered, and evenly distributed"
+    ] * 2
     assert "skipped: this machine doesn't support failover" in shown.getvalue()
     assert "All namespaces were removed" in shown.getvalue()
