@@ -54,9 +54,9 @@ plugin: ## install or update the kubectl plugin in ~/.local/bin (needs no C comp
 	@hack/setup.sh plugin
 
 # "--dist loadfile" keeps each test file on one worker, so that its fixtures are only built once.
-test: ## run the unit tests and, as root, send real packets (TESTS=paths for a subset)
+test: ## run the unit tests, and send real packets in network namespaces (TESTS=paths for a subset)
 	@hack/setup.sh test
-	@$(PYTEST) --dist loadfile $(or $(TESTS),tests/kernel tests/unit tests/parity) $(PYTEST_ARGS)
+	@hack/userns.sh $(PYTEST) --dist loadfile $(or $(TESTS),tests/kernel tests/unit tests/parity) $(PYTEST_ARGS)
 
 lint: ## check types, imports, style, spelling and security
 	@hack/setup.sh lint
@@ -83,9 +83,9 @@ docs: ## build the documentation in build/site, and check links and anchors
 	@cp build/site/README.html build/site/index.html
 	@echo "open build/site/index.html"
 
-demo: ## run onenth in a small cluster simulated with network namespaces (BACKEND=legacy|nft; needs root)
+demo: ## run onenth in a small cluster simulated with network namespaces (BACKEND=legacy|nft)
 	@hack/setup.sh run
-	@$(BIN)/onenth demo $(BACKEND:%=--backend %)
+	@hack/userns.sh $(BIN)/onenth demo $(BACKEND:%=--backend %)
 
 ##@ Longer tests and measurements
 
@@ -106,7 +106,7 @@ fresh: ## run make targets on a fresh, minimal Debian (DEBIAN="12 13", TARGETS="
 	@hack/setup.sh fresh
 	@for release in $(DEBIAN); do hack/fresh.sh $$release "make $(TARGETS)" || exit; done
 
-fresh-user: ## check that a user without root or apt can lint and run unit tests on Debian 13 (needs root)
+fresh-user: ## check that a user without root or apt can lint, test and run the demo on Debian 13 (needs root)
 	@hack/setup.sh fresh
 	@hack/fresh.sh 13 hack/without-root.sh
 

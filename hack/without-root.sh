@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Checks that a contributor without root or apt (on Fedora, for example) can lint and run the unit
-# tests. This script disables apt-get and adds a user, so only run it through `make fresh-user`,
+# Checks that a contributor without root or apt (on Fedora, for example) can lint, test and run the
+# demo. This script disables apt-get and adds a user, so only run it through `make fresh-user`,
 # which uses the throwaway system created by hack/fresh.sh.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -30,5 +30,8 @@ as_user make lint
 # Check that a plain "uv run" works; hack/uv.sh only adds the package index settings. uv needs a
 # C compiler to build python-iptables.
 install_packages gcc libc6-dev
-as_user UV_PROJECT_ENVIRONMENT=/home/contributor/venv hack/uv.sh run pytest tests/unit
+as_user UV_PROJECT_ENVIRONMENT=/home/contributor/venv hack/uv.sh run pytest
 as_user git check-ignore uv.lock
+
+install_packages conntrack iproute2 iptables nfacct nftables
+as_user make demo test

@@ -34,7 +34,7 @@ from agent.kernel.local_http import LocalHttpError, fetch
 from agent.kernel.subprocess_runner import PYTHON_MODULE, python_environment
 from agent.kernel.sysctl import TCP_BE_LIBERAL
 from agent.testbed import testbed
-from agent.testbed.namespaces import Child, NamespaceError, Tally
+from agent.testbed.namespaces import Child, NamespaceError, Tally, is_in_user_namespace
 from agent.testbed.testbed import Pod, Testbed
 from agent.text import pluralize
 
@@ -85,15 +85,19 @@ def demo(*, backend: str | None, connections: int) -> None:
     1/n. Then removes a pod under load, kills one with and without failover, and shows the rule
     that drops INVALID packets and the agent's metrics.
 
-    Requires root. The exit status is 0 only if every result is as expected. Nothing outside the
-    namespaces is changed, and they are deleted at the end, even after Ctrl-C.
+    Requires root, or the user namespace that "make demo" provides. The exit status is 0 only if
+    every result is as expected. Nothing outside the namespaces is changed, and they are deleted at
+    the end, even after Ctrl-C.
 
     \b
     Example: onenth demo --backend legacy
     """
     if os.geteuid() != 0:
         raise Failure(
-            "the demo creates network namespaces, which needs root; use sudo", EXIT_HOST_ERROR
+            "the demo creates network namespaces, which needs root or a user namespace; run"
+            " 'sudo make demo' or 'sudo onenth demo'. Where user namespaces are allowed (by"
+            " default, not on Ubuntu 24.04), 'make demo' needs no sudo",
+            EXIT_HOST_ERROR,
         )
     if backend is None:
         backend = "legacy" if nftables_netlink.is_missing() else "nft"
@@ -270,9 +274,10 @@ class _Demo:
         timeout = f"{1000 * _CONNECT_TIMEOUT_SECONDS:.0f} ms"
         self._heading(f"{killed.name} is killed but stays listed; the connect timeout is {timeout}")
         if not self._has_failover():
-            self._console.out(
-                "  skipped: this machine doesn't support failover (docs/concepts/failover.md)"
-            )
+            reason = "this machine doesn't support failover (docs/concepts/failover.md)"
+            if is_in_user_namespace():
+                reason = "the kernel refuses failover in a user namespace; 'sudo make demo' adds it"
+            self._console.out(f"  skipped: {reason}")
             return
 
         server.process.kill()

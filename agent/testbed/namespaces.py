@@ -134,6 +134,12 @@ class Namespace:
         _ip_netns("delete", self.name)
 
 
+def is_in_user_namespace() -> bool:
+    """Return whether this process is outside the initial user namespace (user_namespaces(7))."""
+    mapping = Path("/proc/self/uid_map")
+    return mapping.exists() and mapping.read_text("ascii").split() != ["0", "0", "4294967295"]
+
+
 def owned_name(label: str) -> str:
     """Return a unique namespace name of the form ``onenth-PID-RANDOM-LABEL``."""
     return f"onenth-{os.getpid()}-{secrets.token_hex(3)}-{label}"

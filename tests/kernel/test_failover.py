@@ -6,12 +6,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.testbed.namespaces import is_in_user_namespace
 from tests.support.netns.endpoints import RESET
 from tests.support.netns.failover_cluster import FailoverCluster
 from tests.support.netns.running import NFTABLES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+pytestmark = pytest.mark.skipif(
+    is_in_user_namespace(), reason="needs failover, which takes real root: run `sudo make test`"
+)
 
 #: With this many connections, the chance that one of two endpoints gets none is below 1e-9.
 COUNT = 32
