@@ -56,7 +56,7 @@ plugin: ## install or update the kubectl plugin in ~/.local/bin (needs no C comp
 # "--dist loadfile" keeps each test file on one worker, so that its fixtures are only built once.
 test: ## run the unit tests, and send real packets in network namespaces (TESTS=paths for a subset)
 	@hack/setup.sh test
-	@hack/userns.sh $(PYTEST) --dist loadfile $(or $(TESTS),tests/kernel tests/unit tests/parity) $(PYTEST_ARGS)
+	@hack/userns.sh $(PYTEST) --dist loadfile $(TESTS) $(PYTEST_ARGS)
 
 lint: ## check types, imports, style, spelling and security
 	@hack/setup.sh lint
