@@ -37,6 +37,13 @@ require_own_cluster() {
       "choose another name with KIND_CLUSTER=NAME"
 }
 
+build_image() {
+  build_log="$("$MAKE" --no-print-directory image 2>&1)" || {
+    printf '%s\n' "$build_log" >&2
+    fail "cannot build the image $IMAGE: see the log above"
+  }
+}
+
 create_cluster() {
   kind create cluster --name "$KIND_CLUSTER" ${KIND_NODE_IMAGE:+--image "$KIND_NODE_IMAGE"} --config - <<END
 kind: Cluster
@@ -59,12 +66,15 @@ wait_for_api_server() {
   done
 }
 
-install_agent() {
+load_image() {
   # "kind load docker-image" fails with some Docker image stores, but an archive always works.
   archive="$(mktemp)"
   trap 'rm -f "$archive"' EXIT
   docker save "$IMAGE" >"$archive"
   kind load image-archive --name "$KIND_CLUSTER" "$archive"
+}
+
+install_agent() {
   # A rebuilt image keeps its tag, so reapplying an existing DaemonSet wouldn't replace the pods.
   kube -n kube-system delete daemonset onenth --ignore-not-found --cascade=foreground
   manifests="$(kubectl kustomize deploy/overlays/kind)"
@@ -80,7 +90,6 @@ wait_for_nodes() {
 }
 
 wait_for_dns() {
-  echo "Waiting until a pod can resolve names through the kube-dns Service..."
   kube -n kube-system delete pod onenth-dns-check --ignore-not-found --now >/dev/null
   kube -n kube-system run onenth-dns-check --image "$IMAGE" --restart Never --command -- \
     sh -c 'until getent hosts kubernetes.default.svc.cluster.local; do sleep 1; done' >/dev/null
@@ -130,7 +139,10 @@ require kubectl https://kubernetes.io/docs/tasks/tools/
 if has_cluster; then
   require_own_cluster
 fi
-"$MAKE" --no-print-directory image
+echo "This takes about five minutes, or longer on a slow machine or connection."
+echo "[1/5] Building the image $IMAGE..."
+build_image
+echo "[2/5] Starting the kind cluster $KIND_CLUSTER..."
 if has_cluster; then
   # The README walkthrough kills a worker. Restart it, or the DaemonSet rollout would never finish.
   kind get nodes --name "$KIND_CLUSTER" | xargs docker start >/dev/null
@@ -139,7 +151,11 @@ if has_cluster; then
 else
   create_cluster
 fi
+echo "[3/5] Loading the image into the nodes..."
+load_image
+echo "[4/5] Starting onenth..."
 install_agent
+echo "[5/5] Waiting until the nodes are ready and a pod can reach the kube-dns Service..."
 wait_for_nodes
 wait_for_dns
 warn_without_failover

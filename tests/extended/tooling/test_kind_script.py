@@ -44,15 +44,15 @@ def test_empty_cluster_name_is_rejected() -> None:
     assert (done.returncode, done.stderr.partition(":")[0]) == (1, "KIND_CLUSTER is empty")
 
 
-def create(directory: Path, kubectl: str) -> subprocess.CompletedProcess[str]:
+def create(directory: Path, kubectl: str = "", make: str = "") -> subprocess.CompletedProcess[str]:
     """Run ``hack/kind.sh create`` with stub binaries written to ``directory``.
 
-    The kubectl stub runs the shell code in ``kubectl``. docker, kind and make do nothing.
+    ``kubectl`` and ``make`` are the shell code of those stubs. docker and kind do nothing.
     """
-    for name in PROGRAMS:
-        (directory / name).write_text(f"#!/bin/sh\n{kubectl if name == 'kubectl' else ''}\n")
+    for name, code in {"docker": "", "kind": "", "kubectl": kubectl, "make": make}.items():
+        (directory / name).write_text(f"#!/bin/sh\n{code}\n")
         (directory / name).chmod(0o755)
-    environment = {"KIND_CLUSTER": "onenth", "IMAGE": "onenth", "MAKE": "true"}
+    environment = {"KIND_CLUSTER": "onenth", "IMAGE": "onenth", "MAKE": "make"}
     environment["PATH"] = f"{directory}:{os.environ['PATH']}"
     command = [str(ROOT / "hack/kind.sh"), "create"]
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
@@ -89,3 +89,9 @@ def test_timeout_suggests_running_the_command_again(tmp_path: Path, step: str) -
     done = create(tmp_path, f'case "$*" in *"{step}"*) exit 1 ;; esac')
     assert done.returncode == 1
     assert "run 'make kind' again" in done.stderr
+
+
+@pytest.mark.parametrize(("status", "is_shown"), [(0, False), (1, True)])
+def test_build_log_is_shown_only_on_failure(tmp_path: Path, status: int, *, is_shown: bool) -> None:
+    done = create(tmp_path, make=f"echo Unpacking gcc >&2; exit {status}")
+    assert (done.returncode, "Unpacking gcc" in done.stdout + done.stderr) == (status, is_shown)
