@@ -27,10 +27,13 @@ RUN /opt/onenth/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-h
 
 
 FROM debian:trixie-slim
+# Of the packages' documentation, keep the copyright notices, which their licenses require.
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends iptables libpython3-stdlib nftables python3-minimal \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/cache/debconf/*-old /var/log/* \
-      /usr/share/doc/* /usr/share/man/* /usr/share/locale/* \
+      /usr/share/man/* /usr/share/locale/* \
+ && find /usr/share/doc -type f ! -name copyright -delete \
+ && find /usr/share/doc -xtype l -delete \
  && groupadd --gid 65532 onenth \
  && useradd --uid 65532 --gid 65532 --home-dir / --no-create-home onenth
 COPY --from=build /opt/onenth /opt/onenth

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent import __version__
-from e2e.framework.docker import IMAGE, Docker, wait_healthy
+from e2e.framework.docker import BASE, IMAGE, Docker, wait_healthy
 from e2e.framework.shell import run, wait_equal, wait_for
 from tests.support.fakes.certificates import write_accepted, write_rejected
 from tests.support.kustomize import render
@@ -100,6 +100,16 @@ def test_image_has_no_build_or_install_tools(docker: Docker) -> None:
         " ls /var/lib/apt/lists; find / -xdev -name 'pip' -o -xdev -name 'setuptools'; true"
     )
     assert run_in_image(docker, "sh", "-c", script).split() == []
+
+
+def test_image_keeps_the_copyright_notice_of_every_debian_package(docker: Docker) -> None:
+    """A locally built substitute for the base image has no notices for its own packages."""
+    script = (
+        "for name in $(dpkg-query --show --showformat '${Package} '); do"
+        " [ -s /usr/share/doc/$name/copyright ] || echo $name; done"
+    )
+    missing_in_base = docker("run", "--rm", "--network", "none", BASE, "sh", "-c", script)
+    assert set(run_in_image(docker, "sh", "-c", script).split()) <= set(missing_in_base.split())
 
 
 def test_image_has_both_iptables_backends_at_1_8_11_or_newer(docker: Docker) -> None:
