@@ -40,9 +40,12 @@ COPY --from=build /opt/onenth /opt/onenth
 # GLIBC_TUNABLES pins malloc's thresholds, so that large buffers such as rule dumps are returned to
 # the kernel when they are freed. By default, glibc raises the thresholds after freeing the first
 # such buffer, and then holds on to as much as 20 MB.
+# The Kubernetes client loads a kubeconfig's embedded certificates through temporary files. TMPDIR
+# puts them in memory, where they can be written even if the root filesystem is read-only.
 ENV PATH=/opt/onenth/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1 \
+    TMPDIR=/dev/shm \
     GLIBC_TUNABLES=glibc.malloc.mmap_threshold=524288:glibc.malloc.trim_threshold=1048576
 # Fail the build if a module needs a shared library that exists only in the build stage.
 RUN onenth version \

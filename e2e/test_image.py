@@ -189,6 +189,7 @@ def test_agent_becomes_ready_with_legacy_certificates(
     """The agent connects to API servers that present any of the ``_LEGACY_CERTIFICATES``.
 
     Go clients accept these certificates, but Python's default TLS settings can reject them.
+    The kubeconfigs embed their CA, which has to work with a read-only root filesystem.
     """
     servers = f"{container}-servers"
     docker(

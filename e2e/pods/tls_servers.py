@@ -1,11 +1,12 @@
 """Run one fake API server per TLS certificate until killed.
 
 The only argument is a directory. Each of its subdirectories holds ``leaf.pem``, ``leaf.key`` and
-``ca.pem``, and gets a ``kubeconfig`` for its server. Prints ``serving`` once all servers are up.
+``ca.pem``, and gets a ``kubeconfig`` with that CA embedded. Prints ``serving`` once all are up.
 """
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import signal
 import sys
@@ -23,7 +24,8 @@ with contextlib.ExitStack() as servers:
         server.put(named_node("node-1"))
         path = write_kubeconfig(directory / "kubeconfig", server)
         config = yaml.safe_load(path.read_text("utf-8"))
-        config["clusters"][0]["cluster"]["certificate-authority"] = "ca.pem"
+        embedded = base64.b64encode((directory / "ca.pem").read_bytes()).decode()
+        config["clusters"][0]["cluster"]["certificate-authority-data"] = embedded
         path.write_text(yaml.safe_dump(config), "utf-8")
     print("serving", flush=True)
     signal.pause()
