@@ -5,6 +5,7 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+  workflow_dispatch: # for dependencies.yml
 permissions: {}
 concurrency:
   group: ci-${{ github.ref }}

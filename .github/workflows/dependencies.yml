@@ -1,5 +1,5 @@
 # Opens a weekly pull request that upgrades requirements.lock. Dependabot takes care of the GitHub
-# Actions and the base image.
+# Actions, and of the base image once its digest is pinned (see "Release" in CONTRIBUTING.md).
 name: Dependencies
 on:
   schedule:
@@ -16,6 +16,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
+      actions: write # to start CI
       contents: write # to push the branch
       pull-requests: write
     env:
@@ -36,3 +37,5 @@ jobs:
           gh auth setup-git
           git push --force origin "$BRANCH"
           gh pr view "$BRANCH" --json state --jq .state | grep -q OPEN || gh pr create --fill --head "$BRANCH"
+          # Pushes and pull requests made with the workflow's token start no other workflows.
+          gh workflow run ci.yml --ref "$BRANCH"
