@@ -26,9 +26,29 @@ jobs:
           generate-run-shell: false
       - name: Load the iptables kernel modules
         run: sudo modprobe -a ip_tables ip6_tables iptable_nat ip6table_nat iptable_filter ip6table_filter
+      - name: Download minikube
+        if: contains(inputs.target, 'PROVIDER=minikube')
+        working-directory: ${{ runner.temp }}
+        env:
+          URL: https://github.com/kubernetes/minikube/releases/download/v1.38.1/minikube-linux-amd64
+        run: |
+          curl --fail --location --output minikube "$URL"
+          echo "$(curl --fail --location "$URL.sha256")  minikube" | sha256sum --check
+          sudo install minikube /usr/local/bin
+      - name: Download Kubernetes' e2e tests
+        if: startsWith(inputs.target, 'conformance')
+        working-directory: ${{ runner.temp }}
+        env:
+          URL: https://dl.k8s.io/v1.36.0/kubernetes-test-linux-amd64.tar.gz
+        run: |
+          curl --fail --location --output tests.tar.gz "$URL"
+          echo "$(curl --fail --location "$URL.sha256")  tests.tar.gz" | sha256sum --check
+          sudo tar --extract --file tests.tar.gz --directory /usr/local/bin --strip-components 3 \
+            kubernetes/test/bin/{e2e.test,ginkgo}
       - name: make
         env:
           TARGET: ${{ inputs.target }}
         run: |
           read -ra arguments <<<"$TARGET"
-          sudo env PATH="$PATH" REQUIRE_PROGRAMS=1 make "${arguments[@]}"
+          # Without MINIKUBE_FORCE, minikube's Docker driver refuses to run as root.
+          sudo env PATH="$PATH" MINIKUBE_FORCE=true REQUIRE_PROGRAMS=1 make "${arguments[@]}"

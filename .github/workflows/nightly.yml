@@ -23,6 +23,9 @@ jobs:
           - faults RUNS=200
           - faults-check
           - e2e-all
+          - e2e PROVIDER=minikube
+          - conformance MODE=iptables
+          - conformance MODE=nftables
     uses: ./.github/workflows/make.yml # zizmor: ignore[self-repository] (see release.yml)
     with:
       target: ${{ matrix.target }}
