@@ -1,4 +1,6 @@
 # Runs the same Makefile targets that developers run locally. The test jobs run them as root.
+#
+# This workflow has never run on GitHub. It has only been checked with actionlint and zizmor.
 name: CI
 on:
   push:

@@ -1,5 +1,7 @@
 # Opens a weekly pull request that upgrades requirements.lock. Dependabot takes care of the GitHub
 # Actions, and of the base image once its digest is pinned (see "Release" in CONTRIBUTING.md).
+#
+# This workflow has never run on GitHub. It has only been checked with actionlint and zizmor.
 name: Dependencies
 on:
   schedule:

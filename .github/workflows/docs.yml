@@ -1,4 +1,6 @@
 # Publishes the documentation to GitHub Pages. See CONTRIBUTING.md for how to enable Pages.
+#
+# This workflow has never run on GitHub. It has only been checked with actionlint and zizmor.
 name: Documentation
 on:
   push:

@@ -1,4 +1,6 @@
 # Runs one Makefile target as root. The CI and Nightly workflows call this for each of their targets.
+#
+# This workflow has never run on GitHub. It has only been checked with actionlint and zizmor.
 name: make
 on:
   workflow_call:

@@ -1,4 +1,6 @@
 # Runs the tests that take too long for every pull request.
+#
+# This workflow has never run on GitHub. It has only been checked with actionlint and zizmor.
 name: Nightly
 on:
   schedule:

@@ -1,5 +1,7 @@
 # Pushing a version tag (vX.Y.Z) publishes the image and the Helm chart to the repository owner's
 # registry, and creates a GitHub release with the manifests, the chart and the wheel.
+#
+# This workflow has never run on GitHub. It has only been checked with actionlint and zizmor.
 name: Release
 on:
   push:
