@@ -9,6 +9,10 @@ on:
         description: A target, followed by any variables, such as "faults RUNS=10"
         type: string
         required: true
+      python:
+        description: A Python version to use instead of the runner's
+        type: string
+        default: ""
 permissions: {}
 
 jobs:
@@ -28,6 +32,11 @@ jobs:
           generate-run-shell: false
       - name: Load the iptables kernel modules
         run: sudo modprobe -a ip_tables ip6_tables iptable_nat ip6table_nat iptable_filter ip6table_filter
+      - name: Install Python
+        if: inputs.python
+        env:
+          VERSION: ${{ inputs.python }}
+        run: micromamba create --yes --prefix "$RUNNER_TEMP/python" --channel conda-forge "python=$VERSION"
       - name: Download minikube
         if: contains(inputs.target, 'PROVIDER=minikube')
         working-directory: ${{ runner.temp }}
@@ -50,7 +59,8 @@ jobs:
       - name: make
         env:
           TARGET: ${{ inputs.target }}
+          PYTHON: ${{ inputs.python && format('{0}/python/bin/python', runner.temp) }}
         run: |
           read -ra arguments <<<"$TARGET"
           # Without MINIKUBE_FORCE, minikube's Docker driver refuses to run as root.
-          sudo env PATH="$PATH" MINIKUBE_FORCE=true REQUIRE_PROGRAMS=1 make "${arguments[@]}"
+          sudo env PATH="$PATH" PYTHON="$PYTHON" MINIKUBE_FORCE=true REQUIRE_PROGRAMS=1 make "${arguments[@]}"
