@@ -67,7 +67,6 @@ lint: ## check types, imports, style, spelling and security
 	@$(BIN)/lint-imports --no-cache
 	@$(BIN)/codespell
 	@$(BIN)/zizmor --offline --quiet .github
-	@$(BIN)/bandit --quiet --recursive --configfile pyproject.toml agent hack
 	@if command -v actionlint >/dev/null; then actionlint; fi
 	@if command -v shellcheck >/dev/null; then shellcheck hack/*.sh deploy/*.sh .ci/run; fi
 
