@@ -12,7 +12,13 @@ import re
 from typing import TYPE_CHECKING
 
 from agent.errors import ReadError
-from agent.kernel.nftables_netlink import HOOKS, IPTABLES_TABLES, chain_names, jumps
+from agent.kernel.nftables_netlink import (
+    HOOKS,
+    IPTABLES_TABLES,
+    chain_names,
+    existing_chains,
+    jumps,
+)
 from agent.kernel.subprocess_runner import stderr_excerpt
 from agent.modes.iptables.rules.base_chains import JUMPS, KUBELET_JUMPS
 from agent.modes.iptables.syntax.rule import Comment, rule
@@ -97,7 +103,7 @@ def save_chains(
         family: The IP family to dump.
         runner: Runs the command.
         table: The table that has the chains.
-        names: The chains to list. Each one that doesn't exist costs another process.
+        names: The chains to list. Those that don't exist are left out.
         counters: Whether to include each rule's packet and byte counts.
         timeout: The time limit for each process, in seconds.
 
@@ -128,6 +134,9 @@ def save_chains(
             raise ReadError(f"cannot list the chains of table {table}: {reason}")
         if not is_complete:
             unlistable.append(remaining.pop(0))
+            if not existing_chains(family, table, unlistable[-1:]):
+                # The whole table may have just been deleted. Don't start a process for each chain.
+                remaining = sorted(existing_chains(family, table, remaining))
 
     lines += [_save_unlistable_chain(family, table, chain) for chain in unlistable]
     return "".join([*lines, "COMMIT\n"])

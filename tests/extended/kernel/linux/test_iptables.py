@@ -7,6 +7,7 @@ import os
 import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
@@ -24,7 +25,7 @@ from agent.modes.iptables.kernel.iptables import Iptables, probe
 from agent.modes.iptables.kernel.save_by_chain import UNREADABLE
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.state.model import Family
-from tests.support.netns.other_programs import restore
+from tests.support.netns.other_programs import InterferingRunner, restore
 from tests.support.netns.running import NamespaceRunner, installed_tool
 
 if TYPE_CHECKING:
@@ -342,3 +343,12 @@ def test_large_legacy_table_passes_the_extension_check_unchanged(namespace: Name
     namespace.call(iptables.check_extensions)
 
     assert iptables.chain("nat", PROBE_CHAIN) is None
+
+
+def test_table_deleted_during_a_dump_costs_only_one_more_process(namespace: Namespace) -> None:
+    restore(namespace, "nft", "nat", *(f":C{number} - [0:0]" for number in range(500)))
+    runner = mock.Mock(wraps=InterferingRunner("nft", "flush ruleset"))
+
+    namespace.call(Iptables(installed_tool(Backend.NFT), Family.V4, runner=runner).save, "nat")
+
+    assert runner.run.call_count == 2
