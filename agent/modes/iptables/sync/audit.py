@@ -25,6 +25,7 @@ from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS
 from agent.modes.iptables.rules.ruleset import iter_chains
 from agent.modes.iptables.sync.kernel_view import (
+    NEVER_EMPTY,
     check_jumps,
     jumps_by_chain,
     parse_table,
@@ -44,9 +45,9 @@ if TYPE_CHECKING:
     from agent.modes.iptables.sync.kernel_interface import Kernel
 
 #: Up to this many chains are read with one process each, which on legacy avoids parsing a dump.
-_MAX_INDIVIDUAL_READS = 4
+_MAX_INDIVIDUAL_READS = 5
 #: How many touched chains to check between two syncs, not counting root chains.
-_MAX_CHAINS_PER_CHECK = 2000
+_MAX_CHAINS_PER_CHECK = 1000
 _MIN_SAMPLE_CHAINS = 100
 _TABLES = ("filter", "nat", "mangle")
 #: A node is *large* if its Services have more chains than this, so that reading them all is slow.
@@ -87,9 +88,8 @@ def interleave_namespaces(keys: Iterable[Key]) -> list[Key]:
 
 
 def is_nat_flushed(drift: Iterable[Drift]) -> bool:
-    """Return whether ``drift`` includes all the chains that are never empty in the nat table."""
-    chains = {item.chain for item in drift if item.table == "nat"}
-    return chains >= {chain_names.SERVICES, chain_names.POSTROUTING, chain_names.MARK_MASQ}
+    """Return whether ``drift`` suggests that the whole nat table was flushed or deleted."""
+    return NEVER_EMPTY.issubset((item.table, item.chain) for item in drift)
 
 
 class _CpuBudget:
@@ -165,7 +165,7 @@ class Audit:
             self._request_urgent_round()
             changes.tables.update(_TABLES)
         if changes.tables and self._kernel.has_notifications:
-            changes.chains.update(jumps_by_chain(self._planner.rules.node))
+            changes.chains.update(jumps_by_chain(self._planner.rules.node), NEVER_EMPTY)
         self._touched_chains |= changes.chains
         self._touched_tables |= changes.tables
 

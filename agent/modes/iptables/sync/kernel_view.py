@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 _UDP_DISPATCH = re.compile(
     r"(?:-d (\S+?)(?:/32|/128)? )?-p udp .*--dport (\d+) .*-j KUBE-(?:SVC|SVL|EXT|FW)-(?!TREE-)"
 )
+#: These chains always have rules. If both have lost them, the whole table must have been flushed.
+NEVER_EMPTY = frozenset({("nat", chain_names.POSTROUTING), ("nat", chain_names.MARK_MASQ)})
 
 
 class KernelView(msgspec.Struct):
@@ -68,7 +70,11 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     desired = rules.tables()
     view = KernelView({}, {}, {})
     tables: dict[str, dict[str, tuple[str, ...]]] = {}
-    for table in ("filter", "nat"):
+    if kernel.has_notifications and all(read_chain(kernel, *chain) == [] for chain in NEVER_EMPTY):
+        # On nft, listing thousands of empty chains would only delay the repair.
+        view.chains = {("nat", name): None for name in kernel.chains("nat")}
+        tables["nat"] = _read_built_in_chains(kernel, "nat", rules.node)
+    for table in sorted({"filter", "nat"} - tables.keys()):
         try:
             tables[table] = parse_table(kernel.save(table), table, desired[table])
         except DumpTimeoutError as error:

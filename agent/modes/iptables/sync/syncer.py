@@ -178,7 +178,11 @@ class IptablesSyncer(FamilySyncer):
     def request_repair(self, drift: Sequence[Drift]) -> None:
         """Make the next sync revert ``drift``, if possible without reading a whole table first."""
         self._drift += drift
-        self.needs_full |= not self.kernel.has_notifications or is_nat_flushed(drift)
+        # If a full sync has to follow, only what all Services share is worth repairing before it.
+        is_widespread = not self._audit.is_caught_up and any(item.service for item in drift)
+        self.needs_full |= (
+            is_widespread or is_nat_flushed(drift) or not self.kernel.has_notifications
+        )
 
     def due_at(self) -> float:
         """Return the ``clock`` time at which to retry whatever the last full sync had to skip.

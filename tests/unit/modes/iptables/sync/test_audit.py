@@ -431,6 +431,19 @@ def test_repair_falls_back_to_a_full_sync(
     assert node.kernel.texts("nat") == intact
 
 
+def test_flushed_nat_table_is_rewritten_at_once_without_a_dump(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A large flush overflows the socket, so most of its notifications are lost."""
+    node = notified_node(services=1)
+    intact = node.kernel.texts("nat")
+    dumped = slow_down_dumps(node, monkeypatch)
+    node.kernel.flush("nat")
+    node.kernel.changes.is_incomplete = True
+
+    assert (node.repair().transactions, dumped, node.kernel.texts("nat")) == (1, ["filter"], intact)
+
+
 def audits_by_second(node: AuditedNode, seconds: range, *, losses: int = 0) -> dict[int, list[str]]:
     """Audit at each of ``seconds``, and return the endpoint chains that were read at each time."""
     read: dict[int, list[str]] = {}
