@@ -20,7 +20,7 @@ class ForeignChanges(msgspec.Struct):
     tables: set[str] = set()  # tables with a change that isn't specific to a chain
     #: Whether anything else may have changed too, for example because notifications were lost.
     is_incomplete: bool = False
-    #: Whether notifications were lost other than during one of our own writes.
+    #: Whether there is more to the loss than a gap during one of our own writes.
     is_loss_unexplained: bool = False
 
     def update(self, other: ForeignChanges) -> None:

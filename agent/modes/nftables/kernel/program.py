@@ -108,6 +108,7 @@ class Nft:
         self._family = family
         self._runner = runner
         self._watch = watch
+        self._handle: int | None = None  # identifies the table until it is deleted
 
     def apply(self, commands: str) -> None:
         """Apply an nft script in one transaction. Raises RestoreError on failure."""
@@ -165,7 +166,18 @@ class Nft:
 
     def take_changes(self) -> ForeignChanges:
         """Return what other programs have touched since the last call."""
-        return self._watch.take_changes()
+        changes = self._watch.take_changes()
+        if changes.is_incomplete or changes.tables or self._handle is None:
+            # A saved ruleset may have been restored. Its stale copy of our table can have the right
+            # number of rules and elements, but it has a new handle.
+            try:
+                handle = nftables_netlink.active_tables(self._family).get((False, TABLE))
+            except KernelError:
+                handle = -1  # assume the worst, rather than lose ``changes``
+            is_replaced = self._handle not in {None, handle}
+            changes.is_loss_unexplained |= changes.is_incomplete and is_replaced
+            self._handle = handle
+        return changes
 
 
 def list_table(family: Family, runner: Runner, name: str = TABLE) -> str:

@@ -24,6 +24,8 @@ from tests.support.parity_cases import (
 )
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from agent.testbed.namespaces import Namespace
 
 
@@ -62,6 +64,23 @@ def test_only_changes_to_the_onenth_table_are_drift(
         namespace.call(syncer.sync, store(services, 10))
 
         assert (len(namespace.call(syncer.audit)), syncer.needs_full) == (drift, False)
+
+
+def test_saved_table_restored_during_a_large_write_is_rewritten(
+    namespace: Namespace, tmp_path: Path
+) -> None:
+    """The copy may be stale, even though it has the right number of rules and elements."""
+    saved = tmp_path / "saved.nft"
+    saved.write_text("\n")
+    with contextlib.closing(TableMonitor()) as monitor:
+        syncer = interrupted_syncer(monitor, Family.V4, f'include "{saved}"')
+        state = store(500, 10)
+        namespace.call(syncer.sync, state)
+        saved.write_text("flush ruleset\n" + namespace.run(["nft", "list", "ruleset"]).stdout)
+        namespace.call(syncer.sync, state, full=True)
+        namespace.call(syncer.audit)
+
+        assert syncer.needs_full
 
 
 def test_large_write_does_not_make_the_other_family_rewrite_its_table(namespace: Namespace) -> None:
