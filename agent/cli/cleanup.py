@@ -10,8 +10,8 @@ from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure, Secon
 from agent.errors import HostError, KernelError
 from agent.kernel.agent_socket import agent_is_running
 from agent.kernel.kube_proxy_status import DEFAULT_METRICS_PORT
-from agent.node_setup import rollback
-from agent.node_setup.cleanup import clean
+from agent.node import rollback
+from agent.node.cleanup import clean
 from agent.text import wrap_paragraph
 
 if TYPE_CHECKING:

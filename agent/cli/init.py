@@ -14,7 +14,7 @@ from agent.config.grouped_help import GroupedHelpCommand
 from agent.config.loader import LoadedConfig, settings_options
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.registry import configured_mode
-from agent.node_setup.prepare_node import prepare_node
+from agent.node.prepare_node import prepare_node
 from agent.state.model import Family
 
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from agent.config.loader import LoadedConfig
     from agent.diagnostics.commands.actual_state import RuleSource
-    from agent.node_checks.findings import Finding
+    from agent.node.findings import Finding
 
 
 def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:

@@ -49,7 +49,7 @@ from agent.kernel.subprocess_runner import SubprocessRunner, cpu_seconds_with_ch
 from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int
 from agent.kernel.table_monitor import TableMonitor
 from agent.modes.registry import all_modes, configured_mode
-from agent.node_setup.leftovers import list_leftovers
+from agent.node.leftovers import list_leftovers
 from agent.serve.file_descriptors import max_listeners, raise_open_files_limit
 from agent.serve.health import HealthCheckServer, HealthState, probe_routes
 from agent.serve.http_server import BindError, HttpServer, HttpThread, Limits

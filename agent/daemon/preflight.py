@@ -28,8 +28,8 @@ from agent.kernel.sysctl import (
     node_ports_in_ephemeral_range,
     read_int,
 )
-from agent.node_setup.leftovers import list_unused
-from agent.node_setup.prepare_node import prepare_node
+from agent.node.leftovers import list_unused
+from agent.node.prepare_node import prepare_node
 from agent.state.model import Family, Proxy
 
 if TYPE_CHECKING:

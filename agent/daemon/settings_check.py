@@ -9,23 +9,23 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.errors import KernelError
 from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface
-from agent.node_checks.findings import FindingKind
-from agent.node_checks.kernel_queries import LIVE_KERNEL
-from agent.node_checks.kernel_settings import (
+from agent.node.findings import FindingKind
+from agent.node.kernel_queries import LIVE_KERNEL
+from agent.node.kernel_settings import (
     ForwardedClient,
     check_affinity_lists,
     check_bridges,
     check_cluster_ips,
     check_kernel_settings,
 )
-from agent.node_checks.pod_routes import check_pod_routes
+from agent.node.pod_routes import check_pod_routes
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS
 from agent.sync.events import CiliumFound, KernelChecked
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from agent.node_checks.findings import Finding
+    from agent.node.findings import Finding
     from agent.state.model import Family
     from agent.state.store import Store
     from agent.sync.events import ReportEvent

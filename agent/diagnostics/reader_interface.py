@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.checks.service_index import IndexedEndpoint, ServiceIndex
     from agent.diagnostics.trace.path import BaseChain
     from agent.modes.interface import ProxyMode
-    from agent.node_checks.findings import Finding
+    from agent.node.findings import Finding
     from agent.state.model import Family
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState

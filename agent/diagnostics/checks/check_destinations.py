@@ -26,7 +26,7 @@ from agent.diagnostics.checks.service_index import (
 from agent.diagnostics.trace.packet import Host, Packet, ip_of
 from agent.diagnostics.trace.result import Condition, PathEnd
 from agent.diagnostics.trace.tracer import trace
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains
 from agent.state.model import DetectLocal
 from agent.state.topology import select

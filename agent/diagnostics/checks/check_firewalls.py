@@ -29,7 +29,7 @@ from agent.diagnostics.checks.service_index import DispatchAction, destination_t
 from agent.diagnostics.trace.packet import Packet, ip_of
 from agent.diagnostics.trace.result import PathEnd, Step
 from agent.diagnostics.trace.tracer import TraceLimitError, trace
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, is_loopback, split_endpoint
 from agent.state.model import Family
 from agent.text import abbreviate_list

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.node_checks.findings import Finding, FindingKind
-from agent.node_checks.kernel_settings import BRIDGE_SETTINGS, KernelQueries
+from agent.node.findings import Finding, FindingKind
+from agent.node.kernel_settings import BRIDGE_SETTINGS, KernelQueries
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from agent.diagnostics.trace.packet import Packet
 from agent.diagnostics.trace.result import PathEnd
 from agent.diagnostics.trace.tracer import trace
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS
 from agent.state.model import Family
 

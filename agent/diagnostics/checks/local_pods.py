@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from agent.diagnostics.checks.service_index import PodDetection, ServiceIndex
-    from agent.node_checks.kernel_settings import KernelQueries
+    from agent.node.kernel_settings import KernelQueries
     from agent.state.model import Route
 
 

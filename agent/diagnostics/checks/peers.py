@@ -6,13 +6,13 @@ import ipaddress
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.diagnostics.checks.sender import example_address
-from agent.node_checks.pod_routes import routes_via_other_nodes
+from agent.node.pod_routes import routes_via_other_nodes
 from agent.state.addresses import contains
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from agent.node_checks.kernel_settings import KernelQueries
+    from agent.node.kernel_settings import KernelQueries
     from agent.state.model import Family
 
 _MAX_PEERS = 3

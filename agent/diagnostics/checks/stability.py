@@ -12,7 +12,7 @@ import itertools
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.node_checks.findings import Finding, FindingKind, missing_route
+from agent.node.findings import Finding, FindingKind, missing_route
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence

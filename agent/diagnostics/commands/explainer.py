@@ -46,8 +46,8 @@ from agent.errors import InspectionError, ParseError
 from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface
 from agent.kernel.listeners import has_listener
 from agent.kernel.route_table import list_tunnels
-from agent.node_checks.kernel_settings import ForwardedClient, check_bridges, check_kernel_settings
-from agent.node_checks.pod_routes import check_pod_routes
+from agent.node.kernel_settings import ForwardedClient, check_bridges, check_kernel_settings
+from agent.node.pod_routes import check_pod_routes
 from agent.state.addresses import contains, is_loopback, split_endpoint
 from agent.state.model import Algorithm, Family
 from agent.state.services import INVALID_ANNOTATION
@@ -62,8 +62,8 @@ if TYPE_CHECKING:
     from agent.diagnostics.commands.explain_hints import Cluster
     from agent.diagnostics.commands.node_facts import NodeFacts
     from agent.diagnostics.failover.actual_table import ActualTable
-    from agent.node_checks.findings import Finding
-    from agent.node_checks.kernel_settings import KernelQueries
+    from agent.node.findings import Finding
+    from agent.node.kernel_settings import KernelQueries
 
 #: Maximum number of node ports and external addresses to trace in addition to the cluster IPs.
 _MAX_OTHER_ADDRESSES = 20

@@ -10,7 +10,7 @@ from agent.diagnostics.checks.reachability import Reachability
 from agent.diagnostics.checks.sender import Sender
 from agent.diagnostics.failover.effective_level import EffectiveLevel
 from agent.diagnostics.trace.result import Trace
-from agent.node_checks.findings import Finding
+from agent.node.findings import Finding
 from agent.state.addresses import bracketed
 from agent.state.model import Algorithm, Family
 

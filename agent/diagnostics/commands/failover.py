@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.commands.actual_state import FamilyRules, RuleSource
     from agent.diagnostics.commands.objects import Objects
     from agent.diagnostics.failover.actual_table import ActualTable
-    from agent.node_checks.findings import Finding
+    from agent.node.findings import Finding
     from agent.state.model import Family
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState

@@ -18,8 +18,8 @@ from agent.kernel.sysctl import (
     ROUTE_LOCALNET,
     is_settable,
 )
-from agent.node_checks.kernel_queries import LIVE_KERNEL
-from agent.node_checks.kernel_settings import KernelQueries
+from agent.node.kernel_queries import LIVE_KERNEL
+from agent.node.kernel_settings import KernelQueries
 from agent.state.addresses import parse_cidr
 from agent.state.node import KernelFacts
 

@@ -56,21 +56,21 @@ from agent.errors import LeftoverError, ParseError
 from agent.kernel.interface_addresses import interface_names
 from agent.kernel.route_table import list_tunnels
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.node_checks.findings import Finding, FindingKind
-from agent.node_checks.kernel_settings import (
+from agent.node.findings import Finding, FindingKind
+from agent.node.kernel_settings import (
     ForwardedClient,
     check_affinity_lists,
     check_bridges,
     check_cluster_ips,
     check_kernel_settings,
 )
-from agent.node_checks.pod_routes import check_pod_routes
-from agent.node_setup.leftovers import (
+from agent.node.leftovers import (
     list_failover_table,
     list_leftovers,
     list_unused,
     unused_proxies,
 )
+from agent.node.pod_routes import check_pod_routes
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS
 from agent.state.model import FAILOVER_TABLE, Family, Proxy
 from agent.state.store import DesiredState
@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.commands.objects import Notify, Objects
     from agent.diagnostics.failover.actual_table import ActualTable
     from agent.diagnostics.reader_interface import ActualRules
-    from agent.node_checks.kernel_settings import KernelQueries
+    from agent.node.kernel_settings import KernelQueries
     from agent.state.model import FailoverLevel
 
 #: Maximum number of endpoint IPs to look up routes for. If there are more, we sample them evenly.

@@ -21,7 +21,7 @@ from agent.failover import alternates, rules, sets
 from agent.failover.elements import element_text, node_elements, service_elements
 from agent.failover.sets import Element
 from agent.nft.chain import comment_of
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 from agent.state.addresses import is_loopback
 from agent.state.ejection import Ejection
 from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family

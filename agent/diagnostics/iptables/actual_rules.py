@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.iptables.tables import Tables
     from agent.diagnostics.reader_interface import KernelTables
     from agent.diagnostics.trace.path import BaseChain
-    from agent.node_checks.findings import Finding
+    from agent.node.findings import Finding
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState
 

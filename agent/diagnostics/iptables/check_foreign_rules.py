@@ -22,7 +22,7 @@ from agent.errors import ParseError
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import JUMPS, PROXY_CHAINS, localnet_guard
 from agent.modes.iptables.syntax.rule_parser import canonical
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS
 
 if TYPE_CHECKING:

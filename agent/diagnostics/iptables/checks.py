@@ -17,7 +17,7 @@ from agent.diagnostics.iptables.rule_index import RuleIndex
 from agent.diagnostics.iptables.services import index_services
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS, masquerade_mark
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from agent.modes.iptables.syntax.rule import Rule
 
 
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 
 _MATCH_NAMES = {
     Comment: "comment",

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.checks.changes import Change
     from agent.diagnostics.nftables.rule import ListedTable
     from agent.diagnostics.trace.path import BaseChain
-    from agent.node_checks.findings import Finding
+    from agent.node.findings import Finding
     from agent.state.model import Family
     from agent.state.node import KernelFacts
     from agent.state.store import DesiredState

@@ -27,7 +27,7 @@ from agent.modes.nftables.rules.chains import (
     parse_entry_chain,
 )
 from agent.nft.listing import canonical
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping

@@ -33,7 +33,7 @@ from agent.diagnostics.nftables.rule import (
 )
 from agent.modes.nftables.rules import chains
 from agent.modes.nftables.rules.proxy_tables import KUBE_PROXY_MAPS, PROXIES, service_of_chain
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 from agent.state.model import DetectLocal
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.diagnostics.checks.changes import ChainDiff
-from agent.node_checks.findings import Finding
+from agent.node.findings import Finding
 from agent.plugin.reports.cluster_report import (
     ClusterReport,
     NodeNote,

@@ -29,7 +29,7 @@ from agent.diagnostics.trace.tracer import trace
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.table_monitor import TableMonitor
 from agent.modes.registry import MODES
-from agent.node_setup.leftovers import list_leftovers
+from agent.node.leftovers import list_leftovers
 from agent.state.model import DetectLocal, Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from agent.state.store import DesiredState

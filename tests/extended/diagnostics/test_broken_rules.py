@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from agent.modes.iptables.rules.ruleset import RuleSet
-    from agent.node_checks.findings import Finding
+    from agent.node.findings import Finding
     from tests.support.parity_cases import Case
 
 #: Number of tests that the recorded states are split across.

@@ -17,7 +17,7 @@ from tests.support.fakes.dumps import DumpEditor, as_dump, rules_for
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from agent.node_checks.findings import Finding
+    from agent.node.findings import Finding
 
 ENDPOINTS = 10
 

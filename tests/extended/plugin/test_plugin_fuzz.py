@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from agent.diagnostics.checks.connection_stats import EndpointRow
 from agent.diagnostics.kubeconfig import load_context
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 from agent.plugin.api import agent_runner
 from agent.plugin.api.cluster_client import ClusterClient
 from agent.plugin.api.pod_exec import PodExec

@@ -18,7 +18,7 @@ from agent.cli.main import COMMANDS, load_command
 from agent.config.click_options import SETTINGS
 from agent.failover import rules
 from agent.failover.sets import DYNAMIC_SETS
-from agent.node_checks.findings import FindingKind
+from agent.node.findings import FindingKind
 from agent.serve.metrics import Metrics
 from agent.state.model import FailoverLevel, Family
 from tests.support.paths import ROOT

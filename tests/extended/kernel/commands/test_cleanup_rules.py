@@ -9,7 +9,7 @@ import pytest
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel.backend_choice import Backend, installed
 from agent.modes.iptables.kernel.iptables import Iptables
-from agent.node_setup.cleanup import clean
+from agent.node.cleanup import clean
 from agent.state.model import Family
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.node_setup.cleanup import clean
+from agent.node.cleanup import clean
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, Testbed
 from tests.faults.tools import Tools
 from tests.support import objects

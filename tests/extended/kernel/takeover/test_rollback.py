@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.node_setup.rollback import wait_for_kube_proxy
+from agent.node.rollback import wait_for_kube_proxy
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import HOST_IPS, NFTABLES, add_flows, flows, iptables, tables

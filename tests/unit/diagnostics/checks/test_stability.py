@@ -14,7 +14,7 @@ from agent.diagnostics.checks.stability import (
     persistent_findings,
     stable_part,
 )
-from agent.node_checks.findings import Finding, FindingKind, endpoints_text, missing_route
+from agent.node.findings import Finding, FindingKind, endpoints_text, missing_route
 from agent.state.model import Family
 
 

@@ -32,7 +32,7 @@ from tests.support.objects import NODE, convert, endpoint_slice, port, service
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from agent.node_checks.findings import Finding
+    from agent.node.findings import Finding
 
 WEB = "10.96.0.1"
 PODS = ("10.64.0.1", "10.64.0.2", "10.64.0.3")

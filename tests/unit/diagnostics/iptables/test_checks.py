@@ -20,7 +20,7 @@ from agent.diagnostics.iptables.checks import check_other_backend, verify
 from agent.diagnostics.iptables.diff import diff
 from agent.diagnostics.iptables.tables import read_tables
 from agent.modes.iptables.rules import chain_names
-from agent.node_checks.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind
 from agent.state.model import Family
 from agent.state.store import Store
 from tests.parity.written import load_written

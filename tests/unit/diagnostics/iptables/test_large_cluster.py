@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from agent.diagnostics.iptables.checks import verify
 from agent.diagnostics.iptables.services import index_endpoints
-from agent.node_checks.findings import FindingKind
+from agent.node.findings import FindingKind
 from tests.support.commands import agent_flags, manifests, onenth
 from tests.support.fakes.dumps import DumpEditor, index_of, rules_for, sample_store, saved
 

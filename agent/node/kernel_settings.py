@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.node_checks.findings import Finding, FindingKind, endpoints_text, missing_route
+from agent.node.findings import Finding, FindingKind, endpoints_text, missing_route
 from agent.state.model import Family, Route
 from agent.text import group_by, unique
 

@@ -11,7 +11,7 @@ from agent.kernel import sysctl
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET, SysctlResult
 from agent.modes.registry import configured_mode
-from agent.node_setup.prepare_node import prepare_node
+from agent.node.prepare_node import prepare_node
 from agent.state.model import Family
 
 if TYPE_CHECKING:

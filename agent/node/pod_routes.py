@@ -10,12 +10,12 @@ from __future__ import annotations
 import ipaddress
 from typing import TYPE_CHECKING
 
-from agent.node_checks.findings import Finding, endpoints_text, missing_route
+from agent.node.findings import Finding, endpoints_text, missing_route
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from agent.node_checks.kernel_settings import KernelQueries
+    from agent.node.kernel_settings import KernelQueries
     from agent.state.model import Family, Route
 
 

@@ -8,7 +8,7 @@ from agent.config.click_options import default_config
 from agent.errors import ToolMissingError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
-from agent.node_setup.leftovers import list_failover_table, list_unused, unused_proxies
+from agent.node.leftovers import list_failover_table, list_unused, unused_proxies
 from agent.state.model import Family, Proxy
 from agent.sync.takeover import CleanupResult
 

@@ -8,7 +8,7 @@ from agent.kernel.interface_addresses import pod_networks, port_without_hairpin
 from agent.kernel.route_table import list_routes
 from agent.kernel.routes import egress_interfaces, is_source_accepted
 from agent.kernel.sysctl import read_int
-from agent.node_checks.kernel_settings import AFFINITY_LIMIT_PATH, KernelQueries
+from agent.node.kernel_settings import AFFINITY_LIMIT_PATH, KernelQueries
 
 _XT_RECENT_DIR = Path("/proc/thread-self/net/xt_recent")
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.node_checks.kernel_settings import (
+from agent.node.kernel_settings import (
     ForwardedClient,
     KernelQueries,
     check_bridges,

@@ -22,8 +22,8 @@ from agent.kernel.kube_proxy_status import KubeProxyMode, read_kube_proxy_status
 from agent.kernel.local_http import LocalHttpError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
-from agent.node_setup.cleanup import merge_results
-from agent.node_setup.leftovers import list_failover_table
+from agent.node.cleanup import merge_results
+from agent.node.leftovers import list_failover_table
 from agent.state.model import Family, Proxy
 from agent.sync.takeover import CleanupResult, LeftoverList
 from agent.text import pluralize

@@ -1,1 +1,0 @@
-"""Checks of kernel settings and routes, shared by the agent and ``onenth verify``."""
