@@ -131,11 +131,11 @@ failover-report: ## compare failed requests under kube-proxy and onenth on kind 
 
 faults: ## inject random faults into a running agent (SEED=n reproduces a run; RUNS=n; needs root)
 	@hack/setup.sh test-all
-	@$(BIN)/python -m tests.faults --runs $(RUNS) $(if $(SEED),--seed $(SEED)) $(FAULTS_ARGS)
+	@$(BIN)/python -m tests.long.faults --runs $(RUNS) $(if $(SEED),--seed $(SEED)) $(FAULTS_ARGS)
 
 faults-check: ## check that make faults catches a deliberately broken agent (needs root)
 	@hack/setup.sh test-all
-	@$(BIN)/python -m tests.faults.broken
+	@$(BIN)/python -m tests.long.faults.broken
 
 kill: ## repeatedly kill the agent during a full sync while traffic flows (KILLS=200; needs root)
 	@hack/setup.sh test-all
@@ -143,12 +143,12 @@ kill: ## repeatedly kill the agent during a full sync while traffic flows (KILLS
 
 soak: ## check for resource leaks under churn (BACKEND=nft|legacy|nftables, MINUTES=60, SERVICES, RECONNECTS; needs root)
 	@hack/setup.sh test-all
-	@$(BIN)/python -m tests.soak $(BACKEND:%=--backend %) --services $(SERVICES) \
+	@$(BIN)/python -m tests.long.soak $(BACKEND:%=--backend %) --services $(SERVICES) \
 	  --minutes $(MINUTES) --reconnects $(RECONNECTS)
 
 flood: ## measure sync and health check latency while the agent's ports are flooded (BACKEND=nft|legacy|nftables; needs root)
 	@hack/setup.sh test-all
-	@$(BIN)/python -m tests.soak.flood $(BACKEND:%=--backend %)
+	@$(BIN)/python -m tests.long.soak.flood $(BACKEND:%=--backend %)
 
 vm: ## run IPVS, SCTP, flowtable and failover tests on Debian 12's kernel in QEMU (VM_TESTS=pytest arguments, BLOCKED_MODULES=names)
 	@hack/setup.sh vm
@@ -157,14 +157,14 @@ vm: ## run IPVS, SCTP, flowtable and failover tests on Debian 12's kernel in QEM
 fuzz: ## fuzz the decoders, load generated Services into the kernel, then send extreme objects through kube-apiserver (TIME=60 seconds; needs root)
 	@hack/setup.sh fuzz
 	@$(BIN)/python -m tests.extended.grammar.fuzz -max_total_time=$(TIME) $(FUZZ_ARGS)
-	@$(BIN)/python -m tests.isolation --seconds $(TIME) $(SEED:%=--seed %) $(BACKEND:%=--backend %)
+	@$(BIN)/python -m tests.long.isolation --seconds $(TIME) $(SEED:%=--seed %) $(BACKEND:%=--backend %)
 	@ALL_EXTREMES=1 $(BIN)/python -m pytest tests/extended/kernel/daemon/test_hostile_tenant.py $(PYTEST_ARGS)
 
 mutants: ## run mutation tests on the state, rule generation and rule parsing code (MUTANTS="agent.modes.nftables.*")
 	@hack/setup.sh mutants
 	@$(BIN)/mutmut run --max-children $(CHILDREN) \
-	  $(if $(AGAIN),$$($(BIN)/python -m tests.mutants --names $(MUTANTS)),$(MUTANTS))
-	@$(BIN)/python -m tests.mutants $(MUTANTS)
+	  $(if $(AGAIN),$$($(BIN)/python -m tests.long.mutants --names $(MUTANTS)),$(MUTANTS))
+	@$(BIN)/python -m tests.long.mutants $(MUTANTS)
 
 bench: ## benchmark CPU time, memory and latency with up to 10,000 Services (needs root)
 	@hack/setup.sh test-all

@@ -17,7 +17,7 @@ from prometheus_client.registry import Collector
 from agent.serve.http_server import HttpServer, Limits
 from agent.serve.metrics_route import metrics_route
 from agent.serve.responses import constant
-from tests.soak import flooder
+from tests.long.soak import flooder
 from tests.support.fakes.serving import ANY_PORT, ask, serving
 from tests.support.paths import ROOT
 

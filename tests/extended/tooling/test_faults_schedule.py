@@ -9,8 +9,8 @@ from __future__ import annotations
 import pytest
 
 from agent.state.model import Algorithm, FailoverLevel
-from tests.faults.catalogue import FAULTS
-from tests.faults.schedule import draw
+from tests.long.faults.catalogue import FAULTS
+from tests.long.faults.schedule import draw
 
 
 def test_the_seed_determines_the_schedule() -> None:

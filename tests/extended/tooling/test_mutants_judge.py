@@ -1,7 +1,7 @@
 """Tests for the code that decides whether a mutation testing run passes.
 
 A mutant is *noticed* if the tests catch it, and *left* if it survives or no test covers it. Every
-mutant that is left needs an explanation in ``tests/mutants/left.toml``.
+mutant that is left needs an explanation in ``tests/long/mutants/left.toml``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.mutants.judge import (
+from tests.long.mutants.judge import (
     Explanation,
     Mutant,
     changed_lines,
@@ -24,7 +24,7 @@ from tests.support.paths import ROOT
 if TYPE_CHECKING:
     from pathlib import Path
 
-LEFT = ROOT / "tests/mutants/left.toml"
+LEFT = ROOT / "tests/long/mutants/left.toml"
 CHANGE = "- x = 1\n+ x = 2"
 KNOWN = [Explanation("agent.state.store.Store.forget", CHANGE, "why not")]
 

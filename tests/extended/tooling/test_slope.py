@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.soak.slope import BLOCKS, measure
+from tests.long.soak.slope import BLOCKS, measure
 
 POSITIONS = [float(position) for position in range(100)]
 

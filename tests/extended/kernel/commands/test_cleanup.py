@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.faults.tools import Tools
+from tests.long.faults.tools import Tools
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.other_programs import restore
 from tests.support.netns.running import BACKENDS, Host, Tables, iptables, tables

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.isolation.generator import Shape, objects, random_shape
-from tests.isolation.trial import new_trial
+from tests.long.isolation.generator import Shape, objects, random_shape
+from tests.long.isolation.trial import new_trial
 from tests.support.netns.running import NFTABLES
 from tests.support.wait import DEADLINE
 

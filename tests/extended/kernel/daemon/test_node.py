@@ -14,7 +14,7 @@ import pytest
 
 from agent.node.cleanup import clean
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, Testbed
-from tests.faults.tools import Tools
+from tests.long.faults.tools import Tools
 from tests.support import objects
 from tests.support.netns.connections import DialTarget, dial
 from tests.support.netns.other_programs import restore

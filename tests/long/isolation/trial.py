@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import psutil
 
 from agent.testbed.namespaces import Namespace, owned_name
-from tests.isolation.generator import NAMESPACE
+from tests.long.isolation.generator import NAMESPACE
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import HOST_IPS, NFTABLES, Host
 from tests.support.objects import endpoint_slice, port, service

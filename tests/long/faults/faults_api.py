@@ -11,8 +11,8 @@ import json
 import time
 from typing import TYPE_CHECKING
 
-from tests.faults.agent import READ_TIMEOUT
-from tests.faults.schedule import Fault
+from tests.long.faults.agent import READ_TIMEOUT
+from tests.long.faults.schedule import Fault
 from tests.support.fakes.apiserver import Fault as FaultyResponse
 from tests.support.fakes.store import BY_KIND
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Iterator
 
-    from tests.faults.run import Run
-    from tests.faults.schedule import ChangeType
+    from tests.long.faults.run import Run
+    from tests.long.faults.schedule import ChangeType
     from tests.support.objects import Object
 
 PLURALS = ("services", "endpointslices", "nodes")

@@ -3,11 +3,11 @@
 The rules already in the kernel must keep serving traffic in the meantime.
 
 Most faults install a *snippet*: shell code that runs before each of the agent's iptables and nft
-commands (see ``tests.faults.tools``). In a snippet, ``$real`` is the path of the real binary. A
-*restore* is a command that loads rules: iptables-restore, ``nft --file`` or ``nft --check``.
+commands (see ``tests.long.faults.tools``). In a snippet, ``$real`` is the path of the real binary.
+A *restore* is a command that loads rules: iptables-restore, ``nft --file`` or ``nft --check``.
 
 Each fault is a generator that injects the fault, yields while the test changes some Services, and
-then does any cleanup (see ``Fault`` in ``tests.faults.schedule``).
+then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ import os
 import time
 from typing import TYPE_CHECKING
 
-from tests.faults.agent import LOCK_WAIT, TOOL_TIMEOUT
-from tests.faults.schedule import Breaks, Fault
+from tests.long.faults.agent import LOCK_WAIT, TOOL_TIMEOUT
+from tests.long.faults.schedule import Breaks, Fault
 from tests.support.netns.running import BACKENDS, NFTABLES
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Iterator
 
-    from tests.faults.run import Run
-    from tests.faults.schedule import ChangeType
+    from tests.long.faults.run import Run
+    from tests.long.faults.schedule import ChangeType
 
 #: Prefixes that restrict a shell snippet to restores or to read commands.
 _RESTORE = 'case "$1" in *-restore | --check | --file) ;; *) exec "$real" "$@" ;; esac\n'

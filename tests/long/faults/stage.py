@@ -13,10 +13,10 @@ import trustme
 from agent.testbed import namespaces
 from agent.testbed.namespaces import Namespace
 from agent.testbed.testbed import Testbed
-from tests.faults.clock import WallClockOffset
-from tests.faults.oracle import Oracle
-from tests.faults.tools import Tools
-from tests.faults.traffic import Traffic
+from tests.long.faults.clock import WallClockOffset
+from tests.long.faults.oracle import Oracle
+from tests.long.faults.tools import Tools
+from tests.long.faults.traffic import Traffic
 
 if TYPE_CHECKING:
     from agent.testbed.testbed import Pod

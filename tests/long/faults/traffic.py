@@ -99,7 +99,7 @@ class Traffic(Child):
         argv = [f"{name}={place.path}" for name, place in places.items()]
         super().__init__(
             host.popen(
-                [sys.executable, "-m", "tests.faults.traffic", *argv],
+                [sys.executable, "-m", "tests.long.faults.traffic", *argv],
                 stdin=-1,
                 stdout=-1,
                 cwd=ROOT,

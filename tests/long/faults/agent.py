@@ -1,7 +1,7 @@
-"""Run the agent with shorter timeouts: ``python -m tests.faults.agent run ...``.
+"""Run the agent with shorter timeouts: ``python -m tests.long.faults.agent run ...``.
 
 This lets the agent recover from injected faults within seconds. To also inject a deliberate bug,
-set the ``FAULTS_BREAK`` environment variable to a key of ``tests.faults.broken.BUGS``.
+set the ``FAULTS_BREAK`` environment variable to a key of ``tests.long.faults.broken.BUGS``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from agent.failover.kernel import writer as failover_writer
 from agent.modes.iptables.kernel import backend_choice, iptables, legacy_chains
 from agent.nft import runner as nft_runner
 from agent.sync import quarantine
-from tests.faults import broken
+from tests.long.faults import broken
 
 READ_TIMEOUT = 2.0
 TOOL_TIMEOUT = 3.0

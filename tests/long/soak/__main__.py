@@ -11,13 +11,13 @@ import signal
 import sys
 
 from agent.testbed.namespaces import sweep
-from tests.soak.soak import Plan, Soak, print_line
+from tests.long.soak.soak import Plan, Soak, print_line
 from tests.support.netns.running import BACKENDS, NFTABLES
 
 
 def main() -> int:
     """Run the soak test and print the growth of each resource."""
-    parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.long.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--services", type=int, default=2000)
     parser.add_argument(

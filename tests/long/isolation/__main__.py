@@ -24,9 +24,9 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.isolation.generator import Shape, objects, random_shape
-from tests.isolation.trial import Phase, StalledError, new_trial
-from tests.soak.soak import print_line
+from tests.long.isolation.generator import Shape, objects, random_shape
+from tests.long.isolation.trial import Phase, StalledError, new_trial
+from tests.long.soak.soak import print_line
 from tests.support.netns.running import NFTABLES
 
 if TYPE_CHECKING:
@@ -157,7 +157,7 @@ def check(shape: Shape, backend: str) -> list[str]:
 
 def main() -> int:
     """Run trials until the time is up, and list the seeds that failed."""
-    parser = argparse.ArgumentParser(prog="python -m tests.isolation", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.long.isolation", description=__doc__)
     parser.add_argument("--seconds", type=float, default=60, help="start no trial after this time")
     parser.add_argument("--seed", type=int, help="the first seed (default: random)")
     parser.add_argument("--backend", choices=BACKENDS, help="default: each in turn, by seed")

@@ -1,7 +1,7 @@
 """Inject random faults into a live agent, and check that it recovers.
 
 Each run follows a schedule: an agent configuration and a sequence of faults, both generated from a
-seed so that the run can be replayed. Run as root with ``python -m tests.faults``.
+seed so that the run can be replayed. Run as root with ``python -m tests.long.faults``.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.state.model import FAILOVER_LEVELS
-from tests.faults.catalogue import FAULTS
-from tests.faults.run import PATIENCE, play
-from tests.faults.schedule import ALL_BACKENDS, draw
-from tests.faults.stage import Stage
+from tests.long.faults.catalogue import FAULTS
+from tests.long.faults.run import PATIENCE, play
+from tests.long.faults.schedule import ALL_BACKENDS, draw
+from tests.long.faults.stage import Stage
 from tests.support import programs
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
-    from tests.faults.run import Result
+    from tests.long.faults.run import Result
 
 #: A worker stops after this many failed runs.
 _MAX_FAILURES = 5
@@ -37,7 +37,7 @@ def main() -> int:
 
     Returns 3 if the tests can't start because the user isn't root or kube-proxy isn't installed.
     """
-    parser = argparse.ArgumentParser(prog="python -m tests.faults", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.long.faults", description=__doc__)
     parser.add_argument("--seed", type=int, help="seed for the first run (default: random)")
     parser.add_argument("--runs", type=int, default=20)
     parser.add_argument(
@@ -100,7 +100,9 @@ def _run_workers(options: argparse.Namespace) -> int:
         arguments += _run_arguments(options)
         unshare = ["unshare", "--mount", "--propagation", "private"]
         workers.append(
-            subprocess.Popen([*unshare, sys.executable, "-m", "tests.faults", *arguments], cwd=ROOT)
+            subprocess.Popen(
+                [*unshare, sys.executable, "-m", "tests.long.faults", *arguments], cwd=ROOT
+            )
         )
     try:
         failed = sum(worker.wait() for worker in workers)

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from agent.testbed.namespaces import Namespace, owned_name
-from tests.soak import slope, vitals
-from tests.soak.churn import ALL_ADDRESSES, Churn
+from tests.long.soak import slope, vitals
+from tests.long.soak.churn import ALL_ADDRESSES, Churn
 from tests.support.netns.running import NFTABLES, Host, RunningAgent, iptables
 from tests.support.objects import NODE
 from tests.support.paths import ROOT
@@ -124,7 +124,7 @@ class Soak:
                 "--iptables-min-sync-period", "1s", *ALL_ADDRESSES,
                 backend=self._plan.backend,
                 environment={"XTABLES_LOCKFILE": str(directory / "lock")},
-                module="tests.soak.fast_retries",
+                module="tests.long.soak.fast_retries",
             )  # fmt: skip
             self._agent.start(120.0)
             self._stack = stack.pop_all()

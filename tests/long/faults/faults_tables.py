@@ -4,7 +4,7 @@ The agent must repair its own rules. *Foreign* rules and chains are those of oth
 *audit* is the agent's periodic check that the kernel still has the rules that it wrote.
 
 Each fault is a generator that injects the fault, yields while the test changes some Services, and
-then does any cleanup (see ``Fault`` in ``tests.faults.schedule``).
+then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import time
 from typing import TYPE_CHECKING
 
 from agent.testbed.namespaces import NamespaceError
-from tests.faults.oracle import FOREIGN
-from tests.faults.run import FULL_SYNC, PERIOD
-from tests.faults.schedule import Breaks, Fault
+from tests.long.faults.oracle import FOREIGN
+from tests.long.faults.run import FULL_SYNC, PERIOD
+from tests.long.faults.schedule import Breaks, Fault
 from tests.support.netns.running import BACKENDS, NFTABLES
 
 if TYPE_CHECKING:
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from agent.state.model import Family
-    from tests.faults.run import Run
-    from tests.faults.schedule import ChangeType
+    from tests.long.faults.run import Run
+    from tests.long.faults.schedule import ChangeType
     from tests.support.netns.running import Tables
 
 _BUILT_IN = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")

@@ -3,7 +3,7 @@
 The agent must report the conflict, and its rules must be correct after the other proxy has stopped.
 
 Each fault is a generator that injects the fault, yields while the test changes some Services, and
-then does any cleanup (see ``Fault`` in ``tests.faults.schedule``).
+then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import time
 from typing import TYPE_CHECKING
 
 from agent.state.model import Family
-from tests.faults.run import PERIOD
-from tests.faults.schedule import Breaks, Fault
+from tests.long.faults.run import PERIOD
+from tests.long.faults.schedule import Breaks, Fault
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import KUBE_PROXY, NFTABLES, tables
 from tests.support.wait import until
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Iterator
 
-    from tests.faults.run import Run
+    from tests.long.faults.run import Run
 
 CONTESTED = "another program keeps changing the rules, restoring them each time"
 _KUBE_PROXY_RUNS = "another kube-proxy is running"

@@ -1,7 +1,7 @@
 """Faults on the agent's host: signals, sysctls, IP addresses, disk space, clock and conntrack.
 
 Each fault is a generator that injects the fault, yields while the test changes some Services, and
-then does any cleanup (see ``Fault`` in ``tests.faults.schedule``).
+then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ import signal
 import time
 from typing import TYPE_CHECKING
 
-from tests.faults import conntrack
-from tests.faults.schedule import Breaks, Fault
+from tests.long.faults import conntrack
+from tests.long.faults.schedule import Breaks, Fault
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Iterator
 
-    from tests.faults.run import Run
+    from tests.long.faults.run import Run
 
 _HOOK = "{ type filter hook prerouting priority -150; }"
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from agent.modes.iptables.rules.ruleset import Layout
-    from tests.faults.run import Run
+    from tests.long.faults.run import Run
 
     ChangeType = Callable[[Run, random.Random], Iterator[None]]
 

@@ -2,8 +2,8 @@
 
 A *step* injects one or more faults, changes some Services, and then ends the faults. The kernel
 must then converge on the rules that a newly started agent would write (see
-``tests.faults.oracle``). Test traffic flows throughout. Each fault declares which connections it
-may break, and any other failed connection fails the run.
+``tests.long.faults.oracle``). Test traffic flows throughout. Each fault declares which connections
+it may break, and any other failed connection fails the run.
 
 The *failover table* is the ``onenth-failover`` nftables table, whose rules redirect failed
 connection attempts to another endpoint. The agent *ejects* an unreachable node by treating its
@@ -28,9 +28,9 @@ from agent.failover.rules import table_name
 from agent.state.model import Family
 from agent.state.node import PRIMARY, NodeSettings
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS
-from tests.faults import services
-from tests.faults.agent import READ_TIMEOUT
-from tests.faults.oracle import (
+from tests.long.faults import services
+from tests.long.faults.agent import READ_TIMEOUT
+from tests.long.faults.oracle import (
     FOREIGN,
     LEFT_OVER,
     Settings,
@@ -39,8 +39,8 @@ from tests.faults.oracle import (
     failover_table,
     own_rules,
 )
-from tests.faults.schedule import FAILOVER, Breaks, algorithms_of
-from tests.faults.traffic import INTERVAL
+from tests.long.faults.schedule import FAILOVER, Breaks, algorithms_of
+from tests.long.faults.traffic import INTERVAL
 from tests.support import objects
 from tests.support.kubeconfig import single_context
 from tests.support.netns.busy_neighbor import busy_neighbor
@@ -51,8 +51,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from tests.faults.schedule import Fault, Schedule, Step
-    from tests.faults.stage import Stage
+    from tests.long.faults.schedule import Fault, Schedule, Step
+    from tests.long.faults.stage import Stage
 
 #: The agent's sync period in seconds, which is how often it checks the kernel for modified rules.
 PERIOD = 1
@@ -99,8 +99,8 @@ class Run:
     Args:
         stage: The test environment, which is reused across runs.
         schedule: The agent's configuration and the faults to inject.
-        bug: The name of a deliberate bug from ``tests.faults.broken`` to give the agent, if any.
-        patience: How long the agent may take to recover, in seconds.
+        bug: The name of a deliberate bug from ``tests.long.faults.broken`` to give the agent, if
+        any. patience: How long the agent may take to recover, in seconds.
 
     Attributes:
         api: The fake API server.
@@ -218,7 +218,7 @@ class Run:
             *arguments,
             *flags,
             backend=self.backend,
-            module="tests.faults.agent",
+            module="tests.long.faults.agent",
             environment=environment | options.pop("environment", {}),
             **options,
         )

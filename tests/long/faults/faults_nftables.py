@@ -8,16 +8,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.state.model import Algorithm, Family
-from tests.faults.faults_tables import AUDIT_SECONDS, REPAIR_EVENTS, some_families
-from tests.faults.oracle import FOREIGN
-from tests.faults.schedule import Breaks, Fault
+from tests.long.faults.faults_tables import AUDIT_SECONDS, REPAIR_EVENTS, some_families
+from tests.long.faults.oracle import FOREIGN
+from tests.long.faults.schedule import Breaks, Fault
 from tests.support.netns.running import NFTABLES
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Iterator
 
-    from tests.faults.run import Run
+    from tests.long.faults.run import Run
 
 #: Values for the placeholders in the nft commands below. ``web`` is the cluster IP of a Service
 #: that receives test traffic, and ``unused`` belongs to no Service.

@@ -1,6 +1,6 @@
 """Report the mutants that no test detected in mutmut's last run.
 
-Usage: python -m tests.mutants [--names] [PATTERN ...]
+Usage: python -m tests.long.mutants [--names] [PATTERN ...]
 
 Each undetected mutant needs an explanation in ``left.toml``. Glob patterns such as
 ``agent.state.*`` select mutants by name. ``--names`` prints only the names of the undetected
@@ -22,7 +22,14 @@ from mutmut.utils.format_utils import (
     orig_function_and_class_names_from_key,
 )
 
-from tests.mutants.judge import LEFT, Mutant, changed_lines, failures, read_explanations, report
+from tests.long.mutants.judge import (
+    LEFT,
+    Mutant,
+    changed_lines,
+    failures,
+    read_explanations,
+    report,
+)
 
 EXPLAINED = Path(__file__).with_name("left.toml")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tests.faults import (
+from tests.long.faults import (
     faults_api,
     faults_failover,
     faults_host,
@@ -15,7 +15,7 @@ from tests.faults import (
 )
 
 if TYPE_CHECKING:
-    from tests.faults.schedule import Fault
+    from tests.long.faults.schedule import Fault
 
 FAULTS: dict[str, Fault] = {
     fault.name: fault

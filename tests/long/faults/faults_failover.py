@@ -9,7 +9,7 @@ The endpoint faults act on the *failing pod*, one of three endpoints of the Serv
 That pod has the same IPs as its Node object, so cutting it off looks like a node failure.
 
 Each fault is a generator that injects the fault, yields while the test changes some Services, and
-then does any cleanup (see ``Fault`` in ``tests.faults.schedule``).
+then does any cleanup (see ``Fault`` in ``tests.long.faults.schedule``).
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from typing import TYPE_CHECKING
 from agent.failover.rules import table_name
 from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 from agent.testbed.testbed import PORT
-from tests.faults import services
-from tests.faults.faults_tables import some_families
-from tests.faults.faults_tools import rejecting
-from tests.faults.run import GuaranteeError
-from tests.faults.schedule import FAILOVER, Fault
+from tests.long.faults import services
+from tests.long.faults.faults_tables import some_families
+from tests.long.faults.faults_tools import rejecting
+from tests.long.faults.run import GuaranteeError
+from tests.long.faults.schedule import FAILOVER, Fault
 from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Iterator
 
-    from tests.faults.run import Run
+    from tests.long.faults.run import Run
 
 #: Values for the placeholders in the nft commands below. ``web`` is the cluster IP of a Service
 #: that receives test traffic, and ``unused`` belongs to no Service.

@@ -1,6 +1,6 @@
 """Deliberate bugs to monkeypatch into the agent, to verify that the fault tests detect them.
 
-Usage: ``python -m tests.faults.broken [BUG ...]``, where each name is a key of ``BUGS``.
+Usage: ``python -m tests.long.faults.broken [BUG ...]``, where each name is a key of ``BUGS``.
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ def main(names: list[str]) -> int:
     undetected = []
     for name in names or BUGS:
         bug = BUGS[name]
-        command = [sys.executable, "-m", "tests.faults", "--seed", "1", "--runs", "1"]
+        command = [sys.executable, "-m", "tests.long.faults", "--seed", "1", "--runs", "1"]
         command += ["--only", bug.revealed_by, "--broken", name, "--patience", "12"]
         command += ["--backend", bug.backend, "--failover", "full"]
         output = subprocess.run(command, capture_output=True, text=True, check=False).stdout

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.testbed.namespaces import Namespace, owned_name, sweep
-from tests.soak import flooder, vitals
-from tests.soak.churn import ALL_ADDRESSES, Churn
+from tests.long.soak import flooder, vitals
+from tests.long.soak.churn import ALL_ADDRESSES, Churn
 from tests.support import objects
 from tests.support.netns.running import BACKENDS, NFTABLES, Host, environment, fetch
 from tests.support.paths import ROOT
@@ -183,7 +183,7 @@ def compare(host: Host, agent: RunningAgent) -> bool:
 
 def main() -> int:
     """Run the test. Return 1 if a limit is exceeded."""
-    parser = argparse.ArgumentParser(prog="python -m tests.soak.flood", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.long.soak.flood", description=__doc__)
     parser.add_argument("--services", type=int, default=500)
     parser.add_argument("--backend", choices=(*BACKENDS, NFTABLES), default="nft")
     args = parser.parse_args()

@@ -1,6 +1,6 @@
 """Flood an HTTP server on 127.0.0.1 until killed.
 
-Usage: python -m tests.soak.flooder KIND PORT PATH CONNECTIONS ADDRESSES
+Usage: python -m tests.long.soak.flooder KIND PORT PATH CONNECTIONS ADDRESSES
 
 KIND is a key of ``KINDS``. CONNECTIONS is the number of connections to keep open, and ADDRESSES is
 the number of source IPs to use, taken from 127.1.0.0/16. Every second, the script prints how many
@@ -106,7 +106,7 @@ def _events(output: bytes) -> int:
 def command(kind: str, port: int, path: str, connections: int, addresses: int = 1) -> list[str]:
     """Return the command line for this script. It must be run from the repository root."""
     arguments = map(str, (kind, port, path, connections, addresses))
-    return [sys.executable, "-m", "tests.soak.flooder", *arguments]
+    return [sys.executable, "-m", "tests.long.soak.flooder", *arguments]
 
 
 if __name__ == "__main__":

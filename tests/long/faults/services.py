@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from agent.cluster.objects import ANNOTATION_ALGORITHM
 from agent.state.model import Algorithm
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
-from tests.faults.traffic import Target
+from tests.long.faults.traffic import Target
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""Long-running tests, each with a make target of its own."""
