@@ -30,15 +30,12 @@ class ForwardedPacket(NamedTuple):
         source: The source IP that the filter rules on the endpoint's node see.
         first_node: The name of the client's node, which selected the endpoint.
         trace: The packet's trace on ``first_node``.
-        is_masqueraded: Whether ``first_node`` masquerades the packet. If the endpoint is on the
-            same node, ``source`` is still the original IP, because filtering precedes masquerading.
     """
 
     endpoint: ServiceEndpoint
     source: str
     first_node: str
     trace: NodeTrace
-    is_masqueraded: bool
 
     @property
     def label(self) -> str:
@@ -67,7 +64,7 @@ def forwarded_packets(
         source = trace.sender.source
         if endpoint.node != node.name:
             source = egress_source_ip(node, trace, outcome)
-        yield ForwardedPacket(endpoint, source, node.name, trace, outcome.masqueraded)
+        yield ForwardedPacket(endpoint, source, node.name, trace)
 
 
 def egress_source_ip(node: ClusterNode, trace: NodeTrace, outcome: Outcome) -> str:
