@@ -99,8 +99,8 @@ class Run:
     Args:
         stage: The test environment, which is reused across runs.
         schedule: The agent's configuration and the faults to inject.
-        bug: The name of a deliberate bug from ``tests.long.faults.broken`` to give the agent, if
-        any. patience: How long the agent may take to recover, in seconds.
+        bug: The name of a deliberate bug from ``broken.py`` to give the agent, if any.
+        patience: How long the agent may take to recover, in seconds.
 
     Attributes:
         api: The fake API server.
