@@ -1,7 +1,7 @@
 """Detect missing routes to pods, where packets fall through to the default route instead.
 
 Many clusters reach remote pods via the default route by design, as with the AWS VPC CNI or native
-routing on GKE. We therefore only report a missing route if the CNI plugin seems to install one
+routing on GKE. We therefore only suspect a missing route if the CNI plugin seems to install one
 route per node, that is, if some route to pod IPs uses a gateway other than the default one.
 """
 
@@ -31,9 +31,9 @@ def check_pod_routes(
         pod_ranges: The cluster's pod CIDRs, of either family. Empty if unknown.
 
     Returns:
-        ``(findings, not_checked)``. ``findings`` has one entry if routes are missing.
-        If we can't tell whether using the default route is intended, ``not_checked`` is a phrase
-        such as "whether the default route leads to ...". Otherwise, it is empty.
+        ``(findings, not_checked)``. ``findings`` has one entry if routes seem to be missing, which
+        only a connection can confirm. If any endpoint uses the default route, ``not_checked`` is a
+        phrase such as "whether the default route leads to ...". Otherwise, it is empty.
     """
     routes = kernel.route_table(family)
     default_routed = _default_routed_ips(kernel, routes, endpoints)
@@ -49,9 +49,10 @@ def check_pod_routes(
         and kernel.route(route.gateway) != "lo"
     )
 
+    findings = []
     if pods and (example := next(routes_to_pods, None)):
-        return [missing_route(family, pods, f"{example.network} via {example.gateway}")], ""
-    return [], f"whether the default route leads to {endpoints_text(default_routed)}"
+        findings.append(missing_route(family, pods, f"{example.network} via {example.gateway}"))
+    return findings, f"whether the default route leads to {endpoints_text(default_routed)}"
 
 
 def _default_routed_ips(

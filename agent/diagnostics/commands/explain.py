@@ -150,7 +150,7 @@ def _with_connections(
     for explanation in explanations:
         explainer = explainers[explanation.family]
         tried = [results[probe] for probe in explanation.probes if probe in results]
-        completed.append(explainer.with_connections(explanation, tried))
+        completed.append(explanation.with_connections(map(explainer.locate, tried)))
     return completed
 
 

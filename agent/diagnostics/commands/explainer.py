@@ -23,7 +23,6 @@ from agent.diagnostics.checks.check_firewalls import (
     trace_budget,
 )
 from agent.diagnostics.checks.check_hairpin import check_hairpin
-from agent.diagnostics.checks.connections import ConnectResult
 from agent.diagnostics.checks.explain_target import (
     ExplainTarget,
     ServiceDestination,
@@ -87,11 +86,6 @@ def _reached_endpoints(result: Trace) -> set[str]:
     The set includes an empty string if the packet can pass without being DNATed.
     """
     return {outcome.endpoint for outcome in result.outcomes if outcome.end is PathEnd.PASSED}
-
-
-def _is_disproved(fault: Finding, reached: set[str]) -> bool:
-    """Return whether endpoints that have only the default route turned out to be reachable."""
-    return bool(fault.example_route) and not reached.isdisjoint(fault.endpoints)
 
 
 class Explainer:
@@ -199,20 +193,7 @@ class Explainer:
             return self._cluster.owners.identify(family, destination, can_be_health_check=True)
         return destination
 
-    def with_connections(
-        self, explanation: Explanation, connections: Sequence[Connection]
-    ) -> Explanation:
-        """Add the results of ``--connect``, which can disprove that a route to a pod is missing."""
-        reached = {ip_of(c.endpoint) for c in connections if c.result is ConnectResult.ACCEPTED}
-        faults = (fault for fault in explanation.faults if not _is_disproved(fault, reached))
-        explanation = msgspec.structs.replace(
-            explanation, connections=tuple(map(self._locate, connections)), faults=tuple(faults)
-        )
-        if explanation.result is not Reachability.KERNEL:
-            return explanation
-        return msgspec.structs.replace(explanation, result=self._adjusted_result(explanation))
-
-    def _locate(self, connection: Connection) -> Connection:
+    def locate(self, connection: Connection) -> Connection:
         """Annotate the result of a ``--connect`` attempt with whether the endpoint is local.
 
         For a failed attempt, also record the outgoing interface and any rule that can block the
@@ -274,13 +255,14 @@ class Explainer:
 
     def _adjusted_result(self, explanation: Explanation) -> Reachability:
         """Return the trace's result, adjusted for factors like sysctls, routes and Cilium."""
-        result = self._reachability(explanation.destination, explanation.trace)
+        result = explanation.result
         if self._is_untracked_for_node(explanation.destination, explanation.trace):
             result = Reachability.PASSES if explanation.has_listener else Reachability.FAILS
         if explanation.passes_other_sources:
             return Reachability.DEPENDS
+        result = explanation.apply_faults(result)
         can_pass = result in {Reachability.PASSES, Reachability.DEPENDS}
-        if can_pass and (explanation.faults or not explanation.sender.has_route):
+        if can_pass and not explanation.sender.has_route:
             return Reachability.KERNEL
         return Reachability.DEPENDS if can_pass and explanation.depends_on_program else result
 

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, Self
+
 import msgspec
 
-from agent.diagnostics.checks.connections import Connection, ConnectTarget
+from agent.diagnostics.checks.connections import Connection, ConnectResult, ConnectTarget
 from agent.diagnostics.checks.explain_target import ExplainTarget, ServiceDestination
-from agent.diagnostics.checks.reachability import Reachability
+from agent.diagnostics.checks.reachability import Reachability, reachability
 from agent.diagnostics.checks.sender import Sender
 from agent.diagnostics.failover.effective_level import EffectiveLevel
+from agent.diagnostics.trace.packet import ip_of
 from agent.diagnostics.trace.result import Trace
 from agent.node.findings import Finding
 from agent.state.addresses import bracketed
 from agent.state.model import Algorithm, Family
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 
 class ExplainQuery(msgspec.Struct, frozen=True):
@@ -121,3 +127,33 @@ class Explanation(msgspec.Struct, frozen=True, tag="trace"):
         if destination.protocol not in {"tcp", "udp"}:
             return []
         return [ConnectTarget(endpoint, destination.protocol) for endpoint in sorted(endpoints)]
+
+    def apply_faults(self, result: Reachability) -> Reachability:
+        """Return ``result``, a verdict on the rules alone, adjusted for ``faults``.
+
+        An endpoint that matches only the default route may still be reachable through it, so that
+        fault is inconclusive unless a connection to the endpoint got no response from it.
+        """
+        if not self.faults or result not in {Reachability.PASSES, Reachability.DEPENDS}:
+            return result
+        failed = (c for c in self.connections if c.has_failed)
+        unreached = {ip_of(c.endpoint) for c in failed if c.result is not ConnectResult.REFUSED}
+        is_unproven = all(
+            f.example_route and unreached.isdisjoint(f.endpoints) for f in self.faults
+        )
+        return Reachability.DEPENDS if is_unproven else Reachability.KERNEL
+
+    def with_connections(self, connections: Iterable[Connection]) -> Self:
+        """Add the results of ``--connect``, which show whether the default route leads to pods."""
+        tried = msgspec.structs.replace(self, connections=tuple(connections))
+        if not self.faults or self.passes_other_sources:
+            return tried
+
+        reached = {
+            ip_of(c.endpoint) for c in tried.connections if c.result is ConnectResult.ACCEPTED
+        }
+        faults = (f for f in self.faults if not f.example_route or reached.isdisjoint(f.endpoints))
+        tried = msgspec.structs.replace(tried, faults=tuple(faults))
+        is_undecided = self.result is Reachability.DEPENDS and not self.depends_on_program
+        result = reachability(self.trace) if is_undecided else self.result
+        return msgspec.structs.replace(tried, result=tried.apply_faults(result))

@@ -525,7 +525,7 @@ def _check_kernel(
 
     pod_ranges = (*config.cluster_cidr, *actual.services.pod_ranges)
     missing_routes, inconclusive = check_pod_routes(kernel, family, sample, pod_ranges)
-    yield from missing_routes
+    notes.warnings += [f"{route.text} (should be: {route.expected})" for route in missing_routes]
     notes.not_checked.append(inconclusive)
     if len(sample) < len(ips):
         notes.not_checked.append(f"routes to {len(ips) - len(sample):,} {family.value} endpoints")

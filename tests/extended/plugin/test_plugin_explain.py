@@ -167,6 +167,17 @@ def test_a_missing_route_is_reported_even_if_the_rules_pass(cluster: ExecCluster
     ]
 
 
+def test_a_stale_endpoint_outranks_its_doubtful_route(cluster: ExecCluster) -> None:
+    """A deleted pod takes its route with it, which leaves its IP with the default route."""
+    fault = {"kind": "route-missing", "family": "IPv4", "text": "no route", "example_route": "x"}
+    run = with_fields(with_endpoints(*IPS, "10.64.9.9"), result="depends", faults=[fault])
+    cluster.reset([FakeNode("a", run)], *web_objects())
+
+    result = kubectl_onenth(cluster, "explain", "svc/web")
+
+    assert result.stdout.startswith("shop/web: connections fail on a: the rules have 10.64.9.9")
+
+
 def test_a_node_with_a_stale_endpoint_fails(cluster: ExecCluster) -> None:
     """The node's trace looks healthy until the plugin compares it with the EndpointSlices."""
     cluster.reset(

@@ -15,6 +15,7 @@ from agent.plugin.explain.collect.dns_collector import DnsCollector
 from agent.plugin.explain.collect.path_collector import PathCollector
 from agent.plugin.explain.facts.changes import discard_transient_failures
 from agent.plugin.explain.facts.model import DnsFacts, Facts
+from agent.plugin.explain.facts.node_traces import traces_of
 from agent.plugin.explain.facts.request import ExplainRequest, ServiceClient
 from agent.plugin.objects.nodes import ClusterNode, nodes_to_check
 from agent.plugin.objects.pod_object import ips_by_family
@@ -52,6 +53,10 @@ def collect_facts(agent_runner: AgentRunner, request: ExplainRequest) -> Facts:
         dns.add_to(facts)
 
     discard_transient_failures(facts)
+    for node, response in facts.trace_responses():
+        tried = [each.connection for each in facts.connections.attempts if each.node == node]
+        traces = traces_of(response)
+        traces[:] = [trace.with_connections(tried) for trace in traces]
     if request.deleted_client:
         facts.caveats.insert(
             0, f"Pod {request.deleted_client} was deleted, so this result is for any pod."

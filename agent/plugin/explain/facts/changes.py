@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from agent.diagnostics.checks.check_firewalls import is_network_policy_rule
 from agent.diagnostics.checks.connections import ConnectResult
-from agent.diagnostics.checks.reachability import Reachability, reachability
+from agent.diagnostics.checks.reachability import reachability
 from agent.diagnostics.checks.stability import stable_part
 from agent.diagnostics.trace.packet import ip_of
 from agent.diagnostics.trace.result import Outcome, PathEnd
@@ -134,10 +134,8 @@ def _stable_trace(trace: NodeTrace, changed_ips: set[str], local_ips: set[str]) 
     if not unrouted_ips and outcomes == trace.trace.outcomes:
         return trace
     rules = replace(trace.trace, outcomes=outcomes)
-    result = reachability(rules)
-    if faults and result in {Reachability.PASSES, Reachability.DEPENDS}:
-        result = Reachability.KERNEL
-    return replace(trace, trace=rules, faults=tuple(faults), result=result)
+    trace = replace(trace, trace=rules, faults=tuple(faults))
+    return replace(trace, result=trace.apply_faults(reachability(rules)))
 
 
 def _discard_from_attempts(facts: Facts) -> None:

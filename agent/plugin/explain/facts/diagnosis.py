@@ -108,11 +108,12 @@ def diagnose(traced: NodeTrace, expectations: Sequence[Expectation]) -> Diagnosi
             return DEPENDS_ON_CLIENT
 
     cause = _cause(traced)
+    has_doubtful_route = result is Reachability.DEPENDS and bool(traced.faults)
     if not (traced.trace.endpoints or _is_blocked_by_proxy(traced)):
         # A firewall may have blocked the packet before it reached the Service's rules, so the trace
         # doesn't prove that endpoints are missing from those rules.
         differences = []
-    elif expected and differences and result is Reachability.PASSES:
+    elif expected and differences and (result is Reachability.PASSES or has_doubtful_route):
         cause = differences[0]
         has_stale_endpoint = bool(traced.trace.endpoints - expected.endpoints)
         result = Reachability.STALE if has_stale_endpoint else Reachability.DEPENDS
@@ -152,7 +153,7 @@ def _result_ignoring_programs(traced: NodeTrace) -> Reachability:
     if traced.depends_on_program and traced.result is Reachability.DEPENDS:
         rules_result = reachability(traced.trace, needs_endpoint=not traced.has_listener)
         if rules_result is Reachability.PASSES:
-            return rules_result
+            return traced.apply_faults(rules_result)
     return traced.result
 
 
@@ -233,11 +234,9 @@ def diagnose_untranslated(traced: NodeTrace, text: str, *, is_example: bool) -> 
     if is_example and _depends_on_client(traced):
         return DEPENDS_ON_CLIENT
 
-    result = reachability(traced.trace, needs_endpoint=False)
+    result = traced.apply_faults(reachability(traced.trace, needs_endpoint=False))
     if traced.passes_other_sources:
         result = Reachability.DEPENDS
-    elif result in {Reachability.PASSES, Reachability.DEPENDS} and traced.kernel_faults:
-        result = Reachability.KERNEL
 
     notes = (*traced.kernel_faults.values(), *map(truncate, _conditional_notes(traced.trace)))
     return Diagnosis(

@@ -88,22 +88,22 @@ def test_explain_mentions_node_port_addresses_for_an_ip_without_node_ports(
     assert "nodePortAddresses" in explanation["hints"][0]
 
 
-def test_missing_pod_route_is_reported_if_routes_to_other_nodes_exist(node: Namespace) -> None:
-    """With a route to 10.64.1.0/24 but none to 10.64.2.0/24, ``verify`` reports the latter.
+def test_missing_pod_route_is_a_warning_if_routes_to_other_nodes_exist(node: Namespace) -> None:
+    """With a route to 10.64.1.0/24 but none to 10.64.2.0/24, ``verify`` warns of the latter.
 
     A route to one node's pod CIDR suggests that the CNI plugin should add one for every node.
     """
     node.run(["ip", "route", "add", "10.64.1.0/24", "via", "192.168.0.3"])
     load_nftables(node, NFTABLES)
 
-    (text,) = findings(node)
+    result = report(node, "verify")
 
-    assert re.fullmatch(r"no route to 10\.64\.2\..* except the default route", text)
+    assert result["findings"] == []
+    assert re.search(r"no route to 10\.64\.2\..* except the default route", str(result["warnings"]))
 
 
-@pytest.mark.parametrize("route", ["10.64.1.0/24 via 192.168.0.3", "unreachable 10.64.2.0/24"])
-def test_missing_pod_route_may_also_mean_a_deleted_pod(node: Namespace, route: str) -> None:
-    node.run(["ip", "route", "add", *route.split()])
+def test_missing_pod_route_may_also_mean_a_deleted_pod(node: Namespace) -> None:
+    node.run(["ip", "route", "add", "unreachable", "10.64.2.0/24"])
     load_nftables(node, NFTABLES)
 
     (finding,) = report(node, "verify")["findings"]
@@ -177,7 +177,7 @@ def test_commands_use_the_configured_min_sync_period(
     monkeypatch.setattr("agent.diagnostics.commands.verify.wait_for_sync", periods.append)
     load_nftables(node, NFTABLES)
     (explanation,) = report(node, "explain", "10.96.0.1:80")
-    node.run(["ip", "route", "add", "10.64.1.0/24", "via", "192.168.0.3"])
+    node.run(["ip", "route", "add", "unreachable", "10.64.2.0/24"])
 
     report(node, "verify")
 

@@ -91,9 +91,7 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
         saved = Dump(node.run(["nft", "-j", "list ruleset"]).stdout, "rules.json")
         in_kernel = node.call(lambda: read_failover_table(Family.V4))
 
-    # The only finding is unrelated to the ejection: ``SmallCluster`` creates a dummy Service for
-    # its own use, and that Service's endpoint has no route.
-    assert [finding["kind"] for finding in report["findings"]] == ["route-missing"]
+    assert report["findings"] == []
     assert report["families"][0]["failover"] == "eject"
     assert report["families"][0]["ejected"] == {WEB: [dead.ips[0]]}
     assert report["diff"] == []
