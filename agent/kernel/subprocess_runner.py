@@ -60,11 +60,6 @@ class ToolResult(NamedTuple):
     err: str
     pid: int = 0
 
-    @property
-    def last_error_line(self) -> str:
-        """The last line of stderr, such as a Python exception, or else the exit status."""
-        return self.err.strip().rpartition("\n")[2] or f"exit status {self.status}"
-
 
 class Runner(Protocol):
     """The interface for running a command to completion and capturing its output."""
@@ -90,20 +85,17 @@ class SubprocessRunner:
 
     def run(self, argv: Sequence[str], *, stdin: str = "", timeout: float) -> ToolResult:
         """Run a command as described in ``Runner.run``, escaping invalid UTF-8 in its output."""
-        process = ChildProcess(argv, self._environment, directory="/")
-        return process.wait(stdin=stdin, timeout=timeout)
+        return ChildProcess(argv, self._environment).wait(stdin=stdin, timeout=timeout)
 
 
 class ChildProcess:
     """A running program, for callers that need to choose its environment or to kill it early.
 
-    The process starts immediately, with ``environment`` as its entire environment. ``directory`` is
-    its working directory, by default our own. Errors are raised as described in ``Runner.run``.
+    The process starts immediately, with ``environment`` as its entire environment. Its working
+    directory is ``/``. Errors are raised as described in ``Runner.run``.
     """
 
-    def __init__(
-        self, argv: Sequence[str], environment: Mapping[str, str], *, directory: str | None = None
-    ) -> None:
+    def __init__(self, argv: Sequence[str], environment: Mapping[str, str]) -> None:
         self._argv = argv
         try:
             self._process = subprocess.Popen(
@@ -112,7 +104,7 @@ class ChildProcess:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 env=environment,
-                cwd=directory,
+                cwd="/",
                 start_new_session=True,
                 encoding="utf-8",
                 errors="backslashreplace",

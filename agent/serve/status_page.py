@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import concurrent.futures
-import functools
 import hashlib
 import ipaddress
 import os
@@ -49,7 +48,7 @@ def status_routes(status: Callable[[], Status]) -> dict[str, Handler]:
     """Map each URL path to its handler. ``status`` returns the agent's current status."""
     return {
         "/statusz": _page_handler(status),
-        "/statusz/connections": functools.partial(_require_loopback, _TopRunner().connections),
+        "/statusz/connections": _TopRunner().connections,
     }
 
 
@@ -73,16 +72,6 @@ def _page_handler(status: Callable[[], Status]) -> Handler:
     return handle
 
 
-async def _require_loopback(handler: Handler, request: web.Request) -> web.StreamResponse:
-    """Call ``handler`` only for a loopback client with a safe Host header; otherwise send 403."""
-    client = (request.remote or "").removeprefix("::ffff:")
-    if not client or not ipaddress.ip_address(client).is_loopback:
-        return text(403, "only available from localhost; use kubectl port-forward")
-    if not _ALLOWED_HOST.fullmatch(header(request, hdrs.HOST)):
-        return text(403, "Host header not allowed; use http://127.0.0.1 or http://localhost")
-    return await handler(request)
-
-
 class _TopRunner:
     """Runs ``onenth top``, for one request at a time."""
 
@@ -96,6 +85,12 @@ class _TopRunner:
 
     async def connections(self, request: web.Request) -> web.Response:
         """Respond with the JSON output of ``onenth top``, which is briefly cached."""
+        client = (request.remote or "").removeprefix("::ffff:")
+        if not client or not ipaddress.ip_address(client).is_loopback:
+            return text(403, "only available from localhost; use kubectl port-forward")
+        if not _ALLOWED_HOST.fullmatch(header(request, hdrs.HOST)):
+            return text(403, "Host header not allowed; use http://127.0.0.1 or http://localhost")
+
         async with self._lock:
             started = time.monotonic()
             if started >= self._expires_at:
@@ -108,10 +103,7 @@ class _TopRunner:
 
     async def _run(self) -> Document:
         """Run the command and return its output, or its error with HTTP status 503."""
-        # Don't pass on the agent's ONENTH_* variables. With them, the command might connect to the
-        # API server and list every object, which is expensive.
-        environment = {name: value for name, value in os.environ.items() if "ONENTH_" not in name}
-        process = ChildProcess([*_TOP, *_TOP_FLAGS], python_environment(environment))
+        process = ChildProcess([*_TOP, *_TOP_FLAGS], python_environment(os.environ))
         finished = self._waiter.submit(process.wait, timeout=_COMMAND_TIMEOUT_SECONDS)
         try:
             result = await asyncio.shield(asyncio.wrap_future(finished))

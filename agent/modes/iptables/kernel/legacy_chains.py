@@ -57,7 +57,8 @@ def legacy_chains(family: Family, tables: Sequence[str], runner: Runner) -> set[
     argv = [sys.executable, "-I", str(_PROGRAM), family.value, *tables]
     result = runner.run(argv, timeout=_TIMEOUT_SECONDS)
     if result.status != 0:
-        raise KernelError(result.last_error_line)
+        exception = result.err.strip().rpartition("\n")[2]
+        raise KernelError(exception or f"exit status {result.status}")
     try:
         return msgspec.json.decode(result.out, type=set[str])
     except msgspec.DecodeError as error:
