@@ -15,7 +15,6 @@ import msgspec
 from agent.config.settings import node_settings
 from agent.diagnostics.commands.actual_state import read_actual, rules_in_use
 from agent.diagnostics.commands.objects import has_source, read_objects
-from agent.state.model import Family
 from agent.state.node import node_config, node_port_ips
 from agent.state.store import DesiredState
 
@@ -23,11 +22,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from agent.config.settings import Config
-    from agent.diagnostics.checks.service_index import ServiceIndex
     from agent.diagnostics.commands.actual_state import FamilyRules, RuleSource
     from agent.diagnostics.commands.node_facts import NodeFacts
     from agent.diagnostics.commands.objects import Notify, Objects
     from agent.diagnostics.reader_interface import ActualRules
+    from agent.state.model import Family
     from agent.state.node import KernelFacts
 
 
@@ -57,25 +56,6 @@ def _mode_in_use(actual: Sequence[FamilyRules], config: Config) -> str:
     """Return the active proxy's mode, or the configured mode if no proxy has any rules."""
     with_proxy = [rules.in_use for rules in actual if rules.services.proxy]
     return rules_in_use(with_proxy, actual[0].kube_proxy).mode if with_proxy else config.mode
-
-
-def families_in_use(
-    actual: Sequence[ServiceIndex], config: Config, objects: Objects | None
-) -> set[Family]:
-    """Return the IP families that either have proxy rules or should have them.
-
-    A family should have rules if it is enabled and a Service uses it. If ``objects`` is None, the
-    cluster's Services are unknown, so the existing rules decide. Every cluster has at least one
-    Service, though, so if the rules contain none, assume that an IPv4 Service is missing.
-    """
-    needed: set[Family] = set()
-    if objects:
-        for record in objects.store:
-            needed.update(family for family, ports in record.ports.items() if ports)
-    elif not any(entry.service for services in actual for entry in services.entries):
-        needed = {Family.V4}  # every cluster has at least the "kubernetes" Service
-    needed &= set(config.ip_families or Family)
-    return needed | {services.family for services in actual if services.proxy}
 
 
 def prepare_desired_state(

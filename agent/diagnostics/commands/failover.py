@@ -63,18 +63,15 @@ class FailoverCheck(NamedTuple):
     not_checked: str = ""
 
 
-def read_failover_table(family: Family) -> ActualTable | None:
-    """Read the table from the kernel, and record in the result whether an agent is running.
-
-    Returns None if the table doesn't exist. Raises KernelError if it can't be read.
-    """
-    table = read_table(family)
-    return msgspec.structs.replace(table, has_agent=agent_is_running()) if table else None
-
-
 def failover_table_of(rules: FamilyRules, options: RuleSource) -> ActualTable | None:
-    """Return the table from the same source as the rules (dump or kernel), or None if absent."""
-    return rules.saved_failover if options.file else read_failover_table(rules.family)
+    """Return the table from the same source as the rules (dump or kernel), or None if absent.
+
+    Raises KernelError if the kernel's table can't be read.
+    """
+    if options.file:
+        return rules.saved_failover
+    table = read_table(rules.family)
+    return msgspec.structs.replace(table, has_agent=agent_is_running()) if table else None
 
 
 def apply_ejections(table: ActualTable | None, options: RuleSource, objects: Objects) -> None:

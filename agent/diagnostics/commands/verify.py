@@ -37,11 +37,7 @@ from agent.diagnostics.checks.stability import (
     wait_for_sync,
 )
 from agent.diagnostics.commands.actual_state import rules_in_use
-from agent.diagnostics.commands.desired_state import (
-    families_in_use,
-    prepare_desired_for,
-    read_actual_and_desired,
-)
+from agent.diagnostics.commands.desired_state import prepare_desired_for, read_actual_and_desired
 from agent.diagnostics.commands.failover import (
     apply_ejections,
     check_missing_table,
@@ -309,16 +305,24 @@ def _missing_from_dump(actual: Sequence[FamilyRules]) -> Iterator[str]:
 def _families_to_check(
     actual: Sequence[FamilyRules], config: Config, objects: Objects | None
 ) -> Sequence[FamilyRules]:
-    """Return the rules of the IP families in use, falling back to the first family.
+    """Return the IP families that have proxy rules or should, falling back to the first family.
 
-    A family is skipped if its only proxy rules are leftovers from another mode.
+    A family should have rules if it is enabled and a Service uses it. A family is skipped if its
+    only proxy rules are leftovers from another mode.
     """
-    families = families_in_use([rules.services for rules in actual], config, objects)
+    needed: set[Family] = set()
+    if objects:
+        for record in objects.store:
+            needed.update(family for family, ports in record.ports.items() if ports)
+    elif not any(entry.service for rules in actual for entry in rules.services.entries):
+        needed = {Family.V4}  # every cluster has at least the "kubernetes" Service
+    needed &= set(config.ip_families or Family)
+
     serving = {rules.in_use.mode for rules in actual if rules.services.is_attached}
     to_check = []
     for rules in actual:
         has_only_leftovers = serving and rules.services.proxy and rules.in_use.mode not in serving
-        if rules.family in families and not has_only_leftovers:
+        if (rules.services.proxy or rules.family in needed) and not has_only_leftovers:
             to_check.append(rules)
     return to_check or actual[:1]
 

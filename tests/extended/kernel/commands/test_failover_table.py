@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from msgspec.structs import replace
 
-from agent.diagnostics.commands.failover import read_failover_table
+from agent.diagnostics.failover.reader import read_table
 from agent.diagnostics.failover.saved_table import parse_table
 from agent.diagnostics.reader_interface import Dump
 from agent.state.model import Family
@@ -89,7 +89,7 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str, tmp_p
         )
         rows = as_json(node, "top", "--once", "--interval=0", "--filter=web")["rows"]
         saved = Dump(node.run(["nft", "-j", "list ruleset"]).stdout, "rules.json")
-        in_kernel = node.call(lambda: read_failover_table(Family.V4))
+        in_kernel = node.call(lambda: read_table(Family.V4))
 
     assert report["findings"] == []
     assert report["families"][0]["failover"] == "eject"
