@@ -540,17 +540,20 @@ def from_any_source(packet: Packet, pod_ranges: Iterable[str] = ()) -> Packet:
 
 
 def check_tunnel(
-    chains: Iterable[BaseChain], host: Host, tunnel: Tunnel, node_ip: str, pod_ranges: Iterable[str]
+    chains: Iterable[BaseChain], host: Host, tunnel: Tunnel, services: ServiceIndex
 ) -> Iterator[Finding]:
-    """Yield a finding if a VXLAN tunnel's UDP packets to ``node_ip`` are blocked from all nodes.
+    """Yield a finding if a VXLAN tunnel's UDP packets to this node are blocked from all nodes.
 
     Raises the same exceptions as ``trace``.
     """
+    node_ip = tunnel.local or node_address(services, host)
     family = Family.of(node_ip)
+    if family is not services.family:
+        return
     packet = Packet(
         family, "udp", EXAMPLE_EXTERNAL_IPS[family], node_ip, tunnel.port, tunnel.underlay
     )
-    only_pods = [cidr for cidr in pod_ranges if not contains(cidr, node_ip)]
+    only_pods = [cidr for cidr in services.pod_ranges if not contains(cidr, node_ip)]
     outcomes = trace(chains, from_any_source(packet, only_pods), host).outcomes
     rule = max(outcomes, key=lambda outcome: outcome.probability).by
     if rule and all(outcome.end in {PathEnd.DROPPED, PathEnd.REJECTED} for outcome in outcomes):

@@ -48,13 +48,13 @@ from agent.kernel.route_table import list_tunnels
 from agent.node.kernel_settings import ForwardedClient, check_bridges, check_kernel_settings
 from agent.node.pod_routes import check_pod_routes
 from agent.state.addresses import contains, is_loopback, split_endpoint
-from agent.state.model import Algorithm, Family
+from agent.state.model import Algorithm
 from agent.state.services import INVALID_ANNOTATION
 from agent.state.topology import select
 from agent.text import unique
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from agent.diagnostics.checks.connections import Connection
     from agent.diagnostics.commands.actual_state import FamilyRules
@@ -470,25 +470,14 @@ class Explainer:
         if sender.interface and sender.source in reached_ips:
             findings += check_hairpin(kernel, family, sender.source, sender.interface)
         missing_routes, _ = check_pod_routes(kernel, family, endpoints, self._services.pod_ranges)
-        return [
-            *findings,
-            *missing_routes,
-            *self._tunnel_faults(kernel, [*endpoints, sender.source]),
-        ]
+        findings += missing_routes
 
-    def _tunnel_faults(self, kernel: KernelQueries, addresses: Sequence[str]) -> Iterator[Finding]:
-        """Report firewall rules that block the VXLAN tunnels through which these IPs are routed."""
-        interfaces = kernel.routes(addresses).values() if self._tunnels else ()
+        interfaces = kernel.routes([*endpoints, sender.source]).values() if self._tunnels else ()
         for tunnel in self._tunnels:
-            node_ip = tunnel.local or self._node_ip
-            if tunnel.name in interfaces and Family.of(node_ip) is self._rules.family:
-                yield from check_tunnel(
-                    self._rules.base_chains(),
-                    self._host,
-                    tunnel,
-                    node_ip,
-                    self._services.pod_ranges,
-                )
+            if tunnel.name in interfaces:
+                chains = self._rules.base_chains()
+                findings += check_tunnel(chains, self._host, tunnel, self._services)
+        return findings
 
     def _passes_to_endpoint(self, address: str, result: Trace) -> bool:
         """Return whether the packet can pass and is addressed directly to a pod or an endpoint.

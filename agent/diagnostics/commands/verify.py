@@ -29,7 +29,7 @@ from agent.diagnostics.checks.explain_target import service_argument
 from agent.diagnostics.checks.inferred_settings import differing_settings
 from agent.diagnostics.checks.peers import Peers, find_peers
 from agent.diagnostics.checks.reachability import Reachability, reachability
-from agent.diagnostics.checks.sender import find_sender, node_address
+from agent.diagnostics.checks.sender import find_sender
 from agent.diagnostics.checks.stability import (
     TERMINATING,
     Observation,
@@ -428,21 +428,14 @@ def _check_firewalls(
         notes.warnings += report.warnings
         if report.untraced:
             notes.not_checked.append(f"firewalls for {abbreviate_list(report.untraced)}")
-        findings += _check_tunnels(node_rules)
+        interfaces = set(map(node.host.route, node_rules.peers.pods))
+        for tunnel in list_tunnels() if interfaces else ():
+            if tunnel.name in interfaces:
+                findings += check_tunnel(node_rules.chains, node.host, tunnel, rules.services)
         notes.not_checked.append(_inconclusive_firewall_note(rules, node))
     except (ParseError, TraceLimitError) as error:
         notes.not_checked.append(f"firewalls in {rules.in_use.where}: {error}")
     return findings
-
-
-def _check_tunnels(rules: NodeRules) -> Iterator[Finding]:
-    interfaces = set(map(rules.host.route, rules.peers.pods))
-    for tunnel in list_tunnels() if interfaces else ():
-        node_ip = tunnel.local or node_address(rules.services, rules.host)
-        if tunnel.name in interfaces and Family.of(node_ip) is rules.services.family:
-            yield from check_tunnel(
-                rules.chains, rules.host, tunnel, node_ip, rules.services.pod_ranges
-            )
 
 
 def _node_rules(rules: FamilyRules, node: NodeFacts, objects: Objects | None) -> NodeRules:
