@@ -126,14 +126,12 @@ def for_address(
         yield f"{target.port} is a node port of {service}; {hint}"
 
 
-def for_endpoints(destination: ServiceDestination, cluster: Cluster) -> Iterator[str]:
-    """Yield the reasons why a destination has no usable endpoint, based on its EndpointSlices."""
-    for record, port in cluster.ports():
-        if (port.name, port.protocol) == (destination.service, destination.protocol):
-            for reason in explain_no_endpoints(record, port, cluster.node):
-                yield f"No endpoint: {reason}"
-            return
-    yield cluster.cite_source(f"there is no Service port {destination.service}")
+def for_endpoints(name: str, cluster: Cluster) -> list[str]:
+    """Return the reasons why a Service port has no usable endpoint, based on its EndpointSlices."""
+    owner = cluster.port(name)
+    if owner is None:
+        return [cluster.cite_source(f"there is no Service port {name}")]
+    return [f"No endpoint: {reason}" for reason in explain_no_endpoints(*owner, cluster.node)]
 
 
 def for_node_port(
@@ -222,16 +220,15 @@ def _for_service(target: ExplainTarget, clusters: Iterable[Cluster]) -> list[str
     names: set[str] = set()
     hints: list[str] = []
     for cluster in clusters:
-        ports = [
-            (record, port) for record, port in cluster.ports() if str(record.key) == target.service
-        ]
-        choices = ((port.port_name, port.port, (record, port)) for record, port in ports)
+        ports = [port for record, port in cluster.ports() if str(record.key) == target.service]
+        choices = ((port.port_name, port.port, port.name) for port in ports)
         if matching := matching_ports(target, choices):
-            return list(_missing_rules(*matching[0], cluster))
+            missing = cluster.cite_source(missing_rules_text(matching[0], cluster.node.family))
+            return [missing, *for_endpoints(matching[0], cluster)]
 
         # The requested Service port wasn't found in this IP family. Prepare a hint with the most
         # specific reason available, in case the port is missing from the other family too.
-        names |= {f"{port.port_name or '(no name)'} ({port.port})" for _, port in ports}
+        names |= {f"{port.port_name or '(no name)'} ({port.port})" for port in ports}
         fact = cluster.objects.no_cluster_ip_reasons.get(target.service, "there is no such Service")
         if names:
             fact = f"it has no port {target.port_name}; its ports: {', '.join(sorted(names))}"
@@ -241,9 +238,3 @@ def _for_service(target: ExplainTarget, clusters: Iterable[Cluster]) -> list[str
             fact = f"the Service is too large and only partially served: {excess}"
         hints = [cluster.cite_source(fact)]
     return hints
-
-
-def _missing_rules(record: ServiceRecord, port: ServicePort, cluster: Cluster) -> Iterator[str]:
-    yield cluster.cite_source(missing_rules_text(port.name, cluster.node.family))
-    for reason in explain_no_endpoints(record, port, cluster.node):
-        yield f"No endpoint: {reason}"

@@ -425,7 +425,7 @@ class Explainer:
                 yield POSSIBLE_HEALTH_CHECK
         elif not any(_reached_endpoints(result)):
             if self._cluster is not None and destination.service:
-                yield from explain_hints.for_endpoints(destination, self._cluster)
+                yield from explain_hints.for_endpoints(destination.service, self._cluster)
             source = explanation.sender.source
             yield from explain_hints.for_sender(source, destination, self._services)
 
