@@ -560,3 +560,14 @@ def test_an_endpoint_that_is_a_cluster_ip_does_not_pass(cluster: ExecCluster) ->
 
     assert diagnosis["result"] == "fails"
     assert diagnosis["notes"][0].startswith("The endpoint 10.96.0.2 is a cluster IP, but")
+
+
+def test_the_cluster_ip_of_another_proxy_needs_no_rules(cluster: ExecCluster) -> None:
+    service, *others = web_objects(clusterIP="10.96.7.7", clusterIPs=["10.96.7.7"])
+    service["metadata"]["labels"] = {"service.kubernetes.io/service-proxy-name": "other"}
+    cluster.reset(healthy_nodes(1), service, *others)
+
+    result = kubectl_onenth(cluster, "explain", "10.96.7.7:80")
+
+    assert "shop/web, which uses another proxy" in " ".join(result.output.split())
+    assert result.exit_code == 2

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.cluster.objects import Ingress, Key, key_of
+from agent.cluster.objects import LABEL_PROXY_NAME, Ingress, Key, key_of
 from agent.diagnostics.checks.explain_target import parse_target
 from agent.errors import InspectionError
 from agent.plugin.explain.collect.dns_collector import DnsCollector
@@ -186,6 +186,9 @@ def _describe_address(api: ClusterClient, facts: Facts) -> str:
         return f"{address} is the address of pod {pod.namespace}/{pod.name}"
 
     for service in api.services(""):
+        has_other_proxy = LABEL_PROXY_NAME in (service.metadata.labels or {})
+        if has_other_proxy and address in (service.spec.cluster_ips or ()):
+            return f"{address} belongs to the Service {key_of(service)}, which uses another proxy"
         balancer = service.status.load_balancer if service.status else None
         if balancer and Ingress(address, "Proxy") in (balancer.ingress or ()):
             return f"{address} is a load balancer that proxies to the Service {key_of(service)}"
