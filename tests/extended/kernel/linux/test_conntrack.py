@@ -227,7 +227,7 @@ def test_data_acknowledged_through_a_flowtable_is_not_reported(cluster: Cluster)
         pytest.skip("this kernel has no flowtables: run `make vm`")
     node.write_sysctl(timeout, 3)
     flowtable = f"flowtable fast {{ hook ingress priority 0; devices = {{ {BRIDGE} }}; }}"
-    chain = "chain offload { type filter hook forward priority 0; flow add @fast; }"
+    chain = "chain forward { type filter hook forward priority 0; flow add @fast; }"
     node.run(["nft", f"table inet firewall {{ {flowtable}; {chain}; }}"])
 
     def is_offloaded() -> bool:
