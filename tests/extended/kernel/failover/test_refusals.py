@@ -402,7 +402,7 @@ def pod_can_be_steered_to_itself(cluster: FailoverCluster) -> None:
     ),
     everywhere=True,
 )
-def retry_after_a_hairpin_is_masqueraded_like_a_first_attempt(
+def retry_after_a_hairpin_has_the_usual_source(
     cluster: FailoverCluster, fault: str, algorithm: str, kind: str
 ) -> None:
     """A pod's SYN to itself is always masqueraded, but one to another pod only for a node port."""
