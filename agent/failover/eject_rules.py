@@ -30,8 +30,10 @@ if TYPE_CHECKING:
 
 #: Magic sequence number of the SYN-ACK that the agent forges to reset a client's connection.
 RESET_TRIGGER_SEQUENCE = 0x6F6E656E
-#: Identifies an entry that is being reset. A conntrack mark won't do, as firewalls overwrite those.
 _REPLY_TUPLE = f"{ENDPOINT} . ct reply proto-src . ct reply ip daddr . ct reply proto-dst"
+#: Matches an entry that is being reset. A new connection can reuse either tuple right away, so this
+#: checks both. A conntrack mark won't do, as firewalls overwrite those.
+_IS_BEING_RESET = f"{_REPLY_TUPLE} @reset-entries {CONNECTION} @resetting"
 #: The combined size of the largest IPv4 and TCP headers. Any longer packet carries data.
 _MAX_HEADER_BYTES = 120
 
@@ -105,7 +107,7 @@ def _reply_tracking_chains() -> dict[str, NftChain]:
     recheck = commented(f"{ENDPOINT} @just-replied {clear}", "a reply has just arrived")
     # Handles a packet from an endpoint to a client, at most once per endpoint every 0.2 s.
     record_reply = (
-        commented(f"meta l4proto tcp {_REPLY_TUPLE} @reset-entries accept", "a reset is no reply"),
+        commented(f"meta l4proto tcp {_IS_BEING_RESET} accept", "a reset is no reply"),
         commented(f"add @just-replied {{ {ENDPOINT} }}", "pause tracking before clearing the sets"),
         commented(clear, "no longer awaiting a reply"),
         commented(f"update @last-reply {{ {ENDPOINT} }}", "record the time of the reply"),
@@ -186,7 +188,7 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
     # invalid, the ``late`` chain would take it for a reply from the dead endpoint.
     stray_trigger = commented(f"{is_trigger} notrack", "forged SYN-ACK without a conntrack entry")
     is_ack = "tcp flags & (syn | ack | rst) == ack"  # ECN can add flags to any ACK
-    tracked = commented(f"{is_ack} {_REPLY_TUPLE} @reset-entries {verdict}", "reset while tracked")
+    tracked = commented(f"{is_ack} {_IS_BEING_RESET} {verdict}", "reset while tracked")
     reject = (
         # This must precede DNAT, which drops a local client's packet if the endpoint has no route.
         # Requiring "assured" leaves out the entries that a client can create without any reply.

@@ -186,6 +186,16 @@ def client_can_connect_again_from_the_same_port(cluster: FailoverCluster, path: 
     assert outcome[0].isdigit()
 
 
+@scenarios.add(*FAMILIES)
+def connection_that_inherits_a_reply_tuple_survives(cluster: FailoverCluster, family: int) -> None:
+    """Masquerading can give any client the source port of a connection that was just reset."""
+    (live,) = cluster.endpoints(1, family)
+    removed_from, ready_in = cluster.service([live]), cluster.service([live])
+    port = stall_until_reset(cluster, removed_from, live)
+    live.filter()
+    assert cluster.outcomes(ready_in, 1, source_port=port) == {live.ip: 1}
+
+
 @scenarios.add({"unacknowledged": "fin"}, {"unacknowledged": "large write"})
 def retransmissions_without_psh_count(cluster: FailoverCluster, unacknowledged: str) -> None:
     dead, successor = cluster.endpoints(2)
