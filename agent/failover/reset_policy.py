@@ -3,8 +3,9 @@
 A connection is *stalled* if its client has sent data that the endpoint hasn't acknowledged. An
 endpoint is *abandoned* if Kubernetes has removed it or marked it unready, and its Service port has
 another ready endpoint. Most abandoned endpoints are healthy pods that are draining, so nothing is
-reset until connections have been stalled on one for ten seconds, with no reply to any client. They
-share that timer, so that a connection pool waits only once.
+reset until connections have been stalled on one for ten seconds, with no reply to any client. A
+client's connections share that timer, so that its pool waits only once. Other clients don't,
+because a client that a NetworkPolicy denies can stall on a healthy pod.
 
 With ``failover`` set to ``full``, all connections to a node are reset as well, once
 ``agent.failover.node_detector`` has confirmed that the node is dead.
@@ -24,8 +25,8 @@ if TYPE_CHECKING:
     from agent.state.ejection import Ejection
     from agent.state.removed_endpoints import RemovedEndpoints
 
-#: ``(a Service port's address, endpoint IP)``
-TimerKey = tuple[tuple[str, int], str]
+#: ``(a Service port's address, endpoint IP, client IP)``
+TimerKey = tuple[tuple[str, int], str, str]
 
 _STALL_SECONDS = 10.0
 #: How long a timer that has run out is kept after its last stalled connection.
@@ -66,7 +67,7 @@ class Stall(NamedTuple):
 
 
 class StallTimer:
-    """Measures how long each abandoned endpoint of a Service port has kept connections stalled."""
+    """Measures how long each abandoned endpoint of a Service port has kept each client stalled."""
 
     def __init__(self, is_abandoned: Callable[[tuple[str, int], str], bool]) -> None:
         self._is_abandoned = is_abandoned
@@ -104,7 +105,7 @@ class StallTimer:
             for key, (first, last) in previous.items()
             if last - first >= _STALL_SECONDS
             and now - last < _RETENTION_SECONDS
-            and self._is_abandoned(*key)
+            and self._is_abandoned(*key[:2])
         }
         for stall in stalls.values():
             # A client that gave up during a brief outage stays listed, but proves nothing.

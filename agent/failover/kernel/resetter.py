@@ -119,7 +119,8 @@ class Resetter(Worker):
             if destination and (ip := entry.endpoint[0]) in silent_since:
                 port = destination.port  # all of its addresses share a timer
                 address = (port.cluster_ip, port.port) if port.cluster_ip else entry.destination
-                stalls[connection] = Stall((address, ip), silent_since[ip], sent_at[connection])
+                timer = address, ip, conntrack.client_of(self._family, entry)[0]
+                stalls[connection] = Stall(timer, silent_since[ip], sent_at[connection])
         return [entries[connection] for connection in self._timer.expired(stalls, time.monotonic())]
 
     def _is_abandoned(self, address: tuple[str, int], ip: str) -> bool:

@@ -118,7 +118,7 @@ def pool_waits_only_once(cluster: FailoverCluster, family: int) -> None:
     dead, other, successor = cluster.endpoints(3, family)
     service, control = cluster.service([dead]), cluster.service([other])
     with (
-        cluster.connect(service, 1, "external node-port") as pooled,
+        cluster.connect(service, 1, "pod node-port") as pooled,
         cluster.connect(control, 1) as waiting,
     ):
         pooled.wait(), waiting.wait()
@@ -194,6 +194,18 @@ def connection_that_inherits_a_reply_tuple_survives(cluster: FailoverCluster, fa
     port = stall_until_reset(cluster, removed_from, live)
     live.filter()
     assert cluster.outcomes(ready_in, 1, source_port=port) == {live.ip: 1}
+
+
+@scenarios.add()
+def denied_client_does_not_shorten_the_wait_of_another(cluster: FailoverCluster) -> None:
+    (live,) = cluster.endpoints(1)
+    service = cluster.service([live])
+    with cluster.connect(service, 1, "external node-port") as other:
+        other.wait()
+        stall_until_reset(cluster, service, live)
+        # The sixth transmission, about three seconds after the first, gets through.
+        live.filter("tcp flags & psh == psh numgen inc mod 6 != 5 drop")
+        assert other.peers() == [live.ip]
 
 
 @scenarios.add({"unacknowledged": "fin"}, {"unacknowledged": "large write"})
