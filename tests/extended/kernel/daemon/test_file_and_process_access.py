@@ -30,7 +30,8 @@ INJECTION = "$(touch /tmp/owned);`id`|sh -c 'x' -j ACCEPT\n-A INPUT -j ACCEPT"
 ALLOWED_ARGUMENTS = re.compile(
     rf"{ROOT}/agent/modes/iptables/kernel/legacy_chains_program\.py|-I|IPv[46]|"
     r"ip6?tables(-save|-restore)?|--version|--noflush|--counters|--file|-|-w|5|-[tSLnc]"
-    r"|filter|nat|mangle|raw|INPUT|FORWARD|OUTPUT|PREROUTING|POSTROUTING|KUBE-PROXY-CANARY|KUBE-FIREWALL"
+    r"|filter|nat|mangle|raw|INPUT|FORWARD|OUTPUT|PREROUTING|POSTROUTING"
+    r"|KUBE-(PROXY-CANARY|FIREWALL|MARK-MASQ|POSTROUTING)"
 )
 ALLOWED_BINARIES = re.compile(rf"/usr/sbin/(xtables-(nft|legacy)-multi|nft)|{sys.executable}")
 ALLOWED_ENV_VARS = {"PATH", "LC_ALL", "LANG", "XTABLES_LOCKFILE", "XTABLES_LIBDIR"}
