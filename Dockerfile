@@ -33,7 +33,6 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/cache/debconf/*-old /var/log/* \
       /usr/share/man/* /usr/share/locale/* \
  && find /usr/share/doc -type f ! -name copyright -delete \
- && find /usr/share/doc -xtype l -delete \
  && groupadd --gid 65532 onenth \
  && useradd --uid 65532 --gid 65532 --home-dir / --no-create-home onenth
 COPY --from=build /opt/onenth /opt/onenth

@@ -103,10 +103,13 @@ def test_image_has_no_build_or_install_tools(docker: Docker) -> None:
 
 
 def test_image_keeps_the_copyright_notice_of_every_debian_package(docker: Docker) -> None:
-    """A locally built substitute for the base image has no notices for its own packages."""
+    """A locally built substitute for the base image has no notices for its own packages.
+
+    Some packages link to another one's notice, so the resolved paths are compared.
+    """
     script = (
         "for name in $(dpkg-query --show --showformat '${Package} '); do"
-        " [ -s /usr/share/doc/$name/copyright ] || echo $name; done"
+        " notice=/usr/share/doc/$name/copyright; [ -s $notice ] || readlink -m $notice; done"
     )
     missing_in_base = docker("run", "--rm", "--network", "none", BASE, "sh", "-c", script)
     assert set(run_in_image(docker, "sh", "-c", script).split()) <= set(missing_in_base.split())
