@@ -57,6 +57,14 @@ class SyncPeriods(msgspec.Struct, frozen=True):
     audit_period: float = 30.0  # time between audits; also caps the retry backoff
 
 
+class _RepairSeries(msgspec.Struct):
+    """Consecutive repairs, with the end time and the cost in seconds of the last one."""
+
+    count: int = 0
+    finished_at: float = -math.inf
+    cost: float = 0.0
+
+
 class SyncScheduler:
     """Schedules the syncs and audits of one IP family.
 
@@ -88,11 +96,11 @@ class SyncScheduler:
         self._interval_ends_at = -math.inf  # when the next sync could start without burst credit
         self._retry_at: float | None = None
         self._full_at = math.inf
-        self._repairs = 0  # consecutive repairs; drives the repair backoff
+        # These back off separately, so that cheap repairs don't delay the one after a flush.
+        self._partial_repairs = _RepairSeries()
+        self._full_repairs = _RepairSeries()
+        self._repairs = self._partial_repairs  # the series of the latest request
         self._repair_at = math.inf
-        self._repaired_at = -math.inf
-        self._is_repair_full = False
-        self._repair_costs: dict[bool, float] = {}  # of the last repair, by ``_is_repair_full``
         self.is_repair_pending = False  # drift was found, and no sync has succeeded since
 
     def request(self) -> None:
@@ -106,17 +114,15 @@ class SyncScheduler:
 
     def request_repair(self, *, full: bool) -> None:
         """Request a full or partial sync to revert drift. Only the repair backoff can delay it."""
-        if self._clock() - self._repaired_at >= _REPAIR_RESET_SECONDS:
-            self._repairs = 0
+        repairs = self._repairs = self._full_repairs if full else self._partial_repairs
+        if self._clock() - repairs.finished_at >= _REPAIR_RESET_SECONDS:
+            repairs.count = 0
         delay = 0.0
-        if (retries := self._repairs - _MAX_IMMEDIATE_REPAIRS) >= 0:
-            maximum = max_repair_delay(self._repair_costs.get(full, 0.0))
+        if (retries := repairs.count - _MAX_IMMEDIATE_REPAIRS) >= 0:
+            maximum = min(max_repair_delay(repairs.cost), self._periods.audit_period)
             delay = backoff_delay(retries, initial=_INITIAL_BACKOFF_SECONDS, maximum=maximum)
-        self._repair_at = max(
-            self._repaired_at + min(delay, self._periods.audit_period), self._clock()
-        )
-        self._repairs += 1
-        self._is_repair_full = full
+        self._repair_at = max(repairs.finished_at + delay, self._clock())
+        repairs.count += 1
         self.is_repair_pending = True
 
     def sync_at(self) -> float:
@@ -173,8 +179,8 @@ class SyncScheduler:
 
         if self.is_repair_pending:
             self.is_repair_pending = False
-            self._repaired_at = self._clock()
-            self._repair_costs[self._is_repair_full] = cost
+            self._repairs.finished_at = self._clock()
+            self._repairs.cost = cost
         if full:
             self._full_at = full_at
 

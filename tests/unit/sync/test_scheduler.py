@@ -255,11 +255,12 @@ def test_repair_backoff_stops_at_four_times_the_cost(cost: float, delays: list[f
     assert repair_delays(ManualScheduler(), 9, cost=cost, full=True) == [0, 0, 0, *delays]
 
 
-def test_partial_repair_does_not_inherit_the_backoff_of_full_ones() -> None:
+@pytest.mark.parametrize("full", [False, True])
+def test_partial_and_full_repairs_back_off_separately(*, full: bool) -> None:
     manual = ManualScheduler()
-    repair_delays(manual, 9, cost=20, full=True)
+    repair_delays(manual, 9, cost=2, full=not full)
 
-    assert repair_delays(manual, 1, cost=0.125, full=False) == [1]
+    assert repair_delays(manual, 4, cost=2, full=full) == [0, 0, 0, 1]
 
 
 def test_full_sync_can_be_scheduled() -> None:
