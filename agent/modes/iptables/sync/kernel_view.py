@@ -70,16 +70,19 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     desired = rules.tables()
     view = KernelView({}, {}, {})
     tables: dict[str, dict[str, tuple[str, ...]]] = {}
-    if kernel.has_notifications and all(read_chain(kernel, *chain) == [] for chain in NEVER_EMPTY):
-        # On nft, listing thousands of empty chains would only delay the repair.
-        view.chains = {("nat", name): None for name in kernel.chains("nat")}
-        tables["nat"] = _read_built_in_chains(kernel, "nat", rules.node)
-    for table in sorted({"filter", "nat"} - tables.keys()):
+    # On nft, listing thousands of empty chains would only delay the repair.
+    is_flushed = _is_nft_nat_flushed(kernel)
+    for table in ("filter",) if is_flushed else ("filter", "nat"):
         try:
             tables[table] = parse_table(kernel.save(table), table, desired[table])
         except DumpTimeoutError as error:
             view.dump_error = error
             tables[table] = _read_built_in_chains(kernel, table, rules.node)
+
+    # An nft table is read in batches, and a flush in the meantime invalidates the earlier ones.
+    if is_flushed or _is_nft_nat_flushed(kernel):
+        view.chains = {("nat", name): None for name in kernel.chains("nat")}
+        tables["nat"] = _read_built_in_chains(kernel, "nat", rules.node)
 
     for table, chains in tables.items():
         desired[table][chain_names.CANARY] = ()
@@ -101,6 +104,10 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     view.rejects = _rejects(tables["filter"], desired["filter"])
     view.jumps = _outdated_jumps(tables, rules.node)
     return view
+
+
+def _is_nft_nat_flushed(kernel: Kernel) -> bool:
+    return kernel.has_notifications and not any(read_chain(kernel, *chain) for chain in NEVER_EMPTY)
 
 
 def _rejects(

@@ -444,6 +444,23 @@ def test_flushed_nat_table_is_rewritten_at_once_without_a_dump(
     assert (node.repair().transactions, dumped, node.kernel.texts("nat")) == (1, ["filter"], intact)
 
 
+def test_flush_during_a_dump_is_repaired_by_the_same_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = notified_node(services=1)
+    intact = node.kernel.texts("nat")
+    save = node.kernel.save
+
+    def save_and_flush(table: str) -> str:
+        dump = save(table)
+        if table == "nat":
+            node.kernel.flush(table)
+        return dump
+
+    monkeypatch.setattr(node.kernel, "save", save_and_flush)
+    node.syncer.sync(node.store, full=True)
+
+    assert node.kernel.texts("nat") == intact
+
+
 def audits_by_second(node: AuditedNode, seconds: range, *, losses: int = 0) -> dict[int, list[str]]:
     """Audit at each of ``seconds``, and return the endpoint chains that were read at each time."""
     read: dict[int, list[str]] = {}
