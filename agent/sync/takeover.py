@@ -154,13 +154,16 @@ class ConflictDetector:
         self.ongoing = False  # another program keeps changing the rules
         self._audits: deque[bool] = deque(maxlen=_AUDIT_WINDOW)
         self._has_drift = False
+        self._has_returned = False
 
     def record_drift(self) -> None:
         """Record drift found between periodic audits, to be counted by the next ``update``."""
         self._has_drift = True
 
     def update(self, *, drift: bool, returned: bool) -> bool:
-        """Record the result of a periodic audit, and return whether ``ongoing`` changed.
+        """Record the result of a periodic audit, and return whether to report it.
+
+        It should be reported if ``ongoing`` changed, or if another proxy has just been identified.
 
         Args:
             drift: Whether the audit found drift.
@@ -169,8 +172,10 @@ class ConflictDetector:
         self._audits.append(drift or self._has_drift)
         self._has_drift = False
         before = self.ongoing
+        is_new_proxy = returned and not self._has_returned
+        self._has_returned = returned
 
         # Once started, a conflict lasts until none of the recent audits has found drift.
         threshold = 1 if before else _CONFLICT_THRESHOLD
         self.ongoing = returned or sum(self._audits) >= threshold
-        return self.ongoing is not before
+        return self.ongoing is not before or is_new_proxy

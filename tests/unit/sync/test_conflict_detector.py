@@ -65,3 +65,11 @@ def test_controller_reports_the_start_and_end_of_a_conflict() -> None:
     assert during == [(V4, True, set())]
     assert repaired
     assert harness.notes.of(ConflictChanged) == [(V4, True, set()), (V4, False, set())]
+
+
+def test_a_proxy_that_appears_during_a_conflict_is_reported_once() -> None:
+    conflict = ConflictDetector()
+    for _ in range(3):
+        conflict.update(drift=True, returned=False)
+
+    assert [conflict.update(drift=False, returned=True) for _ in range(2)] == [True, False]
