@@ -25,9 +25,6 @@ if TYPE_CHECKING:
     from agent.state.ejection import Ejection
     from agent.state.removed_endpoints import RemovedEndpoints
 
-#: ``(a Service port's address, endpoint IP, client IP)``
-TimerKey = tuple[tuple[str, int], str, str]
-
 _STALL_SECONDS = 10.0
 #: How long a timer that has run out is kept after its last stalled connection.
 _RETENTION_SECONDS = 30.0
@@ -38,6 +35,14 @@ _RETRANSMISSION_SECONDS = 0.5
 _TOLERATED_OUTAGE_SECONDS = 6.0
 #: How long the endpoint gets to reply to the first packet that outlasts an outage.
 _REPLY_SECONDS = 1.0
+
+
+class TimerKey(NamedTuple):
+    """Identifies the connections that share a timer."""
+
+    service_address: tuple[str, int]
+    endpoint_ip: str
+    client_ip: str
 
 
 class Stall(NamedTuple):
@@ -105,7 +110,7 @@ class StallTimer:
             for key, (first, last) in previous.items()
             if last - first >= _STALL_SECONDS
             and now - last < _RETENTION_SECONDS
-            and self._is_abandoned(*key[:2])
+            and self._is_abandoned(key.service_address, key.endpoint_ip)
         }
         for stall in stalls.values():
             # A client that gave up during a brief outage stays listed, but proves nothing.

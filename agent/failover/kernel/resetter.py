@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from agent.failover.kernel.raw_sender import RawSender
 from agent.failover.kernel.table import ReplyReader
-from agent.failover.reset_policy import Stall, StallTimer
+from agent.failover.reset_policy import Stall, StallTimer, TimerKey
 from agent.kernel import conntrack
 from agent.kernel.netlink import NetlinkSocket
 from agent.kernel.worker import Worker
@@ -119,7 +119,7 @@ class Resetter(Worker):
             if destination and (ip := entry.endpoint[0]) in silent_since:
                 port = destination.port  # all of its addresses share a timer
                 address = (port.cluster_ip, port.port) if port.cluster_ip else entry.destination
-                timer = address, ip, conntrack.client_of(self._family, entry)[0]
+                timer = TimerKey(address, ip, conntrack.client_of(self._family, entry)[0])
                 stalls[connection] = Stall(timer, silent_since[ip], sent_at[connection])
         return [entries[connection] for connection in self._timer.expired(stalls, time.monotonic())]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agent.failover.reset_policy import ResetPolicy, Stall, StallTimer
+from agent.failover.reset_policy import ResetPolicy, Stall, StallTimer, TimerKey
 from agent.state.ejection import Ejection
 from agent.state.model import FailoverLevel
 from agent.state.node_endpoints import NodeEndpoints
@@ -19,7 +19,7 @@ UNREADY = {"ready": False, "serving": False}
 RED_IS_DEAD = Ejection(frozenset({"red"}), frozenset({"192.0.2.2"}))
 CLIENT = "10.1.9.9"
 FIRST, SECOND = ((CLIENT, port, "10.96.0.1", 80) for port in (40001, 40002))
-KEY = ("10.96.0.1", 80), A, CLIENT
+KEY = TimerKey(("10.96.0.1", 80), A, CLIENT)
 #: An endpoint that has ignored a minute of retransmissions by time 0.
 LONG_STALL = Stall(KEY, silent_since=-60, sent_at=-5)
 #: When Linux sends and retransmits a request on a LAN, in seconds.
@@ -207,8 +207,8 @@ def test_further_connection_must_retransmit_to_skip_the_wait() -> None:
     "stall",
     [
         pytest.param(Stall(KEY, 11, 0), id="endpoint-replied"),
-        pytest.param(Stall((("10.96.0.1", 80), B, CLIENT), -60, 0), id="other-endpoint"),
-        pytest.param(Stall((("10.96.0.1", 443), A, CLIENT), -60, 0), id="other-port"),
+        pytest.param(Stall(TimerKey(("10.96.0.1", 80), B, CLIENT), -60, 0), id="other-endpoint"),
+        pytest.param(Stall(TimerKey(("10.96.0.1", 443), A, CLIENT), -60, 0), id="other-port"),
     ],
 )
 def test_timer_that_has_run_out_does_not_apply(stall: Stall) -> None:
