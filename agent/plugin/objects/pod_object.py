@@ -34,8 +34,11 @@ class ContainerPort(Struct, frozen=True):
     name: str = ""
     protocol: str = "TCP"
 
-    def __str__(self) -> str:
-        text = f"{self.container_port}/{self.protocol}".removesuffix("/TCP")
+    def describe(self, wanted_protocol: str) -> str:
+        """Format the port as ``53/UDP (dns)``. TCP is omitted if it's the protocol wanted."""
+        text = f"{self.container_port}/{self.protocol}"
+        if wanted_protocol == "TCP":
+            text = text.removesuffix("/TCP")
         return f"{text} ({self.name})" if self.name else text
 
 

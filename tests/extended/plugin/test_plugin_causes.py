@@ -92,6 +92,14 @@ def test_undeclared_target_port_is_noted_only_if_the_pod_declares_other_ports(
     assert explain(cluster)[0] == verdict
 
 
+def test_udp_target_port_is_contrasted_with_a_declared_tcp_port(cluster: ExecCluster) -> None:
+    service, endpoint_slice = web_objects(selector=SELECTOR)
+    service["spec"]["ports"][0]["protocol"] = endpoint_slice["ports"][0]["protocol"] = "UDP"
+    cluster.reset(healthy_nodes(2), service, endpoint_slice, web_pod(1, {"containerPort": 8080}))
+
+    assert "8080/UDP is not declared in pod web-1, only 8080/TCP" in " ".join(explain(cluster))
+
+
 @pytest.mark.parametrize(
     ("options", "verdict"),
     [

@@ -65,7 +65,7 @@ def _why_no_endpoints(facts: Facts, port: CheckedPort) -> Conclusion:
 def _unknown_port_name(spec: PortSpec, pods: Sequence[PodObject]) -> Conclusion:
     named_ports = []
     for pod in pods:
-        named_ports += [str(port) for port in pod.ports if port.name]
+        named_ports += [port.describe(spec.protocol) for port in pod.ports if port.name]
     return Conclusion(
         f"targetPort is {spec.target}, but no pod has a {spec.protocol} port with this name",
         (f"The pods have {', '.join(unique(named_ports)) or 'no named ports'}.",),

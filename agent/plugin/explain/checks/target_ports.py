@@ -91,7 +91,7 @@ def _undeclared_port(facts: Facts, port: CheckedPort) -> Iterator[Conclusion]:
         other_workloads = workloads_with_port - {labels_text(pod.template_labels)}
         if other_workloads or (pod.ports and pod.declares_ports):
             names.append(pod.name)
-            declared_ports += map(str, pod.ports)
+            declared_ports += (declared.describe(port.spec.protocol) for declared in pod.ports)
     if not names:
         return
 
