@@ -3,8 +3,8 @@
 A connection is *stalled* if its client has sent data that the endpoint hasn't acknowledged. An
 endpoint is *abandoned* if Kubernetes has removed it or marked it unready, and its Service port has
 another ready endpoint. Most abandoned endpoints are healthy pods that are draining, so nothing is
-reset until connections have been stalled on one for ten seconds, with no reply to any client. A
-client's connections share that timer, so that its pool waits only once. Other clients don't,
+reset until a connection has been stalled on one for ten seconds, with no reply to any client. The
+client's other connections share that timer, so that its pool waits only once. Other clients don't,
 because a client that a NetworkPolicy denies can stall on a healthy pod.
 
 With ``failover`` set to ``full``, all connections to a node are reset as well, once
@@ -76,14 +76,19 @@ class StallTimer:
 
     def __init__(self, is_abandoned: Callable[[tuple[str, int], str], bool]) -> None:
         self._is_abandoned = is_abandoned
-        #: When each endpoint was first and last seen with a stalled connection.
-        self.timers: dict[TimerKey, tuple[float, float]] = {}
+        #: The timers that have run out, and when each last had a stalled connection.
+        self._run_out: dict[TimerKey, float] = {}
         self._since: dict[SetKey, float] = {}
         self._resent_at: dict[SetKey, float] = {}
 
+    @property
+    def is_active(self) -> bool:
+        """Whether any timer is running, or has run out and is still remembered."""
+        return bool(self._since or self._run_out)
+
     def expired(self, stalls: Mapping[SetKey, Stall], now: float) -> list[SetKey]:
         """Return the connections to reset, given all that are stalled on an abandoned endpoint."""
-        self._update_timers(stalls, now)
+        self._renew_or_forget(stalls, now)
         self._since = {
             connection: max(self._since.get(connection, now), stall.silent_since)
             for connection, stall in stalls.items()
@@ -95,29 +100,27 @@ class StallTimer:
             for connection, stall in stalls.items()
             if stall.outlasts_an_outage() and stall.has_retransmitted(self._since[connection], now)
         }
-        run_out = {key for key, (first, _) in self.timers.items() if now - first >= _STALL_SECONDS}
-        return [
+        unanswered = [
             connection
             for connection, sent_at in self._resent_at.items()
-            if now - sent_at >= _REPLY_SECONDS and stalls[connection].timer in run_out
+            if now - sent_at >= _REPLY_SECONDS
         ]
+        # One connection must have waited the whole time, or brief outages would add up.
+        for connection in unanswered:
+            if now - self._since[connection] >= _STALL_SECONDS:
+                self._run_out[stalls[connection].timer] = now
+        return [each for each in unanswered if stalls[each].timer in self._run_out]
 
-    def _update_timers(self, stalls: Mapping[SetKey, Stall], now: float) -> None:
-        # Only a timer that has run out survives without stalls, or brief outages would add up.
-        previous = self.timers
-        self.timers = {
-            key: (first, last)
-            for key, (first, last) in previous.items()
-            if last - first >= _STALL_SECONDS
-            and now - last < _RETENTION_SECONDS
-            and self._is_abandoned(key.service_address, key.endpoint_ip)
-        }
-        for stall in stalls.values():
-            # A client that gave up during a brief outage stays listed, but proves nothing.
-            if stall.outlasts_an_outage() or now - stall.sent_at <= _TOLERATED_OUTAGE_SECONDS:
-                first, _ = previous.get(stall.timer, (now, now))
-                has_replied = stall.silent_since > first
-                self.timers[stall.timer] = now if has_replied else first, now
+    def _renew_or_forget(self, stalls: Mapping[SetKey, Stall], now: float) -> None:
+        silent_since = {stall.timer: stall.silent_since for stall in stalls.values()}
+        for key, last in list(self._run_out.items()):
+            # A silence that was still brief at ``last`` isn't the one that ran out the timer.
+            has_replied = key in silent_since and last - silent_since[key] < _REPLY_SECONDS
+            is_abandoned = self._is_abandoned(key.service_address, key.endpoint_ip)
+            if has_replied or not is_abandoned or now - last >= _RETENTION_SECONDS:
+                del self._run_out[key]
+            elif key in silent_since:
+                self._run_out[key] = now
 
 
 class ResetPolicy:

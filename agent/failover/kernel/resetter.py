@@ -90,7 +90,7 @@ class Resetter(Worker):
         self._scanned_nodes = dead.nodes
 
         self._reset(self._expired_stalls())
-        return _STALLED_POLL_SECONDS if self._timer.timers else _POLL_SECONDS
+        return _STALLED_POLL_SECONDS if self._timer.is_active else _POLL_SECONDS
 
     def _connections_to_dead_nodes(self) -> Iterator[ConntrackEntry]:
         for entry in conntrack.tcp_dnat(self._family):

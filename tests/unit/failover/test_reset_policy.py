@@ -159,7 +159,7 @@ def test_timer_starts_over_after_a_reply_between_two_polls() -> None:
     timer = new_timer()
     timer.expired({FIRST: LONG_STALL}, 0)
     stall = Stall(KEY, silent_since=3, sent_at=10)
-    assert [timer.expired({FIRST: stall}, now) for now in (11, 20, 21)] == [[], [], [FIRST]]
+    assert [timer.expired({FIRST: stall}, now) for now in (11, 12, 13)] == [[], [], [FIRST]]
 
 
 def run_out(timer: StallTimer) -> StallTimer:
@@ -181,9 +181,7 @@ def seconds_until_reset(
 
 @pytest.mark.parametrize(("start", "expected"), [(11, 2), (39, 2), (40, 10)])
 def test_further_connections_skip_the_wait_for_thirty_seconds(start: int, expected: int) -> None:
-    timer = run_out(new_timer())
-    timer.expired({}, start)
-    assert seconds_until_reset(timer, start) == expected
+    assert seconds_until_reset(run_out(new_timer()), start) == expected
 
 
 def test_each_stalled_connection_extends_the_thirty_seconds() -> None:
@@ -193,10 +191,19 @@ def test_each_stalled_connection_extends_the_thirty_seconds() -> None:
     assert seconds_until_reset(timer, 60) == 2
 
 
-def test_connection_takes_over_a_running_timer() -> None:
+def test_connection_that_stalls_later_is_reset_along_with_the_first() -> None:
     timer = new_timer()
     timer.expired({FIRST: LONG_STALL}, 0)
-    assert seconds_until_reset(timer, 4) == 6
+    timer.expired({FIRST: LONG_STALL, SECOND: Stall(KEY, -60, 7)}, 7)
+    assert timer.expired({FIRST: LONG_STALL, SECOND: Stall(KEY, -60, 8.6)}, 10) == [FIRST, SECOND]
+
+
+def test_brief_outages_of_different_connections_do_not_add_up() -> None:
+    timer = new_timer()
+    gave_up = Stall(KEY, silent_since=0, sent_at=3.3)
+    for now in range(4, 9):
+        timer.expired({FIRST: gave_up}, now)
+    assert seconds_until_reset(timer, 9, gave_up) == 10
 
 
 def test_further_connection_must_retransmit_to_skip_the_wait() -> None:
