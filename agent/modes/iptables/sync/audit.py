@@ -170,6 +170,8 @@ class Audit:
         self._touched_tables |= changes.tables
 
         drift = self._check_touched_chains() if self._touched_chains else []
+        if changes.is_loss_unexplained and not drift:
+            drift = self._find_stray_chains()  # the quickest sign that stale rules were restored
         for table in sorted(self._touched_tables):
             if not drift and self._table_budgets[table].is_available():
                 with self._table_budgets[table].spending():

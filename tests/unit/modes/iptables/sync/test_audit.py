@@ -361,6 +361,18 @@ def test_touched_chain_of_no_service_is_a_stray() -> None:
     assert node.syncer.audit_changes() == [Drift("nat", stray, "stray")]
 
 
+def test_stray_is_found_right_after_a_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On nft, reading the chains that we know of doesn't reveal any others."""
+    node = notified_node(services=60)  # too many for a round to end with its first audit
+    dumps = {table: node.kernel.save(table) for table in ("filter", "nat")}
+    monkeypatch.setattr(node.kernel, "save_chains", lambda table, _chains: dumps[table])
+    stray = "KUBE-SEP-AAAAAAAAAAAAAAAA"
+    node.kernel.tamper("nat", f":{stray} - [0:0]")
+    node.kernel.changes.is_incomplete = node.kernel.changes.is_loss_unexplained = True
+
+    assert node.syncer.audit_changes() == [Drift("nat", stray, "stray")]
+
+
 @EACH_KIND_OF_DRIFT
 def test_partial_repair_leaves_nothing_for_a_full_sync_to_do(
     table: str, lines: list[str], expected: Drift
