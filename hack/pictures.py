@@ -133,7 +133,7 @@ def plugin_output() -> str:
 def terminal(shown: str, output: str, prompt: str = "#") -> str:
     """Return an SVG of a terminal that displays the command ``shown``, followed by ``output``."""
     with Path(os.devnull).open("w", encoding="utf-8") as nowhere:
-        console = Console(record=True, width=84, file=nowhere, force_terminal=True)
+        console = Console(record=True, width=90, file=nowhere, force_terminal=True)
         console.print(Text(f"{prompt} {shown}", style="bold"))
         console.print(Text.from_ansi(output.rstrip()))
         svg = console.export_svg(title="", theme=MONOKAI, unique_id="terminal")
