@@ -198,14 +198,6 @@ def test_connection_that_stalls_later_is_reset_along_with_the_first() -> None:
     assert timer.expired({FIRST: LONG_STALL, SECOND: Stall(KEY, -60, 8.6)}, 10) == [FIRST, SECOND]
 
 
-def test_brief_outages_of_different_connections_do_not_add_up() -> None:
-    timer = new_timer()
-    gave_up = Stall(KEY, silent_since=0, sent_at=3.3)
-    for now in range(4, 9):
-        timer.expired({FIRST: gave_up}, now)
-    assert seconds_until_reset(timer, 9, gave_up) == 10
-
-
 def test_further_connection_must_retransmit_to_skip_the_wait() -> None:
     assert seconds_until_reset(run_out(new_timer()), 11, sends=(0, 4)) == 5
 
@@ -231,9 +223,10 @@ def test_timer_is_forgotten_if_the_endpoint_serves_again_while_nothing_is_stalle
     assert seconds_until_reset(timer, 12) == 10
 
 
-def test_client_that_gave_up_in_a_brief_outage_does_not_run_out_the_timer() -> None:
+@pytest.mark.parametrize("next_outage", [9, 20])
+def test_client_that_gave_up_in_a_brief_outage_does_not_run_out_the_timer(next_outage: int) -> None:
     timer = new_timer()
     stall = Stall(KEY, silent_since=0, sent_at=3.3)
-    for now in range(4, 20):
+    for now in range(4, next_outage):
         timer.expired({FIRST: stall}, now)
-    assert seconds_until_reset(timer, 20, stall) == 10
+    assert seconds_until_reset(timer, next_outage, stall) == 10
