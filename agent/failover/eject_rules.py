@@ -84,11 +84,12 @@ def add_ejection_chains(
         "translated": (commented(f"{is_datagram} goto datagram", "UDP that expects a reply"),)
     }
 
+    chains = {**retry_chains, **_stall_tracking_chains(), "send-reset": NftChain(())}
     extended = {
         name: NftChain(
             (*first_rules.get(name, ()), *chain.rules, *last_rules.get(name, ())), chain.hook
         )
-        for name, chain in {**retry_chains, **_stall_tracking_chains()}.items()
+        for name, chain in chains.items()
     }
     return {**extended, **_reply_tracking_chains(), **probe_chains()}
 
@@ -188,7 +189,7 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
     # invalid, the ``late`` chain would take it for a reply from the dead endpoint.
     stray_trigger = commented(f"{is_trigger} notrack", "forged SYN-ACK without a conntrack entry")
     is_ack = "tcp flags & (syn | ack | rst) == ack"  # ECN can add flags to any ACK
-    tracked = commented(f"{is_ack} {_IS_BEING_RESET} {verdict}", "reset while tracked")
+    tracked = commented(f"{is_ack} {_IS_BEING_RESET} goto send-reset", "reset while tracked")
     reject = (
         # This must precede DNAT, which drops a local client's packet if the endpoint has no route.
         # Requiring "assured" leaves out the entries that a client can create without any reply.
@@ -199,7 +200,7 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
         ),
         commented("ct state established accept", "skip established connections"),
         commented(
-            f"{is_ack} {source} . {destination} @resetting {verdict}",
+            f"{is_ack} {source} . {destination} @resetting goto send-reset",
             "reset a connection whose conntrack entry was deleted",
         ),
     )
@@ -212,4 +213,8 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
         # Handles the forged SYN-ACK, the challenge ACK of a host-network client, and the RST.
         "early-output": (trigger, *reject, stray_trigger, reset),
         "from-client": (tracked,),
+        "send-reset": (
+            commented(f"update @reset-answered {{ {source} . {destination} }}", "tell the agent"),
+            commented(f"meta l4proto tcp {verdict}", "answer the challenge ACK"),
+        ),
     }

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.state.model import FailoverLevel
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from agent.failover.sets import SetKey
     from agent.state.destinations import Destination
@@ -33,7 +33,7 @@ _RETRANSMISSION_SECONDS = 0.5
 #: An outage of up to this length resets nothing, even if the client's retransmissions have backed
 #: off so far that the next one comes after ``_STALL_SECONDS``.
 _TOLERATED_OUTAGE_SECONDS = 6.0
-#: How long the endpoint gets to reply to the first packet that outlasts an outage.
+#: How long an endpoint gets to answer the packet that outlasts an outage, or a client its reset.
 _REPLY_SECONDS = 1.0
 
 
@@ -80,11 +80,21 @@ class StallTimer:
         self._run_out: dict[TimerKey, float] = {}
         self._since: dict[SetKey, float] = {}
         self._resent_at: dict[SetKey, float] = {}
+        self._just_reset: dict[SetKey, tuple[TimerKey, float]] = {}
 
     @property
     def is_active(self) -> bool:
         """Whether any timer is running, or has run out and is still remembered."""
-        return bool(self._since or self._run_out)
+        return bool(self._since or self._just_reset or self._run_out)
+
+    def confirm(self, connections: Collection[SetKey]) -> None:
+        """Run out the timers of the ``connections`` whose clients have answered a reset.
+
+        Until then, a socket that timed out long ago looks like one that has only backed off.
+        """
+        for connection in self._just_reset.keys() & connections:
+            timer, reset_at = self._just_reset.pop(connection)
+            self._run_out[timer] = reset_at
 
     def expired(self, stalls: Mapping[SetKey, Stall], now: float) -> list[SetKey]:
         """Return the connections to reset, given all that are stalled on an abandoned endpoint."""
@@ -100,27 +110,30 @@ class StallTimer:
             for connection, stall in stalls.items()
             if stall.outlasts_an_outage() and stall.has_retransmitted(self._since[connection], now)
         }
-        unanswered = [
-            connection
-            for connection, sent_at in self._resent_at.items()
-            if now - sent_at >= _REPLY_SECONDS
-        ]
         # One connection must have waited the whole time, or brief outages would add up.
-        for connection in unanswered:
-            if now - self._since[connection] >= _STALL_SECONDS:
-                self._run_out[stalls[connection].timer] = now
-        return [each for each in unanswered if stalls[each].timer in self._run_out]
+        due = {
+            each: (stalls[each].timer, now)
+            for each, sent_at in self._resent_at.items()
+            if now - sent_at >= _REPLY_SECONDS
+            if now - self._since[each] >= _STALL_SECONDS or stalls[each].timer in self._run_out
+        }
+        self._just_reset = due | {
+            connection: (timer, reset_at)
+            for connection, (timer, reset_at) in self._just_reset.items()
+            if now - reset_at < _REPLY_SECONDS
+        }
+        return list(due)
 
     def _renew_or_forget(self, stalls: Mapping[SetKey, Stall], now: float) -> None:
-        silent_since = {stall.timer: stall.silent_since for stall in stalls.values()}
+        latest = {s.timer: s for s in sorted(stalls.values(), key=lambda stall: stall.sent_at)}
         for key, last in list(self._run_out.items()):
             # A silence that was still brief at ``last`` isn't the one that ran out the timer.
-            has_replied = key in silent_since and last - silent_since[key] < _REPLY_SECONDS
+            has_replied = key in latest and last - latest[key].silent_since < _REPLY_SECONDS
             is_abandoned = self._is_abandoned(key.service_address, key.endpoint_ip)
             if has_replied or not is_abandoned or now - last >= _RETENTION_SECONDS:
                 del self._run_out[key]
-            elif key in silent_since:
-                self._run_out[key] = now
+            elif key in latest:
+                self._run_out[key] = max(last, latest[key].sent_at)
 
 
 class ResetPolicy:

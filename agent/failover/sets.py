@@ -327,6 +327,7 @@ SILENT = DynamicSet(
 STALLED = DynamicSet(
     "stalled", _CONNECTION, 130, "The client sent data while the endpoint's ACK was overdue."
 )
+RESET_ANSWERED = DynamicSet("reset-answered", _CONNECTION, 3, "The client was still connected.")
 
 #: While one of these sets is full, some connections get no failover. Each set has an overflow
 #: counter so that the agent can report this.
@@ -372,6 +373,7 @@ DYNAMIC_SETS = {
         STALLED,
         DynamicSet("resetting", _CONNECTION, 3, "The client's next packet gets an RST."),
         DynamicSet("reset-entries", _REPLY_TUPLE, 3, "The conntrack entry is being reset."),
+        RESET_ANSWERED,
     ),
 }
 

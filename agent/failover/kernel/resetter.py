@@ -102,6 +102,8 @@ class Resetter(Worker):
     def _expired_stalls(self) -> list[ConntrackEntry]:
         with NetlinkSocket() as sock:
             replies = ReplyReader(sock)
+            if self._timer.is_active:
+                self._timer.confirm(replies.answered_resets(self._family))
             sent_at = replies.stalled(self._family)
             entries = {
                 connection: entry

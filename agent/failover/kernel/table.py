@@ -95,11 +95,18 @@ class ReplyReader:
         Keys are ``(client IP, client port, destination IP, destination port)``, and times are
         monotonic. A connection stays listed for about two minutes, even if it has recovered.
         """
-        stalled_set = NftSet(family, FAILOVER_TABLE, sets.STALLED.name, (str, int, str, int))
+        return self._connections(family, sets.STALLED)
+
+    def answered_resets(self, family: Family) -> Collection[SetKey]:
+        """Return the connections that were still open when they were reset, moments ago."""
+        return self._connections(family, sets.RESET_ANSWERED)
+
+    def _connections(self, family: Family, source: sets.DynamicSet) -> dict[SetKey, float]:
+        nft_set = NftSet(family, FAILOVER_TABLE, source.name, (str, int, str, int))
         now = time.monotonic()
         # Unlike ``read``, this doesn't fail if another table keeps changing during the dump.
-        elements = stalled_set.read_up_to(self._socket, sys.maxsize) or {}
-        return {key: now - (sets.STALLED.seconds - ttl) for key, ttl in elements.items() if key}
+        elements = nft_set.read_up_to(self._socket, sys.maxsize) or {}
+        return {key: now - (source.seconds - ttl) for key, ttl in elements.items() if key}
 
     def silent_since(self, family: Family, ips: Collection[str]) -> dict[str, float]:
         """Map each of ``ips`` that was sent data after its last reply to when that first happened.

@@ -165,6 +165,7 @@ def test_timer_starts_over_after_a_reply_between_two_polls() -> None:
 def run_out(timer: StallTimer) -> StallTimer:
     """Get a first connection reset at time 10."""
     assert [timer.expired({FIRST: LONG_STALL}, now) for now in (0, 10)] == [[], [FIRST]]
+    timer.confirm([FIRST])
     return timer
 
 
@@ -191,11 +192,12 @@ def test_each_stalled_connection_extends_the_thirty_seconds() -> None:
     assert seconds_until_reset(timer, 60) == 2
 
 
-def test_connection_that_stalls_later_is_reset_along_with_the_first() -> None:
+def test_connection_that_stalls_later_is_reset_right_after_the_first() -> None:
     timer = new_timer()
     timer.expired({FIRST: LONG_STALL}, 0)
     timer.expired({FIRST: LONG_STALL, SECOND: Stall(KEY, -60, 7)}, 7)
-    assert timer.expired({FIRST: LONG_STALL, SECOND: Stall(KEY, -60, 8.6)}, 10) == [FIRST, SECOND]
+    timer.confirm(timer.expired({FIRST: LONG_STALL, SECOND: Stall(KEY, -60, 8.6)}, 10))
+    assert timer.expired({SECOND: Stall(KEY, -60, 8.6)}, 10.25) == [SECOND]
 
 
 def test_further_connection_must_retransmit_to_skip_the_wait() -> None:
@@ -230,3 +232,28 @@ def test_client_that_gave_up_in_a_brief_outage_does_not_run_out_the_timer(next_o
     for now in range(4, next_outage):
         timer.expired({FIRST: stall}, now)
     assert seconds_until_reset(timer, next_outage, stall) == 10
+
+
+def test_reset_that_the_client_does_not_answer_does_not_run_out_the_timer() -> None:
+    timer = new_timer()
+    for now in (0, 10):
+        timer.expired({FIRST: LONG_STALL}, now)
+    timer.confirm([SECOND])
+    assert seconds_until_reset(timer, 11) == 10
+
+
+@pytest.mark.parametrize(("last_poll", "expected"), [(10.75, 2), (11, 10)])
+def test_distant_client_has_a_second_to_answer_its_reset(last_poll: float, expected: int) -> None:
+    timer = new_timer()
+    for now in (0, 10):
+        timer.expired({FIRST: LONG_STALL}, now)
+    timer.expired({}, last_poll)
+    timer.confirm([FIRST])
+    assert seconds_until_reset(timer, 12) == expected
+
+
+def test_client_that_gave_up_does_not_extend_the_thirty_seconds() -> None:
+    timer = run_out(new_timer())
+    for now in range(11, 45):
+        timer.expired({FIRST: Stall(KEY, -60, -57)}, now)
+    assert seconds_until_reset(timer, 45) == 10

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 RESET_EVENT = "reset connections to dead endpoint"
 PATHS = ("pod cluster-ip", "host cluster-ip", "external node-port")
 FAMILIES = ({"family": V4}, {"family": V6})
+#: The sixth transmission, about three seconds after the first, gets through.
+BRIEF_OUTAGE = "tcp flags & psh == psh numgen inc mod 6 != 5 drop"
 
 
 class StrictCluster(FailoverCluster):
@@ -203,8 +205,23 @@ def denied_client_does_not_shorten_the_wait_of_another(cluster: FailoverCluster)
     with cluster.connect(service, 1, "external node-port") as other:
         other.wait()
         stall_until_reset(cluster, service, live)
-        # The sixth transmission, about three seconds after the first, gets through.
-        live.filter("tcp flags & psh == psh numgen inc mod 6 != 5 drop")
+        live.filter(BRIEF_OUTAGE)
+        assert other.peers() == [live.ip]
+
+
+@scenarios.add()
+def socket_that_timed_out_does_not_shorten_the_wait_of_another(cluster: FailoverCluster) -> None:
+    live, successor = cluster.endpoints(2)
+    service = cluster.service([live])
+    with cluster.connect(service, 1) as timed_out, cluster.connect(service, 1) as other:
+        timed_out.wait(), other.wait()
+        live.die()
+        cluster.set_endpoints(service, [successor])
+        timed_out.sockets[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 8000)
+        timed_out.sockets[0].send(b"request")
+        until(lambda: retransmissions(timed_out.sockets[0]) >= 4)
+        wait_out_a_reset(cluster)
+        live.filter(BRIEF_OUTAGE)
         assert other.peers() == [live.ip]
 
 
