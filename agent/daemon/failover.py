@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING
 
 from agent.config.settings import node_settings
 from agent.failover.kernel.detector import DetectorThread
-from agent.failover.kernel.raw_sender import has_raw_sockets
-from agent.failover.kernel.resetter import Resetter
+from agent.failover.kernel.resetter import Resetter, has_raw_sockets
 from agent.failover.kernel.table import fast_open_connections
 from agent.failover.kernel.writer import TableWriter
 from agent.failover.reset_policy import ResetPolicy

@@ -10,17 +10,22 @@ describes the packets involved.
 
 from __future__ import annotations
 
+import socket
 import time
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from agent.failover.kernel.raw_sender import RawSender
+from agent import logs
+from agent.errors import KernelError
+from agent.failover.eject_rules import RESET_TRIGGER_SEQUENCE
 from agent.failover.kernel.table import ReplyReader
+from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.failover.reset_policy import Stall, StallTimer, TimerKey
 from agent.kernel import conntrack
-from agent.kernel.netlink import NetlinkSocket
+from agent.kernel.netlink import FAMILIES, NetlinkSocket
 from agent.kernel.worker import Worker
 from agent.state.destinations import Destinations
+from agent.state.model import Family
 from agent.sync.events import ConnectionsReset
 
 if TYPE_CHECKING:
@@ -29,13 +34,43 @@ if TYPE_CHECKING:
     from agent.failover.reset_policy import ResetPolicy
     from agent.kernel.conntrack import ConntrackEntry
     from agent.state.ejection import Ejection
-    from agent.state.model import Family
 
 _POLL_SECONDS = 1.0
 _STALLED_POLL_SECONDS = 0.25
 _DELETE_BATCH_SIZE = 128
 #: The conntrack states in which a client can still be waiting for its endpoint.
 _OPEN_STATES = frozenset({"established", "fin_wait", "close_wait", "last_ack"})
+
+
+def has_raw_sockets() -> bool:
+    """Return whether this process may open raw sockets, which requires the NET_RAW capability."""
+    try:
+        socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW).close()
+    except PermissionError:
+        return False
+    return True
+
+
+def trigger_reset(endpoint: tuple[str, int], client: tuple[str, int], *, client_ip: str) -> None:
+    """Send a forged SYN-ACK from an endpoint to its client's ``(IP, port)`` after any SNAT.
+
+    The kernel looks up a route before it reverses the NAT, so it also needs the real ``client_ip``.
+
+    Raises:
+        KernelError: No raw socket can be opened.
+        OSError: This packet can't be sent.
+    """
+    packet = tcp_segment(endpoint, client, flags=SYN | ACK, sequence=RESET_TRIGGER_SEQUENCE)
+    # Don't share a socket. Packets for dead neighbors fill its buffer until ARP or NDP gives up.
+    try:
+        sock = socket.socket(FAMILIES[Family.of(client_ip)], socket.SOCK_RAW, socket.IPPROTO_RAW)
+    except OSError as error:
+        raise KernelError(
+            f"cannot open a raw socket: {error.strerror}; add the NET_RAW capability, or"
+            " set failover to retry"
+        ) from error
+    with sock:
+        sock.sendto(packet, (client_ip, 0))
 
 
 def _is_resettable(entry: ConntrackEntry) -> bool:
@@ -130,21 +165,26 @@ class Resetter(Worker):
         return destination is not None and self._policy.is_abandoned(destination, ip)
 
     def _reset(self, entries: list[ConntrackEntry]) -> None:
-        if not entries:
-            return
-
-        with RawSender(self._family) as sender:
-            for first in range(0, len(entries), _DELETE_BATCH_SIZE):
-                batch = entries[first : first + _DELETE_BATCH_SIZE]
-                # Send before deleting. The SYN-ACK needs the conntrack entry to pass the client's
-                # NetworkPolicy, and to have its source translated to the Service's address.
-                for entry in batch:
-                    sender.trigger_reset(
-                        entry.endpoint,
-                        conntrack.translated_client_of(self._family, entry),
-                        client_ip=conntrack.client_of(self._family, entry)[0],
-                    )
-                conntrack.delete(self._family, batch)
+        errors = []
+        for first in range(0, len(entries), _DELETE_BATCH_SIZE):
+            batch = entries[first : first + _DELETE_BATCH_SIZE]
+            # Send before deleting. The SYN-ACK needs the conntrack entry to pass the client's
+            # NetworkPolicy, and to have its source translated to the Service's address.
+            for entry in batch:
+                client = conntrack.translated_client_of(self._family, entry)
+                client_ip = conntrack.client_of(self._family, entry)[0]
+                try:
+                    trigger_reset(entry.endpoint, client, client_ip=client_ip)
+                except OSError as error:
+                    errors.append(f"{client_ip}: {error.strerror}")
+            conntrack.delete(self._family, batch)
+        if errors:
+            logs.get().warning(
+                "cannot send TCP segments for resets",
+                count=len(errors),
+                last_error=errors[-1],
+                remedy="check this node's routes and its firewall rules for outgoing traffic",
+            )
 
         counts = Counter((entry.destination, entry.endpoint[0]) for entry in entries)
         for (address, ip), count in counts.items():

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.failover.kernel.raw_sender import RawSender
-from agent.state.model import Family
+from agent.failover.kernel.resetter import trigger_reset
 
 if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace
@@ -18,15 +17,14 @@ address add 192.0.2.1/24 dev near
 
 
 def test_sender_does_not_wait_for_dead_neighbors(namespace: Namespace) -> None:
-    """Packets awaiting ARP fill the socket's send buffer, which must not block or fail a send."""
+    """Packets awaiting ARP can fill a socket's send buffer, which must not block or fail a send."""
     namespace.run(["ip", "-batch", "-"], stdin=LINK_COMMANDS)
     namespace.write_sysctl("net/ipv4/neigh/near/mcast_solicit", 30)
     targets = [(f"192.0.2.{host}", port) for host in range(2, 12) for port in range(1, 101)]
 
     def send_all() -> None:
-        with RawSender(Family.V4) as sender:
-            for client in targets:
-                sender.trigger_reset(("192.0.2.1", 1), client, client_ip=client[0])
+        for client in targets:
+            trigger_reset(("192.0.2.1", 1), client, client_ip=client[0])
 
     namespace.call(send_all)
     assert namespace.run(["ip", "-4", "neighbor"]).stdout.count("INCOMPLETE") == 10
