@@ -246,6 +246,30 @@ class NetlinkSocket:
             raise NetlinkError(text, error.errno or errno.EIO) from error
 
 
+class PersistentSocket:
+    """A netfilter socket that is opened on demand, and stays open between ``with`` blocks.
+
+    It is closed if a block raises, because it may still hold part of a response. Not thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self._socket: NetlinkSocket | None = None
+
+    def __enter__(self) -> NetlinkSocket:
+        self._socket = self._socket or NetlinkSocket()
+        return self._socket
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type:
+            self.close()
+
+    def close(self) -> None:
+        """Close the socket if it is open. The next ``with`` block opens a new one."""
+        if self._socket:
+            self._socket.close()
+            self._socket = None
+
+
 def _message(family: int, kind: int, flags: int, body: bytes) -> bytes:
     header = HEADER.pack(ATTRIBUTES_OFFSET + len(body), kind, flags, 0, 0)
     return header + family.to_bytes(_NFGENMSG_SIZE, "little") + body

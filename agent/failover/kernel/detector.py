@@ -19,7 +19,7 @@ from agent.errors import KernelError
 from agent.failover.kernel.prober import Prober
 from agent.failover.kernel.table import ReplyReader
 from agent.failover.node_detector import NodeDetector
-from agent.kernel.netlink import NetlinkSocket
+from agent.kernel.netlink import PersistentSocket
 from agent.kernel.worker import Worker
 from agent.state.ejection import NO_EJECTION, Ejection
 from agent.state.model import FailoverLevel
@@ -83,7 +83,7 @@ class DetectorThread(Worker):
         )
         self._families: frozenset[Family] = frozenset()
         self._to_check: queue.SimpleQueue[Collection[str]] = queue.SimpleQueue()
-        self._socket: NetlinkSocket | None = None
+        self._socket = PersistentSocket()
         self._probe_all_until = -math.inf
         self._warnings = RateLimit(1 / 60, 1, time.monotonic)
 
@@ -101,7 +101,7 @@ class DetectorThread(Worker):
         """Stop the thread, and close its sockets."""
         super().stop()
         self._prober.close()
-        self._close_socket()
+        self._socket.close()
 
     def step(self) -> float:
         """Update the node states, start any probes that are due, and report changes.
@@ -138,12 +138,13 @@ class DetectorThread(Worker):
         ips: dict[str, float] = {}
         for family in self._families & self._peers.endpoints.families:
             try:
-                durations = self._reply_reader().unresponsive(family, MAX_UNRESPONSIVE_ENDPOINTS)
+                with self._socket as sock:
+                    durations = ReplyReader(sock).unresponsive(family, MAX_UNRESPONSIVE_ENDPOINTS)
             except KernelError as error:
-                self._recover(error)
+                self._warn(error)
                 return None
             if durations is None:
-                self._close_socket()
+                self._socket.close()
                 self._probe_all_until = time.monotonic() + _PROBE_ALL_SECONDS
                 return None
             ips |= {
@@ -155,25 +156,16 @@ class DetectorThread(Worker):
 
     def _has_replied(self, ips: Collection[str], since: float) -> bool | None:
         try:
-            return self._reply_reader().has_replied(ips, since)
+            with self._socket as sock:
+                return ReplyReader(sock).has_replied(ips, since)
         except KernelError as error:
-            self._recover(error)
+            self._warn(error)
             return None
 
-    def _recover(self, error: KernelError) -> None:
+    def _warn(self, error: KernelError) -> None:
         """Log a netlink error instead of raising it.
 
         Probing must continue, or the agent wouldn't notice when an ejected node comes back.
         """
-        self._close_socket()  # the socket may still hold part of a response
         if self._warnings.take():
             logs.get().warning(_READ_FAILED_EVENT, error=str(error))
-
-    def _reply_reader(self) -> ReplyReader:
-        self._socket = self._socket or NetlinkSocket()
-        return ReplyReader(self._socket)
-
-    def _close_socket(self) -> None:
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None

@@ -6,7 +6,6 @@ otherwise, methods raise KernelError if a netlink request fails.
 
 from __future__ import annotations
 
-import contextlib
 import re
 import threading
 from concurrent.futures import Future, wait
@@ -17,14 +16,14 @@ from agent.failover import sets
 from agent.failover.features import Feature, MissingFeatureError
 from agent.failover.kernel.table import FailoverTable
 from agent.kernel import nftables_netlink, nftables_sets, sysctl
-from agent.kernel.netlink import FAMILIES, NetlinkSocket
+from agent.kernel.netlink import FAMILIES, PersistentSocket
 from agent.kernel.table_monitor import TableWatch
 from agent.kernel.tool_failures import MISSING_MODULE
 from agent.nft.runner import NftRunner, cause_of, is_installed, unsupported_expression
 from agent.state.model import FAILOVER_TABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable
 
     from agent.failover.sets import Element, SetKey
     from agent.kernel.nftables_sets import Request
@@ -68,7 +67,7 @@ class TableWriter(FailoverTable):
         self._replaced: Future[None] = Future()
         # Keep the socket open between writes. Closing it blocks until the kernel has freed the
         # deleted elements, which takes longer than a whole sync.
-        self._socket: NetlinkSocket | None = None
+        self._socket = PersistentSocket()
 
     def start_replace(self, commands: str) -> None:
         """Start applying an ``nft --file`` script as one transaction, in the background.
@@ -121,7 +120,7 @@ class TableWriter(FailoverTable):
 
     def overflows(self) -> dict[str, int]:
         """Return how many inserts failed for lack of space in each set that failover needs."""
-        with self._open_socket() as sock:
+        with self._socket as sock:
             counters = nftables_netlink.all_counters(sock, self.family, FAILOVER_TABLE)
         return {name: counters.get(sets.overflow_counter(name), 0) for name in sets.ESSENTIAL_SETS}
 
@@ -140,7 +139,7 @@ class TableWriter(FailoverTable):
 
     def close(self) -> None:
         """Close the socket, and give a running nft a moment to finish."""
-        self._close_socket()
+        self._socket.close()
         if self._replaced.running():
             wait([self._replaced], _SHUTDOWN_WAIT_SECONDS)
 
@@ -161,22 +160,8 @@ class TableWriter(FailoverTable):
     def _commit(self, requests: Iterable[Request]) -> None:
         action = f"changing elements of the {self.family.value} table {FAILOVER_TABLE}"
         for transaction in nftables_sets.transactions(requests):
-            with self._open_socket() as sock, self._watch.writing(lines=len(transaction)):
+            with self._socket as sock, self._watch.writing(lines=len(transaction)):
                 sock.commit(action, FAMILIES[self.family], transaction)
-
-    @contextlib.contextmanager
-    def _open_socket(self) -> Iterator[NetlinkSocket]:
-        self._socket = self._socket or NetlinkSocket()
-        try:
-            yield self._socket
-        except KernelError:
-            self._close_socket()
-            raise
-
-    def _close_socket(self) -> None:
-        if self._socket:
-            self._socket.close()
-            self._socket = None
 
 
 def _nft_error(failed: ToolResult, commands: str) -> KernelError:
