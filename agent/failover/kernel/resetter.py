@@ -21,6 +21,7 @@ from agent.failover.eject_rules import RESET_TRIGGER_SEQUENCE
 from agent.failover.kernel.table import ReplyReader
 from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.failover.reset_policy import Stall, StallTimer, TimerKey
+from agent.failover.sets import RESET_ANSWERED, STALLED
 from agent.kernel import conntrack
 from agent.kernel.netlink import FAMILIES, NetlinkSocket
 from agent.kernel.worker import Worker
@@ -138,8 +139,8 @@ class Resetter(Worker):
         with NetlinkSocket() as sock:
             replies = ReplyReader(sock)
             if self._timer.is_active:
-                self._timer.confirm(replies.answered_resets(self._family))
-            sent_at = replies.stalled(self._family)
+                self._timer.confirm(replies.connections(self._family, RESET_ANSWERED))
+            sent_at = replies.connections(self._family, STALLED)
             entries = {
                 connection: entry
                 for connection, entry in conntrack.unacknowledged(self._family, list(sent_at))

@@ -89,19 +89,12 @@ class ReplyReader:
             str(key[0]): sets.UNRESPONSIVE.seconds - ttl for key, ttl in elements.items() if key
         }
 
-    def stalled(self, family: Family) -> dict[SetKey, float]:
-        """Map each connection that sent data to a silent endpoint to when it last did so.
+    def connections(self, family: Family, source: sets.DynamicSet) -> dict[SetKey, float]:
+        """Map each connection in a set, such as ``stalled``, to when a rule last added it.
 
         Keys are ``(client IP, client port, destination IP, destination port)``, and times are
-        monotonic. A connection stays listed for about two minutes, even if it has recovered.
+        monotonic. A connection stays listed until its element expires, even if it has recovered.
         """
-        return self._connections(family, sets.STALLED)
-
-    def answered_resets(self, family: Family) -> Collection[SetKey]:
-        """Return the connections that were still open when they were reset, moments ago."""
-        return self._connections(family, sets.RESET_ANSWERED)
-
-    def _connections(self, family: Family, source: sets.DynamicSet) -> dict[SetKey, float]:
         nft_set = NftSet(family, FAILOVER_TABLE, source.name, (str, int, str, int))
         now = time.monotonic()
         # Unlike ``read``, this doesn't fail if another table keeps changing during the dump.
