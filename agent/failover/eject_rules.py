@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 #: Magic sequence number of the SYN-ACK that the agent forges to reset a client's connection.
 RESET_TRIGGER_SEQUENCE = 0x6F6E656E
+_SOURCE = "ip saddr . tcp sport"
+_DESTINATION = "ip daddr . tcp dport"
 _REPLY_TUPLE = f"{ENDPOINT} . ct reply proto-src . ct reply ip daddr . ct reply proto-dst"
 #: Matches an entry that is being reset. A new connection can reuse either tuple right away, so this
 #: checks both. A conntrack mark won't do, as firewalls overwrite those.
@@ -64,7 +66,7 @@ def add_ejection_chains(
         "skip replies while tracking is paused",
     )
     first_rules = {
-        **_reset_rules(has_reject=has_reject),
+        **_reset_rules(),
         "prerouting": (skip_reply,),
         "output": (skip_reply,),
         "reply": (commented(f"{is_reply} jump record-reply", "reply from an endpoint"),),
@@ -83,8 +85,14 @@ def add_ejection_chains(
     last_rules = {
         "translated": (commented(f"{is_datagram} goto datagram", "UDP that expects a reply"),)
     }
+    # If the kernel has no ``reject``, the agent never starts a reset, so this chain is never used.
+    verdict = "reject with tcp reset" if has_reject else "drop"
+    send_reset = (
+        commented(f"update @reset-answered {{ {_SOURCE} . {_DESTINATION} }}", "tell the agent"),
+        commented(f"meta l4proto tcp {verdict}", "answer the challenge ACK"),
+    )
 
-    chains = {**retry_chains, **_stall_tracking_chains(), "send-reset": NftChain(())}
+    chains = {**retry_chains, **_stall_tracking_chains(), "send-reset": NftChain(send_reset)}
     extended = {
         name: NftChain(
             (*first_rules.get(name, ()), *chain.rules, *last_rules.get(name, ())), chain.hook
@@ -158,7 +166,7 @@ def _stall_tracking_chains() -> dict[str, NftChain]:
     }
 
 
-def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
+def _reset_rules() -> dict[str, tuple[str, ...]]:
     """Return the rules that reset a client's connection to a dead endpoint, keyed by chain.
 
     The agent doesn't know which sequence number the client would accept in an RST, so it starts a
@@ -174,10 +182,6 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
     then, but a remote client's ACK arrives later, when a firewall would drop it as invalid. The
     rules handle both cases, and run between conntrack and DNAT, ahead of any firewall.
     """
-    source = "ip saddr . tcp sport"
-    destination = "ip daddr . tcp dport"
-    # If the kernel has no ``reject``, the agent never starts a reset, so these rules never match.
-    verdict = "reject with tcp reset" if has_reject else "drop"
     # ``doff 5`` means no TCP options, which rules out a real server with the same sequence number.
     is_trigger = f"tcp sequence {RESET_TRIGGER_SEQUENCE} tcp flags == syn | ack tcp doff 5"
     trigger = commented(
@@ -200,12 +204,12 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
         ),
         commented("ct state established accept", "skip established connections"),
         commented(
-            f"{is_ack} {source} . {destination} @resetting goto send-reset",
+            f"{is_ack} {_SOURCE} . {_DESTINATION} @resetting goto send-reset",
             "reset a connection whose conntrack entry was deleted",
         ),
     )
     reset = commented(
-        f"tcp flags & rst == rst {destination} . {source} @resetting notrack", "RST to the client"
+        f"tcp flags & rst == rst {_DESTINATION} . {_SOURCE} @resetting notrack", "RST to the client"
     )
     return {
         # Rejects the challenge ACK of a client in a pod or on another machine.
@@ -213,8 +217,4 @@ def _reset_rules(*, has_reject: bool) -> dict[str, tuple[str, ...]]:
         # Handles the forged SYN-ACK, the challenge ACK of a host-network client, and the RST.
         "early-output": (trigger, *reject, stray_trigger, reset),
         "from-client": (tracked,),
-        "send-reset": (
-            commented(f"update @reset-answered {{ {source} . {destination} }}", "tell the agent"),
-            commented(f"meta l4proto tcp {verdict}", "answer the challenge ACK"),
-        ),
     }
