@@ -82,8 +82,12 @@ def add_ejection_chains(
         "icmp-error": (commented(clear_unresponsive, "the sender of an ICMP error is alive"),),
     }
     is_datagram = f"meta l4proto udp {ENDPOINT} != @just-replied {SERVICE} @replying"
+    # A reply outside a Service connection ends a silence too, unless this node forged it. Deleted
+    # elements take up space for a while, so ``ack-pending`` limits each IP to one per second.
+    is_alive = 'meta l4proto tcp ip saddr @silent ip saddr != @ack-pending iifname != "lo"'
     last_rules = {
-        "translated": (commented(f"{is_datagram} goto datagram", "UDP that expects a reply"),)
+        "prerouting": (commented(f"{is_alive} delete @silent {{ ip saddr }}", "a direct reply"),),
+        "translated": (commented(f"{is_datagram} goto datagram", "UDP that expects a reply"),),
     }
     # If the kernel has no ``reject``, the agent never starts a reset, so this chain is never used.
     verdict = "reject with tcp reset" if has_reject else "drop"

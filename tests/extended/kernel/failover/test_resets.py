@@ -209,6 +209,19 @@ def denied_client_does_not_shorten_the_wait_of_another(cluster: FailoverCluster)
         assert other.peers() == [live.ip]
 
 
+@scenarios.add(*FAMILIES, everywhere=True)
+def direct_reply_clears_the_shared_timer(cluster: FailoverCluster, family: int) -> None:
+    (healed,) = cluster.endpoints(1, family)
+    service = cluster.service([healed])
+    with cluster.connect(service, 1) as pooled:
+        pooled.wait()
+        stall_until_reset(cluster, service, healed)
+        healed.filter()
+        cluster.clients["pod"].call(socket.create_connection, (healed.ip, TARGET)).close()
+        healed.filter(BRIEF_OUTAGE)
+        assert pooled.peers() == [healed.ip]
+
+
 @scenarios.add()
 def socket_that_timed_out_does_not_shorten_the_wait_of_another(cluster: FailoverCluster) -> None:
     live, successor = cluster.endpoints(2)
