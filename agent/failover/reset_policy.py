@@ -13,6 +13,7 @@ With ``failover`` set to ``full``, all connections to a node are reset as well, 
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.state.model import FailoverLevel
@@ -33,6 +34,8 @@ _RETRANSMISSION_SECONDS = 0.5
 #: An outage of up to this length resets nothing, even if the client's retransmissions have backed
 #: off so far that the next one comes after ``_STALL_SECONDS``.
 _TOLERATED_OUTAGE_SECONDS = 6.0
+#: How long the rules usually take to list the connection whose data began a silence.
+_LISTING_DELAY_SECONDS = 2.0
 #: How long an endpoint gets to answer the packet that outlasts an outage, or a client its reset.
 _REPLY_SECONDS = 1.0
 
@@ -57,18 +60,39 @@ class Stall(NamedTuple):
     silent_since: float
     sent_at: float
 
-    def outlasts_an_outage(self) -> bool:
+
+class _Wait:
+    """One connection's wait for an abandoned endpoint. Times are in monotonic seconds."""
+
+    def __init__(self, stall: Stall, now: float) -> None:
+        self.since = now
+        # A silence that is older than this stall may be left over from an outage that has ended.
+        is_new_silence = stall.sent_at - stall.silent_since <= _LISTING_DELAY_SECONDS
+        self._outage_start = stall.silent_since if is_new_silence else stall.sent_at
+        self._resent_at = math.inf
+
+    def is_over(self, stall: Stall, now: float, *, has_run_out: bool) -> bool:
+        """Record the latest evidence, and return whether to reset the connection now."""
+        skips_wait = has_run_out and stall.sent_at - self.since >= _RETRANSMISSION_SECONDS
+        if not skips_wait and not self._outlasts_an_outage(stall, now):
+            self._resent_at = math.inf
+            return False
+        # Later packets mustn't postpone the reset. ICMP errors undo a client's backoff (RFC 6069),
+        # so it may never pause for long.
+        self._resent_at = min(self._resent_at, stall.sent_at)
+        has_waited = skips_wait or now - self.since >= _STALL_SECONDS
+        return has_waited and now - self._resent_at >= _REPLY_SECONDS
+
+    def _outlasts_an_outage(self, stall: Stall, now: float) -> bool:
         """Return whether the endpoint was sent packets over more than a brief outage.
 
         Silence alone proves nothing, because the client may be silent too. If a live server has
         stopped reading, data can stay unacknowledged while the client's window probes back off to
         two minutes apart. Such a server replies to every probe that reaches it.
         """
-        return self.sent_at - self.silent_since > _TOLERATED_OUTAGE_SECONDS
-
-    def has_retransmitted(self, since: float, now: float) -> bool:
-        """Return whether a client stalled at ``since`` has sent again, or has long backed off."""
-        return self.sent_at - since >= _RETRANSMISSION_SECONDS or now - since >= _STALL_SECONDS
+        has_backed_off = now - stall.sent_at >= _STALL_SECONDS
+        start = stall.silent_since if has_backed_off else self._outage_start
+        return stall.sent_at - start > _TOLERATED_OUTAGE_SECONDS
 
 
 class StallTimer:
@@ -78,14 +102,13 @@ class StallTimer:
         self._is_abandoned = is_abandoned
         #: The timers that have run out, and when each last had a stalled connection.
         self._run_out: dict[TimerKey, float] = {}
-        self._since: dict[SetKey, float] = {}
-        self._resent_at: dict[SetKey, float] = {}
+        self._waits: dict[SetKey, _Wait] = {}
         self._just_reset: dict[SetKey, tuple[TimerKey, float]] = {}
 
     @property
     def is_active(self) -> bool:
         """Whether any timer is running, or has run out and is still remembered."""
-        return bool(self._since or self._just_reset or self._run_out)
+        return bool(self._waits or self._just_reset or self._run_out)
 
     def confirm(self, connections: Collection[SetKey]) -> None:
         """Run out the timers of the ``connections`` whose clients have answered a reset.
@@ -99,24 +122,15 @@ class StallTimer:
     def expired(self, stalls: Mapping[SetKey, Stall], now: float) -> list[SetKey]:
         """Return the connections to reset, given all that are stalled on an abandoned endpoint."""
         self._renew_or_forget(stalls, now)
-        self._since = {
-            connection: max(self._since.get(connection, now), stall.silent_since)
-            for connection, stall in stalls.items()
-        }
-        # Later packets mustn't postpone the reset. ICMP errors undo a client's backoff (RFC 6069),
-        # so it may never pause for long.
-        self._resent_at = {
-            connection: self._resent_at.get(connection, stall.sent_at)
-            for connection, stall in stalls.items()
-            if stall.outlasts_an_outage() and stall.has_retransmitted(self._since[connection], now)
-        }
-        # One connection must have waited the whole time, or brief outages would add up.
-        due = {
-            each: (stalls[each].timer, now)
-            for each, sent_at in self._resent_at.items()
-            if now - sent_at >= _REPLY_SECONDS
-            if now - self._since[each] >= _STALL_SECONDS or stalls[each].timer in self._run_out
-        }
+        previous, self._waits = self._waits, {}
+        due = {}
+        for connection, stall in stalls.items():
+            wait = previous.get(connection)
+            if wait is None or wait.since < stall.silent_since:  # a reply restarts the wait
+                wait = _Wait(stall, now)
+            self._waits[connection] = wait
+            if wait.is_over(stall, now, has_run_out=stall.timer in self._run_out):
+                due[connection] = (stall.timer, now)
         self._just_reset = due | {
             connection: (timer, reset_at)
             for connection, (timer, reset_at) in self._just_reset.items()

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from agent.kernel.conntrack import ConntrackEntry
     from agent.state.ejection import Ejection
 
-_POLL_SECONDS = 1.0
+_POLL_SECONDS = 0.5
 _STALLED_POLL_SECONDS = 0.25
 _DELETE_BATCH_SIZE = 128
 #: The conntrack states in which a client can still be waiting for its endpoint.

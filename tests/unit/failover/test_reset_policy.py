@@ -120,9 +120,16 @@ def new_timer() -> StallTimer:
 
 
 def first_expiry(stall: Stall) -> int | None:
-    """Report the same stall every second from time 0, and return when its timer expires."""
+    """Poll every second from time 0, and return when the connection is reset.
+
+    Until ``stall.sent_at``, the latest packet is the first one that the rules listed.
+    """
     timer = new_timer()
-    return next((now for now in range(200) if timer.expired({FIRST: stall}, now)), None)
+    earlier = stall._replace(sent_at=stall.silent_since + 1.6)
+    for now in range(200):
+        if timer.expired({FIRST: stall if now >= stall.sent_at else earlier}, now):
+            return now
+    return None
 
 
 @pytest.mark.parametrize(
@@ -158,7 +165,8 @@ def test_timer_starts_over_if_the_stall_is_interrupted() -> None:
 def test_timer_starts_over_after_a_reply_between_two_polls() -> None:
     timer = new_timer()
     timer.expired({FIRST: LONG_STALL}, 0)
-    stall = Stall(KEY, silent_since=3, sent_at=10)
+    timer.expired({FIRST: Stall(KEY, silent_since=1, sent_at=2.6)}, 3)
+    stall = Stall(KEY, silent_since=1, sent_at=7.6)
     assert [timer.expired({FIRST: stall}, now) for now in (11, 12, 13)] == [[], [], [FIRST]]
 
 
@@ -198,6 +206,13 @@ def test_connection_that_stalls_later_is_reset_right_after_the_first() -> None:
     timer.expired({FIRST: LONG_STALL, SECOND: Stall(KEY, -60, 7)}, 7)
     timer.confirm(timer.expired({FIRST: LONG_STALL, SECOND: Stall(KEY, -60, 8.6)}, 10))
     assert timer.expired({SECOND: Stall(KEY, -60, 8.6)}, 10.25) == [SECOND]
+
+
+@pytest.mark.parametrize("silent_since", [-600, -3])
+def test_earlier_silence_does_not_lengthen_a_brief_outage(silent_since: int) -> None:
+    """A distant client loses packets for 5.4 s, and won't send the next one until 10.7 s."""
+    sends = (0, 0.3, 0.7, 1.3, 2.7, 5.4, 10.7)
+    assert seconds_until_reset(new_timer(), 0, Stall(KEY, silent_since, 0), sends) == 11.75
 
 
 def test_further_connection_must_retransmit_to_skip_the_wait() -> None:
