@@ -82,11 +82,13 @@ def add_ejection_chains(
         "icmp-error": (commented(clear_unresponsive, "the sender of an ICMP error is alive"),),
     }
     is_datagram = f"meta l4proto udp {ENDPOINT} != @just-replied {SERVICE} @replying"
-    # A reply outside a Service connection ends a silence too, unless this node forged it. Deleted
-    # elements take up space for a while, so ``ack-pending`` limits each IP to one per second.
-    is_alive = 'meta l4proto tcp ip saddr @silent ip saddr != @ack-pending iifname != "lo"'
+    # Packets outside Service connections don't end a silence, as they may be from an IP's new owner
+    # that ignores the old connections. Both rules skip the packets that this node forges.
+    is_overdue = "ip saddr @silent ip saddr != @ack-pending"
+    record = commented("update @direct-reply { ip saddr }", "a direct reply")
     last_rules = {
-        "prerouting": (commented(f"{is_alive} delete @silent {{ ip saddr }}", "a direct reply"),),
+        "prerouting": (f'{is_overdue} iifname != "lo" {record}',),
+        "output": (f"{is_overdue} ct state established {record}",),
         "translated": (commented(f"{is_datagram} goto datagram", "UDP that expects a reply"),),
     }
     # If the kernel has no ``reject``, the agent never starts a reset, so this chain is never used.

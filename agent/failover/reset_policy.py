@@ -119,6 +119,10 @@ class StallTimer:
             timer, reset_at = self._just_reset.pop(connection)
             self._run_out[timer] = reset_at
 
+    def forget(self, ips: Collection[str]) -> None:
+        """Make further connections to these endpoint IPs wait the full time again."""
+        self._run_out = {key: at for key, at in self._run_out.items() if key.endpoint_ip not in ips}
+
     def expired(self, stalls: Mapping[SetKey, Stall], now: float) -> list[SetKey]:
         """Return the connections to reset, given all that are stalled on an abandoned endpoint."""
         self._renew_or_forget(stalls, now)

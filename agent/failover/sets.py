@@ -327,6 +327,8 @@ SILENT = DynamicSet(
 STALLED = DynamicSet(
     "stalled", _CONNECTION, 130, "The client sent data while the endpoint's ACK was overdue."
 )
+#: The timeout covers a connection's wait, and the 30 s for which its timer is then shared.
+DIRECT_REPLY = DynamicSet("direct-reply", _ADDRESS, 60, "The silent IP sent non-Service traffic.")
 RESET_ANSWERED = DynamicSet("reset-answered", _CONNECTION, 3, "The client was still connected.")
 
 #: While one of these sets is full, some connections get no failover. Each set has an overflow
@@ -374,6 +376,7 @@ DYNAMIC_SETS = {
         DynamicSet("resetting", _CONNECTION, 3, "The client's next packet gets an RST."),
         DynamicSet("reset-entries", _REPLY_TUPLE, 3, "The conntrack entry is being reset."),
         RESET_ANSWERED,
+        DIRECT_REPLY,
     ),
 }
 

@@ -21,7 +21,7 @@ from agent.failover.eject_rules import RESET_TRIGGER_SEQUENCE
 from agent.failover.kernel.table import ReplyReader
 from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.failover.reset_policy import Stall, StallTimer, TimerKey
-from agent.failover.sets import RESET_ANSWERED, STALLED
+from agent.failover.sets import DIRECT_REPLY, RESET_ANSWERED, SILENT, STALLED
 from agent.kernel import conntrack
 from agent.kernel.netlink import FAMILIES, NetlinkSocket
 from agent.kernel.worker import Worker
@@ -147,9 +147,11 @@ class Resetter(Worker):
                 if self._is_abandoned(entry.destination, entry.endpoint[0])
                 and _is_resettable(entry)
             }
-            # Read this last, so that even a reply that has only just arrived prevents the reset.
+            # Read these last, so that even a reply that has only just arrived prevents the reset.
             ips = {entry.endpoint[0] for entry in entries.values()}
-            silent_since = replies.silent_since(self._family, ips)
+            silent_since = replies.endpoints(self._family, SILENT, ips)
+            replied_at = replies.endpoints(self._family, DIRECT_REPLY, silent_since)
+        self._timer.forget({ip for ip, at in replied_at.items() if at > silent_since[ip]})
 
         stalls = {}
         for connection, entry in entries.items():

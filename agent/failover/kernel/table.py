@@ -17,9 +17,9 @@ from agent.kernel.nftables_sets import NftSet, SetKey
 from agent.state.model import FAILOVER_TABLE, Family
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
-    from agent.failover.sets import Element
+    from agent.failover.sets import DynamicSet, Element
 
 
 class FailoverTable:
@@ -89,7 +89,7 @@ class ReplyReader:
             str(key[0]): sets.UNRESPONSIVE.seconds - ttl for key, ttl in elements.items() if key
         }
 
-    def connections(self, family: Family, source: sets.DynamicSet) -> dict[SetKey, float]:
+    def connections(self, family: Family, source: DynamicSet) -> dict[SetKey, float]:
         """Map each connection in a set, such as ``stalled``, to when a rule last added it.
 
         Keys are ``(client IP, client port, destination IP, destination port)``, and times are
@@ -101,15 +101,12 @@ class ReplyReader:
         elements = nft_set.read_up_to(self._socket, sys.maxsize) or {}
         return {key: now - (source.seconds - ttl) for key, ttl in elements.items() if key}
 
-    def silent_since(self, family: Family, ips: Collection[str]) -> dict[str, float]:
-        """Map each of ``ips`` that was sent data after its last reply to when that first happened.
-
-        Times are monotonic.
-        """
-        silent_set = NftSet(family, FAILOVER_TABLE, sets.SILENT.name, (str,))
-        elements = silent_set.expirations(self._socket, [(ip,) for ip in ips])
+    def endpoints(self, family: Family, source: DynamicSet, ips: Iterable[str]) -> dict[str, float]:
+        """Map each of ``ips`` that is in a set to the monotonic time when a rule added it."""
+        nft_set = NftSet(family, FAILOVER_TABLE, source.name, (str,))
+        elements = nft_set.expirations(self._socket, [(ip,) for ip in ips])
         now = time.monotonic()
-        return {str(ip): now - (sets.SILENT.seconds - ttl) for (ip,), ttl in elements.items()}
+        return {str(ip): now - (source.seconds - ttl) for (ip,), ttl in elements.items()}
 
     def has_replied(self, ips: Collection[str], since: float) -> bool:
         """Return whether any of ``ips`` has replied to a client after the monotonic time ``since``.

@@ -222,6 +222,24 @@ def direct_reply_clears_the_shared_timer(cluster: FailoverCluster, family: int) 
         assert pooled.peers() == [healed.ip]
 
 
+@scenarios.add(*FAMILIES)
+def direct_replies_do_not_prevent_a_reset(cluster: FailoverCluster, family: int) -> None:
+    """The IP's new owner ignores the old connection, but answers the kubelet's probes."""
+    reused, successor = cluster.endpoints(2, family)
+    service = cluster.service([reused])
+    with cluster.connect(service, 1) as old:
+        old.wait()
+        reused.filter(f"tcp sport {old.sockets[0].getsockname()[1]} drop")
+        cluster.set_endpoints(service, [successor])
+        old.expect(old.sockets, ask=True)
+
+        def is_reset_after_a_probe() -> bool:
+            cluster.node.call(socket.create_connection, (reused.ip, TARGET)).close()
+            return RESET in old.wait(1)
+
+        until(is_reset_after_a_probe)
+
+
 @scenarios.add()
 def socket_that_timed_out_does_not_shorten_the_wait_of_another(cluster: FailoverCluster) -> None:
     live, successor = cluster.endpoints(2)
