@@ -18,6 +18,7 @@ RUN python3 -m venv --without-pip /opt/onenth \
       --only-binary :all: --no-binary python-iptables --requirements pyproject.toml
 COPY README.md LICENSE ./
 COPY agent agent
+COPY kubectl_onenth kubectl_onenth
 RUN hack/uv.sh pip install --python /opt/onenth --no-deps . \
  && rm /opt/onenth/.lock
 # Precompile the bytecode, because the root filesystem is read-only at runtime. Skip the Kubernetes

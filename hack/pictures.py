@@ -24,9 +24,9 @@ from rich.console import Console
 from rich.terminal_theme import MONOKAI
 from rich.text import Text
 
-from agent.plugin.reports.responses import CommandOutput
 from agent.testbed.testbed import PORT, Testbed
 from e2e.failover_report.results import markdown, median_failed_percent
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import chromium, programs
 from tests.support.fakes.exec_cluster import ExecCluster, FakeNode
 from tests.support.plugin import kubectl_onenth, web_objects

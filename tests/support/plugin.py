@@ -21,9 +21,9 @@ from click.testing import CliRunner, Result
 
 from agent.cli.main import load_command
 from agent.diagnostics.checks.connection_stats import EndpointRow, Row
-from agent.plugin.commands import plugin
-from agent.plugin.reports.responses import CommandOutput
 from agent.serve.agent_status import FamilyStatus, Status, summarize
+from kubectl_onenth.commands import plugin
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects, programs
 from tests.support.commands import VALID_DUMP, onenth
 from tests.support.fakes.dumps import IPS

@@ -13,8 +13,8 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from agent.cluster.objects import Kind
-from agent.plugin.reports.responses import CommandOutput
 from agent.state.store import Store
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.fakes.dumps import rules_for, saved
 from tests.support.fakes.exec_cluster import FakeNode, pod

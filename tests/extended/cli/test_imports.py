@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.cli.main import COMMANDS
-from agent.plugin.explain.collect.tracing import explain_arguments
+from kubectl_onenth.explain.collect.tracing import explain_arguments
 from tests.support.commands import VALID_DUMP
 from tests.support.paths import ROOT
 
@@ -59,7 +59,7 @@ def test_only_the_run_command_imports_aiohttp() -> None:
     assert "aiohttp" not in loaded_modules(f"import {modules}")
 
 
-@pytest.mark.parametrize("module", ["agent.cluster.client", "agent.plugin.api.cluster_client"])
+@pytest.mark.parametrize("module", ["agent.cluster.client", "kubectl_onenth.api.cluster_client"])
 def test_clients_do_not_import_generated_api_classes_or_models(module: str) -> None:
     """The kubernetes package's generated modules cost 25 MB and half of the startup CPU time."""
     generated = ("kubernetes.client.api.", "kubernetes.client.models.")

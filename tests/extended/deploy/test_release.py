@@ -33,8 +33,8 @@ def _out(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_the_wheel_includes_the_kubectl_plugin(out: Path) -> None:
     with zipfile.ZipFile(out / f"onenth-{__version__}-py3-none-any.whl") as wheel:
         scripts = wheel.read(f"onenth-{__version__}.dist-info/entry_points.txt").decode()
-        assert "agent/plugin/__main__.py" in wheel.namelist()
-    assert "kubectl-onenth = agent.plugin.__main__:main" in scripts
+        assert "kubectl_onenth/__main__.py" in wheel.namelist()
+    assert "kubectl-onenth = kubectl_onenth.__main__:main" in scripts
 
 
 def test_release_images_and_urls_name_the_given_repository(out: Path) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.plugin.reports.responses import CommandOutput
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.fakes.dumps import rules_for, sample_store, saved
 from tests.support.fakes.exec_cluster import FakeNode, pod

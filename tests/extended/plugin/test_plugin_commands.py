@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from agent import __version__
 from agent.diagnostics.checks.connection_stats import EndpointRow
-from agent.plugin.reports.responses import CommandOutput
 from agent.serve.agent_status import AgentState, OtherNodes, QuarantinedService, UnprotectedNodes
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.commands import VALID_DUMP
 from tests.support.fakes.exec_cluster import FakeNode, namespace_object
 from tests.support.plugin import (

@@ -20,7 +20,7 @@ import yaml
 
 from agent.diagnostics.kubeconfig import load_context
 from agent.errors import InspectionError
-from agent.plugin.api.cluster_client import ClusterClient
+from kubectl_onenth.api.cluster_client import ClusterClient
 from tests.support import programs
 from tests.support.fakes.exec_cluster import TOKEN
 from tests.support.fakes.proxies import FakeProxy
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from tests.support.fakes.exec_cluster import ExecCluster
 
 KUBECTL = ("kubectl", "get", "--raw=/api/v1/nodes")
-PLUGIN = (sys.executable, "-m", "agent.plugin", "verify")
+PLUGIN = (sys.executable, "-m", "kubectl_onenth", "verify")
 both_programs = pytest.mark.parametrize("program", [KUBECTL, PLUGIN], ids=["kubectl", "plugin"])
 #: An exec credential plugin. In interactive mode, it reads the token from the terminal. Otherwise
 #: it tries stdin and falls back to the file ``token``. Each run adds a line to the file ``runs``.

@@ -18,8 +18,8 @@ import pytest
 import yaml
 
 from agent.diagnostics.checks.connection_stats import EndpointRow
-from agent.plugin.commands import plugin
-from agent.plugin.completions import completion_lines
+from kubectl_onenth.commands import plugin
+from kubectl_onenth.completions import completion_lines
 from tests.support import programs
 from tests.support.fakes.exec_cluster import FakeNode, namespace_object, pod
 from tests.support.plugin import (
@@ -52,7 +52,7 @@ for module, names in {
 }.items():
     for name in names.split():
         vars(module).pop(name, None)
-from agent.plugin.__main__ import main
+from kubectl_onenth.__main__ import main
 main()
 """
 

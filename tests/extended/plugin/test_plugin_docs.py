@@ -14,7 +14,7 @@ from tests.support.plugin import agent_status, connecting, kubectl_onenth, print
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.plugin.reports.responses import CommandOutput
+    from kubectl_onenth.reports.responses import CommandOutput
     from tests.support.fakes.exec_cluster import ExecCluster
 
 

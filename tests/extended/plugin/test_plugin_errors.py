@@ -15,9 +15,9 @@ import pytest
 
 from agent import __version__
 from agent.diagnostics.kubeconfig import load_context
-from agent.plugin.api import agent_runner, pod_exec
-from agent.plugin.objects.nodes import NodeCommand
-from agent.plugin.reports.responses import CommandOutput
+from kubectl_onenth.api import agent_runner, pod_exec
+from kubectl_onenth.objects.nodes import NodeCommand
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.fakes.exec_cluster import FakeNode, pod
 from tests.support.objects import endpoint_slice
 from tests.support.plugin import (
@@ -396,7 +396,7 @@ def test_ctrl_c_while_importing_the_api_client_exits_with_130(
     real_import = builtins.__import__
 
     def interrupted_import(name: str, *arguments: Any, **options: Any) -> object:
-        if name == "agent.plugin.api.agent_runner":
+        if name == "kubectl_onenth.api.agent_runner":
             raise KeyboardInterrupt
         return real_import(name, *arguments, **options)
 

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from agent.plugin.api.agent_runner import MAX_PARALLEL
-from agent.plugin.reports.responses import CommandOutput
+from kubectl_onenth.api.agent_runner import MAX_PARALLEL
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.commands import VALID_DUMP
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved

@@ -19,11 +19,11 @@ from hypothesis import strategies as st
 from agent.diagnostics.checks.connection_stats import EndpointRow
 from agent.diagnostics.kubeconfig import load_context
 from agent.node.findings import Finding, FindingKind
-from agent.plugin.api import agent_runner
-from agent.plugin.api.cluster_client import ClusterClient
-from agent.plugin.api.pod_exec import PodExec
-from agent.plugin.reports.responses import CommandOutput
 from agent.state.model import Family
+from kubectl_onenth.api import agent_runner
+from kubectl_onenth.api.cluster_client import ClusterClient
+from kubectl_onenth.api.pod_exec import PodExec
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.fakes.exec_cluster import FakeNode, pod
 from tests.support.plugin import (
     agent_status,

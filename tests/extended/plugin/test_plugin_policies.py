@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import pytest
 
-from agent.plugin.objects.network_policies import (
+from kubectl_onenth.objects.network_policies import (
     Direction,
     NamespaceObject,
     NetworkPolicy,
     Party,
     Policies,
 )
-from agent.plugin.objects.pod_object import PodObject
+from kubectl_onenth.objects.pod_object import PodObject
 from tests.support.fakes.exec_cluster import pod
 from tests.support.plugin import healthy_nodes, kubectl_onenth, web_objects
 

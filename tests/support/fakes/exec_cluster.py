@@ -21,7 +21,7 @@ import yaml
 from aiohttp import web
 
 from agent import __version__
-from agent.plugin.reports.responses import CommandOutput
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.fakes import certificates
 from tests.support.kubeconfig import single_context

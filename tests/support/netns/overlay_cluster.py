@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING
 
 from pyroute2 import Conntrack
 
-from agent.plugin.reports.responses import CommandOutput
 from agent.state.addresses import parse_ip
 from agent.testbed.namespaces import Namespace, owned_name
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.commands import onenth
 from tests.support.fakes import dns_server

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.plugin.explain.facts.node_traces import decode_traces
-from agent.plugin.reports.responses import CommandOutput
 from agent.testbed.testbed import NODE_IPS, Testbed
+from kubectl_onenth.explain.facts.node_traces import decode_traces
+from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.netns.node_with_rules import Node
 
 if TYPE_CHECKING:

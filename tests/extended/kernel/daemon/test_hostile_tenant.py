@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.diagnostics.kubeconfig import load_context
-from agent.plugin.api.cluster_client import ClusterClient
 from agent.testbed.namespaces import Namespace, owned_name
+from kubectl_onenth.api.cluster_client import ClusterClient
 from tests.support import extreme_objects, programs
 from tests.support.extreme_objects import TENANT, Extreme, ordinary
 from tests.support.netns.forked import run_onenth

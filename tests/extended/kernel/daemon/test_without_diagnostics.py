@@ -1,6 +1,6 @@
 """Test that the proxy doesn't depend on the optional tools that are built on top of it.
 
-The tests run a copy of the ``agent`` package without diagnostics/, plugin/ and testbed/.
+The tests run a copy of the ``agent`` package without diagnostics/ and testbed/.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ ONENTH = (sys.executable, "-P", "-m", "agent")
 def in_copy(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
     """Create the stripped-down copy, and return a command prefix that makes Python import it."""
     directory = tmp_path_factory.mktemp("proxy-only")
-    tools = shutil.ignore_patterns("diagnostics", "plugin", "testbed")
+    tools = shutil.ignore_patterns("diagnostics", "testbed")
     shutil.copytree(ROOT / "agent", directory / "agent", ignore=tools)
     return "env", f"PYTHONPATH={directory}"
 

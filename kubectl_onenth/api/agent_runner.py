@@ -1,0 +1,196 @@
+"""Run ``onenth`` commands on many nodes in parallel, by exec'ing into each node's agent pod.
+
+A failure on one node doesn't raise. It produces a ``NoResponse`` with the reason, so that the
+results from the other nodes can still be reported.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from agent import __version__
+from agent.errors import InspectionError
+from kubectl_onenth.api.cluster_client import ClusterClient
+from kubectl_onenth.api.fan_out import fan_out
+from kubectl_onenth.api.pod_exec import PodExec, UnresponsiveNodeError
+from kubectl_onenth.objects.nodes import AGENT_SELECTOR, NodeCommand, cluster_nodes
+from kubectl_onenth.reports.responses import (
+    CommandOutput,
+    InvalidResponseError,
+    NoResponse,
+    NoResponseCause,
+    check_agent,
+    parse_version,
+    timed_out,
+    unresponsive_node,
+    version_mismatch,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from agent.diagnostics.kubeconfig import KubeContext
+    from kubectl_onenth.objects.nodes import ClusterNode
+
+T = TypeVar("T")
+
+#: Maximum number of concurrent commands. This limits the load on the API server, because
+#: ``verify`` makes each node list all Services.
+MAX_PARALLEL = 32
+#: How long a Ready node and a NotReady node, respectively, may send nothing before we give up on
+#: it. These limits scale up in proportion if the request timeout is raised above its default.
+UNRESPONSIVE_TIMEOUT_SECONDS = 8.0
+NOT_READY_TIMEOUT_SECONDS = 2.0
+_DEFAULT_TIMEOUT_SECONDS = 30.0
+#: A progress bar: takes an iterable and its length, and yields the same items.
+Progress = Callable[[Iterable[Any], int], Iterable[Any]]
+
+
+class AgentRunner:
+    """Finds the agent pods, runs commands in them and decodes the output.
+
+    Args:
+        context: The kubeconfig context to connect with.
+        namespace: The namespace that onenth is installed in. Pods elsewhere are ignored, since any
+            tenant could give a pod the agent's label.
+        timeout: The timeout for each API request and each command, in seconds.
+        progress: Displays how many commands have finished.
+        warn: Called with a message for each invalid API object that is skipped.
+    """
+
+    def __init__(
+        self,
+        context: KubeContext,
+        namespace: str,
+        *,
+        timeout: float,
+        progress: Progress,
+        warn: Callable[[str], None],
+    ) -> None:
+        self.client = ClusterClient(context, timeout, warn)
+        self._exec = PodExec(self.client, namespace)
+        self.listens_at_localhost = self._exec.listens_at_localhost
+        self._namespace = namespace
+        self._timeout = timeout
+        self._progress = progress
+        self._versions: dict[str, str] = {}  # container image -> onenth version
+        self._dead_nodes: dict[str, NoResponse] = {}
+
+    def nodes(self, names: Sequence[str] = (), selector: str = "") -> list[ClusterNode]:
+        """Return the cluster's nodes, optionally filtered by name and by label selector.
+
+        Raises:
+            InspectionError: An API request failed, there are no agent pods, no node matches the
+                selector, or one of ``names`` is not among the matching nodes.
+        """
+        pods = self.client.pods(self._namespace, label_selector=AGENT_SELECTOR)
+        if not pods:
+            raise InspectionError(
+                f"no agent in the cluster: no pod in {self._namespace} has the label"
+                f" {AGENT_SELECTOR}. Install onenth, or select its namespace with"
+                " --agent-namespace. To keep kube-proxy, install the side-by-side overlay."
+            )
+
+        nodes = cluster_nodes(self.client.nodes(selector), pods)
+        unknown = sorted(set(names) - {node.name for node in nodes})
+        if unknown or not nodes:
+            wanted = f" {unknown[0]}" if unknown else ""
+            labels = f" with the labels {selector}" if selector else ""
+            raise InspectionError(
+                f"there is no node{wanted}{labels}. 'kubectl get nodes --show-labels' lists them."
+            )
+        return [node for node in nodes if not names or node.name in names]
+
+    def forget_dead_nodes(self) -> None:
+        """Forget which nodes were unresponsive, so that ``ask`` stops skipping them."""
+        self._dead_nodes.clear()
+
+    def ask(
+        self,
+        commands: Sequence[NodeCommand],
+        decode: Callable[[CommandOutput], T],
+        *,
+        duration: float = 0.0,
+    ) -> list[T | NoResponse]:
+        """Run commands in parallel, and return their decoded output in the same order.
+
+        The result for a command is a ``NoResponse`` if it can't be run, times out or prints invalid
+        output, or if the agent's version differs from the plugin's.
+
+        Args:
+            commands: The ``onenth`` arguments to run, each paired with a node.
+            decode: Parses one command's output, or raises InvalidResponseError.
+            duration: How long a command is expected to run, in seconds. Added to the timeout.
+        """
+        outputs = self._run_all(commands, self._timeout + duration)
+        nodes = [command.node for command in commands]
+        pairs = list(zip(nodes, outputs, strict=True))
+        self._check_versions(node for node, output in pairs if isinstance(output, CommandOutput))
+        return [self._decode(node, output, decode) for node, output in pairs]
+
+    def _run_all(
+        self, commands: Sequence[NodeCommand], timeout: float
+    ) -> list[CommandOutput | NoResponse]:
+        calls = [functools.partial(self._run, command, timeout) for command in commands]
+        outputs: dict[int, CommandOutput | NoResponse] = {}
+        results = fan_out(calls, bound=MAX_PARALLEL, timeout=timeout)
+        for position, result in self._progress(results, len(calls)):
+            try:
+                outputs[position] = result.result()
+            except TimeoutError:
+                outputs[position] = timed_out(timeout)
+        return [outputs[position] for position in range(len(calls))]
+
+    def _run(self, command: NodeCommand, timeout: float) -> CommandOutput | NoResponse:
+        node = command.node
+        if failure := check_agent(node, self._namespace) or self._dead_nodes.get(node.name):
+            return failure
+
+        pod = node.agent.name if node.agent else ""
+        argv = ["onenth", *command.arguments]
+        seconds = UNRESPONSIVE_TIMEOUT_SECONDS if node.is_ready else NOT_READY_TIMEOUT_SECONDS
+        seconds *= max(1, self._timeout / _DEFAULT_TIMEOUT_SECONDS)
+        try:
+            return self._exec.run(pod, argv, timeout=timeout, max_silence=seconds)
+        except UnresponsiveNodeError:
+            return self._dead_nodes.setdefault(node.name, unresponsive_node(node, seconds))
+
+    def _check_versions(self, responsive: Iterable[ClusterNode]) -> None:
+        """Cache the onenth version of each new agent image, by running ``--version`` on one node.
+
+        If an image's version differs from the plugin's, we discard the output of every node that
+        runs the image. One node that misreports its version could thus invalidate all the others,
+        so we confirm a mismatch on a second node if possible.
+        """
+        by_image: dict[str, dict[str, ClusterNode]] = {}
+        for node in responsive:
+            if node.agent and node.agent.image not in self._versions:
+                by_image.setdefault(node.agent.image, {})[node.name] = node
+
+        for _ in range(2):
+            sampled = {image: nodes.popitem()[1] for image, nodes in by_image.items() if nodes}
+            commands = [NodeCommand(node, ["--version"]) for node in sampled.values()]
+            for image, output in zip(sampled, self._run_all(commands, self._timeout), strict=True):
+                # If the version can't be determined, ``_decode`` assumes that it matches.
+                if version := parse_version(output):
+                    self._versions[image] = version
+                if version in {"", __version__}:
+                    del by_image[image]
+
+    def _decode(
+        self,
+        node: ClusterNode,
+        output: CommandOutput | NoResponse,
+        decode: Callable[[CommandOutput], T],
+    ) -> T | NoResponse:
+        if isinstance(output, NoResponse):
+            return output
+        version = self._versions.get(node.agent.image if node.agent else "", __version__)
+        if version != __version__:
+            return version_mismatch(version)
+        try:
+            return decode(output)
+        except InvalidResponseError as invalid:
+            return NoResponse(NoResponseCause.ERROR, str(invalid))

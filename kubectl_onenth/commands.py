@@ -1,0 +1,205 @@
+"""The commands of ``kubectl onenth``: arguments, help and exit codes."""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import TYPE_CHECKING, NoReturn
+
+import click
+
+from agent import __version__
+from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds, diff_option
+from agent.cli.main import KubectlGroup
+from agent.cluster.objects import Key
+from agent.diagnostics.checks.connections import MAX_ENDPOINTS
+from agent.diagnostics.checks.explain_target import PROTOCOLS, TargetError, parse_target
+from agent.state.addresses import parse_ip
+from kubectl_onenth import node_commands
+from kubectl_onenth.completions import SENDERS, complete_senders, complete_services
+from kubectl_onenth.explain.collect.connecting import MAX_CLIENT_NODES
+from kubectl_onenth.explain.facts.request import ExplainRequest
+from kubectl_onenth.explain.steps import explain_target
+from kubectl_onenth.options import all_namespaces_option, cluster_options
+from kubectl_onenth.reports.cluster_report import OverallResult
+
+if TYPE_CHECKING:
+    from agent.diagnostics.checks.explain_target import ExplainTarget
+    from kubectl_onenth.options import Invocation
+    from kubectl_onenth.reports.cluster_report import ClusterReport
+
+_POD = re.compile(r"(?:po|pods?)/(?:(?P<namespace>[a-z0-9-]+)/)?(?P<name>[a-z0-9][a-z0-9.-]*)")
+
+
+@click.group(
+    cls=KubectlGroup,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80},
+)
+@click.version_option(__version__, prog_name="kubectl onenth")
+def plugin() -> None:
+    """Debug Services on all nodes at once.
+
+    The commands run in onenth's agent pods, using your credentials, and are read-only.
+
+    \b
+    If a Service is unreachable or fails intermittently:
+      kubectl onenth explain svc/web --connect  # what is the cause?
+      kubectl onenth top svc/web                # which endpoint is failing?
+
+    Exit codes: 0 success, 1 a problem was found, 2 invalid usage or a node did not respond.
+    """
+
+
+@plugin.command
+@click.argument("target", shell_complete=complete_services)
+@click.option(
+    "--from",
+    "sender",
+    metavar="CLIENT",
+    default="",
+    shell_complete=complete_senders,
+    help="pod/NAME also checks that pod's NetworkPolicies and DNS. Other values: pod, node,"
+    " outside or an IP address. Default: pod, or outside for external addresses.",
+)
+@click.option(
+    "--proto",
+    type=click.Choice(PROTOCOLS),
+    help="Protocol. Default: inferred from the target's rules.",
+)
+@click.option(
+    "--connect",
+    is_flag=True,
+    help=f"Also connect to up to {MAX_ENDPOINTS} endpoints, from their own nodes and from up"
+    f" to {MAX_CLIENT_NODES} others. Sends no data, apart from DNS queries.",
+)
+@cluster_options
+def explain(
+    invocation: Invocation, *, target: str, sender: str, proto: str | None, connect: bool
+) -> None:
+    """Show what each node does with a new connection.
+
+    TARGET is a Service (svc/web, shop/web, web.shop.svc), an IP address or a node port number.
+    Without :PORT, all ports are checked. Nodes with the same result are grouped together. The
+    Service's pods and NetworkPolicies are checked too. If there is a problem, the first line of
+    output gives the cause.
+
+    \b
+    Example: kubectl onenth explain svc/web -n shop --connect
+    Example: kubectl onenth explain svc/web --from pod/client
+    """
+    parsed = _parse_target(target, invocation.namespace, proto or "")
+    pod = _POD.fullmatch(sender)
+    has_node_filter = bool(invocation.node_names or invocation.selector)
+    if pod and has_node_filter:
+        raise click.UsageError("--from pod/NAME selects the nodes itself; omit --node and -l")
+    if not (pod or sender in {"", *SENDERS} or parse_ip(sender)):
+        problem = f"{sender!r} is not pod/NAME, pod, node, outside or an address"
+        raise click.BadParameter(problem, param_hint="--from")
+
+    client = Key(pod["namespace"] or invocation.namespace, pod["name"]) if pod else sender
+    request = ExplainRequest(parsed, client, invocation.node_names, invocation.selector, connect)
+    report = explain_target(invocation.agent_runner, request)
+    _finish(invocation, report, fail_on_problems=True)
+
+
+@plugin.command
+@all_namespaces_option
+@diff_option
+@cluster_options
+def verify(invocation: Invocation, *, all_namespaces: bool, diff: bool) -> None:
+    """Check the rules on all nodes, and list each finding once.
+
+    Findings that affect all Services on a node are shown regardless of the namespace.
+
+    \b
+    Example: kubectl onenth verify -A
+    """
+    namespace = "" if all_namespaces else invocation.namespace
+    nodes = invocation.nodes()
+    invocation.agent_runner.client.require_namespace(namespace)
+    report = node_commands.verify_nodes(invocation.agent_runner, nodes, namespace, diff=diff)
+    _finish(invocation, report, fail_on_problems=True)
+
+
+@plugin.command
+@cluster_options
+def status(invocation: Invocation) -> None:
+    """Show the state of the agent on each node.
+
+    The exit status is 0 if all agents respond, regardless of what they report.
+
+    \b
+    Example: kubectl onenth status -l topology.kubernetes.io/zone=a
+    """
+    report = node_commands.status_of_nodes(invocation.agent_runner, invocation.nodes())
+    _finish(invocation, report, fail_on_problems=False)
+
+
+@plugin.command
+@click.argument("service", required=False, shell_complete=complete_services)
+@click.option(
+    "--interval",
+    type=Seconds(0.1),
+    default="2s",
+    show_default=True,
+    help="How long each node counts new connections.",
+)
+@click.option("--once", is_flag=True, help="Print one interval and exit (default when piped).")
+@all_namespaces_option
+@cluster_options
+def top(
+    invocation: Invocation,
+    *,
+    service: str | None,
+    interval: float,
+    once: bool,
+    all_namespaces: bool,
+) -> None:
+    """Show connections per endpoint, summed over all nodes.
+
+    Endpoints that refuse connections, are unresponsive or have been ejected are flagged. Without
+    SERVICE, all Services in the namespace are shown. In a terminal, the display refreshes until you
+    press Ctrl-C. The exit status is 0 if all nodes respond.
+
+    \b
+    Example: kubectl onenth top svc/web -n shop
+    """
+    name = "" if all_namespaces else invocation.namespace
+    if service:
+        target = _parse_target(service, invocation.namespace)
+        if all_namespaces or not target.service:
+            problem = "specify one Service such as svc/web or svc/web:PORT-NAME, or -A for all"
+            raise click.BadParameter(problem, param_hint="SERVICE")
+        name = target.text
+    else:
+        invocation.agent_runner.client.require_namespace(name)
+
+    def measure() -> ClusterReport:
+        invocation.agent_runner.forget_dead_nodes()
+        return node_commands.count_connections(
+            invocation.agent_runner, invocation.nodes(), name, interval
+        )
+
+    if invocation.terminal.can_refresh and not once:
+        invocation.terminal.refresh(measure, interval)
+    else:
+        _finish(invocation, measure(), fail_on_problems=False)
+
+
+def _parse_target(text: str, namespace: str, protocol: str = "") -> ExplainTarget:
+    try:
+        return parse_target(text, protocol, namespace)
+    except TargetError as error:
+        raise click.UsageError(str(error)) from error
+
+
+def _finish(invocation: Invocation, report: ClusterReport, *, fail_on_problems: bool) -> NoReturn:
+    """Print a report and exit, using the same exit codes as the ``onenth`` CLI.
+
+    The code is 1 if the report found a problem and ``fail_on_problems`` is set. Otherwise, it is 2
+    if any node couldn't be checked, and 0 if all were.
+    """
+    invocation.terminal.show(report)
+    if fail_on_problems and report.result is OverallResult.FAULTY:
+        sys.exit(EXIT_FINDINGS)
+    sys.exit(EXIT_CANNOT_INSPECT if report.unchecked else EXIT_OK)

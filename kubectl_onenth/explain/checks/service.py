@@ -1,0 +1,120 @@
+"""Check that the Service exists, and has an address and a port that the client can use.
+
+This is one of the checks of ``kubectl onenth explain``. The *target* is the Service, IP or node
+port that the user asked about.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from agent.cluster.objects import LABEL_PROXY_NAME
+from agent.text import abbreviate_list
+from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
+from kubectl_onenth.explain.facts.model import MAX_DIRECT_ENDPOINTS, Facts
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from agent.diagnostics.checks.explain_target import ExplainTarget
+    from kubectl_onenth.objects.service_facts import ServiceFacts
+
+
+def check(facts: Facts) -> Iterator[Conclusion]:
+    """Yield problems with the Service object itself, such as a missing Service or port."""
+    if facts.service:
+        yield from _check_spec(facts, facts.service)
+    elif facts.target.service:
+        # The Service doesn't exist. If nodes still have netfilter rules for it, say nothing here,
+        # because ``rules.check`` reports those stale rules.
+        if not facts.client_traces():
+            yield _missing_service(facts)
+    elif facts.client.is_external and _is_cluster_ip(facts):
+        yield _only_internal(facts)
+
+
+def remarks(facts: Facts) -> Iterator[Conclusion]:
+    """Yield notes that are true of many working Services, and so rank below all other notes."""
+    if facts.is_dns_only:
+        yield from _unchecked_addresses(facts)
+    elif facts.service and facts.service.is_load_balancer_pending and facts.client.can_be_external:
+        yield _pending_load_balancer(facts)
+
+
+def _check_spec(facts: Facts, service: ServiceFacts) -> Iterator[Conclusion]:
+    destinations = facts.destinations or ()
+    external = [destination for _, destination in destinations if destination.is_external]
+    if service.other_proxy is not None and not service.is_dns_only:
+        label = f"{LABEL_PROXY_NAME}={service.other_proxy}"
+        note = "The Service only works if that proxy is running, which was not checked."
+        text = f"onenth ignores the Service because it has the label {label}"
+        yield Conclusion(text, (note,), Severity.INCONCLUSIVE)
+    elif (service.families or service.is_dns_only) and not service.matching_specs(facts.target):
+        yield _missing_port(facts.target, service)
+    elif facts.client.is_external and not external and service.has_load_balancer:
+        text = "its load balancer doesn't use the nodes' rules, and was not checked"
+        yield Conclusion(text, severity=Severity.INCONCLUSIVE)
+    elif facts.client.is_external and not external:
+        yield _only_internal(facts)
+
+
+def _is_cluster_ip(facts: Facts) -> bool:
+    """Return whether the target is a cluster IP, according to the nodes' rules."""
+    traces = facts.client_traces()
+    return any(trace.destination.service and not trace.destination.is_external for trace in traces)
+
+
+def _unchecked_addresses(facts: Facts) -> Iterator[Conclusion]:
+    """Yield notes about what wasn't checked for a headless or ExternalName Service."""
+    checked = len(facts.destinations or ())
+    total = len(facts.endpoints())
+    if checked == MAX_DIRECT_ENDPOINTS and checked < total:
+        text = f"only {checked} of {total:,} addresses and ports were checked"
+        yield Conclusion(text, ("Pass svc/NAME:PORT to check one port.",), severity=Severity.NOTE)
+
+    # If this Service's DNS name resolves to another Service's IP, point out that the other
+    # Service's pods and policies weren't checked.
+    services = sorted({trace.destination.service for trace in facts.client_traces()} - {""})
+    if services:
+        text = f"it points to {abbreviate_list(services)}, whose pods and policies were not checked"
+        yield Conclusion(text, severity=Severity.NOTE)
+
+
+def _missing_service(facts: Facts) -> Conclusion:
+    namespace, _, name = facts.target.service.partition("/")
+    text = f"there is no Service {name} in the namespace {namespace}"
+    if not facts.other_namespaces:
+        return Conclusion(text)
+    names = abbreviate_list([f"{name}.{namespace}" for namespace in facts.other_namespaces])
+    note = f"A short name only resolves within the client's namespace. Try {names}."
+    return Conclusion(f"{text}, only in {abbreviate_list(facts.other_namespaces)}", (note,))
+
+
+def _missing_port(target: ExplainTarget, service: ServiceFacts) -> Conclusion:
+    wanted = f"{target.protocol.upper()} port {target.port_name}".strip()
+    ports = abbreviate_list([str(spec) for spec in service.port_specs]) or "port numbers"
+    text = f"the Service has no {wanted}, only {ports}"
+    for spec in service.port_specs:
+        if target.port_name == str(spec.target) and spec.target != spec.port:
+            remedy = f"{spec.target} is the targetPort. Connect to port {spec.port}."
+            return Conclusion(text, (remedy,))
+    return Conclusion(text)
+
+
+def _pending_load_balancer(facts: Facts) -> Conclusion:
+    labels = [dst.label for _, dst in facts.destinations or () if dst.is_external]
+    notes = (f"Its other external addresses are: {abbreviate_list(labels)}.",) if labels else ()
+    return Conclusion("the Service's load balancer has no address yet", notes, Severity.NOTE)
+
+
+def _only_internal(facts: Facts) -> Conclusion:
+    """Report that an external client is trying to reach a cluster-internal address.
+
+    This is a definite failure only with ``--from outside``. With ``--from IP``, we merely assume
+    that the client is external because no pod or node has that IP. The user could also mean a pod
+    that doesn't exist yet.
+    """
+    note = "External clients need a node port or a load balancer, or a route through a node."
+    text = "its addresses are internal to the cluster, and the client is outside"
+    severity = Severity.FAULT if facts.client.sender == "outside" else Severity.NOTE
+    return Conclusion(text, (note,), severity)

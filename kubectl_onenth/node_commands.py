@@ -1,0 +1,121 @@
+"""Implement ``kubectl onenth verify``, ``status`` and ``top``, independently of Click.
+
+Each runs an ``onenth`` command in the agent pods and merges the results. Nodes that can't be
+queried are listed in the report. InspectionError is raised instead if every node fails and at least
+one failure is due to missing permissions or a version mismatch.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, TypeVar
+
+from agent.errors import InspectionError
+from agent.nft.chain import MAX_COMMENT
+from kubectl_onenth.objects.nodes import ClusterNode, NodeCommand
+from kubectl_onenth.reports.responses import NoResponse, NoResponseCause, decode_json
+from kubectl_onenth.reports.status_report import NodeStatus, status_report
+from kubectl_onenth.reports.top_report import NodeConnections, top_report
+from kubectl_onenth.reports.verify_report import (
+    NodeVerification,
+    decode_verification,
+    verify_report,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from kubectl_onenth.api.agent_runner import AgentRunner
+    from kubectl_onenth.reports.responses import CommandOutput
+    from kubectl_onenth.reports.status_report import StatusReport
+    from kubectl_onenth.reports.top_report import TopReport
+    from kubectl_onenth.reports.verify_report import VerifyReport
+
+T = TypeVar("T")
+
+JSON = "--output=json"
+
+
+def verify_nodes(
+    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], namespace: str, *, diff: bool = False
+) -> VerifyReport:
+    """Verify each node's rules and report on ``namespace``, or on all namespaces if it is empty."""
+    arguments = ["verify", JSON, "--diff"] if diff else ["verify", JSON]
+    responses = _run_on_nodes(agent_runner, nodes, arguments, decode_verification)
+    require_access(responses.values())
+    return verify_report(responses, namespace)
+
+
+def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> StatusReport:
+    """Collect the status of each node's agent.
+
+    Observers (idle pods that run alongside kube-proxy) have no status of their own. For their
+    nodes, the report uses the result of ``onenth verify`` instead.
+    """
+    agents = [node for node in nodes if not (node.agent and node.agent.is_observer)]
+    observers = [node for node in nodes if node.agent and node.agent.is_observer]
+    decode_status = functools.partial(decode_json, kind=NodeStatus)
+    responses: dict[str, NodeStatus | NodeVerification | NoResponse] = {
+        **_run_on_nodes(agent_runner, agents, ["status", JSON], decode_status),
+        **_run_on_nodes(agent_runner, observers, ["verify", JSON], decode_verification),
+    }
+    require_access(responses.values())
+    return status_report([(node, responses[node.name]) for node in nodes])
+
+
+def count_connections(
+    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], name: str, interval: float
+) -> TopReport:
+    """Count connections on each node for ``interval`` seconds, and sum them per endpoint.
+
+    ``name`` is ``namespace/name:port``, ``namespace/name``, a namespace, or empty for all Services.
+
+    Raises:
+        InspectionError: The Service can't be read, or it or the named port doesn't exist.
+    """
+    service_name = name.partition(":")[0]
+    service = agent_runner.client.service_facts(service_name)
+    if "/" in name and service is None:
+        raise InspectionError(f"Service {service_name} not found. Specify its namespace with -n.")
+    if service and name not in {service_name, *map(service.port_name, service.port_specs)}:
+        raise InspectionError(f"there is no port named {name}. Use svc/NAME or svc/NAME:PORT-NAME.")
+
+    # nftables mode truncates names to fit in a rule comment, so truncate the filter to match.
+    selection = f"--filter={name[:MAX_COMMENT]}" if "/" in name else f"--namespace={name}"
+    arguments = ["top", JSON, "--once", f"--interval={interval}", selection]
+    decode = functools.partial(decode_json, kind=NodeConnections)
+    responses = _run_on_nodes(agent_runner, nodes, arguments, decode, duration=interval)
+    require_access(responses.values())
+    return top_report(responses, name, service)
+
+
+def _run_on_nodes(
+    agent_runner: AgentRunner,
+    nodes: Sequence[ClusterNode],
+    arguments: Sequence[str],
+    decode: Callable[[CommandOutput], T],
+    duration: float = 0.0,
+) -> dict[str, T | NoResponse]:
+    """Run ``onenth ARGUMENTS`` on each node, and return the decoded responses by node name.
+
+    ``duration`` is the command's expected running time in seconds, which extends the timeout.
+    """
+    responses = agent_runner.ask(
+        [NodeCommand(node, arguments) for node in nodes], decode, duration=duration
+    )
+    return {node.name: response for node, response in zip(nodes, responses, strict=True)}
+
+
+def require_access(responses: Iterable[object]) -> None:
+    """Raise InspectionError if the plugin has no access to the agents at all.
+
+    That is the case if no node returned a result, and at least one failed because of missing
+    permissions or a version mismatch.
+    """
+    all_responses = list(responses)
+    missing = [response for response in all_responses if isinstance(response, NoResponse)]
+    if len(missing) < len(all_responses):
+        return
+    for response in missing:
+        if response.cause in {NoResponseCause.FORBIDDEN, NoResponseCause.OTHER_VERSION}:
+            raise InspectionError(f"cannot query the agents: {response.reason}. {response.remedy}")

@@ -1,0 +1,156 @@
+"""Pair each of the cluster's Nodes with the onenth agent pod that runs on it."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from agent.cluster.objects import LABEL_ZONE, Meta, NodeAddress, NodeSpec, Struct
+from kubectl_onenth.objects.pod_object import ContainerStatus, PodObject
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+
+#: The agent's pod label and container name. Both must match the manifests and the Helm chart.
+AGENT_SELECTOR = "app.kubernetes.io/name=onenth"
+AGENT_CONTAINER = "onenth"
+
+
+class _Condition(Struct, frozen=True):
+    type: str = ""
+    status: str = ""
+
+
+class _NodeStatus(Struct, frozen=True):
+    addresses: list[NodeAddress] | None = None
+    conditions: list[_Condition] | None = None
+
+
+class NodeObject(Struct, frozen=True):
+    """The fields of a Node that the plugin reads."""
+
+    metadata: Meta = Meta()
+    spec: NodeSpec = NodeSpec()
+    status: _NodeStatus = _NodeStatus()
+
+
+class AgentPod(msgspec.Struct, frozen=True, kw_only=True):
+    """A summary of a pod in the onenth DaemonSet.
+
+    Attributes:
+        image: The image ID, or the image name if there is no ID yet. Pods with the same value are
+            assumed to run the same version.
+        not_running: Why the container isn't running, such as ``CrashLoopBackOff``. Empty if it is.
+        is_observer: Whether the pod idles alongside kube-proxy (observe mode), in which case
+            ``onenth status`` isn't available.
+    """
+
+    name: str
+    image: str
+    is_ready: bool = True
+    not_running: str = ""
+    is_observer: bool = False
+
+
+class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
+    """A node and its agent pod, if it has one.
+
+    Attributes:
+        ips: The node's InternalIP addresses.
+        is_unsupported: Whether the node has no agent and isn't expected to, as on Fargate.
+    """
+
+    name: str
+    zone: str = ""
+    ips: tuple[str, ...] = ()
+    pod_cidrs: tuple[str, ...] = ()
+    is_ready: bool = True
+    agent: AgentPod | None = None
+    is_unsupported: bool = False
+    external_ips: tuple[str, ...] = ()
+
+    def has_address(self, ip: str) -> bool:
+        """Return whether ``ip`` is one of the node's InternalIP or ExternalIP addresses."""
+        return ip in self.ips or ip in self.external_ips
+
+
+class NodeCommand(NamedTuple):
+    """A request to run ``onenth ARGUMENTS`` in a node's agent pod."""
+
+    node: ClusterNode
+    arguments: Sequence[str]
+
+
+def cluster_nodes(nodes: Iterable[NodeObject], pods: Iterable[PodObject]) -> list[ClusterNode]:
+    """Return the nodes with their agents, sorted by name.
+
+    If a node has several agent pods, as during a rollout, prefer a ready one, then a running one.
+    """
+    agents: dict[str, list[AgentPod]] = {}
+    for pod in pods:
+        if agent := _agent_pod(pod):
+            agents.setdefault(pod.spec.node_name, []).append(agent)
+    result = [_cluster_node(node, agents.get(node.metadata.name, [])) for node in nodes]
+    return sorted(result, key=lambda node: _natural_order(node.name))
+
+
+def nodes_to_check(selected: Sequence[ClusterNode], names: Sequence[str]) -> list[ClusterNode]:
+    """Filter out the nodes that aren't expected to run an agent, such as Fargate nodes.
+
+    Nodes in ``names`` (from ``--node``) are always kept. If no node would be left, all are kept.
+    """
+    nodes = [node for node in selected if not node.is_unsupported or node.name in names]
+    return nodes or list(selected)
+
+
+def _is_unsupported(labels: Mapping[str, str]) -> bool:
+    """Return whether the DaemonSet skips a node. This mirrors deploy/base/daemonset.yaml."""
+    return (
+        labels.get("kubernetes.io/os", "linux") != "linux"
+        or labels.get("eks.amazonaws.com/compute-type") in {"fargate", "auto"}
+        or labels.get("type") == "virtual-kubelet"
+        or labels.get("liqo.io/type") == "virtual-node"
+        or "node-role.kubernetes.io/virtual-node" in labels
+    )
+
+
+def _natural_order(name: str) -> str:
+    """Return a key that sorts worker-9 before worker-10."""
+    return re.sub(r"[0-9]+", lambda number: number[0].zfill(12), name)
+
+
+def _cluster_node(node: NodeObject, agents: list[AgentPod]) -> ClusterNode:
+    addresses = node.status.addresses or ()
+    labels = node.metadata.labels or {}
+    return ClusterNode(
+        name=node.metadata.name,
+        zone=labels.get(LABEL_ZONE, ""),
+        ips=tuple(entry.address for entry in addresses if entry.type == "InternalIP"),
+        pod_cidrs=tuple(filter(None, node.spec.pod_cidrs or [node.spec.pod_cidr or ""])),
+        is_ready=_Condition("Ready", "True") in (node.status.conditions or ()),
+        agent=max(agents, key=lambda pod: (pod.is_ready, not pod.not_running), default=None),
+        is_unsupported=not agents and _is_unsupported(labels),
+        external_ips=tuple(entry.address for entry in addresses if entry.type == "ExternalIP"),
+    )
+
+
+def _agent_pod(pod: PodObject) -> AgentPod | None:
+    """Summarize an agent pod, or return None if it has no ``onenth`` container."""
+    container = pod.container(AGENT_CONTAINER)
+    if container is None:
+        return None
+
+    statuses = {status.name: status for status in pod.status.container_statuses or ()}
+    status = statuses.get(container.name, ContainerStatus())
+    states = status.state or {}
+    reason = next((details.reason for details in states.values()), "")
+    return AgentPod(
+        name=pod.metadata.name,
+        image=status.image_id or container.image,
+        is_ready=status.ready and pod.metadata.deletion_timestamp is None,
+        not_running="" if "running" in states else reason or pod.status.phase or "Unknown",
+        is_observer="observe" in (container.args or ()),
+    )

@@ -1,0 +1,124 @@
+"""The base class and helpers for the kubectl plugin's reports.
+
+Every report starts with a one-line summary, the *verdict*, and ends with any nodes that couldn't be
+checked.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Hashable
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+
+from agent.text import pluralize, truncate
+from kubectl_onenth.reports.lines import Line, advice, node_list, paragraph, section
+from kubectl_onenth.reports.responses import NoResponse, NoResponseCause
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+K = TypeVar("K", bound=Hashable)
+
+
+class OverallResult(enum.Enum):
+    """The combined result for all nodes. The values are a stable part of the JSON output."""
+
+    OK = "ok"
+    #: Problems were found, whether or not every node could be checked.
+    FAULTY = "faulty"
+    #: No problems were found, but some nodes couldn't be checked.
+    INCOMPLETE = "incomplete"
+
+
+_STYLES = {
+    OverallResult.OK: "green",
+    OverallResult.FAULTY: "red",
+    OverallResult.INCOMPLETE: "yellow",
+}
+
+
+class UncheckedNodes(msgspec.Struct, frozen=True):
+    """A group of nodes that couldn't be checked for the same reason, with a suggested fix."""
+
+    nodes: list[str]
+    cause: NoResponseCause
+    reason: str
+    remedy: str
+
+
+class NodeNote(msgspec.Struct, frozen=True):
+    """A message that is printed once for all the nodes that reported it."""
+
+    nodes: list[str]
+    text: str
+
+
+class ClusterReport(msgspec.Struct, frozen=True):
+    """The base class for reports on the selected nodes. ``-o json`` prints the fields."""
+
+    verdict: str
+    result: OverallResult
+    unchecked: list[UncheckedNodes]
+
+    def lines(self, *, wide: bool) -> Iterator[Line]:
+        """Yield the report as text. The first line is the verdict."""
+        yield Line(self.verdict, f"bold {_STYLES[self.result]}")
+        yield from self.details(wide=wide)
+        items = [
+            paragraph(f"{node_list(group.nodes, wide=wide)}: {group.reason}", 2, "yellow")
+            + advice(group.remedy, 6)
+            for group in self.unchecked
+        ]
+        yield from section("Not checked", items, wide=wide)
+
+    def details(self, *, wide: bool) -> Iterator[Line]:
+        """Yield the command-specific lines between the verdict and the "Not checked" section."""
+        raise NotImplementedError
+
+
+def group_nodes(pairs: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
+    """Given ``(node, value)`` pairs, map each value to its nodes, most common value first."""
+    groups: dict[K, dict[str, None]] = {}
+    for node, value in pairs:
+        groups.setdefault(value, {})[node] = None
+    by_size = sorted(groups.items(), key=lambda item: -len(item[1]))
+    return {value: list(nodes) for value, nodes in by_size}
+
+
+def unchecked_nodes(responses: Iterable[tuple[str, object]]) -> list[UncheckedNodes]:
+    """Pick the ``NoResponse`` entries from ``(node, response)`` pairs and group them by reason."""
+    missing = ((node, response) for node, response in responses if isinstance(response, NoResponse))
+    return [
+        UncheckedNodes(nodes=nodes, cause=why.cause, reason=why.reason, remedy=why.remedy)
+        for why, nodes in group_nodes(missing).items()
+    ]
+
+
+def group_notes(texts: Mapping[str, Iterable[str]]) -> list[NodeNote]:
+    """Turn the messages of each node into one note per distinct, non-empty message."""
+    pairs = ((node, truncate(text)) for node in texts for text in texts[node] if text)
+    return [NodeNote(nodes, text) for text, nodes in group_nodes(pairs).items()]
+
+
+def note_lines(title: str, items: Sequence[NodeNote], *, wide: bool) -> Iterator[Line]:
+    """Yield a titled section of ``NODES: MESSAGE`` entries, or nothing if there are no items."""
+    texts = (f"{node_list(item.nodes, wide=wide)}: {item.text}" for item in items)
+    return section(title, [paragraph(text, 2) for text in texts], wide=wide)
+
+
+def assess(
+    verdict: str, responses: Iterable[tuple[str, object]], *, has_faults: bool
+) -> tuple[str, OverallResult, list[UncheckedNodes]]:
+    """Return a report's verdict, overall result and unchecked nodes.
+
+    ``responses`` holds ``(node, response)`` pairs. If any nodes couldn't be checked, their count is
+    appended to the verdict and the result is never OK.
+    """
+    unchecked = unchecked_nodes(responses)
+    result = OverallResult.OK
+    if nodes := {node for group in unchecked for node in group.nodes}:
+        verdict += f"; {pluralize(len(nodes), 'node')} not checked"
+        result = OverallResult.INCOMPLETE
+    return verdict, OverallResult.FAULTY if has_faults else result, unchecked

@@ -1,0 +1,207 @@
+"""Decode the output of commands that the plugin runs in agent pods, and describe failed runs.
+
+A node may be compromised, so its output is validated to keep it from crashing or hanging the
+plugin.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import re
+from fractions import Fraction
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+from agent import __version__
+from agent.text import truncate
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from kubectl_onenth.objects.nodes import ClusterNode
+
+T = TypeVar("T")
+
+#: Probabilities must match this pattern before they are passed to Fraction(), which also accepts
+#: exponents and could take hours to parse ``1e9999999999``.
+_PROBABILITY = re.compile(r"[01]|[0-9]{1,1000}/[1-9][0-9]{0,1000}")
+_MAX_DENOMINATOR_BITS = 10_000
+_MAX_COUNT = 2**64
+_ENDPOINT = re.compile(r"[\[\]0-9A-Fa-f:.]{0,53}")
+_VERSION = re.compile(r"onenth, version (\S{1,40})\s*")
+
+
+class CommandOutput(msgspec.Struct, frozen=True):
+    """The result of a command that has exited."""
+
+    exit_code: int
+    stdout: bytes = b""
+    stderr: bytes = b""
+
+    @property
+    def message(self) -> str:
+        """The command's stderr, truncated and joined into one line, without an "Error: " prefix."""
+        text = truncate(self.stderr.decode(errors="replace"))
+        return " ".join(text.split()).removeprefix("Error: ")
+
+
+class NoResponseCause(enum.Enum):
+    """Why a node returned no result. The values appear in reports and must remain stable."""
+
+    NO_AGENT = "NoAgent"
+    UNSUPPORTED = "Unsupported"
+    NOT_RUNNING = "NotRunning"
+    OTHER_VERSION = "OtherVersion"
+    FORBIDDEN = "Forbidden"
+    TIMEOUT = "Timeout"
+    ERROR = "Error"
+
+
+class NoResponse(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Takes the place of a node's result when the command couldn't be run or failed.
+
+    ``reason`` and ``remedy`` (the suggested fix) must not name the node or pod, so that nodes with
+    the same problem compare equal and are reported together.
+    """
+
+    cause: NoResponseCause
+    reason: str
+    remedy: str = ""
+    version: str = ""  # the agent's version, if the cause is OTHER_VERSION
+
+
+class InvalidResponseError(ValueError):
+    """A command failed on a node, or its output is malformed."""
+
+
+def decode_json(output: CommandOutput, kind: type[T]) -> T:
+    """Decode a command's ``-o json`` output as type ``kind``.
+
+    Exit code 1 is accepted, since commands use it to report that they found problems.
+
+    Raises:
+        InvalidResponseError: The command failed, or its output is empty or malformed.
+    """
+    if output.exit_code not in {0, 1} or not output.stdout:
+        reason = output.message or f"it exited with status {output.exit_code} and no result"
+        raise InvalidResponseError(f"the command failed: {reason}")
+    try:
+        return msgspec.json.decode(output.stdout, type=kind, dec_hook=decode_probability)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise InvalidResponseError(truncate(f"invalid response: {error}")) from error
+
+
+def decode_probability(_: type, value: Any) -> Fraction:
+    """Parse a probability such as ``1/3``, or raise ValueError. This is a msgspec ``dec_hook``."""
+    if not (isinstance(value, str) and _PROBABILITY.fullmatch(value)) or Fraction(value) > 1:
+        raise ValueError("invalid probability")
+    return Fraction(value)
+
+
+def check_endpoints(endpoints: Iterable[str]) -> None:
+    """Raise ValueError unless each string is empty or looks like an IP or ``ip:port``.
+
+    Only the length and the character set are checked.
+    """
+    if not all(map(_ENDPOINT.fullmatch, endpoints)):
+        raise ValueError("invalid endpoint")
+
+
+def check_counts(numbers: Iterable[float | None]) -> None:
+    """Raise ValueError if a number is outside the range of an unsigned 64-bit counter.
+
+    Huge counts could crash the plugin when it prints their sum, because Python refuses to format
+    an integer of more than 4,300 digits.
+    """
+    if not all(0 <= number < _MAX_COUNT for number in numbers if number):
+        raise ValueError("invalid number")
+
+
+def check_probabilities(probabilities: Iterable[Fraction]) -> None:
+    """Raise ValueError if the fractions have a huge common denominator.
+
+    Adding up such fractions could take hours.
+    """
+    denominator = 1
+    for probability in probabilities:
+        denominator = math.lcm(denominator, probability.denominator)
+        if denominator.bit_length() > _MAX_DENOMINATOR_BITS:
+            raise ValueError("invalid probabilities")
+
+
+def successful_responses(responses: Mapping[str, T | NoResponse]) -> dict[str, T]:
+    """Return the responses by node name, leaving out every ``NoResponse``."""
+    return {
+        node: response
+        for node, response in responses.items()
+        if not isinstance(response, NoResponse)
+    }
+
+
+def check_agent(node: ClusterNode, namespace: str) -> NoResponse | None:
+    """Return why commands can't be run on a node, or None if its agent is running.
+
+    ``namespace`` is the agents' namespace, for use in the suggested kubectl commands.
+    """
+    if node.is_unsupported:
+        return NoResponse(
+            NoResponseCause.UNSUPPORTED,
+            "Services are not handled by onenth",
+            "This is expected on Windows, Fargate, EKS Auto Mode and virtual nodes. Run the check"
+            " from a node that has an agent.",
+        )
+    if node.agent is None:
+        return NoResponse(
+            NoResponseCause.NO_AGENT,
+            "no agent pod found",
+            "Unless another proxy serves the node, its Services do not work or are out of date."
+            f" Check the node selector and the events in 'kubectl -n {namespace} describe daemonset"
+            " onenth'.",
+        )
+    if node.agent.not_running:
+        return NoResponse(
+            NoResponseCause.NOT_RUNNING,
+            f"the agent is not running: {node.agent.not_running}",
+            "The node's rules are not being updated. 'kubectl onenth status -o wide' names the"
+            f" pod, and 'kubectl -n {namespace} describe pod' shows the cause.",
+        )
+    return None
+
+
+def parse_version(output: CommandOutput | NoResponse) -> str:
+    """Extract the version from the output of ``onenth --version``, or return "" on failure."""
+    text = "" if isinstance(output, NoResponse) else output.stdout.decode(errors="replace")
+    match = _VERSION.fullmatch(text)
+    return match[1] if match else ""
+
+
+def version_mismatch(version: str) -> NoResponse:
+    """Describe an agent whose output is unusable because its version differs from the plugin's."""
+    return NoResponse(
+        NoResponseCause.OTHER_VERSION,
+        f"agent version {version} does not match plugin version {__version__}",
+        f"Install version {version} of the plugin, or upgrade the agents to {__version__}. During"
+        " an upgrade, wait for the rollout to finish.",
+        version=version,
+    )
+
+
+def timed_out(seconds: float) -> NoResponse:
+    """Describe a command that didn't finish within ``seconds``."""
+    remedy = "Check the load on the node and its kubelet, or raise --request-timeout."
+    return NoResponse(NoResponseCause.TIMEOUT, f"no response within {seconds:g} s", remedy)
+
+
+def unresponsive_node(node: ClusterNode, seconds: float) -> NoResponse:
+    """Describe a node whose kubelet sent nothing at all for ``seconds``."""
+    reason = f"the kubelet did not respond for {seconds:g} s"
+    if node.is_ready:
+        remedy = (
+            "Check that the node is up and that 'kubectl exec' works for its pods. A higher"
+            " --request-timeout also extends this wait."
+        )
+        return NoResponse(NoResponseCause.TIMEOUT, reason, remedy)
+    remedy = "Check the node's conditions with 'kubectl describe node'."
+    return NoResponse(NoResponseCause.TIMEOUT, f"{reason}, and the node is not ready", remedy)

@@ -1,0 +1,215 @@
+"""Build the report for ``kubectl onenth status``: a table of each node agent's health.
+
+*Failover* is the agent's feature that retries failed connection attempts on other endpoints and
+avoids unreachable nodes.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent import __version__
+from agent.serve.agent_status import UNANSWERED_ADVICE, AgentState, Status
+from agent.text import abbreviate_list, pluralize, truncate
+from kubectl_onenth.reports.cluster_report import (
+    ClusterReport,
+    NodeNote,
+    assess,
+    group_notes,
+    note_lines,
+)
+from kubectl_onenth.reports.lines import Line, format_node_count, table
+from kubectl_onenth.reports.responses import NoResponse, check_counts
+from kubectl_onenth.reports.verify_report import NodeVerification
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from kubectl_onenth.objects.nodes import ClusterNode
+
+HEALTHY = "Healthy"
+_COLUMNS = ("NODE", "MODE", "VERSION", "HEALTH", "SYNCED", "PENDING", "QUARANTINED", "EJECTED")
+_WIDE_COLUMNS = ("SERVICES", "ENDPOINTS", "FAILOVER", "POD")
+#: Units for displaying an age, as (suffix, seconds). Much like kubectl, we switch to a larger unit
+#: only when the value would be at least 2, so 119s is followed by 2m.
+_AGE_UNITS = (("d", 86_400), ("h", 3600), ("m", 60))
+
+
+class NodeStatus(Status, frozen=True):
+    """The output of ``onenth status -o json``, with range checks because nodes are untrusted."""
+
+    def __post_init__(self) -> None:
+        check_counts(self.pending.values())
+        for family in self.families:
+            check_counts((family.services, family.endpoints))
+
+
+class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One node's row in the table. None or an empty string means that a value is unknown.
+
+    Attributes:
+        mode: The proxy mode, or ``kube-proxy`` if the agent only verifies kube-proxy's rules.
+        health: ``Healthy``, ``Degraded``, ``NotReady``, or why the node couldn't be queried, such
+            as ``Timeout``.
+        sync_age: Seconds since the most recent sync of any IP family, by the node's own clock.
+        pending: The number of changes waiting to be synced.
+        quarantined: The number of Services whose rules the kernel rejected.
+        ejected: The number of other nodes that this node considers unreachable and avoids.
+        problems: Why the node is not healthy.
+        notes: Reasons why failover works only partially. They don't make the node unhealthy.
+    """
+
+    node: str
+    mode: str = ""
+    version: str = ""
+    health: str
+    sync_age: int | None = None
+    pending: int | None = None
+    quarantined: int | None = None
+    ejected: int | None = None
+    services: int | None = None
+    endpoints: int | None = None
+    failover: str = ""
+    pod: str = ""
+    problems: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+class StatusReport(ClusterReport, frozen=True):
+    """A row for each node, plus the rows' problems and notes grouped by message."""
+
+    nodes: list[NodeRow]
+    problems: list[NodeNote]
+    notes: list[NodeNote]
+
+    def details(self, *, wide: bool) -> Iterator[Line]:
+        """Yield the table, followed by the Problems and Notes sections."""
+        header = (*_COLUMNS, *_WIDE_COLUMNS) if wide else _COLUMNS
+        rows = [(_cells(row)[: len(header)], _row_style(row)) for row in self.nodes]
+        yield Line()
+        yield from table(header, rows)
+        yield from note_lines("Problems", self.problems, wide=wide)
+        yield from note_lines("Notes", self.notes, wide=wide)
+
+
+def status_report(
+    responses: Sequence[tuple[ClusterNode, Status | NodeVerification | NoResponse]],
+) -> StatusReport:
+    """Build the report from each node's response, listing healthy nodes last."""
+    rows = [_node_row(node, response) for node, response in responses]
+    rows.sort(key=lambda row: row.health == HEALTHY)
+    by_name = [(node.name, response) for node, response in responses]
+    healthy = [row.node for row in rows if row.health == HEALTHY]
+
+    if with_problems := [row.node for row in rows if row.problems]:
+        verdict = f"problems on {format_node_count(with_problems, len(rows))}"
+    elif healthy:
+        verdict = f"healthy on {format_node_count(healthy, len(rows))}"
+    else:
+        verdict = "no node responded"
+
+    return StatusReport(
+        *assess(verdict, by_name, has_faults=bool(with_problems)),
+        nodes=rows,
+        problems=group_notes({row.node: row.problems for row in rows}),
+        notes=group_notes({row.node: row.notes for row in rows}),
+    )
+
+
+def _node_row(node: ClusterNode, response: Status | NodeVerification | NoResponse) -> NodeRow:
+    pod = node.agent.name if node.agent else ""
+    if isinstance(response, NoResponse):
+        return NodeRow(
+            node=node.name, health=response.cause.value, version=response.version, pod=pod
+        )
+
+    row = NodeRow(node=node.name, health=HEALTHY, version=__version__, pod=pod)
+    if isinstance(response, NodeVerification):
+        findings = pluralize(len(response.findings), "finding")
+        problem = f"{findings} in kube-proxy's rules; see 'kubectl onenth verify -A'"
+        problems = (problem,) if response.findings else ()
+        row = msgspec.structs.replace(row, mode="kube-proxy", problems=problems)
+    else:
+        row = _with_status(row, response)
+
+    if node.agent and not node.agent.is_ready:
+        reasons = row.problems or ("the agent's pod is not ready",)
+        return msgspec.structs.replace(row, health="NotReady", problems=reasons)
+    return msgspec.structs.replace(row, health="Degraded") if row.problems else row
+
+
+def _with_status(row: NodeRow, status: Status) -> NodeRow:
+    families = status.families
+    quarantined = {item.service for family in families for item in family.quarantined}
+    ages = (_seconds_between(family.last_sync, status.at) for family in families)
+    return msgspec.structs.replace(
+        row,
+        mode=truncate(status.mode),
+        sync_age=min((age for age in ages if age is not None), default=None),
+        pending=sum(status.pending.values()),
+        quarantined=len(quarantined),
+        ejected=len(status.other_nodes.ejected),
+        services=max((family.services for family in families), default=0),
+        endpoints=sum(family.endpoints for family in families),
+        failover=next((family.failover for family in families), ""),
+        problems=tuple(map(truncate, dict.fromkeys(_problems(status, quarantined)))),
+        notes=tuple(map(truncate, _notes(status))),
+    )
+
+
+def _notes(status: Status) -> Iterator[str]:
+    limitations = {family.failover_limitation for family in status.families}
+    for limitation in sorted(limitations - {""}):
+        yield f"failover is limited: {limitation}"
+    if names := status.other_nodes.unanswered_names:
+        yield f"no reply to probes from {abbreviate_list(names)}: {UNANSWERED_ADVICE}"
+    for group in status.other_nodes.unprotected:
+        yield f"failover leaves {abbreviate_list(group.names)} unprotected: {group.advice}"
+
+
+def _problems(status: Status, quarantined: Collection[str]) -> Iterator[str]:
+    """Yield an unhealthy agent's summary followed by the details, or nothing if it is healthy."""
+    if status.state is AgentState.HEALTHY:
+        return
+    yield status.summary or status.state.value
+    for family in status.families:
+        yield from family.kernel_problems
+        if family.failover_error:
+            yield family.failover_error
+    if status.other_nodes.ejected:
+        yield f"ejected unreachable nodes: {abbreviate_list(status.other_nodes.ejected)}"
+    if quarantined:
+        yield f"quarantined: {abbreviate_list(sorted(quarantined))}"
+    if oversized := {service for family in status.families for service in family.oversized}:
+        yield f"oversized: {abbreviate_list(sorted(oversized))}"
+
+
+def _seconds_between(earlier: str, later: str) -> int | None:
+    """Return the seconds between two RFC 3339 timestamps, or None if either is empty or invalid."""
+    try:
+        difference = dt.datetime.fromisoformat(later) - dt.datetime.fromisoformat(earlier)
+    except (ValueError, TypeError):  # TypeError: only one has a time zone
+        return None
+    return max(0, int(difference.total_seconds()))
+
+
+def _format_age(seconds: int) -> str:
+    unit, size = next(((unit, size) for unit, size in _AGE_UNITS if seconds >= 2 * size), ("s", 1))
+    return f"{seconds // size}{unit}"
+
+
+def _cells(row: NodeRow) -> list[str]:
+    age = None if row.sync_age is None else _format_age(row.sync_age)
+    state = (row.health, age, row.pending, row.quarantined, row.ejected)
+    wide = (row.services, row.endpoints, truncate(row.failover), row.pod)
+    values = (row.node, row.mode, row.version, *state, *wide)
+    return ["-" if value in {None, ""} else str(value) for value in values]
+
+
+def _row_style(row: NodeRow) -> str:
+    if row.problems:
+        return "red"
+    return "" if row.health == HEALTHY else "yellow"

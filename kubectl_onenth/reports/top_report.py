@@ -1,0 +1,259 @@
+"""Build the report for ``kubectl onenth top``: connections per endpoint, summed across nodes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.diagnostics.checks.connection_stats import EndpointRow, Row
+from agent.diagnostics.trace.packet import ip_of
+from agent.nft.chain import MAX_COMMENT
+from agent.text import pluralize, truncate
+from kubectl_onenth.reports.cluster_report import (
+    ClusterReport,
+    NodeNote,
+    assess,
+    group_notes,
+    note_lines,
+)
+from kubectl_onenth.reports.lines import (
+    Line,
+    format_node_count,
+    node_list,
+    paragraph,
+    section,
+    table,
+)
+from kubectl_onenth.reports.responses import check_counts, check_endpoints, successful_responses
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from kubectl_onenth.objects.service_facts import ServiceFacts
+    from kubectl_onenth.reports.responses import NoResponse
+
+_COLUMNS = ("SERVICE", "NEW/S", "SHARE", "TOTAL", "EST", "UNANS", "STATE")
+_FAILURE_PHRASES = {
+    "ejected": "is ejected by",
+    "NO ANSWER": "does not reply to",
+    "REFUSES": "refuses connections from",
+}
+
+
+class NodeConnections(msgspec.Struct, frozen=True):
+    """The fields of ``onenth top --once -o json`` that the plugin reads.
+
+    Attributes:
+        connections: A message explaining why the node couldn't count established and unanswered
+            connections, or an empty string if it could.
+    """
+
+    rows: tuple[Row, ...]
+    connections: str = ""
+
+    def __post_init__(self) -> None:
+        parts = [part for row in self.rows for part in row.endpoints]
+        check_endpoints(part.endpoint for part in parts)
+        for part in parts:
+            check_counts((part.per_second, part.total, part.established, part.unanswered))
+
+
+class EndpointTotals(msgspec.Struct, kw_only=True):
+    """One endpoint's connection counts, summed across all nodes.
+
+    Attributes:
+        per_second: The rate of new connections.
+        total: The number of load-balanced connections. Connections pinned by session affinity
+            bypass load balancing, so they aren't counted.
+        unanswered: The number of connections still waiting for their first reply.
+        failures: Maps each failure state to the nodes that report it. The states are ``REFUSES``,
+            ``NO ANSWER`` and ``ejected`` (avoided because the endpoint's node is unreachable).
+    """
+
+    endpoint: str
+    pod: str = ""
+    node: str = ""
+    per_second: float = 0.0
+    total: int = 0
+    established: int = 0
+    unanswered: int = 0
+    failures: dict[str, list[str]] = {}
+
+    def add(self, node: str, rows: Sequence[EndpointRow]) -> None:
+        """Add the rows that one node reports for this endpoint.
+
+        With a ``Local`` traffic policy, a node can report the endpoint twice: once for traffic that
+        must stay on the node, and once for traffic that may go to any node. The two rows count
+        different new connections, so ``per_second`` and ``total`` are summed. ``established`` and
+        ``unanswered`` are duplicated in both rows, so they are counted once.
+        """
+        self.per_second += sum(row.per_second for row in rows)
+        self.total += sum(row.total for row in rows)
+        self.established += max(row.established or 0 for row in rows)
+        self.unanswered += max(row.unanswered or 0 for row in rows)
+        if failure := next(filter(None, map(_failure_state, rows)), ""):
+            self.failures.setdefault(failure, []).append(node)
+
+
+class PortTotals(msgspec.Struct, frozen=True):
+    """The per-endpoint totals of a Service port (``namespace/name:port``) in one IP family."""
+
+    service: str
+    family: str
+    endpoints: list[EndpointTotals]
+
+    @property
+    def per_second(self) -> float:
+        """The rate of new connections across all of the port's endpoints."""
+        return sum(endpoint.per_second for endpoint in self.endpoints)
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether any node reports one of the endpoints as failing."""
+        return any(endpoint.failures for endpoint in self.endpoints)
+
+
+class TopReport(ClusterReport, frozen=True):
+    """Connection counts by Service port. Ports with failures come first, then the busiest."""
+
+    ports: list[PortTotals]
+    warnings: list[NodeNote]
+
+    def details(self, *, wide: bool) -> Iterator[Line]:
+        """Yield the table, followed by sections on failing endpoints and warnings."""
+        header = (*_COLUMNS, "POD", "NODE") if wide else _COLUMNS
+        rows = [
+            (cells[: len(header)], style)
+            for port in self.ports
+            for cells, style in _table_rows(port)
+        ]
+        if rows:
+            yield Line()
+            yield from table(header, rows)
+        yield from section(
+            "Failing endpoints", list(_failure_paragraphs(self.ports, wide=wide)), wide=wide
+        )
+        yield from note_lines("Warnings", self.warnings, wide=wide)
+
+
+def top_report(
+    responses: Mapping[str, NodeConnections | NoResponse], name: str, service: ServiceFacts | None
+) -> TopReport:
+    """Sum the nodes' connection counts for the selected Services.
+
+    Args:
+        responses: Each node's response, by node name.
+        name: What to include: ``namespace/name:port``, ``namespace/name``, a namespace, or an empty
+            string for everything.
+        service: The selected Service, used to look up each endpoint's pod and node. None unless
+            ``name`` refers to a single Service.
+    """
+    results = successful_responses(responses)
+    rows = [(node, row) for node in results for row in results[node].rows if _matches(row, name)]
+    ports = _sum_ports(rows, service)
+    warnings = {node: _warnings(result) for node, result in results.items()}
+
+    verdict = _verdict(ports, list(results), len(responses))
+    if service and service.is_dns_only:
+        verdict = "connections are not counted, because the Service has no cluster IP"
+    scope = name if "/" in name else f"namespace {name}" if name else "all namespaces"
+    return TopReport(
+        *assess(
+            f"{scope}: {verdict}",
+            responses.items(),
+            has_faults=any(port.has_failures for port in ports),
+        ),
+        ports=ports,
+        warnings=group_notes(warnings),
+    )
+
+
+def _matches(row: Row, name: str) -> bool:
+    # In nftables mode, ``row.service`` comes from a comment in the ruleset, which may be truncated.
+    is_same_port = row.service in {name, name[:MAX_COMMENT]}
+    return not name or is_same_port or row.service.startswith((f"{name}/", f"{name}:"))
+
+
+def _sum_ports(rows: Iterable[tuple[str, Row]], service: ServiceFacts | None) -> list[PortTotals]:
+    # Group the rows by (Service port, IP family), then by endpoint, then by reporting node.
+    parts: dict[tuple[str, str], dict[str, dict[str, list[EndpointRow]]]] = {}
+    for node, row in rows:
+        by_endpoint = parts.setdefault((row.service, row.family), {})
+        for part in row.endpoints:
+            by_endpoint.setdefault(part.endpoint, {}).setdefault(node, []).append(part)
+
+    ports = [
+        PortTotals(
+            name, family, [_sum_endpoint(*item, service) for item in sorted(by_endpoint.items())]
+        )
+        for (name, family), by_endpoint in sorted(parts.items())
+    ]
+    return sorted(ports, key=lambda port: (not port.has_failures, -port.per_second))
+
+
+def _sum_endpoint(
+    endpoint: str, by_node: Mapping[str, Sequence[EndpointRow]], service: ServiceFacts | None
+) -> EndpointTotals:
+    result = EndpointTotals(endpoint=endpoint)
+    if service:
+        result.pod, result.node = service.location(ip_of(endpoint))
+    for node, rows in by_node.items():
+        result.add(node, rows)
+    return result
+
+
+def _failure_state(row: EndpointRow) -> str:
+    """Return a failing endpoint's label for the STATE column, or "" if it isn't failing."""
+    states = {"ejected": row.ejected, "NO ANSWER": row.unresponsive, "REFUSES": row.refusing}
+    return next((state for state, applies in states.items() if applies), "")
+
+
+def _warnings(result: NodeConnections) -> Iterator[str]:
+    if result.connections:
+        yield f"connections are missing from EST and UNANS: {result.connections}"
+
+
+def _verdict(ports: Sequence[PortTotals], checked: Sequence[str], total: int) -> str:
+    if not checked:
+        return "no node responded"
+    nodes = format_node_count(checked, total)
+    if not ports:
+        return f"no Service has endpoints on {nodes}"
+    failing = {totals.endpoint for port in ports for totals in port.endpoints if totals.failures}
+    if failing:
+        return pluralize(len(failing), "endpoint is failing", "endpoints are failing")
+    return f"{sum(port.per_second for port in ports):,.1f} new connections per second on {nodes}"
+
+
+def _table_rows(port: PortTotals) -> Iterator[tuple[list[str], str]]:
+    """Yield ``(cells, style)`` for a Service port's summary row, then for each endpoint's row."""
+    name = port.service + (" (v6)" if port.family == "IPv6" else "")
+    rate = port.per_second
+    yield [truncate(name), f"{rate:.1f}", "", *_count_cells(port.endpoints), "", "", ""], ""
+    for totals in port.endpoints:
+        rates = [f"{totals.per_second:.1f}", f"{totals.per_second / rate:.0%}" if rate else "-"]
+        state = [", ".join(totals.failures), totals.pod or "-", totals.node or "-"]
+        cells = [f"  {totals.endpoint}", *rates, *_count_cells([totals]), *state]
+        yield cells, "red" if totals.failures else "dim"
+
+
+def _count_cells(endpoints: Sequence[EndpointTotals]) -> list[str]:
+    numbers = ((totals.total, totals.established, totals.unanswered) for totals in endpoints)
+    return [str(sum(column)) for column in zip((0, 0, 0), *numbers, strict=True)]
+
+
+def _failure_paragraphs(ports: Iterable[PortTotals], *, wide: bool) -> Iterator[list[Line]]:
+    """Yield a paragraph per endpoint and failure state, naming the nodes that report it.
+
+    An endpoint that backs several Service ports is not repeated.
+    """
+    reporters: dict[str, set[str]] = {}
+    for port in ports:
+        for totals in port.endpoints:
+            where = " on ".join(filter(None, (totals.pod and f"pod {totals.pod}", totals.node)))
+            name = f"{totals.endpoint} ({where})" if where else totals.endpoint
+            for state, nodes in totals.failures.items():
+                reporters.setdefault(f"{name} {_FAILURE_PHRASES[state]}", set()).update(nodes)
+    for failure, names in reporters.items():
+        yield paragraph(f"{failure} {node_list(sorted(names), wide=wide)}", 2)

@@ -1,0 +1,190 @@
+"""The report printed by ``kubectl onenth verify``.
+
+The plugin runs ``onenth verify`` on each node, which reports each problem with that node's rules as
+a *finding*. This module merges the results, listing each finding once with the affected nodes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.diagnostics.checks.changes import ChainDiff
+from agent.node.findings import Finding
+from agent.text import in_namespace, pluralize, truncate
+from kubectl_onenth.reports.cluster_report import (
+    ClusterReport,
+    NodeNote,
+    assess,
+    group_nodes,
+    group_notes,
+    note_lines,
+)
+from kubectl_onenth.reports.lines import (
+    MAX_ITEMS,
+    Line,
+    first_items,
+    format_node_count,
+    node_list,
+    paragraph,
+)
+from kubectl_onenth.reports.responses import InvalidResponseError, decode_json, successful_responses
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from kubectl_onenth.reports.responses import CommandOutput, NoResponse
+
+
+class NodeVerification(msgspec.Struct, frozen=True):
+    """The fields of ``onenth verify -o json`` that the plugin reads."""
+
+    findings: tuple[Finding, ...]
+    problems: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    not_checked: tuple[str, ...] = ()
+    diff: tuple[ChainDiff, ...] = ()
+
+
+def decode_verification(output: CommandOutput) -> NodeVerification:
+    """Parse one node's output of ``onenth verify -o json``.
+
+    Raises:
+        InvalidResponseError: The output is malformed, or the command failed. The command exits with
+            status 1 both when it has findings and when it crashes, so status 1 without findings
+            counts as a failure.
+    """
+    result = decode_json(output, NodeVerification)
+    if output.exit_code and not result.findings:
+        reason = output.message or "it exited with status 1 but reported no findings"
+        raise InvalidResponseError(f"the command failed: {reason}")
+    return result
+
+
+class SharedFinding(msgspec.Struct, frozen=True):
+    """A finding, and the names of the nodes that reported it.
+
+    Details that can vary between nodes, such as the rule's text and position and the suggested fix,
+    come from the first node that reported the finding.
+    """
+
+    nodes: list[str]
+    finding: Finding
+
+
+class SharedDiff(msgspec.Struct, frozen=True):
+    """One chain's lines in the output of ``--diff``, and the nodes that reported them."""
+
+    nodes: list[str]
+    lines: tuple[str, ...]
+
+
+class VerifyReport(ClusterReport, frozen=True):
+    """The merged results of ``onenth verify`` from all nodes that responded.
+
+    Attributes:
+        other_namespaces: The number of findings hidden by the namespace filter.
+        problems: Problems with Service and EndpointSlice objects, rather than with rules.
+        not_checked: The checks that responding nodes were unable to perform.
+    """
+
+    findings: list[SharedFinding]
+    other_namespaces: int
+    problems: list[NodeNote]
+    warnings: list[NodeNote]
+    not_checked: list[NodeNote]
+    diff: list[SharedDiff]
+
+    def details(self, *, wide: bool) -> Iterator[Line]:
+        """Yield the report's body: the findings, most widespread first, then other sections."""
+        items = [list(_finding_lines(shared, wide=wide)) for shared in self.findings]
+        yield from first_items(items, 2 * MAX_ITEMS, wide=wide)
+        for shared in self.diff:
+            yield Line()
+            yield from paragraph(f"{node_list(shared.nodes, wide=wide)}:", style="bold")
+            yield from (Line(truncate(text)) for text in shared.lines)
+        if self.other_namespaces:
+            hidden = pluralize(self.other_namespaces, "finding")
+            yield Line()
+            yield Line(f"{hidden} in other namespaces (-A shows all)", "yellow")
+        yield from note_lines("Problems with API objects", self.problems, wide=wide)
+        yield from note_lines("Warnings", self.warnings, wide=wide)
+        yield from note_lines("Checks that could not be run", self.not_checked, wide=wide)
+
+
+def verify_report(
+    responses: Mapping[str, NodeVerification | NoResponse], namespace: str
+) -> VerifyReport:
+    """Merge the nodes' results into one report.
+
+    Args:
+        responses: Each node's result, or the reason there is none, keyed by node name.
+        namespace: Hide findings about Services outside this namespace; empty to show all. Findings
+            that aren't about a particular Service are always shown.
+    """
+    results = successful_responses(responses)
+    all_findings = _shared_findings(results)
+    findings = [
+        shared for shared in all_findings if in_namespace(shared.finding.service, namespace)
+    ]
+    diffs = group_nodes(
+        (node, tuple(item.lines()))
+        for node, result in results.items()
+        for item in result.diff
+        if in_namespace(item.change.service, namespace)
+    )
+    gaps = group_notes({node: result.not_checked for node, result in results.items()})
+    verdict = _verdict(findings, list(results), total=len(responses), has_gaps=bool(gaps))
+    scope = f"namespace {namespace}: " if namespace else ""
+    return VerifyReport(
+        *assess(scope + verdict, responses.items(), has_faults=bool(findings)),
+        findings=findings,
+        other_namespaces=len(all_findings) - len(findings),
+        problems=group_notes({node: result.problems for node, result in results.items()}),
+        warnings=group_notes({node: result.warnings for node, result in results.items()}),
+        not_checked=gaps,
+        diff=[SharedDiff(nodes, lines) for lines, nodes in diffs.items()],
+    )
+
+
+def _shared_findings(results: Mapping[str, NodeVerification]) -> list[SharedFinding]:
+    """Group findings across nodes, ignoring the fields that can vary from node to node."""
+    examples: dict[Finding, Finding] = {}
+    pairs = []
+    for node, result in results.items():
+        for finding in result.findings:
+            identity = msgspec.structs.replace(
+                finding, rule="", number=0, expected="", endpoints=()
+            )
+            examples.setdefault(identity, finding)
+            pairs.append((node, identity))
+    return [SharedFinding(nodes, examples[key]) for key, nodes in group_nodes(pairs).items()]
+
+
+def _verdict(
+    findings: Sequence[SharedFinding], checked: Sequence[str], *, total: int, has_gaps: bool
+) -> str:
+    """Return the report's headline. ``has_gaps`` means that some checks could not be run."""
+    if findings:
+        nodes = list({node for shared in findings for node in shared.nodes})
+        return f"{pluralize(len(findings), 'finding')} on {format_node_count(nodes, total)}"
+    if not checked:
+        return "no node responded"
+    extent = " in what was checked" if has_gaps else ""
+    return f"no problems found{extent} on {format_node_count(checked, total)}"
+
+
+def _finding_lines(shared: SharedFinding, *, wide: bool) -> Iterator[Line]:
+    finding = shared.finding
+    place = f"{finding.family.value} {finding.table} {finding.chain}".rstrip()
+    if finding.number:
+        place += f" rule {finding.number}"
+    yield Line()
+    title = f"{finding.service or 'all Services'}: {place} [{finding.kind.value}]"
+    yield from paragraph(truncate(title), style="bold")
+    nodes = node_list(shared.nodes, wide=wide)
+    yield from paragraph(f"{nodes}: {truncate(finding.text)}", 2, "red")
+    for label, text in (("is:", finding.rule), ("should be:", finding.expected)):
+        if text:
+            yield from paragraph(f"{label} {truncate(text)}", 6)
