@@ -28,7 +28,7 @@ from rich.console import Console
 from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure
 from agent.cluster.objects import ANNOTATION_FAILOVER
 from agent.config.click_options import ENV_PREFIX
-from agent.diagnostics.checks.connection_stats import p_value
+from agent.diagnostics.top.statistics import p_value
 from agent.kernel import nftables_netlink
 from agent.kernel.local_http import LocalHttpError, fetch
 from agent.kernel.subprocess_runner import PYTHON_MODULE, python_environment

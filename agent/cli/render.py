@@ -14,7 +14,7 @@ from agent.cli.node_settings import resolve_node_config
 from agent.cluster.objects import LABEL_ZONE
 from agent.config.grouped_help import GroupedHelpCommand
 from agent.config.loader import settings_options
-from agent.diagnostics.commands.render import render_manifests
+from agent.diagnostics.render import render_manifests
 from agent.errors import InspectionError
 from agent.state.model import Family
 from agent.state.node import KernelFacts
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from agent.config.loader import LoadedConfig
-    from agent.diagnostics.commands.objects import Objects
+    from agent.diagnostics.render import ManifestReport
 
 
 @click.command(cls=GroupedHelpCommand)
@@ -88,14 +88,14 @@ def render(
     families = [Family(family)] if family else list(Family)
     zone = _parse_labels(node_label).get(LABEL_ZONE, "")
     try:
-        text, objects = render_manifests(
+        text, report = render_manifests(
             config, families, facts, zone=zone, failover_table=failover_table
         )
     except InspectionError as error:
         raise Failure(str(error), EXIT_USAGE) from error
 
-    problems = (*objects.unreadable, *objects.invalid)
-    for line in (*_notes(objects), *problems):
+    problems = report.problems
+    for line in (*_notes(report), *problems):
         click.echo(line, err=True)
     click.echo(text, nl=False)
 
@@ -103,16 +103,16 @@ def render(
         raise Failure(
             f"the rules are incomplete: {pluralize(len(problems), 'problem')}", EXIT_RUNTIME_ERROR
         )
-    if strict and objects.unused:
-        count = pluralize(len(objects.unused), "object produces", "objects produce")
+    if strict and report.unused:
+        count = pluralize(len(report.unused), "object produces", "objects produce")
         raise Failure(f"{count} no rules (--strict)", EXIT_RUNTIME_ERROR)
 
 
-def _notes(objects: Objects) -> Iterator[str]:
-    yield from (f"no rules for {obj}" for obj in objects.unused)
-    if not objects.has_services:
+def _notes(report: ManifestReport) -> Iterator[str]:
+    yield from (f"no rules for {obj}" for obj in report.unused)
+    if not report.has_services:
         yield "the manifests contain no Services"
-    yield from objects.warnings
+    yield from report.warnings
 
 
 def _parse_labels(labels: tuple[str, ...]) -> dict[str, str]:

@@ -14,6 +14,8 @@ import msgspec
 import yaml
 
 from agent.cli.common import (
+    EXIT_CANNOT_INSPECT,
+    Failure,
     Seconds,
     backend_option,
     family_option,
@@ -21,11 +23,11 @@ from agent.cli.common import (
     output_option,
     print_result,
 )
-from agent.cli.rule_source_options import exit_on_read_error
 from agent.config.click_options import default_config
-from agent.diagnostics.commands.connection_meter import ConnectionMeter, Reading
-from agent.diagnostics.registry import detect_reader
-from agent.errors import InspectionError, ReadError
+from agent.diagnostics.programmed import Absence
+from agent.diagnostics.top.meter import ConnectionMeter, Reading
+from agent.diagnostics.top.reader import detect_reader
+from agent.errors import KernelError, ReadError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.model import Algorithm, Family
 from agent.text import in_namespace
@@ -33,7 +35,7 @@ from agent.text import in_namespace
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from agent.diagnostics.checks.connection_stats import EndpointRow, Row
+    from agent.diagnostics.top.statistics import EndpointRow, Row
 
 SORT_KEYS: dict[str, Callable[[Row], tuple[Any, ...]]] = {
     "rate": lambda row: (-row.per_second, -row.total, row.service),
@@ -75,13 +77,9 @@ def measure(meter: ConnectionMeter, pattern: str, order: str, namespace: str = "
         namespace: The namespace to show, or empty for all.
 
     Raises:
-        InspectionError: The counters can't be read.
+        ReadError, KernelError: The counters can't be read.
     """
-    try:
-        reading = meter.read()
-    except ReadError as error:
-        raise InspectionError(f"the kernel's counters cannot be read: {error}") from error
-
+    reading = meter.read()
     rows = [
         row
         for row in reading.rows
@@ -219,7 +217,7 @@ def top(
 ) -> None:
     """Watch how connections are distributed over endpoints.
 
-    New connections are read from the counters on onenth's or kube-proxy's rules. Established (EST)
+    New connections are read from the counters on onenth's rules. Established (EST)
     and unanswered (UNANS) connections are read from conntrack.
 
     p is the probability that random load balancing would produce a distribution at least this
@@ -229,7 +227,7 @@ def top(
     unreachable.
 
     Requires root. With -o json, each update is printed as one line. The exit status is 2 if the
-    counters cannot be read.
+    counters cannot be read, or if onenth is not this node's Service proxy.
 
     \b
     Example: onenth top -n shop --sort established
@@ -239,8 +237,10 @@ def top(
         raise click.UsageError("--interval 0 needs --once")
 
     families = (Family(family),) if family else tuple(Family)
-    with exit_on_read_error():
-        reader = detect_reader(default_config().with_backend(backend), families, SubprocessRunner())
+    with _exit_on_read_error():
+        reader = detect_reader(default_config().with_backend(backend), SubprocessRunner())
+        if isinstance(reader, Absence):
+            raise Failure(f"{reader}, and top only reads onenth's counters", EXIT_CANNOT_INSPECT)
         meter = ConnectionMeter(
             reader, families, with_conntrack=connections, since_written=not since_start
         )
@@ -253,7 +253,7 @@ def top(
         if interval:  # a rate needs two samples
             update()
             time.sleep(interval)
-        heading = {"backend": reader.mode.backend()}
+        heading = {"backend": reader.where.removeprefix("iptables-")}
         if not once:
             with contextlib.suppress(KeyboardInterrupt):
                 while True:
@@ -264,6 +264,14 @@ def top(
 
     text = (line for line, _ in lines(screen, endpoints=endpoints))
     print_result(output, heading | msgspec.to_builtins(screen), text)
+
+
+@contextlib.contextmanager
+def _exit_on_read_error() -> Iterator[None]:
+    try:
+        yield
+    except (KernelError, ReadError) as error:
+        raise Failure(f"cannot read the counters: {error}", EXIT_CANNOT_INSPECT) from error
 
 
 def _print_update(output: str, result: dict[str, Any]) -> None:

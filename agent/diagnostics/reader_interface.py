@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from agent.diagnostics.checks.changes import Change
-    from agent.diagnostics.checks.connection_stats import TableCounters
     from agent.diagnostics.checks.service_index import IndexedEndpoint, ServiceIndex
     from agent.diagnostics.trace.path import BaseChain
     from agent.modes.interface import ProxyMode
@@ -178,12 +177,6 @@ class ModeReader(Protocol):
         ``read`` or by ``ProxyMode.proxies``.
         """
 
-    def render(self, desired: DesiredState) -> str:
-        """Return a script that creates the desired rules from scratch. Performs no I/O.
-
-        The first line is a comment that names the IP family and the command that loads the script.
-        """
-
     def read(
         self, families: Sequence[Family], known: Sequence[ActualRules] = (), /
     ) -> Sequence[ActualRules]:
@@ -206,12 +199,4 @@ class ModeReader(Protocol):
 
         Raises:
             InspectionError: The dump is invalid.
-        """
-
-    def counters(self, family: Family) -> TableCounters:
-        """Read how many connections each endpoint has received.
-
-        Raises:
-            ReadError: The counters can't be read.
-            HostError: A required binary or privilege is missing.
         """

@@ -6,9 +6,8 @@ import functools
 import re
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.nftables.counters import read_table
+from agent.diagnostics.top.nftables import Table, read_counters
 from agent.modes.iptables.rules import chain_names
-from agent.nft.listing import Listing
 from e2e.framework.shell import run, wait_for
 
 if TYPE_CHECKING:
@@ -66,7 +65,7 @@ def endpoints_of(service: Service, node: Host, family: Family) -> list[int]:
 
 def _endpoints_in_table(text: str, service: Service, family: Family) -> list[int]:
     """Count each Service port's endpoints in the output of ``nft list table``."""
-    counters, names = read_table(Listing(text))
+    counters, names = read_counters(Table(text))
     ports = [names.get((p.protocol.lower(), service.ips[family], p.port)) for p in service.ports]
     return [
         len({e for chain in counters.values() if chain.service == port for e in chain.endpoints})

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.diagnostics.checks.connection_stats import EndpointRow, Row
-from agent.diagnostics.trace.packet import ip_of
+from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.nft.chain import MAX_COMMENT
+from agent.state.addresses import split_endpoint
 from agent.text import pluralize, truncate
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
@@ -197,7 +197,7 @@ def _sum_endpoint(
 ) -> EndpointTotals:
     result = EndpointTotals(endpoint=endpoint)
     if service:
-        result.pod, result.node = service.location(ip_of(endpoint))
+        result.pod, result.node = service.location(split_endpoint(endpoint)[0])
     for node, rows in by_node.items():
         result.add(node, rows)
     return result

@@ -20,7 +20,7 @@ import msgspec
 from click.testing import CliRunner, Result
 
 from agent.cli.main import load_command
-from agent.diagnostics.checks.connection_stats import EndpointRow, Row
+from agent.diagnostics.top.statistics import EndpointRow, Row
 from agent.serve.agent_status import FamilyStatus, Status, summarize
 from kubectl_onenth.commands import plugin
 from kubectl_onenth.reports.responses import CommandOutput

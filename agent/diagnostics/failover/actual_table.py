@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.diagnostics.failover.refusals import Refusals
+from agent.diagnostics.top.refusals import Refusals
 from agent.failover import alternates, rules, sets
 from agent.failover.elements import element_text, node_elements, service_elements
 from agent.failover.sets import Element

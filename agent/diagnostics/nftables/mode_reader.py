@@ -3,36 +3,28 @@
 from __future__ import annotations
 
 import functools
-from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.nftables import reader
 from agent.diagnostics.nftables.actual_rules import NftablesRules
-from agent.diagnostics.nftables.counters import MovedSlots, TrackedConnections, read_table
 from agent.diagnostics.nftables.json_parser import parse_tables
 from agent.diagnostics.nftables.services import service_table
 from agent.diagnostics.reader_interface import NO_TABLES
 from agent.diagnostics.trace.path import HOOKS
 from agent.errors import InspectionError, ParseError, ReadError
 from agent.kernel.agent_socket import kube_proxy_is_running
-from agent.kernel.conntrack import all_dnat
 from agent.kernel.nftables_netlink import IPTABLES_TABLES
 from agent.modes.nftables.kernel import program
-from agent.modes.nftables.rules.chains import KUBE_PROXY_TABLE
-from agent.modes.nftables.rules.table_content import DesiredTable
-from agent.nft.listing import Listing
 from agent.state.model import FAILOVER_TABLE, Family
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from agent.config.settings import Config
-    from agent.diagnostics.checks.connection_stats import TableCounters
     from agent.diagnostics.nftables.rule import ListedTable
     from agent.diagnostics.reader_interface import ActualRules, Dump
     from agent.kernel.subprocess_runner import Runner
     from agent.modes.nftables.mode import NftablesMode
-    from agent.state.store import DesiredState
 
 
 class NftablesReader:
@@ -41,14 +33,6 @@ class NftablesReader:
     def __init__(self, mode: NftablesMode, _config: Config, runner: Runner) -> None:
         self.mode = mode
         self._runner = runner
-        self._tracked: dict[Family, TrackedConnections] = defaultdict(TrackedConnections)
-        self._moved: dict[Family, MovedSlots] = defaultdict(MovedSlots)
-
-    def render(self, desired: DesiredState) -> str:
-        """Return an ``nft --file`` script that creates the desired table from scratch."""
-        table = DesiredTable(desired.node)
-        table.update(desired.store)
-        return f"# {desired.node.family.value}: for nft --file\n{table.full_sync_commands()}"
 
     def read(
         self, families: Sequence[Family], known: Sequence[ActualRules] = ()
@@ -108,18 +92,6 @@ class NftablesReader:
 
         families = [dump.family] if dump.family else Family
         return [_from_dump(dump, family, tables) for family in families]
-
-    def counters(self, family: Family) -> TableCounters:
-        """Return per-endpoint connection counts from onenth's table.
-
-        If the node has only kube-proxy's table, which has no per-endpoint counters, the counts come
-        from conntrack entries instead.
-        """
-        if text := program.list_table(family, self._runner):
-            return read_table(Listing(text), self._moved[family])
-        text = program.list_table(family, self._runner, KUBE_PROXY_TABLE)
-        entries = all_dnat(family) if text else ()
-        return self._tracked[family].read(Listing(text), entries)
 
 
 def _from_dump(dump: Dump, family: Family, tables: Sequence[ListedTable]) -> NftablesRules:

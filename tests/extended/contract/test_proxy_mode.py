@@ -21,8 +21,10 @@ from agent.cluster.objects import Key
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
 from agent.diagnostics.checks.service_index import DispatchAction, PodDetection
-from agent.diagnostics.commands.actual_state import RuleSource, read_actual
-from agent.diagnostics.registry import configured_reader, detect_reader
+from agent.diagnostics.programmed import Absence
+from agent.diagnostics.registry import configured_reader
+from agent.diagnostics.render import render_rules
+from agent.diagnostics.top.reader import detect_reader
 from agent.diagnostics.trace.packet import Host, Packet
 from agent.diagnostics.trace.result import PathEnd
 from agent.diagnostics.trace.tracer import trace
@@ -129,7 +131,7 @@ def test_diff_is_empty_after_loading_the_rendered_rules(empty: Node) -> None:
 
     The test takes the load command from the comment on the output's first line.
     """
-    text = empty.reader.render(empty.desired())
+    text = render_rules(empty.config, empty.desired())
     program = text.splitlines()[0].removeprefix("# IPv4: for ").split()
     empty.namespace.run([*program, "/dev/stdin"], stdin=text)
 
@@ -214,15 +216,6 @@ def test_no_packet_is_traced_through_a_dormant_table(node: Node) -> None:
 # Inspection ----------------------------------------------------------------------------------
 
 
-def test_mode_is_detected_from_the_installed_rules(node: Node) -> None:
-    config = default_config()
-
-    detected = node.call(lambda: detect_reader(config, [V4], SubprocessRunner()))
-    (rules,) = node.call(lambda: read_actual(RuleSource(family=V4), config))
-
-    assert detected.mode.name == rules.in_use.mode == node.mode.name
-
-
 def test_service_index_has_the_type_and_action_of_each_destination(node: Node) -> None:
     entries = {
         (entry.service, entry.destination, entry.is_cluster_ip, entry.is_node_port, entry.treatment)
@@ -280,7 +273,9 @@ def test_verify_and_diff_name_the_service_with_a_stale_endpoint(node: Node) -> N
 
 
 def test_counters_list_the_endpoints_behind_a_destination(node: Node) -> None:
-    counters = node.call(lambda: node.reader.counters(V4))
+    reader = node.call(lambda: detect_reader(node.config, SubprocessRunner()))
+    assert not isinstance(reader, Absence)
+    counters = node.call(lambda: reader.counters(V4))
 
     (web,) = (chain for chain in counters.chains.values() if chain.service == "shop/web:http")
     assert counters.services["tcp", "10.96.0.1", 80] == "shop/web:http"

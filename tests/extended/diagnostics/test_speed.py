@@ -6,13 +6,12 @@ import cProfile
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.iptables.checks import verify
-from agent.diagnostics.iptables.counters import read_counters
 from agent.diagnostics.iptables.rule_index import RuleIndex
 from agent.diagnostics.iptables.tables import read_tables
 from agent.state.model import Family
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
-from tests.support.fakes.dumps import DumpEditor, as_dump, rules_for
+from tests.support.fakes.dumps import as_dump, rules_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -67,11 +66,3 @@ def test_verify_scales_linearly_with_the_number_of_rules() -> None:
 
     assert _verify(large) == []
     assert _count_calls(lambda: _verify(large)) < 12 * _count_calls(lambda: _verify(small))
-
-
-def test_reading_counters_is_cheaper_than_verifying() -> None:
-    dump = DumpEditor(_dump(200))
-    text = "\n".join(f"[1:60] {line}" if line.startswith("-A") else line for line in dump.lines)
-
-    assert len(read_counters(text)[0]) == 200
-    assert _count_calls(lambda: read_counters(text)) < _count_calls(lambda: _verify(text))

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent import __version__
-from agent.diagnostics.checks.connection_stats import EndpointRow
+from agent.diagnostics.top.statistics import EndpointRow
 from agent.serve.agent_status import AgentState, OtherNodes, QuarantinedService, UnprotectedNodes
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.commands import VALID_DUMP
@@ -33,7 +33,7 @@ from tests.support.plugin import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.diagnostics.checks.connection_stats import Row
+    from agent.diagnostics.top.statistics import Row
     from tests.support.fakes.exec_cluster import ExecCluster
 
 #: A fake agent with a wrong rule: the first of shop/web's three endpoints gets 1/4 of the

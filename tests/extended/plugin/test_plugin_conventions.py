@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from agent.diagnostics.checks.connection_stats import EndpointRow
+from agent.diagnostics.top.statistics import EndpointRow
 from kubectl_onenth.commands import plugin
 from kubectl_onenth.completions import completion_lines
 from tests.support import programs

@@ -16,8 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.diagnostics.checks.connection_stats import EndpointRow
 from agent.diagnostics.kubeconfig import load_context
+from agent.diagnostics.top.statistics import EndpointRow
 from agent.node.findings import Finding, FindingKind
 from agent.state.model import Family
 from kubectl_onenth.api import agent_runner

@@ -18,13 +18,14 @@ from agent import logs
 from agent.cluster.objects import EndpointSlice, Kind, Node, Service
 from agent.config.click_options import default_config
 from agent.config.settings import algorithm_policy
-from agent.diagnostics.registry import configured_reader
+from agent.diagnostics.render import render_rules
 from agent.failover import elements
 from agent.failover import rules as failover_rules
 from agent.failover.kernel.table import FailoverTable
 from agent.failover.sets import STATIC_SETS
 from agent.kernel.facts import FactsReader
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
+from agent.modes.registry import configured_mode
 from agent.state.destinations import Destinations
 from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel, Family
 from agent.state.node import (
@@ -125,15 +126,16 @@ class Oracle:
         store, info = _read_cluster(settings, api)
         clean(self._scratch)
         by_family = {}
-        reader = configured_reader(settings.config(), NamespaceRunner(self._scratch))
+        mode = configured_mode(settings.config(), NamespaceRunner(self._scratch))
         with logs.silenced():
-            self._scratch.call(reader.mode.probe)  # creates the nfacct counters that the rules use
+            self._scratch.call(mode.probe)  # creates the nfacct counters that the rules use
         for family in settings.families:
             facts = self._node.call(_read_facts)
             if counters:
-                facts = self._scratch.call(reader.mode.kernel_facts, family, facts)
+                facts = self._scratch.call(mode.kernel_facts, family, facts)
             node = node_config(family, settings.node, info, facts)
-            self._restore(settings.backend, family, reader.render(DesiredState(node, store)))
+            rules = render_rules(settings.config(), DesiredState(node, store))
+            self._restore(settings.backend, family, rules)
             by_family[family] = own_rules(tables(self._scratch, settings.backend, family.value))
         return by_family
 

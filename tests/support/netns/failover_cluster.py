@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from agent.cluster.objects import LABEL_ZONE
-from agent.diagnostics.failover.reader import ejected_endpoints
+from agent.diagnostics.top.failover import ejected_endpoints
 from agent.state.model import Family
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.support import objects

@@ -19,15 +19,14 @@ import pytest
 
 from agent.config.click_options import default_config
 from agent.diagnostics.checks.sender import find_sender
-from agent.diagnostics.nftables.counters import MovedSlots, read_table
 from agent.diagnostics.nftables.diff import diff_table
 from agent.diagnostics.registry import configured_reader
+from agent.diagnostics.top.nftables import MovedSlots, Table, read_counters
 from agent.diagnostics.trace.packet import Host
 from agent.diagnostics.trace.tracer import trace
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.nftables.rules.map_numbers import PORTS_PER_MAP
 from agent.modes.nftables.rules.table_content import DesiredTable
-from agent.nft.listing import Listing
 from agent.state.model import FAILOVER_TABLE, Algorithm, Family
 from agent.state.store import DesiredState
 from tests.support.netns import running
@@ -68,8 +67,8 @@ def build_table(*items: Object, family: Family = Family.V4, node: str = "node-1"
     return updates
 
 
-def listing(namespace: Namespace) -> Listing:
-    return Listing(namespace.run(["nft", "list", "ruleset"]).stdout)
+def listing(namespace: Namespace) -> Table:
+    return Table(namespace.run(["nft", "list", "ruleset"]).stdout)
 
 
 def connect_from(namespace: Namespace, family: Family, sources: list[str]) -> None:
@@ -111,7 +110,7 @@ def test_trace_names_the_endpoint_that_the_kernel_selects(
         packet = sender.packet(family, "tcp", CLUSTER_IPS[family], 80)
         (outcome,) = trace(rules.base_chains(), packet, Host()).default_outcomes
         connect_from(namespace, family, [source])
-        (row,) = read_table(listing(namespace)).chains.values()
+        (row,) = read_counters(listing(namespace)).chains.values()
         expected[row.endpoints.index(outcome.endpoint)] += 1
 
         assert list(row.counters[:3]) == expected
@@ -130,7 +129,7 @@ def test_algorithm_and_traffic_shares_are_inferred_from_the_rules_alone(
     packet = find_sender("pod", rules.services, Host()).packet(Family.V4, "tcp", "10.96.0.1", 80)
 
     paths = trace(rules.base_chains(), packet, Host()).tables[0].paths
-    (row,) = read_table(listing(namespace)).chains.values()
+    (row,) = read_counters(listing(namespace)).chains.values()
 
     assert sorted(share for _, share in paths if share) == [Fraction(1, 3)] * 3
     assert rules.services.algorithm_of("default/web") is row.algorithm is algorithm
@@ -171,11 +170,11 @@ def test_connection_counts_survive_slot_reassignment(namespace: Namespace) -> No
     load(namespace, Family.V4, updates.rules.full_sync_commands())
     connect_from(namespace, Family.V4, ["10.64.1.100"] * 30)
     moved = MovedSlots()
-    read_table(listing(namespace), moved)
+    read_counters(listing(namespace), moved)
     commands = updates.put(*web_objects(Algorithm.ROUND_ROBIN, pods=9))
     namespace.run(["nft", "-f", "-"], stdin="\n".join(commands))
 
-    (after,) = read_table(listing(namespace), moved).chains.values()
+    (after,) = read_counters(listing(namespace), moved).chains.values()
 
     assert "delete element ip onenth map-0-tcp-endpoints" in "".join(commands)
     assert after.counters[:9] == (10, 10, 10, 0, 0, 0, 0, 0, 0)
@@ -204,7 +203,7 @@ def test_commands_accept_the_map_that_the_agent_chose(namespace: Namespace) -> N
     (rules,) = namespace.call(reader.read, [Family.V4])
     desired = DesiredState(updates.rules.node, updates.store)
 
-    (row,) = read_table(listing(namespace)).chains.values()
+    (row,) = read_counters(listing(namespace)).chains.values()
 
     assert "map-1-tcp-endpoints" in listing(namespace).elements
     assert row.counters[:3] == (2, 2, 2)

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.diagnostics.nftables.counters import read_table
 from agent.diagnostics.nftables.diff import diff_table, table_finding
-from agent.nft.listing import Listing, canonical
+from agent.diagnostics.top.nftables import Table, read_counters
+from agent.nft.listing import canonical
 from tests.support.netns.nftables_cases import compile_case
 from tests.support.objects import endpoint_slice, service
 from tests.support.parity_cases import golden_file, load_cases
@@ -33,7 +33,7 @@ def changes(namespace: Namespace, rules: DesiredTable) -> list[Change]:
     """Return the differences between the namespace's onenth table and the desired ``rules``."""
     family = rules.node.family.nft_name
     listed = namespace.run(["nft", "list", "table", family, "onenth"], check=False).stdout
-    return list(diff_table(rules, Listing(listed)))
+    return list(diff_table(rules, Table(listed)))
 
 
 def test_diff_of_a_freshly_written_table_is_empty(namespace: Namespace) -> None:
@@ -111,8 +111,8 @@ def test_connections_are_counted_by_endpoint(
                 socket.create_connection(("10.96.0.1", 80), timeout=5)
 
     namespace.call(connect)
-    listing = Listing(namespace.run(["nft", "list", "table", "ip", "onenth"]).stdout)
-    counters, services = read_table(listing)
+    listing = Table(namespace.run(["nft", "list", "table", "ip", "onenth"]).stdout)
+    counters, services = read_counters(listing)
     (chain,) = counters.values()
 
     assert services["tcp", "10.96.0.1", 80] == "default/a"
@@ -158,7 +158,7 @@ def test_rules_that_nft_rewrites_as_ranges_or_prefixes_compare_equal(
     """
     namespace.run(["nft", f"add table inet t; add chain inet t c; add rule inet t c {rule}"])
 
-    (listed,) = Listing(namespace.run(["nft", "list", "ruleset"]).stdout).chains["c"]
+    (listed,) = Table(namespace.run(["nft", "list", "ruleset"]).stdout).chains["c"]
 
     assert canonical(listed) == canonical(rule)
 
@@ -182,10 +182,10 @@ def test_diff_reports_a_changed_priority_policy_or_table_flag(
     assert change.removed[0].text.endswith(removed)
 
 
-def load_and_list(namespace: Namespace, updates: TableUpdates) -> Listing:
+def load_and_list(namespace: Namespace, updates: TableUpdates) -> Table:
     """Load the desired table into the kernel, and return nft's listing of it."""
     namespace.run(["nft", "-f", "-"], stdin=updates.rules.full_sync_commands())
-    return Listing(namespace.run(["nft", "list", "table", "ip", "onenth"]).stdout)
+    return Table(namespace.run(["nft", "list", "table", "ip", "onenth"]).stdout)
 
 
 @pytest.mark.parametrize("affinity", ["None", "ClientIP"])
@@ -207,26 +207,6 @@ def test_diff_names_added_changed_and_removed_services(namespace: Namespace, aff
 
     assert {change.service for change in changes} == {"", "default/a", "default/b", "default/c"}
     assert [change.chain for change in changes if not change.service] == ["cluster-ips"]
-
-
-def test_local_internal_traffic_policy_is_counted_separately(namespace: Namespace) -> None:
-    """The cluster IP uses only the local endpoint, whereas the node port uses both endpoints.
-
-    A combined count would make the local endpoint appear to get more than its share.
-    """
-    updates, obj, pods = (
-        TableUpdates(),
-        service("a", "10.96.0.1"),
-        endpoint_slice("a", "10.64.1.1", "10.64.1.2", name="a"),
-    )
-    obj["spec"] |= {"internalTrafficPolicy": "Local", "type": "NodePort"}
-    obj["spec"]["ports"][0]["nodePort"] = 30001
-    pods["endpoints"][0]["nodeName"] = "node-1"
-    updates.put(obj, pods)
-
-    counters, _ = read_table(load_and_list(namespace, updates))
-
-    assert {row.local: len(row.endpoints) for row in counters.values()} == {False: 2, True: 1}
 
 
 def test_an_ipv6_prefix_of_32_bits_is_a_network() -> None:

@@ -8,7 +8,6 @@ forwarded connections.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import socket
 import subprocess
@@ -16,16 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.config.click_options import default_config
-from agent.diagnostics.commands.connection_meter import ConnectionMeter
-from agent.diagnostics.registry import configured_reader
-from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.nft.runner import NftRunner
-from agent.state.model import Family
 from agent.state.store import DesiredState
 from tests.support.commands import onenth as invoke
 from tests.support.kube_proxy_dumps import KUBE_PROXY_DUMPS, SERVICES
-from tests.support.netns.forked import run_onenth
 from tests.support.netns.nftables_cases import (
     RECORDED_NFTABLES,
     compile_case,
@@ -46,7 +39,6 @@ from tests.support.wait import until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.diagnostics.checks.connection_stats import Row
     from agent.testbed.namespaces import Namespace
 
 KUBE_PROXY = (KUBE_PROXY_DUMPS / "nftables-1.34.txt").read_text()
@@ -274,57 +266,3 @@ def test_a_firewall_that_drops_packets_before_dnat_is_reported(node: Namespace) 
     (finding,) = report["findings"]
     assert finding["table"] == "inet talos"
     assert "from external clients" in finding["text"]
-
-
-# top -----------------------------------------------------------------------------------------
-
-
-@contextlib.contextmanager
-def pending_connections(node: Namespace, address: str, count: int) -> Iterator[None]:
-    """Start ``count`` TCP connection attempts to port 80, and keep them open within the block."""
-    with contextlib.ExitStack() as stack:
-        for _ in range(count):
-            client = stack.enter_context(node.call(socket.socket))
-            client.settimeout(0)
-            client.connect_ex((address, 80))
-        yield
-
-
-def read_row(node: Namespace, meter: ConnectionMeter, service: str) -> tuple[Row, list[int]]:
-    """Return the Service's ``top`` row, and the sorted counts of new connections per endpoint."""
-    reading = node.call(meter.read)
-    (row,) = (row for row in reading.rows if row.service == service)
-    return row, sorted(round(each.per_second * reading.seconds) for each in row.endpoints)
-
-
-@pytest.mark.parametrize("proxy", ["kube-proxy", "onenth"])
-def test_top_has_a_row_for_each_service_and_policy(node: Namespace, proxy: str) -> None:
-    node.run(["nft", "-f", "-"], stdin=rules_of(proxy))
-    with pending_connections(node, "10.96.0.1", 30):
-        rows = json.loads(run_onenth(node, "top", "--once", "--interval", "0", "-ojson").stdout)[
-            "rows"
-        ]
-
-    assert sorted((r["service"], r["local"], r["expected"], r["total"]) for r in rows) == [
-        ("shop/cart", False, "1/2", 0),
-        ("shop/gate", False, "1/2", 0),
-        ("shop/gate", True, "1/1", 0),
-        ("shop/remote", False, "1/1", 0),
-        ("shop/web:http", False, "1/3", 30),
-    ]
-
-
-@pytest.mark.parametrize("proxy", ["kube-proxy", "onenth"])
-def test_top_counts_a_client_with_affinity_once_and_reports_no_imbalance(
-    node: Namespace, proxy: str
-) -> None:
-    node.run(["nft", "-f", "-"], stdin=rules_of(proxy))
-    reader = configured_reader(default_config().with_mode("nftables"), SubprocessRunner())
-    meter = ConnectionMeter(reader, [Family.V4], with_conntrack=True, since_written=True)
-    node.call(meter.read)
-    with pending_connections(node, "10.96.0.2", 30):
-        (row, first), (_, second) = (read_row(node, meter, "shop/cart") for _ in range(2))
-
-    assert (first, second) == ([0, 30], [0, 0])
-    assert [each.endpoint for each in row.endpoints] == ["10.64.1.21:8080", "10.64.2.22:8080"]
-    assert row.fair is None

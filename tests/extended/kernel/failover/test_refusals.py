@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.diagnostics.failover.reader import read_refusals
+from agent.diagnostics.top.failover import read_refusals
 from agent.failover.rules import NUDGE_ACK_NUMBER
 from agent.state.model import Family
 from agent.testbed.testbed import CLIENT_IPS

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 import pytest
 from scapy.layers.inet import IP, TCP
 
-from agent.diagnostics.failover.reader import read_refusals
+from agent.diagnostics.top.failover import read_refusals
 from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.state.model import Family
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS

@@ -112,24 +112,3 @@ def test_explain_traces_kube_proxy_rules_for_every_target_and_sender(node: Node)
     assert allowed["endpoint"].startswith(node.testbed.pods[0].ips[0])
     assert blocked["end"] == "dropped"
     assert "no EndpointSlice" in empty["hints"][0]
-
-
-def test_top_counts_kube_proxys_connections(node: Node) -> None:
-    """The per-endpoint totals, read from kube-proxy's rule counters, match what the client saw."""
-    node.testbed.serve()
-    with node.testbed.start_client(node.testbed.client, NODE_IPS[0], NODE_PORT, count=90) as client:
-        tally = client.tally()
-    _, screen = node.onenth("top", "--once", "--interval", "0.1", settings=False)
-    (row,) = [
-        entry
-        for entry in screen["rows"]
-        if entry["service"] == "default/a" and entry["family"] == "IPv4"
-    ]
-
-    names = {pod.ips[0]: pod.name for pod in node.testbed.pods}
-    counted = {
-        names[endpoint["endpoint"].rpartition(":")[0]]: endpoint["total"]
-        for endpoint in row["endpoints"]
-    }
-    assert tally.answered == 90
-    assert counted == tally.answers

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.diagnostics.checks.connection_stats import ConnectionStats, Row
-from agent.diagnostics.failover.reader import (
+from agent.diagnostics.top.failover import (
     ejected_endpoints,
     read_refusals,
     retryable_connections,
 )
+from agent.diagnostics.top.statistics import ConnectionStats, Row
 from agent.errors import KernelError
 from agent.kernel import sysctl
 from agent.kernel.conntrack import (
@@ -34,7 +34,7 @@ from agent.kernel.conntrack import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
-    from agent.diagnostics.reader_interface import ModeReader
+    from agent.diagnostics.top.reader import RuleReader
     from agent.kernel.conntrack import ConntrackEntry
     from agent.state.model import Family, SocketAddress
 
@@ -75,7 +75,7 @@ class ConnectionMeter:
 
     def __init__(
         self,
-        reader: ModeReader,
+        reader: RuleReader,
         families: Iterable[Family],
         *,
         with_conntrack: bool,

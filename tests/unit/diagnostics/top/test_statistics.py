@@ -14,22 +14,21 @@ import math
 
 import pytest
 
-from agent.diagnostics.checks.connection_stats import (
+from agent.diagnostics.top.iptables import Table, read_counters
+from agent.diagnostics.top.statistics import (
     ChainCounters,
     ConnectionStats,
     Row,
     TableCounters,
     p_value,
 )
-from agent.diagnostics.iptables.counters import read_counters
-from agent.modes.iptables.rules.chain_names import service_hash
 from tests.support.counted_rules import ENDPOINTS, STICKY, WEB, dump_with_counters
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved
 
 
 def test_endpoints_are_read_with_their_counters() -> None:
     """Endpoints are listed in rule order. A KUBE-SVL chain (Local policy) gets its own entry."""
-    counters, _ = read_counters(dump_with_counters(WEB, [30, 31, 29]))
+    counters, _ = read_counters(Table(dump_with_counters(WEB, [30, 31, 29])))
     web = counters[WEB]
 
     assert (web.service, web.protocol, web.local) == ("shop/web:http", "tcp", False)
@@ -40,13 +39,13 @@ def test_endpoints_are_read_with_their_counters() -> None:
 
 def test_session_affinity_hits_are_counted_separately() -> None:
     """Affinity hits bypass load balancing, so including them would skew the distribution."""
-    sticky = read_counters(dump_with_counters(STICKY, [3, 3, 3], [100, 0, 0]))[0][STICKY]
+    sticky = read_counters(Table(dump_with_counters(STICKY, [3, 3, 3], [100, 0, 0])))[0][STICKY]
 
     assert sticky.counters == (3, 3, 3, 100, 0, 0)
 
 
 def test_addresses_and_node_ports_are_mapped_to_their_service() -> None:
-    _, services = read_counters(dump_with_counters(WEB, []))
+    _, services = read_counters(Table(dump_with_counters(WEB, [])))
 
     assert services["tcp", "10.96.0.1", 80] == "shop/web:http"
     assert services["udp", "10.96.0.5", 53] == "shop/dns:dns"
@@ -61,7 +60,7 @@ def web_row(*readings: str, since_written: bool = True) -> Row:
     """
     stats = ConnectionStats("IPv4", since_written=since_written)
     for text in readings:
-        stats.update(read_counters(text))
+        stats.update(read_counters(Table(text)))
     return next(row for row in stats.rows(2.0) if row.service == "shop/web:http" and not row.local)
 
 
@@ -134,15 +133,10 @@ def test_significance_threshold_depends_on_the_number_of_services(
 
     With 1,000 correctly balanced Services, about one reading in ten has such a p-value by chance.
     """
-    chains = [f"KUBE-SVC-{service_hash(str(number), 'tcp')}" for number in range(services)]
-    lines = ["*nat", *(f":{chain} - [0:0]" for chain in chains)]
-    for chain in chains:
-        lines += [
-            f"[{count}:0] -A {chain} -j KUBE-SEP-{service_hash(str(count), 'tcp')}"
-            for count in (340, 330, 240)
-        ]
+    counts = (340, 330, 240, 0, 0, 0)
+    chain = ChainCounters("shop/web", "tcp", local=False, endpoints=ENDPOINTS, counters=counts)
     stats = ConnectionStats("IPv4", since_written=True)
-    stats.update(read_counters("\n".join([*lines, "COMMIT", ""])))
+    stats.update(TableCounters({str(number): chain for number in range(services)}, {}))
 
     assert {row.fair for row in stats.rows(1.0)} == {fair}
 
@@ -150,7 +144,7 @@ def test_significance_threshold_depends_on_the_number_of_services(
 def test_established_connections_are_attributed_by_original_destination() -> None:
     """Connections to the cluster IP and the node port count, but unrelated DNAT doesn't."""
     stats = ConnectionStats("IPv4", since_written=True)
-    stats.update(read_counters(dump_with_counters(WEB, [])))
+    stats.update(read_counters(Table(dump_with_counters(WEB, []))))
     endpoint = ("tcp", "10.64.0.1", 8080)
     stats.count_established([
         (("tcp", "10.96.0.1", 80), endpoint),

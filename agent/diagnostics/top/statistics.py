@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.diagnostics.trace.packet import ip_of
 from agent.state.addresses import bracketed, split_endpoint
 from agent.state.model import Algorithm
 
@@ -392,7 +391,7 @@ class ConnectionStats:
                 proportion=tested[position] / all_tested if all_tested else None,
                 established=_count(self._established, chain, [endpoint]),
                 unanswered=_count(self._unanswered, chain, [endpoint]),
-                refusing=(chain.service, ip_of(endpoint)) in self._refusing,
+                refusing=(chain.service, split_endpoint(endpoint)[0]) in self._refusing,
             )
 
     def _ejected_rows(self, chain: ChainCounters) -> Iterator[EndpointRow]:

@@ -7,8 +7,7 @@ always zero in these tests.
 
 from __future__ import annotations
 
-from agent.diagnostics.nftables.counters import TrackedConnections, read_table
-from agent.nft.listing import Listing
+from agent.diagnostics.top.nftables import Table, read_counters
 
 ONENTH = """table ip onenth {
 \tmap services {
@@ -16,6 +15,12 @@ ONENTH = """table ip onenth {
 \t}
 \tmap node-ports {
 \t\telements = { tcp . 30080 comment "shop/web" : goto tcp-node-port-external-2 }
+\t}
+\tchain tcp-cluster-2 {
+\t\tdnat ip to ip daddr . tcp dport . numgen random mod 2 map @tcp-endpoints
+\t}
+\tchain tcp-node-port-external-2 {
+\t\tdnat ip to tcp dport . numgen random mod 2 map @tcp-node-port-endpoints
 \t}
 \tmap tcp-endpoints {
 \t\telements = { 10.96.0.1 . 80 . 0 counter packets 3 bytes 180 : 10.64.0.1 . 8080,
@@ -26,32 +31,10 @@ ONENTH = """table ip onenth {
 \t}
 }
 """
-KUBE_PROXY = """table ip kube-proxy {
-\tmap service-ips {
-\t\telements = { 10.96.0.1 . tcp . 80 : goto service-ULMVA6XW-shop/web/tcp/ }
-\t}
-\tchain service-ULMVA6XW-shop/web/tcp/ {
-\t\tdnat ip to numgen random mod 2 map { 0 : 10.64.0.1 . 8080, 1 : 10.64.0.2 . 8080 }
-\t}
-}
-"""
-WEB = ("tcp", "10.96.0.1", 80)
 
 
 def test_endpoint_connections_are_summed_across_cluster_ip_and_node_port() -> None:
-    (web,) = read_table(Listing(ONENTH)).chains.values()
+    (web,) = read_counters(Table(ONENTH)).chains.values()
 
     assert (web.service, web.endpoints) == ("shop/web", ("10.64.0.1:8080", "10.64.0.2:8080"))
     assert web.counters == (3, 14, 0, 0)
-
-
-def test_a_conntrack_entry_in_two_readings_counts_once() -> None:
-    """kube-proxy's table has no counters, so connections are counted by polling conntrack."""
-    tracked = TrackedConnections()
-    old = (b"old", WEB, "10.64.0.2:8080")
-    tracked.read(Listing(KUBE_PROXY), [old])
-
-    counters = tracked.read(Listing(KUBE_PROXY), [old, (b"new", WEB, "10.64.0.1:8080")])
-
-    (web,) = counters.chains.values()
-    assert web.counters == (1, 1, 0, 0)

@@ -1,0 +1,254 @@
+"""Read onenth's rules in iptables mode. ``rules.service_chains`` describes their layout.
+
+A *dispatch rule* matches a destination, names its Service port in a comment, and jumps to one of
+the port's chains. Only a connection's first packet traverses the nat table, so the packet counters
+there count connections.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from fractions import Fraction
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from agent.diagnostics.programmed import ProgrammedDestination
+from agent.diagnostics.top.cascade import EndpointRule, counts, shares
+from agent.diagnostics.top.statistics import ChainCounters, TableCounters
+from agent.kernel import nftables_netlink
+from agent.modes.iptables.kernel import backend_choice
+from agent.modes.iptables.kernel.backend_choice import Backend, Tool
+from agent.modes.iptables.kernel.iptables import Iptables
+from agent.modes.iptables.rules import chain_names
+from agent.modes.iptables.rules.chain_names import EXT, FW, SEP, SERVICES, SVC, SVL
+from agent.modes.iptables.syntax.probability import denominator_from_steps, probability_steps
+from agent.state.addresses import canonical_addresses
+from agent.state.model import Algorithm, Family
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from agent.kernel.subprocess_runner import Runner
+    from agent.state.model import SocketAddress
+
+#: A rule in one of our chains. Captures the packet count (if any), the line, the chain and target.
+_RULE = re.compile(r"^(?:\[(\d+):\d+\] )?(-A (KUBE-\S+) (?:.*-j (\S+))?.*)", re.MULTILINE)
+#: A dispatch rule. Captures the IP (if any), the protocol, the Service port and the port number.
+_DISPATCH = re.compile(
+    r"-A \S+ (?:-d ([\da-f.:]+)/(?:32|128) )?-p (tcp|udp|sctp) "
+    r'(?=.*--comment "([a-z\d-]+/[a-z\d:-]+)[ "]).*--dport (\d+) '
+)
+_STATISTIC = re.compile(r"--probability ([\d.]+)|--every (\d+)")
+#: The prefixes of a Service port's chains, in the order in which a packet traverses them.
+_CHAIN_ORDER = (FW, EXT, SVC, SVL, SEP)
+
+
+class _Rule(NamedTuple):
+    line: str  # as in "-A CHAIN ... -j TARGET"
+    target: str
+    packets: int
+
+
+class _Dispatch(NamedTuple):
+    service: str
+    destination: SocketAddress
+    rule: _Rule
+
+
+class Table:
+    """The KUBE-* chains in the output of ``iptables-save -t TABLE``, with or without ``-c``."""
+
+    def __init__(self, text: str) -> None:
+        self._chains: dict[str, list[_Rule]] = {}
+        for packets, line, chain, target in _RULE.findall(canonical_addresses(text)):
+            self._chains.setdefault(chain, []).append(_Rule(line, target, int(packets or 0)))
+
+    def rules(self, chain: str) -> list[_Rule]:
+        """Return a chain's rules, or an empty list if it doesn't exist."""
+        return self._chains.get(chain, [])
+
+    def dispatch_rules(self, chain: str) -> Iterator[_Dispatch]:
+        """Yield the dispatch rules in a chain, and in the dispatch chains that it jumps to."""
+        for rule in self.rules(chain):
+            if rule.target == chain_names.NODEPORTS or chain_names.is_tree_chain(rule.target):
+                yield from self.dispatch_rules(rule.target)
+            elif match := _DISPATCH.match(rule.line):
+                address, protocol, service, port = match.groups("")
+                yield _Dispatch(service, (protocol, address, int(port)), rule)
+
+    def reachable(self, chain: str, prefixes: tuple[str, ...]) -> dict[str, None]:
+        """Return ``chain`` and the chains that it leads to, as far as they have those prefixes."""
+        if not chain.startswith(prefixes):
+            return {}
+        chains = dict.fromkeys([chain])
+        for rule in self.rules(chain):
+            chains |= self.reachable(rule.target, prefixes)
+        return chains
+
+    def balancing_chains(self, chain: str) -> list[str]:
+        """Return the KUBE-SVC and KUBE-SVL chains that pick an endpoint for ``chain``'s packets."""
+        chains = self.reachable(chain, (FW, EXT, SVC, SVL))
+        return [name for name in chains if name.startswith((SVC, SVL))]
+
+    def cascade(self, chain: str, *, count_at_dnat: bool = False) -> list[EndpointRule]:
+        """Return the rules of a KUBE-SVC or KUBE-SVL chain that lead to a DNAT rule.
+
+        With ``count_at_dnat``, the counters are those of the DNAT rules.
+        """
+        cascade = []
+        for rule in self.rules(chain):
+            dnat = next((each for each in self.rules(rule.target) if each.target == "DNAT"), None)
+            if dnat:
+                endpoint = dnat.line.partition("--to-destination ")[2].partition(" ")[0]
+                packets = dnat.packets if count_at_dnat else rule.packets
+                cascade.append(EndpointRule(endpoint, _probability(rule.line), packets))
+        return cascade
+
+    def algorithm(self, chain: str) -> Algorithm:
+        """Return the algorithm of the Service port that owns a chain, other than a KUBE-SEP."""
+        rules = self.rules(_sibling(chain, SVC)) + self.rules(_sibling(chain, SVL))
+        is_round_robin = any("--mode nth " in rule.line for rule in rules)
+        return Algorithm.ROUND_ROBIN if is_round_robin else Algorithm.RANDOM
+
+
+def _sibling(chain: str, prefix: str) -> str:
+    return prefix + chain.rpartition("-")[2]
+
+
+def _probability(line: str) -> Fraction | None:
+    if "-m recent " in line:
+        return None
+    match = _STATISTIC.search(line)
+    return _statistic(*match.groups("")) if match else Fraction(1)
+
+
+@functools.lru_cache(maxsize=1024)
+def _statistic(probability: str, every: str) -> Fraction:
+    """Convert an option of ``-m statistic``. The kernel has rounded 1/3 to 0.33333333349."""
+    one_in = int(every) if every else denominator_from_steps(probability_steps(probability))
+    return Fraction(1, one_in) if one_in else Fraction(probability).limit_denominator(1000)
+
+
+def read_counters(nat: Table, *, is_legacy: bool = False) -> TableCounters:
+    """Extract each Service port's connection counts from the nat table."""
+    counters = TableCounters(chains={}, services={})
+    for service, destination, rule in nat.dispatch_rules(SERVICES):
+        counters.services.setdefault(destination, service)
+        for chain in nat.balancing_chains(rule.target):
+            if chain in counters.chains:
+                continue
+            at_dnat = is_legacy and _counts_at_dnat(nat, chain)
+            endpoints, packets = counts(nat.cascade(chain, count_at_dnat=at_dnat))
+            if endpoints:
+                counters.chains[chain] = ChainCounters(
+                    service=service,
+                    protocol=destination[0],
+                    local=chain.startswith(SVL),
+                    endpoints=endpoints,
+                    counters=packets,
+                    untested=() if at_dnat else None,
+                    algorithm=nat.algorithm(chain),
+                )
+    return counters
+
+
+def _counts_at_dnat(nat: Table, chain: str) -> bool:
+    """Return whether to count a chain's connections in its KUBE-SEP chains, on iptables-legacy.
+
+    There, every write restarts all round robins. The agent therefore rewrites even unchanged
+    round-robin chains to vary their first endpoint, which resets their packet counters (see
+    ``agent.modes.iptables.sync.starting_points``).
+
+    The KUBE-SEP counters survive, but don't show which rule sent a connection to the endpoint. So
+    they are of no use if the port has session affinity, or both a KUBE-SVC and a KUBE-SVL chain.
+    """
+    has_both = nat.rules(_sibling(chain, SVC)) and nat.rules(_sibling(chain, SVL))
+    has_affinity = any("-m recent " in rule.line for rule in nat.rules(chain))
+    return nat.algorithm(chain) is Algorithm.ROUND_ROBIN and not (has_both or has_affinity)
+
+
+class IptablesReader:
+    """Implements ``RuleReader`` for one iptables backend."""
+
+    def __init__(self, tool: Tool, runner: Runner) -> None:
+        self.where = f"iptables-{tool.backend.value}"
+        self._tool = tool
+        self._runner = runner
+        self._table = functools.cache(self._dump)
+
+    def _dump(self, family: Family, table: str, *, counters: bool = False) -> Table:
+        if not self._tool.has_table(family, table):  # on legacy, a dump would create the table
+            return Table("")
+        return Table(self._tool.save(family, self._runner, table=table, counters=counters))
+
+    def destinations(self, family: Family) -> list[ProgrammedDestination]:
+        """Return the nat table's destinations, and those that only the filter table blocks."""
+        nat = self._table(family, "nat")
+        shares_of = functools.cache(lambda chain: shares(nat.cascade(chain)))
+        found: dict[SocketAddress, ProgrammedDestination] = {}
+        for service, key, rule in nat.dispatch_rules(SERVICES):
+            if key in found or not chain_names.is_service_chain(rule.target):
+                continue
+            is_external = rule.target.startswith((EXT, FW))
+            destination = ProgrammedDestination(
+                service, *key, is_external, nat.algorithm(rule.target)
+            )
+            for chain in nat.balancing_chains(rule.target):
+                field = "local_endpoints" if chain.startswith(SVL) else "endpoints"
+                destination = replace(destination, **{field: shares_of(chain)})
+            found[key] = destination
+
+        for root in (SERVICES, chain_names.EXTERNAL_SERVICES):
+            for service, key, _ in self._table(family, "filter").dispatch_rules(root):
+                found.setdefault(key, ProgrammedDestination(service, *key, root != SERVICES))
+        return list(found.values())
+
+    def listing(self, family: Family, service: str) -> list[str]:
+        """Return the port's rules in the nat table, followed by those in the filter table."""
+        nat = self._table(family, "nat")
+        rules = _rules_of(service, nat, [SERVICES])
+        chains = {name: None for rule in rules for name in nat.reachable(rule.target, _CHAIN_ORDER)}
+        for prefix in _CHAIN_ORDER:
+            rules += [
+                rule for name in chains if name.startswith(prefix) for rule in nat.rules(name)
+            ]
+        roots = chain_names.PROXY_FIREWALL, SERVICES, chain_names.EXTERNAL_SERVICES
+        rules += _rules_of(service, self._table(family, "filter"), roots)
+        return [rule.line for rule in rules]
+
+    def counters(self, family: Family) -> TableCounters:
+        """Read each endpoint's connection count with ``iptables-save -c``."""
+        nat = self._dump(family, "nat", counters=True)
+        return read_counters(nat, is_legacy=self._tool.backend is Backend.LEGACY)
+
+
+def _rules_of(service: str, table: Table, roots: Iterable[str]) -> list[_Rule]:
+    dispatch = (each for root in roots for each in table.dispatch_rules(root))
+    return [each.rule for each in dispatch if each.service == service]
+
+
+def find_iptables_rules(backend: str, runner: Runner) -> IptablesReader | None:
+    """Return a reader for the backend whose nat table has KUBE-SERVICES, or None if neither does.
+
+    ``backend`` is ``auto``, or else the only backend to consider. If both have the chain, we pick
+    the one that the agent would.
+    """
+    tools = [
+        tool
+        for tool in backend_choice.available_tools(runner)
+        if backend in {"auto", tool.backend.value}
+        and any(_has_services_chain(tool, family, runner) for family in Family)
+    ]
+    if len(tools) > 1:
+        return IptablesReader(backend_choice.choose(backend, runner).tool, runner)
+    return IptablesReader(tools[0], runner) if tools else None
+
+
+def _has_services_chain(tool: Tool, family: Family, runner: Runner) -> bool:
+    if not tool.has_table(family, "nat"):
+        return False
+    if tool.backend is Backend.NFT:
+        return bool(nftables_netlink.existing_chains(family, "nat", [SERVICES]))
+    return Iptables(tool, family, runner=runner).chain("nat", SERVICES) is not None
