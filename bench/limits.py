@@ -102,9 +102,11 @@ CHURN_CPU = 1.8
 AUDIT_LEGACY_SHARE = 0.05
 #: The same for an idle node on nft, where a round of audits takes about an hour.
 AUDIT_NFT_SHARE = 0.01
-#: ``onenth verify``, relative to iptables-save, which is the minimum cost of reading the rules.
-#: Results range from 2.15 to 2.55, depending on the machine.
+#: ``onenth verify`` and the agent's audit, relative to iptables-save, which is the minimum cost of
+#: reading the rules.
 VERIFY_OVER_SAVE = 3.0
+#: The elapsed time of ``onenth verify`` with 1,000 Services, in either mode.
+VERIFY_SECONDS = 30
 
 # nftables mode
 

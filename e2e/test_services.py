@@ -135,10 +135,10 @@ def test_the_api_server_is_reachable_through_its_service(web: Workload) -> None:
 
 @pytest.mark.usefixtures("service")
 def test_verify_passes_on_every_node(cluster: Cluster) -> None:
-    """``onenth verify`` confirms that the rules are consistent and match the API objects."""
+    """``onenth verify`` has the agent confirm that its rules are intact and its watches work."""
     for node in cluster.nodes:
         output = cluster.agents.on(node).run("onenth", "verify")
-        assert "compared with the API server" in output
+        assert "last heard from the API server" in output
         assert output.splitlines()[-1].startswith("no problems found"), output
 
 

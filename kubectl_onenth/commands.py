@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 
 from agent import __version__
-from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds, diff_option
+from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds
 from agent.cli.main import KubectlGroup
 from agent.cluster.objects import Key
 from agent.diagnostics.checks.connections import MAX_ENDPOINTS
@@ -39,7 +39,7 @@ _POD = re.compile(r"(?:po|pods?)/(?:(?P<namespace>[a-z0-9-]+)/)?(?P<name>[a-z0-9
 def plugin() -> None:
     """Debug Services on all nodes at once.
 
-    The commands run in onenth's agent pods, using your credentials, and are read-only.
+    The commands run in onenth's agent pods, using your credentials.
 
     \b
     If a Service is unreachable or fails intermittently:
@@ -104,12 +104,12 @@ def explain(
 
 @plugin.command
 @all_namespaces_option
-@diff_option
 @cluster_options
-def verify(invocation: Invocation, *, all_namespaces: bool, diff: bool) -> None:
-    """Check the rules on all nodes, and list each finding once.
+def verify(invocation: Invocation, *, all_namespaces: bool) -> None:
+    """Have all agents audit their rules, and list each finding once.
 
-    Findings that affect all Services on a node are shown regardless of the namespace.
+    The agents repair any rules that other programs have changed. Findings that affect all
+    Services on a node are shown regardless of the namespace.
 
     \b
     Example: kubectl onenth verify -A
@@ -117,7 +117,7 @@ def verify(invocation: Invocation, *, all_namespaces: bool, diff: bool) -> None:
     namespace = "" if all_namespaces else invocation.namespace
     nodes = invocation.nodes()
     invocation.agent_runner.client.require_namespace(namespace)
-    report = node_commands.verify_nodes(invocation.agent_runner, nodes, namespace, diff=diff)
+    report = node_commands.verify_nodes(invocation.agent_runner, nodes, namespace)
     _finish(invocation, report, fail_on_problems=True)
 
 

@@ -17,7 +17,6 @@ from kubectl_onenth.reports.responses import NoResponse, NoResponseCause, decode
 from kubectl_onenth.reports.status_report import NodeStatus, status_report
 from kubectl_onenth.reports.top_report import NodeConnections, top_report
 from kubectl_onenth.reports.verify_report import (
-    NodeVerification,
     decode_verification,
     verify_report,
 )
@@ -34,31 +33,34 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 JSON = "--output=json"
+#: How long an agent's audit may take, on top of the request timeout.
+_AUDIT_SECONDS = 30.0
+#: The longest ``--timeout`` that ``onenth verify`` accepts.
+_MAX_TIMEOUT_SECONDS = 86_400.0
+_OBSERVER = NoResponse(
+    NoResponseCause.OBSERVING,
+    "onenth is in observe mode, so no agent is running",
+    "Only 'kubectl onenth explain' works alongside another proxy.",
+)
 
 
 def verify_nodes(
-    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], namespace: str, *, diff: bool = False
+    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], namespace: str
 ) -> VerifyReport:
     """Verify each node's rules and report on ``namespace``, or on all namespaces if it is empty."""
-    arguments = ["verify", JSON, "--diff"] if diff else ["verify", JSON]
-    responses = _run_on_nodes(agent_runner, nodes, arguments, decode_verification)
+    timeout = min(agent_runner.timeout + _AUDIT_SECONDS, _MAX_TIMEOUT_SECONDS)
+    arguments = ["verify", JSON, f"--timeout={timeout:g}"]
+    responses = _run_on_nodes(
+        agent_runner, nodes, arguments, decode_verification, duration=_AUDIT_SECONDS
+    )
     require_access(responses.values())
     return verify_report(responses, namespace)
 
 
 def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> StatusReport:
-    """Collect the status of each node's agent.
-
-    Observers (idle pods that run alongside kube-proxy) have no status of their own. For their
-    nodes, the report uses the result of ``onenth verify`` instead.
-    """
-    agents = [node for node in nodes if not (node.agent and node.agent.is_observer)]
-    observers = [node for node in nodes if node.agent and node.agent.is_observer]
-    decode_status = functools.partial(decode_json, kind=NodeStatus)
-    responses: dict[str, NodeStatus | NodeVerification | NoResponse] = {
-        **_run_on_nodes(agent_runner, agents, ["status", JSON], decode_status),
-        **_run_on_nodes(agent_runner, observers, ["verify", JSON], decode_verification),
-    }
+    """Collect the status of each node's agent."""
+    decode = functools.partial(decode_json, kind=NodeStatus)
+    responses = _run_on_nodes(agent_runner, nodes, ["status", JSON], decode)
     require_access(responses.values())
     return status_report([(node, responses[node.name]) for node in nodes])
 
@@ -100,10 +102,12 @@ def _run_on_nodes(
 
     ``duration`` is the command's expected running time in seconds, which extends the timeout.
     """
+    agents = [node for node in nodes if not (node.agent and node.agent.is_observer)]
     responses = agent_runner.ask(
-        [NodeCommand(node, arguments) for node in nodes], decode, duration=duration
+        [NodeCommand(node, arguments) for node in agents], decode, duration=duration
     )
-    return {node.name: response for node, response in zip(nodes, responses, strict=True)}
+    by_name = {node.name: response for node, response in zip(agents, responses, strict=True)}
+    return {node.name: by_name.get(node.name, _OBSERVER) for node in nodes}
 
 
 def require_access(responses: Iterable[object]) -> None:

@@ -24,7 +24,7 @@ EXIT_HOST_ERROR = 3
 #: found a problem or a difference.
 EXIT_OK, EXIT_FINDINGS, EXIT_CANNOT_INSPECT = range(3)
 #: The settings that say where Services come from and which node this is. To keep their ``--help``
-#: short, ``explain`` and ``verify`` list only these settings.
+#: short, ``explain`` lists only these settings.
 DESIRED_STATE_SETTINGS = (
     "clientConnection.kubeconfig",
     "apiServer",
@@ -48,9 +48,6 @@ backend_option = click.option(
     help="iptables backend to inspect. auto selects the backend with the Service rules.",
 )
 
-diff_option = click.option(
-    "--diff", is_flag=True, help="Also show each Service rule to remove (-) or add (+)."
-)
 namespace_option = click.option(
     "-n", "--namespace", default="", help="Show only Services in this namespace."
 )

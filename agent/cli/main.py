@@ -32,7 +32,7 @@ COMMANDS = {
     "run": "Run the agent.",
     "status": "Show the state of a running agent.",
     "top": "Watch how connections are distributed over endpoints.",
-    "verify": "Check onenth's or kube-proxy's rules in the kernel.",
+    "verify": "Have the running agent audit and repair its rules.",
     "version": "Print the versions of onenth, Python, tools and libraries.",
 }
 _OPTION_WITHOUT_VALUE = re.compile(r"-A|--all-namespaces|-h|--help|-\w.+|--.*=.*")

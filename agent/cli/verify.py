@@ -1,4 +1,4 @@
-"""``onenth verify``: check a node's Service rules, and report each problem as a *finding*."""
+"""``onenth verify``: have the agent audit its rules, and report each problem as a *finding*."""
 
 from __future__ import annotations
 
@@ -9,39 +9,35 @@ import click
 import msgspec
 
 from agent.cli.common import (
-    DESIRED_STATE_SETTINGS,
+    EXIT_CANNOT_INSPECT,
     EXIT_FINDINGS,
     EXIT_OK,
-    diff_option,
+    Failure,
+    Seconds,
     namespace_option,
     output_option,
     print_notes,
     print_result,
 )
-from agent.cli.node_settings import resolve_node_config
-from agent.cli.rule_source_options import rule_source_options
-from agent.config.loader import settings_options
-from agent.diagnostics.commands.verify import FamilySummary, Verification, verify_rules
+from agent.diagnostics.verify import FamilySummary, Verification, verify_node
+from agent.errors import InspectionError
 from agent.text import group_by, in_namespace, pluralize, wrap_paragraph
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from agent.config.loader import LoadedConfig
-    from agent.diagnostics.commands.actual_state import RuleSource
     from agent.node.findings import Finding
 
 
 def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
     """Yield the text output, wrapped to 80 columns, with up to ``limit`` findings (0 for all)."""
-    if report.node:
-        yield f"node {report.node}"
+    yield f"node {report.node}"
+    where = report.mode if report.backend == report.mode else f"{report.mode}-{report.backend}"
     for family in report.families:
-        yield from _family_lines(family)
-    if report.source:
-        yield f"compared with {report.source}"
-    for problem in report.problems:
-        yield from wrap_paragraph(f"problem: {problem}", 0, 2)
+        yield from _family_lines(family, where)
+    if report.watches:
+        ages = ", ".join(f"{kind} {seconds} s ago" for kind, seconds in report.watches.items())
+        yield from wrap_paragraph(f"last heard from the API server: {ages}", 0, 2)
     for text in report.not_checked:
         yield from wrap_paragraph(f"not checked: {text}", 0, 2)
 
@@ -50,9 +46,6 @@ def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
     if len(shown) < len(report.findings):
         yield ""
         yield f"... and {len(report.findings) - len(shown):,} more (--limit 0 shows all)"
-    for item in report.diff:
-        yield ""
-        yield from item.lines()
     yield ""
     if report.findings:
         yield pluralize(len(report.findings), "finding")
@@ -60,16 +53,12 @@ def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
         yield "no problems found in what was checked" if report.not_checked else "no problems found"
 
 
-def _family_lines(family: FamilySummary) -> Iterator[str]:
-    counts = f"{pluralize(family.rules, 'rule')}, {pluralize(family.services, 'Service port')}"
-    yield f"{family.where}: {counts if family.has_proxy_rules else 'no Service proxy'}"
-    if family.unused_chains:
-        chains = pluralize(family.unused_chains, "chain")
-        yield f"  {chains} left by removed endpoints, pending deletion"
-    if family.failover:
-        yield f"  failover: {family.failover}"
-    for cluster_ip, endpoints in family.ejected.items():
-        yield from wrap_paragraph(f"ejected from {cluster_ip}: {', '.join(endpoints)}", 2, 4)
+def _family_lines(family: FamilySummary, where: str) -> Iterator[str]:
+    counts = f"{pluralize(family.rules, 'rule')}, {pluralize(family.services, 'Service')}"
+    yield f"{family.family}, {where}: {counts}"
+    yield f"  failover: {family.failover}"
+    for service, endpoints in family.ejected.items():
+        yield from wrap_paragraph(f"ejected from {service}: {', '.join(endpoints)}", 2, 4)
 
 
 def _finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
@@ -78,10 +67,7 @@ def _finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
         yield ""
         yield service or "all Services"
         for finding in group:
-            place = f"{finding.family.value} {finding.table} {finding.chain}".rstrip()
-            if finding.number:
-                place += f" rule {finding.number}"
-            yield f"  {place} [{finding.kind.value}]"
+            yield f"  {finding.heading}"
             yield from wrap_paragraph(finding.text, 4, 6)
             if finding.rule:
                 yield from wrap_paragraph(f"is:        {finding.rule}", 4, 15)
@@ -90,10 +76,8 @@ def _finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
 
 
 @click.command
-@rule_source_options
 @output_option
 @namespace_option
-@diff_option
 @click.option(
     "--limit",
     type=click.IntRange(min=0),
@@ -101,38 +85,31 @@ def _finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
     show_default=True,
     help="Maximum number of findings to show. 0 shows all.",
 )
-@settings_options(*DESIRED_STATE_SETTINGS)
-def verify(
-    *,
-    loaded: LoadedConfig,
-    options: RuleSource,
-    output: str,
-    namespace: str,
-    diff: bool,
-    limit: int,
-) -> None:
-    """Check onenth's or kube-proxy's rules in the kernel.
+@click.option(
+    "--timeout",
+    type=Seconds(0.001),
+    default="1m",
+    show_default=True,
+    help="How long to wait for the agent.",
+)
+def verify(*, output: str, namespace: str, limit: int, timeout: float) -> None:
+    """Have the running agent audit and repair its rules.
 
-    With --kubeconfig, --api-server or --manifests, the rules are also compared with the Services.
-    Without --from-file, running in a pod or setting $KUBECONFIG is enough. Skipped checks are
-    listed. Exits with 0 if no problems are found, 1 if any are, and 2 if the rules cannot be read.
+    Also checks routes, sysctls, the agent's watches and other proxies' leftovers. Run it as root on
+    the node, or in the agent's container. Exits with 0 if no problems are found, 1 if any are, even
+    if they were repaired, and 2 if no agent answers.
 
     \b
     Example: onenth verify
-    Example: onenth verify --from-file saved.txt -o json
-    Example: onenth verify --config /var/lib/kube-proxy/config.conf --diff
+    Example: onenth verify -n shop -o json
     """
-    loaded = resolve_node_config(loaded)
-
-    # Check the rules against the ``failover`` setting only if the user set it explicitly. Checking
-    # against the default would report false problems if the running agent uses another value.
-    level = None if loaded.sources["failover"] == "default" else loaded.config.failover_level
-    report = verify_rules(options, loaded.config, print_notes, failover=level, diff=diff)
-    findings = tuple(f for f in report.findings if in_namespace(f.service, namespace))
-    diffs = tuple(item for item in report.diff if in_namespace(item.change.service, namespace))
-    report = msgspec.structs.replace(report, findings=findings, diff=diffs)
+    try:
+        report = verify_node(timeout)
+    except InspectionError as error:
+        raise Failure(str(error), EXIT_CANNOT_INSPECT) from error
+    report.findings = [item for item in report.findings if in_namespace(item.service, namespace)]
 
     print_notes(*(f"warning: {text}" for text in report.warnings))
-    result = {"ok": report.ok, **msgspec.to_builtins(report)}
+    result = {"ok": not report.findings, **msgspec.to_builtins(report)}
     print_result(output, result, as_text(report, limit=limit))
-    sys.exit(EXIT_OK if report.ok else EXIT_FINDINGS)
+    sys.exit(EXIT_FINDINGS if report.findings else EXIT_OK)

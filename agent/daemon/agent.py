@@ -38,6 +38,7 @@ from agent.config.settings import Config, address_policy, algorithm_policy, node
 from agent.daemon import preflight
 from agent.daemon.event_queue import EventQueue
 from agent.daemon.failover import Failover
+from agent.daemon.full_audit import FullAudit
 from agent.daemon.mode_choice import choose_mode
 from agent.daemon.rules_check import find_service_rules
 from agent.daemon.settings_check import KernelCheck
@@ -50,6 +51,7 @@ from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int
 from agent.kernel.table_monitor import TableMonitor
 from agent.modes.registry import all_modes, configured_mode
 from agent.node.leftovers import list_leftovers
+from agent.serve.audit_report import AgentReport, FamilyAudit
 from agent.serve.file_descriptors import max_listeners, raise_open_files_limit
 from agent.serve.health import HealthCheckServer, HealthState, probe_routes
 from agent.serve.http_server import BindError, HttpServer, HttpThread, Limits
@@ -67,6 +69,7 @@ from agent.sync.scheduler import SyncPeriods, SyncScheduler
 from agent.sync.takeover import Takeover
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Iterator
 
     from agent.cluster.client import Client
@@ -157,8 +160,8 @@ def run(loaded: LoadedConfig) -> int:
         log.warning("ipvs mode replacement has limitations", reason=warning)
 
     # ``announce`` holds a socket open so that other onenth commands can detect a running agent.
-    with agent_socket.announce(), contextlib.ExitStack() as cleanups:
-        return _Agent(loaded, client, events, signals, cleanups).run()
+    with agent_socket.announce() as member, contextlib.ExitStack() as cleanups:
+        return _Agent(loaded, client, events, signals, cleanups, member=member).run()
 
 
 class _Agent:
@@ -175,6 +178,8 @@ class _Agent:
         events: EventQueue,
         signals: Signals,
         cleanups: contextlib.ExitStack,
+        *,
+        member: socket.socket | None,
     ) -> None:
         self._config = config = loaded.config
         self._events = events
@@ -195,7 +200,7 @@ class _Agent:
 
         self._file_watch = FileWatch(loaded, _prepare_restart)
         self._metrics = self._make_metrics()
-        watch_metrics = WatchMetrics(self._metrics)
+        self._watches = watch_metrics = WatchMetrics(self._metrics)
         self._nodes = NodeDirectory(client)
 
         timeout = config.sync_period * _MAX_PENDING_SYNC_PERIODS
@@ -240,6 +245,13 @@ class _Agent:
             self._failover,  # keeps traffic away from failed endpoints and nodes
         ]
         self._controller, self._kernel_check = self._make_loop_parts(client)
+        self._full_audit = FullAudit(
+            member=member,
+            controller=self._controller,
+            failover=self._failover.syncers,
+            kernel_check=self._kernel_check,
+            describe=self._audit_report,
+        )
 
     def _make_failover(self) -> Failover:
         return Failover(
@@ -295,6 +307,18 @@ class _Agent:
             "Services from": "manifests" if self._config.manifests else "the API server",
             "capabilities": preflight.describe_capabilities(),
         }
+
+    def _audit_report(self, families: list[FamilyAudit]) -> AgentReport:
+        contacts = self._watches.seconds_since_contact()
+        return AgentReport(
+            families=families,
+            # Tenants decide how large these two are, and the report must fit in a datagram.
+            status=msgspec.structs.replace(self._reporter.status(), invalid_objects=(), events=()),
+            backend=self._mode.backend(),
+            unserved=self._health.unserved,
+            api_failure=self._watches.api_failure(),
+            contacts={kind: seconds for (kind,), seconds in contacts.items()},
+        )
 
     def _make_metrics(self) -> Metrics:
         metrics = Metrics(self._families, self._mode.failure_metrics)
@@ -376,6 +400,7 @@ class _Agent:
                 self._controller.step()
                 self._failover.step()
                 self._health.step()
+                self._full_audit.step()
                 if self._controller.ready:
                     self._kernel_check.step()
         except BindError as error:
@@ -423,9 +448,10 @@ class _Agent:
         """Pass queued events to the controller, then log the status if SIGUSR1 requested it.
 
         If the queue is empty, wait for an event. The wait ends after ``STEP_PERIOD`` seconds, or
-        sooner if the controller has work scheduled.
+        sooner if the controller or an audit has work scheduled.
         """
-        timeout = min(max(self._controller.next_due_at() - time.monotonic(), 0.0), STEP_PERIOD)
+        due_at = min(self._controller.next_due_at(), self._full_audit.due_at)
+        timeout = min(max(due_at - time.monotonic(), 0.0), STEP_PERIOD)
         with contextlib.suppress(queue.Empty):
             event = self._events.get(timeout)
             deadline = time.monotonic() + _MAX_EVENT_BATCH_SECONDS

@@ -59,6 +59,7 @@ class Failover:
 
     Attributes:
         threads: The background workers, which the caller must start and stop.
+        syncers: The writer of each IP family's failover table.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Failover:
         self._wake = functools.partial(submit, None)
 
         self._tables = [TableWriter(family, runner, monitor, self._wake) for family in families]
-        self._syncers = {
+        self.syncers = {
             table.family: TableSyncer(
                 table,
                 level,
@@ -123,7 +124,7 @@ class Failover:
     def observe(self, event: SyncEvent) -> None:
         """Forward an event, such as an endpoint change, to the components that depend on it."""
         if isinstance(event, DestinationsChanging):
-            self._syncers[event.family].withdraw(event)
+            self.syncers[event.family].withdraw(event)
         if isinstance(event, FailoverChecked) and not event.error:
             self._detector.watch(event.family)
         if isinstance(event, NodesProbed) and self._detector.confirmed_dead:
@@ -135,7 +136,7 @@ class Failover:
         is_first = event.family not in self._synced
         self._synced.add(event.family)
         self._cleaner.update(event, is_first=is_first)
-        self._syncers[event.family].update(event)
+        self.syncers[event.family].update(event)
         if self._is_full and (removed_ips := self._removed.record(event.changes)):
             self._detector.check(removed_ips)
         if self._ejects:
@@ -150,7 +151,7 @@ class Failover:
         If work remains, wake the main loop so that it calls this again without waiting.
         """
         self._removed.expire()
-        for syncer in self._syncers.values():
+        for syncer in self.syncers.values():
             if syncer.step():
                 self._wake()
 
@@ -161,11 +162,11 @@ class Failover:
         stale after the agent exits.
         """
         for table in self._tables:
-            self._syncers[table.family].stop()
+            self.syncers[table.family].stop()
             table.close()
 
     def _can_reset(self, family: Family) -> bool:
-        return self._syncers[family].can_reset
+        return self.syncers[family].can_reset
 
     def _count_probe(self, ip: str) -> None:
         family = Family.of(ip)

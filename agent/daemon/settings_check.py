@@ -33,11 +33,11 @@ if TYPE_CHECKING:
 
 _CHECK_INTERVAL_SECONDS = 30.0
 #: When a problem appears or disappears, the next check runs after this short delay to confirm that.
-_RECHECK_DELAY_SECONDS = 2.0
+RECHECK_DELAY_SECONDS = 2.0
 #: The size limit for each of three samples: cluster IPs, local endpoints and remote endpoints.
 #: Checking an endpoint takes about 2 ms.
 _MAX_SAMPLE_SIZE = 10
-_MAX_SERVICES = 100
+_SERVICES_PER_SAMPLED_IP = 10
 
 
 class KernelCheck:
@@ -91,7 +91,7 @@ class KernelCheck:
 
         problems: set[object] = set()
         for family in self._syncers:
-            findings = {_identity(finding): finding for finding in self._check(family)}
+            findings = {identity(finding): finding for finding in self.check(family)}
             problems |= findings.keys()
             confirmed = [
                 finding for key, finding in findings.items() if key in self._previous_problems
@@ -105,38 +105,40 @@ class KernelCheck:
         delay = (
             _CHECK_INTERVAL_SECONDS
             if problems == self._previous_problems
-            else _RECHECK_DELAY_SECONDS
+            else RECHECK_DELAY_SECONDS
         )
         self._next_check_at = time.monotonic() + delay
         self._previous_problems = problems
 
-    def _check(self, family: Family) -> Iterator[Finding]:
-        endpoints = self._sample_endpoints(family)
+    def check(self, family: Family, size: int = _MAX_SAMPLE_SIZE) -> Iterator[Finding]:
+        """Check once, with samples of up to ``size`` IPs. Raises KernelError or OSError."""
+        endpoints = self._sample_endpoints(family, size)
+        kernel = LIVE_KERNEL.with_routes_to(endpoints)
         yield from check_kernel_settings(
-            LIVE_KERNEL, family, endpoints, ForwardedClient(EXAMPLE_EXTERNAL_IPS[family])
+            kernel, family, endpoints, ForwardedClient(EXAMPLE_EXTERNAL_IPS[family])
         )
-        yield from check_cluster_ips(LIVE_KERNEL, family, self._sample_cluster_ips(family))
+        yield from check_cluster_ips(kernel, family, self._sample_cluster_ips(family, size))
         if self._pod_ranges:
-            lost_routes, _ = check_pod_routes(LIVE_KERNEL, family, endpoints, self._pod_ranges)
+            lost_routes, _ = check_pod_routes(kernel, family, endpoints, self._pod_ranges)
             yield from lost_routes
         if not self._masquerade_all:
-            yield from check_bridges(LIVE_KERNEL, family, endpoints)
-        yield from check_affinity_lists(LIVE_KERNEL, family, self._syncers[family].affinity_lists())
+            yield from check_bridges(kernel, family, endpoints)
+        yield from check_affinity_lists(kernel, family, self._syncers[family].affinity_lists())
 
-    def _sample_cluster_ips(self, family: Family) -> set[str]:
+    def _sample_cluster_ips(self, family: Family, size: int) -> set[str]:
         """Sample the cluster IPs of the most recently changed Services."""
-        records = islice(self._store, _MAX_SERVICES)
+        records = islice(self._store, size * _SERVICES_PER_SAMPLED_IP)
         ips = {port.cluster_ip for record in records for port in record.service_ports(family)}
-        return _sample_evenly(ips - {""})
+        return _sample_evenly(ips - {""}, size)
 
-    def _sample_endpoints(self, family: Family) -> set[str]:
+    def _sample_endpoints(self, family: Family, size: int) -> set[str]:
         """Sample the IPs of ready endpoints from the most recently changed Services.
 
         Local and remote endpoints are sampled separately, so that both are represented.
         """
         local = set[str]()
         remote = set[str]()
-        for record in islice(self._store, _MAX_SERVICES):
+        for record in islice(self._store, size * _SERVICES_PER_SAMPLED_IP):
             if not record.service_ports(family):
                 continue
             for state in record.slices.values():
@@ -146,20 +148,20 @@ class KernelCheck:
                     if endpoint.ready:
                         addresses = local if endpoint.local else remote
                         addresses.add(endpoint.ip)
-        return _sample_evenly(local) | _sample_evenly(remote)
+        return _sample_evenly(local, size) | _sample_evenly(remote, size)
 
 
-def _sample_evenly(addresses: Iterable[str]) -> set[str]:
-    """Return up to ``_MAX_SAMPLE_SIZE`` addresses, evenly spaced in string sort order."""
+def _sample_evenly(addresses: Iterable[str], size: int) -> set[str]:
+    """Return up to ``size`` addresses, evenly spaced in string sort order."""
     ordered = sorted(addresses)
-    return set(ordered[:: len(ordered) // _MAX_SAMPLE_SIZE + 1])
+    return set(ordered[:: len(ordered) // size + 1])
 
 
 def _message(finding: Finding) -> str:
     return f"{finding.service}: {finding.text}" if finding.service else finding.text
 
 
-def _identity(finding: Finding) -> object:
+def identity(finding: Finding) -> object:
     """Return a key for recognizing the same problem in consecutive checks.
 
     The key normally includes the problem's message. Routing problems are the exception: their

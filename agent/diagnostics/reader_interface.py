@@ -14,14 +14,11 @@ from agent.errors import InspectionError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.diagnostics.checks.changes import Change
     from agent.diagnostics.checks.service_index import IndexedEndpoint, ServiceIndex
     from agent.diagnostics.trace.path import BaseChain
     from agent.modes.interface import ProxyMode
-    from agent.node.findings import Finding
     from agent.state.model import Family
     from agent.state.node import KernelFacts
-    from agent.state.store import DesiredState
 
 #: iptables-save prints a table, such as ``*nat``, after any comments, or nothing if there is none.
 _IPTABLES_SAVE_START = re.compile(r"(?:#.*\n|\s)*(?:\*[a-z]+\n|\Z)")
@@ -135,28 +132,6 @@ class ActualRules(Protocol):
 
         An example is the nfacct counters that iptables mode uses. The result describes the node
         that the rules came from, which for a dump may not be this machine.
-        """
-
-    def verify(self, desired: DesiredState | None) -> list[Finding]:
-        """Return the problems in the proxy's rules, or an empty list if there is no proxy.
-
-        Args:
-            desired: The state to compare with, or None to check only for internal consistency.
-
-        Raises:
-            ReadError: The rules can't be read.
-            InspectionError: The rules have an unsupported layout.
-            ParseError: A rule contains an invalid value.
-            TraceLimitError: A packet has too many possible paths to trace.
-        """
-
-    def diff(self, desired: DesiredState) -> list[Change] | None:
-        """Return the changes that would turn the proxy's rules into the desired ones.
-
-        Returns None if there is no proxy, or its rules can't be compared line by line.
-
-        Raises:
-            ReadError: The rules can't be read.
         """
 
 

@@ -104,8 +104,7 @@ def chains(
 ) -> dict[str, NftChain]:
     """Return the table's chains, keyed by name. See ``replace_table`` for the arguments.
 
-    Rules that would need a ``missing`` feature are simplified but keep their comments. ``onenth
-    verify`` compares rules by comment, so it doesn't need to know which features the kernel has.
+    Rules that would need a ``missing`` feature are simplified but keep their comments.
     """
     by_name = {
         **_entry_chains(level),

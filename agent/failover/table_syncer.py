@@ -30,8 +30,10 @@ from agent.errors import KernelError, ReadError, as_read_error
 from agent.failover import rules
 from agent.failover.element_syncer import ElementKernel, ElementSyncer
 from agent.failover.features import Feature, MissingFeatureError
+from agent.nft.chain import comment_of
 from agent.state.model import FailoverLevel
 from agent.sync.events import AuditFailed, FailoverChecked, FailoverSetsChecked
+from agent.sync.family_syncer import Drift
 from agent.sync.foreign_changes import LossRecovery
 from agent.sync.scheduler import max_repair_delay
 
@@ -82,8 +84,8 @@ class TableKernel(ElementKernel, Protocol):
     def take_changes(self) -> ForeignChanges:
         """Return what other programs have touched since the last call or ``start_replace``."""
 
-    def rule_counts(self) -> Mapping[str, int]:
-        """Count the rules in each nonempty chain. Empty if the table is missing or dormant."""
+    def rule_comments(self) -> Mapping[str, list[str]]:
+        """Return each nonempty chain's rule comments. Empty if the table is missing or dormant."""
 
     def elements(self) -> set[Element]:
         """Return the elements of the sets that the agent fills."""
@@ -104,6 +106,7 @@ class TableSyncer:
 
     Attributes:
         is_intact: Whether the rules were written successfully, with no drift found since.
+        is_failing: Whether the last attempt to write the table failed.
     """
 
     def __init__(
@@ -117,7 +120,7 @@ class TableSyncer:
         audit_period: float,
         has_raw_sockets: bool = True,
     ) -> None:
-        self.is_intact = False
+        self.is_intact = self.is_failing = False
         self._kernel = kernel
         self._level = level
         self._masquerade_bit = masquerade_bit
@@ -151,6 +154,11 @@ class TableSyncer:
         """
         return self.is_intact and self._missing.isdisjoint({Feature.REJECT, Feature.RAW_SOCKETS})
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether the table is intact, and the last rewrite has also filled its sets."""
+        return self.is_intact and not self._is_writing
+
     def withdraw(self, event: DestinationsChanging) -> None:
         """Delete the alternates that an upcoming Service sync will make invalid."""
         if self._level is not FailoverLevel.NONE:
@@ -169,13 +177,26 @@ class TableSyncer:
         """Do a small piece of any work that is due. Return whether to call again immediately."""
         if not self._is_synced:
             return False
-        if self.is_intact and not self._is_writing and self._level is not FailoverLevel.NONE:
+        if self.is_complete and self._level is not FailoverLevel.NONE:
             with self._rewrite_on_error():
                 self._elements.write_pending()
                 self._check()
         if self._is_writing or (not self.is_intact and self._clock() >= self._write_at):
             self._write()
         return self.is_intact and self._elements.has_pending
+
+    def find_drift(self) -> list[Drift]:
+        """Compare the rules and elements with what was written. Call this if ``is_complete``.
+
+        Raises KernelError if the table can't be read.
+        """
+        if self._level is FailoverLevel.NONE:
+            return []
+        if drift := self._rule_drift():
+            return drift
+        different = self._kernel.elements() ^ self._elements.written()
+        table = rules.table_name(self._kernel.family)
+        return [Drift(table, name, "changed") for name in sorted({name for name, _ in different})]
 
     def stop(self) -> None:
         """Delete all alternates at shutdown.
@@ -192,7 +213,7 @@ class TableSyncer:
         try:
             yield
         except KernelError as error:
-            self._invalidate(str(error))
+            self.invalidate(str(error))
 
     def _check(self) -> None:
         """Run the checks that are due. A failed read is no reason to rewrite the table."""
@@ -229,24 +250,34 @@ class TableSyncer:
 
         changes = self._kernel.take_changes()
         self._recovery.is_needed |= changes.is_incomplete
-        if changes.tables or (changes.is_incomplete and not self._has_all_rules()):
-            self._invalidate("table changed")
+        if changes.tables or (changes.is_incomplete and self._rule_drift()):
+            self.invalidate("table changed")
         elif now >= self._audit_at:
             self._audit_at = now + self._audit_period
             # The node's conntrack timeouts are copied into the table, and send no notifications.
             if self._kernel.timeouts() != self._timeouts:
-                self._invalidate("conntrack timeouts changed")
+                self.invalidate("conntrack timeouts changed")
             elif self._recovery.take_due():
-                if not self._has_all_rules() or self._kernel.elements() != self._elements.written():
-                    self._invalidate("table changed")
+                if self.find_drift():
+                    self.invalidate("table changed")
                 self._recovery.is_needed = False
 
-    def _has_all_rules(self) -> bool:
+    def _rule_drift(self) -> list[Drift]:
+        """Compare the rules by their comments, as the rest of a rule varies with nft's version."""
+        table = rules.table_name(self._kernel.family)
+        actual = self._kernel.rule_comments()
+        if not actual:
+            return [Drift(table, None, "missing")]
         chains = rules.chains(self._kernel.family, self._level, missing=self._missing)
-        expected = {name: len(chain.rules) for name, chain in chains.items() if chain.rules}
-        return self._kernel.rule_counts() == expected
+        expected = {name: list(map(comment_of, chain.rules)) for name, chain in chains.items()}
+        return [
+            Drift(table, name, "changed" if name in expected else "stray")
+            for name in sorted(expected.keys() | actual.keys())
+            if expected.get(name, []) != actual.get(name, [])
+        ]
 
-    def _invalidate(self, drift: str) -> None:
+    def invalidate(self, drift: str) -> None:
+        """Schedule a rewrite of the whole table. ``drift`` is the reason to log."""
         self._forget_table()
         self._drift = drift
         if self._clock() - self._written_at >= _BACKOFF_RESET_SECONDS:
@@ -285,6 +316,7 @@ class TableSyncer:
                 self._kernel.delete()
             self._forget_table()
         self._is_writing = False
+        self.is_failing = error is not None
         limitation = None if error else "; ".join(sorted(each.value for each in self._missing))
         self._report(FailoverChecked(self._kernel.family, error, self._drift, limitation or None))
         self._drift = None

@@ -1,22 +1,27 @@
-"""Let other processes on the node detect that an onenth agent is running.
+"""Let other processes on the node detect a running onenth agent, and ask it for an audit.
 
 The agent joins a netfilter netlink multicast group that the kernel doesn't use, and other processes
 look for that socket in /proc. Unlike a PID file, the socket is visible in every host-network
-container, needs no volume, and disappears even if the agent crashes. Unlike binding an abstract
-Unix socket, joining the group requires CAP_NET_ADMIN (netlink(7)), so an unprivileged process can't
-pose as the agent.
+container, needs no volume, and disappears even if the agent crashes.
+
+Unlike with an abstract Unix socket, the kernel requires CAP_NET_ADMIN both to join the group and to
+send a datagram to another process's socket (netlink(7)). A process that can't change the node's
+rules can therefore neither send requests nor pose as the agent, even if it runs as user 0.
 """
 
 from __future__ import annotations
 
 import contextlib
 import socket
+import time
+import zlib
 from typing import TYPE_CHECKING
 
+from agent import logs
 from agent.kernel.listeners import list_listeners, socket_rows
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 _NETLINK_NETFILTER = 12
 #: Bitmask for multicast group 32, the highest that /proc shows. The kernel uses groups 1 to 9
@@ -24,27 +29,89 @@ _NETLINK_NETFILTER = 12
 _GROUP_MASK = 1 << 31
 #: kube-proxy's default metrics and health check ports.
 _KUBE_PROXY_PORTS = (10249, 10256)
+_REQUEST = b"audit"
+#: The kernel's default send buffer limits a datagram to a little less than this.
+_MAX_REPLY_BYTES = 1 << 18
+#: How many requests are answered together. The rest wait in the socket's receive buffer.
+_MAX_REQUESTS = 256
 
 
 @contextlib.contextmanager
-def announce() -> Iterator[None]:
+def announce() -> Iterator[socket.socket | None]:
     """Make ``agent_is_running`` return True for the duration of the ``with`` block.
 
-    Does nothing if the netlink socket can't be opened or bound.
+    Yields the agent's nonblocking socket, or None if it can't be opened or bound.
     """
     with contextlib.ExitStack() as sockets:
-        with contextlib.suppress(OSError):  # an iptables-legacy node may not have nfnetlink
-            member = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
-            sockets.enter_context(member).bind((0, _GROUP_MASK))
-        yield
+        try:
+            member = sockets.enter_context(_open_socket())
+            member.bind((0, _GROUP_MASK))
+            member.setblocking(False)  # noqa: FBT003  positional-only
+        except OSError:  # an iptables-legacy node may not have nfnetlink
+            member = None
+        yield member
+
+
+def take_requests(member: socket.socket) -> set[int]:
+    """Return the netlink port IDs of the clients that have sent a request since the last call."""
+    clients = set()
+    with contextlib.suppress(OSError):  # normally EAGAIN, once the socket is empty
+        for _ in range(_MAX_REQUESTS):
+            _, (port, _) = member.recvfrom(len(_REQUEST))
+            clients.add(port)
+    return clients
+
+
+def send_reply(member: socket.socket, clients: Iterable[int], reply: bytes) -> None:
+    """Send ``reply`` to each client that is still waiting for it."""
+    datagram = zlib.compress(reply)
+    for port in clients:
+        try:
+            member.sendto(datagram, (port, 0))
+        except OSError as error:
+            logs.get().info("cannot send the audit's result", error=str(error))
+
+
+def ask_agent(timeout: float) -> bytes:
+    """Send a request to the agent, and wait up to ``timeout`` seconds for its reply.
+
+    Raises:
+        ConnectionRefusedError: No agent is running, or it exited before replying.
+        PermissionError: This process doesn't have CAP_NET_ADMIN.
+        TimeoutError: The agent didn't reply in time.
+    """
+    deadline = time.monotonic() + timeout
+    # /proc can skip a socket if another one is closed during the read, so a miss isn't proof.
+    agent = min(_agent_ports() or _agent_ports(), default=None)
+    if agent is None:
+        raise ConnectionRefusedError
+    with _open_socket() as client:
+        client.settimeout(min(timeout, 1.0))
+        client.connect((agent, 0))  # from now on, the kernel rejects datagrams from anyone else
+        client.send(_REQUEST)
+        while time.monotonic() < deadline:
+            with contextlib.suppress(TimeoutError):
+                return zlib.decompress(client.recv(_MAX_REPLY_BYTES))
+            if agent not in _agent_ports():
+                client.send(_REQUEST)  # fails if the agent is really gone
+    raise TimeoutError
 
 
 def agent_is_running() -> bool:
     """Return whether any process in this network namespace is inside an ``announce`` block."""
-    return any(
-        int(protocol) == _NETLINK_NETFILTER and int(groups, 16) == _GROUP_MASK
-        for _, protocol, _, groups, *_ in socket_rows("netlink")
-    )
+    return bool(_agent_ports())
+
+
+def _agent_ports() -> set[int]:
+    return {
+        int(port)
+        for _, protocol, port, groups, *_ in socket_rows("netlink")
+        if int(protocol) == _NETLINK_NETFILTER and int(groups, 16) == _GROUP_MASK
+    }
+
+
+def _open_socket() -> socket.socket:
+    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
 
 
 def kube_proxy_is_running() -> bool:

@@ -265,11 +265,7 @@ def delete_table(family: Family, table: str) -> None:
 
 def rule_counts(family: Family, table: str) -> Counter[str]:
     """Count the rules in each of a table's chains."""
-    action = f"reading {family.value} {table}"
-    body = string(_RULE_TABLE, table)
-    with NetlinkSocket() as channel:
-        data = channel.dump_despite_changes(action, FAMILIES[family], _GET_RULE, body)
-    chains = {rule[_RULE_HANDLE]: rule[_RULE_CHAIN] for rule in map(values, messages(data))}
+    chains = {rule[_RULE_HANDLE]: rule[_RULE_CHAIN] for rule in _dump_rules(family, table)}
     return Counter(map(decode_string, chains.values()))
 
 
@@ -278,15 +274,21 @@ def rule_comments(family: Family, table: str) -> dict[str, list[str]]:
 
     This reads every rule, so use it only for small tables.
     """
-    action = f"reading {family.value} {table}"
-    with NetlinkSocket() as channel:
-        data = channel.dump_all(action, FAMILIES[family], _GET_RULE, string(_RULE_TABLE, table))
     comments: dict[str, list[str]] = {}
-    for rule in map(values, messages(data)):
+    for rule in {rule[_RULE_HANDLE]: rule for rule in _dump_rules(family, table)}.values():
         # libnftnl stores a comment as a type byte, a length byte and a NUL-terminated string.
         text = rule.get(_RULE_USERDATA, b"")[2:].partition(b"\0")[0]
         comments.setdefault(decode_string(rule[_RULE_CHAIN]), []).append(decode_string(text))
     return comments
+
+
+def _dump_rules(family: Family, table: str) -> Iterator[dict[int, bytes]]:
+    """Yield each rule's attributes. A change during the dump can make a rule appear twice."""
+    action = f"reading {family.value} {table}"
+    body = string(_RULE_TABLE, table)
+    with NetlinkSocket() as channel:
+        data = channel.dump_despite_changes(action, FAMILIES[family], _GET_RULE, body)
+    return map(values, messages(data))
 
 
 def existing_chains(family: Family, table: str, chains: Iterable[str]) -> set[str]:

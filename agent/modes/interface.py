@@ -93,6 +93,9 @@ class ProxyMode(Protocol):
         ``probe`` hasn't been called.
         """
 
+    def has_loopback_guard(self) -> bool:
+        """Return whether that rule is in the kernel. Raises KernelError or ReadError on failure."""
+
     def kernel_facts(self, family: Family, facts: KernelFacts, /) -> KernelFacts:
         """Return ``facts`` updated with the optional kernel features that the rules can use now.
 

@@ -41,7 +41,7 @@ def clean(
         for mode in modes:
             results += mode.cleanup(backend=backend, dry_run=dry_run)
     if backend is None:
-        proxies = unused_proxies(config, runner, {}) if only_leftovers else {Proxy.KUBE_PROXY}
+        proxies = unused_proxies(config, runner) if only_leftovers else {Proxy.KUBE_PROXY}
         for family in Family:
             leftovers = list_unused(config, family, runner, proxies)
             results.append(leftovers.clean(family.value, dry_run=dry_run))

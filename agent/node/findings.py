@@ -17,27 +17,17 @@ if TYPE_CHECKING:
 class FindingKind(enum.Enum):
     """The category of a finding. The values appear in JSON output and must remain stable."""
 
-    # The rules differ from the desired ones.
-    RULE_MISSING = "rule-missing"
-    RULE_UNEXPECTED = "rule-unexpected"
-    RULE_DIFFERS = "rule-differs"
-    RULE_ORDER = "rule-order"
-    CHAIN_MISSING = "chain-missing"
-    CHAIN_UNEXPECTED = "chain-unexpected"
-    ENDPOINT_MISSING = "endpoint-missing"
-    ENDPOINT_STALE = "endpoint-stale"
-    SERVICE_MISSING = "service-missing"
-    SERVICE_UNEXPECTED = "service-unexpected"
-    ADDRESS_CONFLICT = "address-conflict"
-    # Another program's rules block Service traffic or interfere with the proxy's rules.
-    JUMP_SHADOWED = "jump-shadowed"
-    UNTRACKED = "untracked"
-    MARK_LOST = "mark-lost"
+    # Another program changed the agent's rules.
+    DRIFT_REPAIRED = "drift-repaired"
+    DRIFT = "drift"
+    # The agent can't bring its rules up to date, or can't tell whether they are.
+    NOT_AUDITED = "not-audited"
+    QUARANTINED = "quarantined"
+    WATCH_FAILING = "watch-failing"
+    # Another program's rules block Service traffic, or are those of a second proxy.
     FIREWALL = "firewall"
-    # The node has rules from several proxies, or from none.
     BOTH_BACKENDS = "both-backends"
     LEFTOVER = "leftover"
-    NO_RULES = "no-rules"
     # The problem lies in the node's kernel settings or routes.
     LOOPBACK_OPEN = "loopback-open"
     KERNEL_SETTING = "kernel-setting"
@@ -49,21 +39,21 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """A problem with a node's rules, kernel settings or routes.
 
     Attributes:
+        family: The affected IP family, or None if the problem isn't specific to one.
         table: The affected table, or "" if the problem isn't specific to one.
-        chain: The affected chain, or "" if the problem isn't specific to one.
+        chain: The affected chain, set or map, or "" if the problem isn't specific to one.
         text: A short description of the problem.
-        service: ``namespace/name:port``, or "" if the problem isn't specific to one Service.
+        service: ``namespace/name[:port]``, or "" if the problem isn't specific to one Service.
         rule: The text of the offending rule, or "" if there is none, as when a rule is missing.
         number: The offending rule's 1-based position in its chain, or 0 if not applicable.
-        expected: The correct rule or a suggested fix, worded to follow "should be:". Empty if the
-            rule should just be removed.
+        expected: A suggested fix, worded to follow "should be:", or "" if there is none.
         endpoints: For a missing route, the affected endpoint IPs.
         example_route: If ``endpoints`` match only the default route, a route to other pods that
             shows what is missing, as ``CIDR via GATEWAY``.
     """
 
     kind: FindingKind
-    family: Family
+    family: Family | None = None
     table: str = ""
     chain: str = ""
     text: str
@@ -73,6 +63,14 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     expected: str = ""
     endpoints: tuple[str, ...] = ()
     example_route: str = ""
+
+    @property
+    def heading(self) -> str:
+        """The problem's location and kind, such as ``IPv4 nat KUBE-SERVICES [drift]``."""
+        family = self.family.value if self.family else ""
+        number = f"rule {self.number}" if self.number else ""
+        parts = family, self.table, self.chain, number, f"[{self.kind.value}]"
+        return " ".join(filter(None, parts))
 
 
 def missing_route(family: Family, endpoints: Sequence[str], example_route: str = "") -> Finding:

@@ -76,7 +76,10 @@ class KernelQueries(msgspec.Struct, frozen=True):
         known = self.routes(addresses)
 
         def routes(wanted: Iterable[str]) -> dict[str, str | None]:
-            return {ip: known[ip] if ip in known else self.route(ip) for ip in wanted}
+            ips = list(wanted)
+            if unknown := [ip for ip in ips if ip not in known]:
+                known.update(self.routes(unknown))
+            return {ip: known[ip] for ip in ips}
 
         return msgspec.structs.replace(self, routes=routes)
 

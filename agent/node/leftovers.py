@@ -24,7 +24,7 @@ from agent.state.model import Family, Proxy
 from agent.sync.takeover import Leftover, LeftoverList
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Collection, Iterator
 
     from agent.config.settings import Config
     from agent.kernel.subprocess_runner import Runner
@@ -78,15 +78,12 @@ def list_failover_table(family: Family, *, only_unused: bool) -> LeftoverList:
     return LeftoverList(read)
 
 
-def unused_proxies(config: Config, runner: Runner, known: Mapping[str, set[Proxy]]) -> set[Proxy]:
+def unused_proxies(config: Config, runner: Runner) -> set[Proxy]:
     """Return the proxies whose rules ``onenth cleanup --leftovers`` removes.
 
     onenth's rules are only removed if another proxy is definitely serving the node. The same goes
     for iptables-mode rules. onenth and kube-proxy write identical iptables rules, so their owner is
     unknown, and is represented by ``Proxy.EITHER``.
-
-    ``known`` holds what the caller has already read from the kernel, to avoid rereading large
-    tables. It maps a mode's name to the proxies that have rules in that mode.
 
     Raises:
         HostError: A privilege is missing.
@@ -95,7 +92,7 @@ def unused_proxies(config: Config, runner: Runner, known: Mapping[str, set[Proxy
     modes = {
         proxy: mode.name
         for mode in registry.all_modes(config, runner)
-        for proxy in known.get(mode.name) or mode.proxies(tuple(Family))
+        for proxy in mode.proxies(tuple(Family))
     }
     in_use = min(modes, key=lambda p: registry.proxy_rank(p, modes[p], kube_proxy), default=None)
 

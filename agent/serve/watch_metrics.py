@@ -52,10 +52,11 @@ class WatchMetrics(WatchObserver):
         self._failures: dict[Kind, _FailureStreak] = {}
         self._open_since: dict[Kind, float] = {}  # when each open watch started
         metrics.source_failure.read_from(self._failure_seconds)
-        metrics.source_last_contact.read_from(self._seconds_since_contact)
+        metrics.source_last_contact.read_from(self.seconds_since_contact)
         metrics.api_credentials_rejected.read_from(self._denied_seconds)
 
-    def _seconds_since_contact(self) -> dict[tuple[str, ...], float]:
+    def seconds_since_contact(self) -> dict[tuple[str, ...], float]:
+        """Map each ``(resource kind,)`` to how long ago the API server was last heard from."""
         now = self._clock()
         return {(kind.value,): now - contact for kind, contact in self._contacts.copy().items()}
 

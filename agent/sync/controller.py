@@ -471,9 +471,13 @@ class Controller:
         if not family.syncer.has_audit_backlog:
             family.next_poll_at = self.clock() + _MIN_POLL_INTERVAL_SECONDS
         if drift:
-            self.report(events.Audited(family.name, drift, self.clock() - started))
-            family.conflict.record_drift()
-            self._request_repair(family, drift)
+            self.repair(family, drift, self.clock() - started)
+
+    def repair(self, family: FamilySync, drift: Sequence[Drift], seconds: float) -> None:
+        """Report drift that took ``seconds`` to find between periodic audits, and undo it."""
+        self.report(events.Audited(family.name, drift, seconds))
+        family.conflict.record_drift()
+        self._request_repair(family, drift)
 
     def _request_repair(self, family: FamilySync, drift: Sequence[Drift]) -> None:
         family.syncer.request_repair(drift)

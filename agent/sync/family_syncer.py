@@ -8,7 +8,7 @@ Service whose rules the kernel rejects is *quarantined*: left without rules and 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
@@ -56,14 +56,14 @@ class SyncResult(msgspec.Struct):
 class Drift(msgspec.Struct, frozen=True):
     """A difference between the last applied rules and those now in the kernel.
 
-    ``chain`` is None if the whole table is affected, and ``service`` is the chain's owner, if any.
-    ``what`` is one of:
+    ``chain`` names a chain or an nftables set or map, and is None if the whole table is affected.
+    ``service`` is the affected Service, if any. ``what`` is one of:
 
     - ``missing`` or ``changed``: the chain or table was removed or modified.
     - ``dormant``: the table was disabled with the nftables ``dormant`` flag.
     - ``no jump``, ``jump twice`` or ``jump order``: a jump from a built-in chain to one of ours is
       missing, duplicated or out of order.
-    - ``stray``: a per-Service chain exists that no current Service needs.
+    - ``stray``: a chain or set exists that no current Service needs.
     """
 
     table: str
@@ -150,6 +150,16 @@ class FamilySyncer(ABC):
 
         This takes microseconds if nothing was touched, so it can be polled. It can miss changes,
         which ``audit`` finds eventually. After an error, the next call repeats the check.
+
+        Raises:
+            ReadError: The kernel's rules could not be read.
+        """
+
+    @abstractmethod
+    def audit_all(self) -> Iterator[list[Drift]]:
+        """Check all of the rules, and yield the drift in each slice of the work.
+
+        Syncs may run between two slices, but the last one must have succeeded.
 
         Raises:
             ReadError: The kernel's rules could not be read.

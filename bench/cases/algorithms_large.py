@@ -16,7 +16,7 @@ from agent import logs
 from agent.state.model import Algorithm, FailoverLevel
 from bench import limits
 from bench.harness import changes, objects
-from bench.harness.daemon import Cluster, resident
+from bench.harness.daemon import Cluster, resident, time_verify
 from bench.harness.empty_testbed import TIMEOUT
 from bench.harness.figures import Figure
 from bench.harness.timing import time_call
@@ -77,7 +77,7 @@ def _changes(nodes: Mapping[Algorithm, VariantNode], scale: Scale, size: str) ->
 
 
 def _memory_and_commands(scale: Scale) -> Iterator[Figure]:
-    """Measure an agent process's memory, then stop it and time the CLI commands on its rules."""
+    """Measure an agent process's memory, then time the CLI commands on its rules."""
     size = f"{scale.services} x {scale.endpoints}"
     with contextlib.ExitStack() as stack:
         clusters = {}
@@ -88,27 +88,23 @@ def _memory_and_commands(scale: Scale) -> Iterator[Figure]:
             agent = cluster.agent()
             name = f"RSS after the first sync, {size}, {algorithm}"
             yield Figure(name, resident(agent), "MB", limits.ALGORITHM_MEMORY)
-            agent.close()
         for command in ("verify", "explain", "top"):
             runs = {
-                algorithm: functools.partial(_time_command, cluster, command, algorithm)
+                algorithm: functools.partial(_time_command, cluster, command)
                 for algorithm, cluster in clusters.items()
             }
             rounds = [one_round(turn, runs) for turn in range(_COMMAND_ROUNDS)]
             yield from _compare_with_random(f"{command}, {size}", rounds, limits.ALGORITHM_COMMAND)
 
 
-def _time_command(cluster: Cluster, command: str, algorithm: Algorithm) -> float:
+def _time_command(cluster: Cluster, command: str) -> float:
     """Run ``onenth COMMAND`` on the cluster's node, and return its CPU seconds.
 
     A nonzero exit status raises, so the benchmark also fails if ``verify`` finds a problem.
     """
+    if command == "verify":
+        return time_verify(cluster).cpu
     arguments = {
-        "verify": (
-            *("--kubeconfig", str(cluster.kubeconfig), "--node-name", objects.NODE),
-            *("--cluster-cidr", objects.CLUSTER_CIDR, "--proxy-mode", NFTABLES),
-            *("--algorithm", algorithm),
-        ),
         "explain": (f"{objects.cluster_ip(0)}:{objects.PORT}",),
         "top": ("--once", "--interval", "0"),
     }

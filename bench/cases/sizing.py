@@ -9,7 +9,8 @@ and goes through these phases once:
 3. A few endpoints are replaced, one per sync.
 4. Endpoints are replaced at a constant rate ("churn").
 5. onenth only: the agent restarts over its existing rules.
-6. onenth only: ``onenth verify`` runs next to the agent, as with ``kubectl exec``.
+6. onenth only: ``onenth verify`` runs next to the agent, as with ``kubectl exec``, and has it audit
+   all rules.
 
 The results are printed as Markdown tables. The only limits are on the RSS of the agent's own
 process, since the rest depends on the kernel and on the versions of iptables and nft.
@@ -126,7 +127,7 @@ def _warm_page_cache(cluster: RealCluster, proxies: Sequence[str]) -> None:
         cluster.reset_node()
         with cluster.running(name, cluster.proxy_command(name, mode)) as proxy:
             proxy.wait_synced()
-            cluster.testbed.namespace.run(cluster.verify_command(mode), check=False)
+            cluster.testbed.namespace.run(cluster.verify_command(), check=False)
 
 
 def _measure_proxy(cluster: RealCluster, name: str, mode: str, scale: Scale) -> Usage | None:
@@ -174,7 +175,7 @@ class _Container:
                 proxy.wait_synced()
                 self._settle()
                 peak["restart"], rss["a restart"] = cgroup.memory().peak, _rss_mib(proxy)
-                cluster.run(cgroup.command(cluster.verify_command(self._mode)))
+                cluster.run(cgroup.command(cluster.verify_command()))
                 peak["verify"] = cgroup.memory().peak
 
         return Usage(

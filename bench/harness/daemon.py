@@ -19,7 +19,8 @@ import psutil
 
 from agent.modes.iptables.kernel.backend_choice import Backend
 from bench.harness import objects
-from bench.harness.empty_testbed import EmptyTestbed
+from bench.harness.empty_testbed import TIMEOUT, EmptyTestbed
+from bench.harness.timing import Timing, time_call
 from tests.support.netns.running import RunningAgent
 from tests.support.paths import ROOT
 
@@ -134,6 +135,15 @@ def process_cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time of a process, including the children it has reaped."""
     times = psutil.Process(pid).cpu_times()
     return times.user + times.system + times.children_user + times.children_system
+
+
+def time_verify(cluster: Cluster) -> Timing:
+    """Run ``onenth verify``, counting the agent's CPU time too. Any finding raises an error."""
+    pid = pid_of(cluster.agent())
+    argv = [sys.executable, "-m", "agent", "verify", f"--timeout={TIMEOUT}"]
+    before = process_cpu_seconds(pid)
+    _, timing = time_call(lambda: cluster.testbed.namespace.run(argv, timeout=TIMEOUT))
+    return timing._replace(children=timing.children + process_cpu_seconds(pid) - before)
 
 
 class Writer:

@@ -155,9 +155,9 @@ class RealCluster:
         # Don't change the host-wide conntrack limit.
         return [*argv, *self._flags(mode), "--conntrack-max-per-core=0"]
 
-    def verify_command(self, mode: str) -> list[str]:
-        """Return an ``onenth verify`` command that compares the rules with the Services."""
-        return [sys.executable, "-m", "agent", "verify", *self._flags(mode)]
+    def verify_command(self) -> list[str]:
+        """Return the command that has the running agent audit its rules."""
+        return [sys.executable, "-m", "agent", "verify", f"--timeout={TIMEOUT}"]
 
     def run(self, argv: Sequence[str]) -> str:
         """Run a command on the node, and return its output. A nonzero exit status raises."""

@@ -141,8 +141,6 @@ KIND_SCENARIOS = {
     "side by side": """
         host * apply -k my-check
         agents 3
-        host * exec * verify --diff => no problems found
-        shell kubectl onenth status => healthy on all 3 nodes.*kube-proxy
         shell kubectl onenth explain svc/web => pass on all 3 nodes
         host * delete -k my-check
         agents 0

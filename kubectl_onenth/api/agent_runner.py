@@ -36,8 +36,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Maximum number of concurrent commands. This limits the load on the API server, because
-#: ``verify`` makes each node list all Services.
+#: Maximum number of concurrent commands. This limits the load on the API server, which relays them.
 MAX_PARALLEL = 32
 #: How long a Ready node and a NotReady node, respectively, may send nothing before we give up on
 #: it. These limits scale up in proportion if the request timeout is raised above its default.
@@ -73,7 +72,7 @@ class AgentRunner:
         self._exec = PodExec(self.client, namespace)
         self.listens_at_localhost = self._exec.listens_at_localhost
         self._namespace = namespace
-        self._timeout = timeout
+        self.timeout = timeout
         self._progress = progress
         self._versions: dict[str, str] = {}  # container image -> onenth version
         self._dead_nodes: dict[str, NoResponse] = {}
@@ -124,7 +123,7 @@ class AgentRunner:
             decode: Parses one command's output, or raises InvalidResponseError.
             duration: How long a command is expected to run, in seconds. Added to the timeout.
         """
-        outputs = self._run_all(commands, self._timeout + duration)
+        outputs = self._run_all(commands, self.timeout + duration)
         nodes = [command.node for command in commands]
         pairs = list(zip(nodes, outputs, strict=True))
         self._check_versions(node for node, output in pairs if isinstance(output, CommandOutput))
@@ -151,7 +150,7 @@ class AgentRunner:
         pod = node.agent.name if node.agent else ""
         argv = ["onenth", *command.arguments]
         seconds = UNRESPONSIVE_TIMEOUT_SECONDS if node.is_ready else NOT_READY_TIMEOUT_SECONDS
-        seconds *= max(1, self._timeout / _DEFAULT_TIMEOUT_SECONDS)
+        seconds *= max(1, self.timeout / _DEFAULT_TIMEOUT_SECONDS)
         try:
             return self._exec.run(pod, argv, timeout=timeout, max_silence=seconds)
         except UnresponsiveNodeError:
@@ -172,7 +171,7 @@ class AgentRunner:
         for _ in range(2):
             sampled = {image: nodes.popitem()[1] for image, nodes in by_image.items() if nodes}
             commands = [NodeCommand(node, ["--version"]) for node in sampled.values()]
-            for image, output in zip(sampled, self._run_all(commands, self._timeout), strict=True):
+            for image, output in zip(sampled, self._run_all(commands, self.timeout), strict=True):
                 # If the version can't be determined, ``_decode`` assumes that it matches.
                 if version := parse_version(output):
                     self._versions[image] = version

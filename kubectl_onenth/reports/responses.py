@@ -52,6 +52,7 @@ class NoResponseCause(enum.Enum):
 
     NO_AGENT = "NoAgent"
     UNSUPPORTED = "Unsupported"
+    OBSERVING = "Observing"
     NOT_RUNNING = "NotRunning"
     OTHER_VERSION = "OtherVersion"
     FORBIDDEN = "Forbidden"

@@ -13,7 +13,7 @@ import msgspec
 
 from agent import __version__
 from agent.serve.agent_status import UNANSWERED_ADVICE, AgentState, Status
-from agent.text import abbreviate_list, pluralize, truncate
+from agent.text import abbreviate_list, truncate
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
     NodeNote,
@@ -23,7 +23,6 @@ from kubectl_onenth.reports.cluster_report import (
 )
 from kubectl_onenth.reports.lines import Line, format_node_count, table
 from kubectl_onenth.reports.responses import NoResponse, check_counts
-from kubectl_onenth.reports.verify_report import NodeVerification
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -51,7 +50,6 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
     """One node's row in the table. None or an empty string means that a value is unknown.
 
     Attributes:
-        mode: The proxy mode, or ``kube-proxy`` if the agent only verifies kube-proxy's rules.
         health: ``Healthy``, ``Degraded``, ``NotReady``, or why the node couldn't be queried, such
             as ``Timeout``.
         sync_age: Seconds since the most recent sync of any IP family, by the node's own clock.
@@ -96,7 +94,7 @@ class StatusReport(ClusterReport, frozen=True):
 
 
 def status_report(
-    responses: Sequence[tuple[ClusterNode, Status | NodeVerification | NoResponse]],
+    responses: Sequence[tuple[ClusterNode, Status | NoResponse]],
 ) -> StatusReport:
     """Build the report from each node's response, listing healthy nodes last."""
     rows = [_node_row(node, response) for node, response in responses]
@@ -119,7 +117,7 @@ def status_report(
     )
 
 
-def _node_row(node: ClusterNode, response: Status | NodeVerification | NoResponse) -> NodeRow:
+def _node_row(node: ClusterNode, response: Status | NoResponse) -> NodeRow:
     pod = node.agent.name if node.agent else ""
     if isinstance(response, NoResponse):
         return NodeRow(
@@ -127,13 +125,7 @@ def _node_row(node: ClusterNode, response: Status | NodeVerification | NoRespons
         )
 
     row = NodeRow(node=node.name, health=HEALTHY, version=__version__, pod=pod)
-    if isinstance(response, NodeVerification):
-        findings = pluralize(len(response.findings), "finding")
-        problem = f"{findings} in kube-proxy's rules; see 'kubectl onenth verify -A'"
-        problems = (problem,) if response.findings else ()
-        row = msgspec.structs.replace(row, mode="kube-proxy", problems=problems)
-    else:
-        row = _with_status(row, response)
+    row = _with_status(row, response)
 
     if node.agent and not node.agent.is_ready:
         reasons = row.problems or ("the agent's pod is not ready",)

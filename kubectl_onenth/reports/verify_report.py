@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.diagnostics.checks.changes import ChainDiff
 from agent.node.findings import Finding
 from agent.text import in_namespace, pluralize, truncate
 from kubectl_onenth.reports.cluster_report import (
@@ -41,10 +40,8 @@ class NodeVerification(msgspec.Struct, frozen=True):
     """The fields of ``onenth verify -o json`` that the plugin reads."""
 
     findings: tuple[Finding, ...]
-    problems: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     not_checked: tuple[str, ...] = ()
-    diff: tuple[ChainDiff, ...] = ()
 
 
 def decode_verification(output: CommandOutput) -> NodeVerification:
@@ -73,42 +70,27 @@ class SharedFinding(msgspec.Struct, frozen=True):
     finding: Finding
 
 
-class SharedDiff(msgspec.Struct, frozen=True):
-    """One chain's lines in the output of ``--diff``, and the nodes that reported them."""
-
-    nodes: list[str]
-    lines: tuple[str, ...]
-
-
 class VerifyReport(ClusterReport, frozen=True):
     """The merged results of ``onenth verify`` from all nodes that responded.
 
     Attributes:
         other_namespaces: The number of findings hidden by the namespace filter.
-        problems: Problems with Service and EndpointSlice objects, rather than with rules.
         not_checked: The checks that responding nodes were unable to perform.
     """
 
     findings: list[SharedFinding]
     other_namespaces: int
-    problems: list[NodeNote]
     warnings: list[NodeNote]
     not_checked: list[NodeNote]
-    diff: list[SharedDiff]
 
     def details(self, *, wide: bool) -> Iterator[Line]:
         """Yield the report's body: the findings, most widespread first, then other sections."""
         items = [list(_finding_lines(shared, wide=wide)) for shared in self.findings]
         yield from first_items(items, 2 * MAX_ITEMS, wide=wide)
-        for shared in self.diff:
-            yield Line()
-            yield from paragraph(f"{node_list(shared.nodes, wide=wide)}:", style="bold")
-            yield from (Line(truncate(text)) for text in shared.lines)
         if self.other_namespaces:
             hidden = pluralize(self.other_namespaces, "finding")
             yield Line()
             yield Line(f"{hidden} in other namespaces (-A shows all)", "yellow")
-        yield from note_lines("Problems with API objects", self.problems, wide=wide)
         yield from note_lines("Warnings", self.warnings, wide=wide)
         yield from note_lines("Checks that could not be run", self.not_checked, wide=wide)
 
@@ -128,12 +110,6 @@ def verify_report(
     findings = [
         shared for shared in all_findings if in_namespace(shared.finding.service, namespace)
     ]
-    diffs = group_nodes(
-        (node, tuple(item.lines()))
-        for node, result in results.items()
-        for item in result.diff
-        if in_namespace(item.change.service, namespace)
-    )
     gaps = group_notes({node: result.not_checked for node, result in results.items()})
     verdict = _verdict(findings, list(results), total=len(responses), has_gaps=bool(gaps))
     scope = f"namespace {namespace}: " if namespace else ""
@@ -141,10 +117,8 @@ def verify_report(
         *assess(scope + verdict, responses.items(), has_faults=bool(findings)),
         findings=findings,
         other_namespaces=len(all_findings) - len(findings),
-        problems=group_notes({node: result.problems for node, result in results.items()}),
         warnings=group_notes({node: result.warnings for node, result in results.items()}),
         not_checked=gaps,
-        diff=[SharedDiff(nodes, lines) for lines, nodes in diffs.items()],
     )
 
 
@@ -177,11 +151,8 @@ def _verdict(
 
 def _finding_lines(shared: SharedFinding, *, wide: bool) -> Iterator[Line]:
     finding = shared.finding
-    place = f"{finding.family.value} {finding.table} {finding.chain}".rstrip()
-    if finding.number:
-        place += f" rule {finding.number}"
     yield Line()
-    title = f"{finding.service or 'all Services'}: {place} [{finding.kind.value}]"
+    title = f"{finding.service or 'all Services'}: {finding.heading}"
     yield from paragraph(truncate(title), style="bold")
     nodes = node_list(shared.nodes, wide=wide)
     yield from paragraph(f"{nodes}: {truncate(finding.text)}", 2, "red")

@@ -1,4 +1,4 @@
-"""Test ``onenth verify``, ``explain`` and ``cleanup`` on the rules that an agent left behind."""
+"""Test ``onenth verify``, ``explain`` and ``cleanup`` on the rules that an agent has written."""
 
 from __future__ import annotations
 
@@ -29,17 +29,19 @@ def _rules(host: Host, backend: str) -> None:
     host.agent(backend=backend).start().stop()
 
 
-def test_verify_passes_until_the_balancing_rules_are_deleted(host: Host, backend: str) -> None:
-    intact = run_onenth(host.namespace, "verify")
+def test_verify_has_the_agent_repair_deleted_balancing_rules(host: Host, backend: str) -> None:
+    host.agent(backend=backend, module="tests.support.netns.unaware_agent").start()
     if backend == NFTABLES:
-        host.namespace.run(["nft", "flush chain ip onenth tcp-cluster-3"])
+        host.namespace.run(["nft", "flush map ip onenth tcp-endpoints"])
     else:
         restore(host.namespace, backend, "nat", "-F KUBE-SVC-LOLE4ISW44XBNF3G")
-    damaged = run_onenth(host.namespace, "verify")
 
-    assert intact.returncode == 0, intact.stdout
+    damaged = run_onenth(host.namespace, "verify")
+    repaired = run_onenth(host.namespace, "verify")
+
     assert damaged.returncode == 1
     assert "default/web" in damaged.stdout
+    assert repaired.returncode == 0, repaired.stdout
 
 
 def test_explain_gives_each_endpoint_a_third_of_the_connections(host: Host) -> None:

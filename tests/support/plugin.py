@@ -80,8 +80,12 @@ def web_objects(**spec: Any) -> list[Object]:
 
 
 def with_rules(dump: str = VALID_DUMP) -> RunCommand:
-    """Return an exec handler that runs the real ``onenth explain`` or ``verify`` on ``dump``."""
-    return lambda arguments: _run_on_file(dump, *arguments)
+    """Return an exec handler that runs the real ``onenth explain`` on ``dump``.
+
+    ``onenth verify`` finds no problems.
+    """
+    passing = printing({"findings": []})
+    return lambda argv: passing(argv) if argv[0] == "verify" else _run_on_file(dump, *argv)
 
 
 @functools.cache

@@ -1,12 +1,9 @@
-"""A snapshot of the ``onenth-failover`` nftables table, and its comparison with the desired state.
+"""A snapshot of the ``onenth-failover`` nftables table.
 
 The table's contents depend on the node's *failover level* setting. At ``retry``, its rules redirect
 failed connection attempts to *alternates*: other endpoints of the same Service port, which are
 listed in maps. At ``eject`` and ``full``, the agent also *ejects* endpoints on unreachable nodes:
 it removes them from the Service rules and records them in a set.
-
-Each difference becomes a *finding*, a problem that ``onenth verify`` reports. Rules are compared by
-their comments, because the rest of a rule's text varies with the nft version.
 """
 
 from __future__ import annotations
@@ -17,19 +14,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.diagnostics.top.refusals import Refusals
-from agent.failover import alternates, rules, sets
-from agent.failover.elements import element_text, node_elements, service_elements
+from agent.failover import sets
 from agent.failover.sets import Element
-from agent.nft.chain import comment_of
-from agent.node.findings import Finding, FindingKind
-from agent.state.addresses import is_loopback
 from agent.state.ejection import Ejection
-from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
+from agent.state.model import FailoverLevel, Family
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
-    from agent.state.destinations import Destinations
     from agent.state.store import Store
 
 
@@ -102,99 +94,3 @@ def adopt_ejections(table: ActualTable, store: Store) -> None:
         ports = record.service_ports(table.family)
         ips = [ip for port in ports for ip in ejected.get(port.cluster_ip, ())]
         record.ejection = Ejection(ips=record.ejection.ips.union(ips), level=table.level)
-
-
-def compare_rules(table: ActualTable) -> Iterator[Finding]:
-    """Check that the table has the sets, chains and rules that its failover level calls for.
-
-    A dormant table is reported too. Set elements are checked by ``compare_elements``.
-    """
-    family = table.family
-    if table.is_dormant:
-        yield table_finding(family, "the table is dormant, so failover is off")
-    for name in sets.static_sets(table.level):
-        if name not in table.sets:
-            yield _finding(FindingKind.CHAIN_MISSING, family, name, "the set is missing")
-
-    chains = rules.chains(family, table.level)
-    for name, chain in chains.items():
-        desired = [comment_of(rule) for rule in chain.rules]
-        yield from _compare_chain(
-            family, name, actual=table.comments.get(name, []), desired=desired
-        )
-    for name in sorted(table.comments.keys() - chains.keys()):
-        yield _finding(
-            FindingKind.CHAIN_UNEXPECTED, family, name, "the chain was not added by onenth"
-        )
-
-
-def _compare_chain(
-    family: Family, name: str, *, actual: list[str], desired: list[str]
-) -> Iterator[Finding]:
-    if not actual:
-        yield _finding(FindingKind.CHAIN_MISSING, family, name, "the chain is missing or empty")
-        return
-
-    missing = list(desired)
-    for number, comment in enumerate(actual, 1):
-        if comment in missing:
-            missing.remove(comment)
-        else:
-            finding = _finding(
-                FindingKind.RULE_UNEXPECTED, family, name, "the rule was not added by onenth"
-            )
-            yield msgspec.structs.replace(finding, number=number)
-    for comment in missing:
-        yield _finding(FindingKind.RULE_MISSING, family, name, f'the rule "{comment}" is missing')
-    if actual != desired and sorted(actual) == sorted(desired):
-        yield _finding(FindingKind.RULE_ORDER, family, name, "the rules are in the wrong order")
-
-
-def compare_elements(
-    table: ActualTable, destinations: Destinations, node_ips: Iterable[str] | None
-) -> Iterator[Finding]:
-    """Yield a finding for each missing or unexpected element of the sets that the agent fills.
-
-    ``node_ips`` are the IPs on which node ports are served, or None to skip checking them. Loopback
-    IPs are always skipped, because whether they are served depends on the agent's privileges.
-    """
-    service_by_element = dict.fromkeys(node_elements(node_ips or ()), "")
-    current_alternates = alternates.by_destination(table.elements)
-    for destination in destinations:
-        elements = service_elements(
-            [destination], table.level, current_alternates, index=destinations
-        )
-
-        # Alternates may be missing for good reason. The agent deletes them on shutdown. It also
-        # withholds them briefly after loadBalancerSourceRanges changes, so that a retry can't let a
-        # newly blocked client through (see element_syncer.HOLD_SECONDS).
-        if not table.has_agent or destination.port.source_ranges:
-            elements = {
-                e for e in elements if e[0] not in sets.ALTERNATE_MAPS or e in table.elements
-            }
-        service_by_element |= dict.fromkeys(elements, destination.port.name)
-
-    for element in sorted(service_by_element.keys() ^ table.elements):
-        name = element[0]
-        text = element_text(element)
-        if name == sets.NODE_IPS and (node_ips is None or is_loopback(text)):
-            continue
-        if element in service_by_element:
-            text = f"the element {text} is missing"
-            finding = _finding(FindingKind.RULE_MISSING, table.family, name, text)
-            yield msgspec.structs.replace(finding, service=service_by_element[element])
-        else:
-            text = f"the element {text} is unexpected"
-            yield _finding(FindingKind.RULE_UNEXPECTED, table.family, name, text)
-
-
-def table_finding(family: Family, text: str) -> Finding:
-    """Return a finding about the table as a whole, for when it is missing or dormant."""
-    finding = _finding(FindingKind.CHAIN_MISSING, family, "", text)
-    return msgspec.structs.replace(
-        finding, expected="written by the agent; check its log for errors"
-    )
-
-
-def _finding(kind: FindingKind, family: Family, chain: str, text: str) -> Finding:
-    return Finding(kind=kind, family=family, table=FAILOVER_TABLE, chain=chain, text=text)

@@ -7,30 +7,24 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.diagnostics.iptables import checks, evaluator
+from agent.diagnostics.iptables import evaluator
 from agent.diagnostics.iptables.desired_from_rules import infer_node_config
-from agent.diagnostics.iptables.diff import diff
 from agent.diagnostics.iptables.rule_index import RuleIndex
 from agent.diagnostics.iptables.services import index_endpoints, index_services
 from agent.diagnostics.iptables.tables import target_name
 from agent.diagnostics.reader_interface import NO_TABLES
-from agent.errors import InspectionError
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS
-from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from agent.diagnostics.checks.changes import Change
     from agent.diagnostics.checks.service_index import IndexedEndpoint, ServiceIndex
     from agent.diagnostics.iptables.tables import Tables
     from agent.diagnostics.reader_interface import KernelTables
     from agent.diagnostics.trace.path import BaseChain
-    from agent.node.findings import Finding
     from agent.state.node import KernelFacts
-    from agent.state.store import DesiredState
 
 
 class LiveNode(NamedTuple):
@@ -163,51 +157,5 @@ class IptablesRules:
             count_localhost=inferred.count_localhost or self._can_count(COUNTER_LOCALHOST),
         )
 
-    def verify(self, desired: DesiredState | None) -> list[Finding]:
-        """Return the problems in the proxy's rules, or an empty list if there are no proxy rules.
-
-        If ``desired`` is None, only the checks that don't need the Kubernetes objects are run.
-
-        Raises:
-            InspectionError: The rules were written by kube-proxy 1.25 or older, or come from a dump
-                without the nat table.
-        """
-        index = self._index
-        if not index.has_proxy_rules:
-            return []
-        if self._tables.is_partial and "nat" not in self._tables.tables:
-            raise InspectionError(
-                f"{self.where}: Service rules are in the nat table, which this file is missing."
-                " Run 'iptables-save > rules.txt' on the node to dump all tables"
-            )
-        if index.has_old_layout:
-            raise InspectionError(
-                f"{self.where}: the chain KUBE-MARK-DROP indicates kube-proxy 1.25 or older, whose"
-                " layout verify does not support. 'onenth explain' can trace these rules"
-            )
-
-        rules = self._compile(desired) if desired else None
-        findings = checks.verify(index, rules, tcp_be_liberal=self._tcp_be_liberal)
-        if self._live and self._live.other_backend:
-            backend, tables = self._live.other_backend
-            findings += checks.check_other_backend(index, tables, backend)
-        if self._live:
-            findings += checks.check_dormant(self.family, self._live.dormant)
-        return findings
-
-    def diff(self, desired: DesiredState) -> list[Change] | None:
-        """Compare the proxy's rules with the desired ones. None if there are no proxy rules."""
-        return diff(self._index, self._compile(desired)) if self._index.has_proxy_rules else None
-
     def _can_count(self, counter: str) -> bool:
         return self._live is not None and self._live.can_count(counter)
-
-    def _compile(self, desired: DesiredState) -> RuleSet:
-        """Generate the desired rules, using the same layout (flat or tree) as the existing rules.
-
-        Services are matched either in one flat chain or in a tree of chains, and comparing one
-        layout with the other would flood the diff.
-        """
-        rules = RuleSet(desired.node, "tree" if self._index.has_tree else "flat")
-        rules.update(desired.store.snapshot(0).records, desired.store)
-        return rules

@@ -7,35 +7,26 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.checks.check_destinations import ProxyRules, check_destinations
 from agent.diagnostics.checks.service_index import IndexedEndpoint, ServiceIndex
 from agent.diagnostics.nftables import evaluator
-from agent.diagnostics.nftables.diff import diff_table, table_finding
 from agent.diagnostics.nftables.rule import Verdict, VerdictMap
 from agent.diagnostics.nftables.services import (
-    check_table,
     endpoint_addresses,
     index_services,
     service_table,
 )
 from agent.diagnostics.reader_interface import NO_TABLES
 from agent.modes.nftables.rules.chains import GUARD_TABLE, declarations, endpoint_maps
-from agent.modes.nftables.rules.map_numbers import MapNumbers
 from agent.modes.nftables.rules.proxy_tables import PROXIES
-from agent.modes.nftables.rules.table_content import DesiredTable
-from agent.nft.listing import Listing
 from agent.state.model import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from agent.diagnostics.checks.changes import Change
     from agent.diagnostics.nftables.rule import ListedTable
     from agent.diagnostics.trace.path import BaseChain
-    from agent.node.findings import Finding
     from agent.state.model import Family
     from agent.state.node import KernelFacts
-    from agent.state.store import DesiredState
 
 
 class NftablesRules:
@@ -115,32 +106,6 @@ class NftablesRules:
         """Return ``facts`` unchanged, as nftables mode uses no optional kernel features."""
         return facts
 
-    def verify(self, desired: DesiredState | None) -> list[Finding]:
-        """Return the problems in the proxy's table, or an empty list if there is no such table.
-
-        On a live node, onenth's table is compared with the desired one line by line. That isn't
-        possible if the table is kube-proxy's, if it came from a dump, or if ``desired`` is None. In
-        those cases, the table is checked by simulating packets to each Service.
-        """
-        if self._table is None:
-            return []
-
-        if desired and (changes := self.diff(desired)) is not None:
-            return [table_finding(self.family, change) for change in changes]
-
-        own = [chain for chain in self._chains if chain.table.name == self.services.table]
-        findings = check_destinations(ProxyRules(self.services, own), desired)
-        if desired is None:
-            findings += dict.fromkeys(check_table(self._table, self.services))
-        return findings
-
-    def diff(self, desired: DesiredState) -> list[Change] | None:
-        """Compare onenth's table with the desired one. None for kube-proxy's table or a dump."""
-        if self._list_own_table is None or self.services.proxy is not Proxy.ONENTH:
-            return None
-        actual = Listing(self._list_own_table())
-        return list(diff_table(_desired_table(desired, actual), actual))
-
 
 def _can_block(table: ListedTable) -> bool:
     for _, statement in table.statements():
@@ -148,14 +113,3 @@ def _can_block(table: ListedTable) -> bool:
             case Verdict("drop" | "reject") | VerdictMap():
                 return True
     return any(hook.policy == "drop" for hook in table.hooks.values())
-
-
-def _desired_table(desired: DesiredState, actual: Listing) -> DesiredTable:
-    """Build the desired table for comparison with ``actual``.
-
-    The agent can store some Service ports' endpoints in any of several numbered maps. Use the
-    same map as ``actual`` does, so that the choice doesn't show up as a difference.
-    """
-    table = DesiredTable(desired.node, MapNumbers(actual.chains))
-    table.update(desired.store)
-    return table

@@ -29,15 +29,13 @@ from agent.diagnostics.nftables.rule import (
     Prefix,
     SetReference,
     Verdict,
-    VerdictMap,
 )
 from agent.modes.nftables.rules import chains
 from agent.modes.nftables.rules.proxy_tables import KUBE_PROXY_MAPS, PROXIES, service_of_chain
-from agent.node.findings import Finding, FindingKind
 from agent.state.model import DetectLocal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from agent.diagnostics.nftables.rule import ListedTable, SetElement
     from agent.state.model import Family
@@ -126,39 +124,6 @@ def endpoint_addresses(table: ListedTable) -> set[str]:
             case Concatenation((str(address), *_)):
                 addresses.add(address)
     return addresses
-
-
-def check_table(table: ListedTable, services: ServiceIndex) -> Iterator[Finding]:
-    """Yield problems that are evident from the table alone, without the desired state.
-
-    Simulating a packet to each Service port wouldn't reveal either of these problems:
-
-    - An endpoint is never selected, as when ``numgen random mod 2`` indexes a map of three.
-    - An IP is in the table's set of cluster IPs, but no verdict map has an entry for it.
-    """
-    for chain, statement in table.statements():
-        match statement:
-            case VerdictMap(lookup) | Nat("dnat", address=MapLookup() as lookup):
-                if text := _unselected_endpoints(lookup):
-                    yield Finding(
-                        kind=FindingKind.ENDPOINT_MISSING,
-                        family=services.family,
-                        table=table.full_name,
-                        chain=chain,
-                        text=text,
-                        service=service_of_chain(chain),
-                    )
-
-    served = {entry.address for entry in services.entries}
-    for ip in _addresses(table, chains.CLUSTER_IPS):
-        if ip not in served:
-            yield Finding(
-                kind=FindingKind.RULE_MISSING,
-                family=services.family,
-                table=table.full_name,
-                chain="",
-                text=f"the cluster IP {ip} has no rule for any port",
-            )
 
 
 def _unselected_endpoints(lookup: MapLookup) -> str:

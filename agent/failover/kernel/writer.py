@@ -128,10 +128,10 @@ class TableWriter(FailoverTable):
         """Return what other programs have touched since the last call or ``start_replace``."""
         return self._watch.take_changes()
 
-    def rule_counts(self) -> dict[str, int]:
-        """Count the rules in each nonempty chain. Empty if the table is missing or dormant."""
+    def rule_comments(self) -> dict[str, list[str]]:
+        """Return each nonempty chain's rule comments. Empty if the table is missing or dormant."""
         is_dormant = nftables_netlink.is_dormant(self.family, FAILOVER_TABLE)
-        return {} if is_dormant else nftables_netlink.rule_counts(self.family, FAILOVER_TABLE)
+        return {} if is_dormant else nftables_netlink.rule_comments(self.family, FAILOVER_TABLE)
 
     def timeouts(self) -> dict[str, int]:
         """Return the node's conntrack timeouts in seconds, by TCP state (like ``close_wait``)."""

@@ -22,7 +22,7 @@ from agent.modes.iptables.kernel import backend_choice, leftovers
 from agent.modes.iptables.kernel.backend_choice import SERVICES_JUMP, Backend, Tool
 from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables, probe
 from agent.modes.iptables.kernel.legacy_monitor import TableSize, read_size
-from agent.modes.iptables.kernel.localnet import write_guard
+from agent.modes.iptables.kernel.localnet import has_guard, write_guard
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
@@ -144,6 +144,11 @@ class IptablesMode:
     def write_loopback_guard(self) -> None:
         """Write the rule that drops packets from other hosts to 127.0.0.0/8."""
         write_guard(Iptables(self.tool(), Family.V4, runner=self._runner))
+
+    def has_loopback_guard(self) -> bool:
+        """Return whether either backend has that rule, which the kubelet writes too."""
+        tools = (tool for tool in self.tools if tool.has_table(Family.V4, "filter"))
+        return any(has_guard(Iptables(tool, Family.V4, runner=self._runner)) for tool in tools)
 
     def kernel_facts(self, family: Family, facts: KernelFacts) -> KernelFacts:
         """Return a copy of ``facts`` that records which nfacct counters the rules can reference."""

@@ -22,7 +22,13 @@ from agent.kernel.table_monitor import TableWatch
 from agent.modes.interface import Capabilities, InstalledServices
 from agent.modes.nftables.kernel import calico, program
 from agent.modes.nftables.kernel.guard_table import write_guard_table
-from agent.modes.nftables.rules.chains import CLUSTER_IPS, GUARD_TABLE, KUBE_PROXY_TABLE, TABLE
+from agent.modes.nftables.rules.chains import (
+    CLUSTER_IPS,
+    GUARD_TABLE,
+    KUBE_PROXY_TABLE,
+    TABLE,
+    loopback_guard,
+)
 from agent.modes.nftables.rules.proxy_tables import PROXIES
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
@@ -77,6 +83,14 @@ class NftablesMode:
     def write_loopback_guard(self) -> None:
         """Write the table that drops packets from other hosts to 127.0.0.0/8."""
         write_guard_table(self._runner)
+
+    def has_loopback_guard(self) -> bool:
+        """Return whether that table or the main one is active and has the guard's chains."""
+        return any(
+            nftables_netlink.has_active_rules(Family.V4, table)
+            and loopback_guard().keys() <= nftables_netlink.rule_counts(Family.V4, table).keys()
+            for table in (GUARD_TABLE, TABLE)
+        )
 
     def kernel_facts(self, _family: Family, facts: KernelFacts) -> KernelFacts:
         """Return ``facts`` unchanged, as this mode's rules use no optional kernel features."""

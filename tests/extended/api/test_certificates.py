@@ -162,8 +162,8 @@ def test_kubectl_rejects_only_the_certificates_in_the_rejected_group(
 def test_event_recorder_and_cli_trust_an_intermediate_ca(chains: Path, tmp_path: Path) -> None:
     """The kubeconfig's CA bundle holds only an intermediate CA, without its root.
 
-    That must be enough for the agent to post a Kubernetes Event, and for the ``verify`` and
-    ``explain`` commands to list Services.
+    That must be enough for the agent to post a Kubernetes Event, and for ``explain`` to list
+    Services.
     """
     directory = chains / "accepted/only an intermediate is trusted"
     dump = tmp_path / "saved"
@@ -172,12 +172,12 @@ def test_event_recorder_and_cli_trust_an_intermediate_ca(chains: Path, tmp_path:
         kubeconfig = str(kubeconfig_for(server, directory / "ca.pem", tmp_path / "kubeconfig"))
         recorder = EventRecorder(make_client(kubeconfig), "node-1")
         recorder.record(NodeEvent("Reason", "Action", "A problem."))
-        for command in (["verify"], ["explain", "shop/web"]):
+        for command in (["explain", "shop/web"],):
             arguments = [*command, "--from-file", str(dump), "--kubeconfig", kubeconfig]
             CliRunner().invoke(cli, arguments)
         until(lambda: server.events)
 
-        assert len(server.seen("list", "services")) == 2
+        assert len(server.seen("list", "services")) == 1
 
 
 def kubeconfig_for(server: FakeAPIServer, ca_bundle: Path, path: Path) -> Path:

@@ -78,10 +78,10 @@ def test_every_shell_gets_a_script(shell: str) -> None:
 
 def test_commands_options_and_choices_are_completed(program: Path) -> None:
     assert completions("onenth ver", program) == ["verify", "version"]
-    assert "--from-file" in completions("onenth verify --from", program)
+    assert "--timeout" in completions("onenth verify --time", program)
     assert completions("onenth top --sort e", program) == ["established"]
     assert completions("onenth explain x --proto ", program) == ["tcp", "udp", "sctp"]
-    assert completions("onenth verify --from-file ", program) == [""]  # the shell completes paths
+    assert completions("onenth run --config ", program) == [""]  # the shell completes paths
 
 
 def test_explain_targets_are_completed_from_the_dump(program: Path, tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ def test_completion_works_in_bash(program: Path) -> None:
     programs.require("bash")
 
     assert in_bash(["onenth", "ex"], program) == ["explain"]
-    assert in_bash(["onenth", "verify", "--di"], program) == ["--diff"]
+    assert in_bash(["onenth", "verify", "--li"], program) == ["--limit"]
     assert in_bash(["onenth", "run", "--disp"], program) == ["--dispatch"]
 
 
@@ -132,7 +132,7 @@ def run_shell(command: list[str], program: Path) -> list[str]:
 def test_completion_works_in_zsh(program: Path) -> None:
     first, *rest = in_zsh(["onenth", "ver"], program)
 
-    assert first.startswith("verify:Check onenth's or kube-proxy's rules")
+    assert first.startswith("verify:Have the running agent audit")
     assert rest[0].startswith("version:Print the versions")
     assert in_zsh(["onenth", "top", "--sort", "e"], program) == ["established"]
 
@@ -147,5 +147,5 @@ def test_completion_works_in_fish(program: Path, tmp_path: Path) -> None:
         return [offered.partition("\t")[0] for offered in candidates]
 
     assert in_fish("onenth ver") == ["verify", "version"]
-    assert in_fish("onenth verify --di") == ["--diff"]
+    assert in_fish("onenth verify --li") == ["--limit"]
     assert in_fish(f"onenth explain --from-file {dump} shop/st") == ["shop/sticky:http"]

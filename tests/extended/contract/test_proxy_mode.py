@@ -1,8 +1,8 @@
 """Contract tests for the interfaces that every proxy mode (iptables, nftables) implements.
 
 ``ProxyMode`` programs the kernel, and ``ModeReader`` reads the rules back as ``ActualRules`` for
-the diagnostic commands. A *sync* writes the desired rules, an *audit* checks the kernel for drift
-from them, and a *diff* lists what a sync would change.
+the diagnostic commands. A *sync* writes the desired rules, and an *audit* checks the kernel for
+drift from them.
 
 The tests use the real binaries and kernel, in a network namespace. The five sample Services include
 ``shop/web`` (10.96.0.1, three endpoints) and ``shop/empty`` (10.96.0.4, no endpoints).
@@ -35,6 +35,7 @@ from agent.node.leftovers import list_leftovers
 from agent.state.model import DetectLocal, Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from agent.state.store import DesiredState
+from tests.long.faults.oracle import differences_from_first_sync
 from tests.support.fakes.dumps import IPS, sample_store
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 
     from agent.diagnostics.reader_interface import ActualRules
     from agent.state.store import Store
+    from agent.sync.family_syncer import Drift
     from agent.testbed.namespaces import Namespace
 
 T = TypeVar("T")
@@ -84,6 +86,13 @@ class Node:
         (rules,) = self.call(lambda: self.reader.read([V4]))
         return rules
 
+    def differences(self) -> list[str]:
+        """Compare the rules with those that a first sync of the current Services would write."""
+        return differences_from_first_sync(self.namespace, self.config, self.settings, self.store)
+
+    def audit_all(self) -> list[Drift]:
+        return self.call(lambda: [drift for part in self.syncer.audit_all() for drift in part])
+
     def outcomes(self, address: str) -> dict[tuple[PathEnd, str], Fraction]:
         """Simulate a pod's TCP connection to port 80 of ``address`` through the installed rules.
 
@@ -123,10 +132,9 @@ def test_a_node_without_rules_has_no_proxy(empty: Node) -> None:
 
     assert empty.call(lambda: empty.mode.proxies([V4])) == set()
     assert rules.services.proxy is None
-    assert rules.verify(None) == []
 
 
-def test_diff_is_empty_after_loading_the_rendered_rules(empty: Node) -> None:
+def test_the_rendered_rules_are_those_that_a_sync_writes(empty: Node) -> None:
     """Loading the output of ``render`` by hand leaves nothing for a sync to change.
 
     The test takes the load command from the comment on the output's first line.
@@ -135,7 +143,7 @@ def test_diff_is_empty_after_loading_the_rendered_rules(empty: Node) -> None:
     program = text.splitlines()[0].removeprefix("# IPv4: for ").split()
     empty.namespace.run([*program, "/dev/stdin"], stdin=text)
 
-    assert empty.call(lambda: empty.read().diff(empty.desired())) == []
+    assert empty.differences() == []
 
 
 # Syncs and audits ----------------------------------------------------------------------------
@@ -160,11 +168,11 @@ def test_partial_sync_produces_the_desired_rules(node: Node) -> None:
     result = node.call(lambda: node.syncer.sync(node.store))
 
     assert (result.full, result.services) == (False, 1)
-    assert node.call(lambda: node.read().verify(node.desired())) == []
+    assert node.differences() == []
 
 
 def test_an_audit_of_unchanged_rules_finds_no_drift(node: Node) -> None:
-    assert node.call(node.syncer.audit) == []
+    assert node.call(node.syncer.audit) == node.audit_all() == []
 
 
 def test_an_audit_finds_removed_rules_and_a_full_sync_restores_them(node: Node) -> None:
@@ -172,7 +180,7 @@ def test_an_audit_finds_removed_rules_and_a_full_sync_restores_them(node: Node) 
 
     assert node.call(node.syncer.audit) != []
     node.call(lambda: node.syncer.sync(node.store, full=True))
-    assert node.call(lambda: node.read().verify(node.desired())) == []
+    assert node.differences() == []
 
 
 def make_table_dormant(node: Node) -> None:
@@ -185,6 +193,7 @@ def test_dormant_table_is_detected_immediately_and_reactivated_by_a_full_sync(no
     make_table_dormant(node)
 
     assert node.call(node.syncer.audit_changes) != []
+    assert {drift.what for drift in node.audit_all()} == {"dormant"}
     node.call(lambda: node.syncer.sync(node.store, full=True))
     assert len(node.outcomes("10.96.0.1")) == 3
 
@@ -254,22 +263,6 @@ def test_connections_are_spread_evenly_across_three_endpoints(node: Node) -> Non
 
 def test_connections_to_a_service_without_endpoints_are_rejected(node: Node) -> None:
     assert node.outcomes("10.96.0.4") == {(PathEnd.REJECTED, ""): 1}
-
-
-def test_synced_rules_pass_verification_with_and_without_the_desired_state(node: Node) -> None:
-    assert node.call(lambda: node.read().verify(node.desired())) == []
-    assert node.call(lambda: node.read().verify(None)) == []
-
-
-def test_verify_and_diff_name_the_service_with_a_stale_endpoint(node: Node) -> None:
-    desired = node.desired(sample_store(endpoints=IPS[:2]))
-    rules = node.read()
-
-    findings = node.call(lambda: rules.verify(desired))
-    changes = node.call(lambda: rules.diff(desired))
-
-    assert {finding.service.partition(":")[0] for finding in findings} - {""} == {"shop/web"}
-    assert "shop/web" in {change.service.partition(":")[0] for change in changes or ()}
 
 
 def test_counters_list_the_endpoints_behind_a_destination(node: Node) -> None:

@@ -27,7 +27,8 @@ from agent.kernel.table_monitor import TableMonitor
 from agent.modes.registry import MODES
 from agent.state.model import Algorithm, Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
-from agent.state.store import DesiredState, Store
+from agent.state.store import Store
+from tests.long.faults.oracle import differences_from_first_sync
 from tests.support.decoded import NODE, endpoint_slice, key, service
 
 if TYPE_CHECKING:
@@ -80,6 +81,7 @@ class SmallBufferNode:
 
     def __init__(self, name: str) -> None:
         config = dataclasses.replace(default_config().with_mode(name), hostname_override=NODE)
+        self.config = config
         self.runner = SmallBufferRunner()
         self.reader = configured_reader(config, self.runner)
         self.mode = self.reader.mode
@@ -119,8 +121,8 @@ class SmallBufferNode:
     def read(self) -> ActualRules:
         return self.reader.read([V4])[0]
 
-    def has_desired_rules(self) -> bool:
-        return self.read().diff(DesiredState(self.settings, self.store)) == []
+    def has_desired_rules(self, namespace: Namespace) -> bool:
+        return not differences_from_first_sync(namespace, self.config, self.settings, self.store)
 
     def endpoints(self, numbers: Sequence[int]) -> list[set[str]]:
         """Return the set of endpoints (``ip:port``) that each of the given Services can reach.
@@ -154,7 +156,7 @@ def test_split_transactions_produce_the_desired_rules(
     """
     node.put(1, range(60), "ClientIP")
     first = namespace.call(node.sync)
-    after_first = namespace.call(node.has_desired_rules)
+    after_first = node.has_desired_rules(namespace)
     node.put(1, range(30, 80), "ClientIP")
     for number in range(2, SERVICES + 1):
         node.store.delete_service(key(f"s{number}"))
@@ -162,7 +164,7 @@ def test_split_transactions_produce_the_desired_rules(
 
     assert (first.quarantined, second.quarantined, second.full) == ({}, {}, False)
     assert after_first
-    assert namespace.call(node.has_desired_rules)
+    assert node.has_desired_rules(namespace)
 
 
 @pytest.mark.parametrize("algorithm", [None, Algorithm.ROUND_ROBIN])
@@ -195,7 +197,7 @@ def test_a_restart_interrupts_no_service(
     assert seen[-1] == after
     for state in seen:
         assert all(now in (old, new) for now, old, new in zip(state, before, after, strict=True))
-    assert namespace.call(node.has_desired_rules)
+    assert node.has_desired_rules(namespace)
 
 
 def test_cleanup_removes_all_rules(node: SmallBufferNode, namespace: Namespace) -> None:
@@ -228,13 +230,13 @@ def test_changing_the_algorithm_interrupts_no_service(
 
     select(Algorithm.SOURCE_HASH)
     namespace.call(node.sync)
-    after_first = namespace.call(node.has_desired_rules)
+    after_first = node.has_desired_rules(namespace)
     select(Algorithm.ROUND_ROBIN)
     node.syncer = namespace.call(node.new_syncer)
     namespace.call(node.sync)
 
     assert after_first
-    assert namespace.call(node.has_desired_rules)
+    assert node.has_desired_rules(namespace)
     assert seen
     assert set().union(*seen) == {f"10.64.1.{n}:8080" for n in (1, 2, 3)}
     assert all(seen)

@@ -260,7 +260,7 @@ def test_the_agent_and_its_commands_need_only_the_config_map(
 
     assert "10.96.0.1" in rules  # the "kubernetes" Service
     assert "10.244.0.0/16" in rules
-    assert "compared with the API server" in report
+    assert "last heard from the API server" in report
 
 
 def test_explicit_values_override_the_config_map_and_are_logged(

@@ -58,6 +58,8 @@ def test_the_release_label_hint_is_omitted_without_prometheus_operator_objects()
     assert "monitoring.labels.release" not in out
 
 
-def test_observe_mode_is_checked_with_verify() -> None:
-    """``onenth status`` would fail, because no proxy is running."""
-    assert "-- onenth verify" in helm.dry_run_install("observe: true")
+def test_observe_mode_is_checked_with_explain() -> None:
+    """``onenth verify`` would fail, because no agent is running."""
+    notes = helm.dry_run_install("observe: true")
+
+    assert ("kubectl onenth explain" in notes, "-- onenth verify" in notes) == (True, False)

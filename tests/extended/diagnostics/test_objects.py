@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import secrets
 import shutil
 from typing import TYPE_CHECKING
@@ -105,23 +104,6 @@ def test_transient_failure_is_not_reported(
 
     assert len(read_objects(config, print_notes).store) == 2
     assert capsys.readouterr().err == ""
-
-
-def test_verify_compares_with_the_api_server(server: FakeAPIServer, tmp_path: Path) -> None:
-    """Given an iptables dump without Service rules, ``verify`` reports every Service as missing."""
-    kubeconfig = str(write_kubeconfig(tmp_path / "kubeconfig", server))
-    flags = ["--kubeconfig", kubeconfig, "--node-name", "here"]
-    empty = "*filter\nCOMMIT\n*nat\n:KUBE-SERVICES - [0:0]\nCOMMIT\n"
-    argv = ["verify", "--from-file", "-", "--family", "IPv4", "-o", "json", *flags]
-    result = CliRunner().invoke(cli, argv, input=empty)
-    report = json.loads(result.output)
-
-    assert result.exit_code == 1
-    assert report["source"] == "the API server"
-    missing = [
-        finding["service"] for finding in report["findings"] if finding["kind"] == "service-missing"
-    ]
-    assert len(missing) == 2
 
 
 def test_explain_works_without_the_api_server(

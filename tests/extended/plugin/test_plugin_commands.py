@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from agent import __version__
 from agent.diagnostics.top.statistics import EndpointRow
+from agent.node.findings import Finding, FindingKind
 from agent.serve.agent_status import AgentState, OtherNodes, QuarantinedService, UnprotectedNodes
-from kubectl_onenth.reports.responses import CommandOutput
-from tests.support.commands import VALID_DUMP
+from agent.state.model import Family
 from tests.support.fakes.exec_cluster import FakeNode, namespace_object
 from tests.support.plugin import (
     agent_status,
@@ -26,21 +26,23 @@ from tests.support.plugin import (
     printing,
     synced_family,
     web_objects,
-    with_firewall,
     with_rules,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from agent.diagnostics.top.statistics import Row
     from tests.support.fakes.exec_cluster import ExecCluster
 
-#: A fake agent with a wrong rule: the first of shop/web's three endpoints gets 1/4 of the
-#: connections instead of 1/3.
-UNEVEN = with_rules(
-    VALID_DUMP.replace("0.33333333349 -j KUBE-SEP-KZ2", "0.25000000000 -j KUBE-SEP-KZ2")
+#: A fake agent that has found and repaired a change to one of shop/web's chains.
+DRIFT = Finding(
+    kind=FindingKind.DRIFT_REPAIRED,
+    family=Family.V4,
+    table="nat",
+    chain="KUBE-SVC-67NZLRHBNDSAWJRO",
+    service="shop/web",
+    text="it was missing",
 )
+DRIFTED = printing({"findings": [DRIFT]})
 
 
 def node_with_stats(name: str, *rows: Row) -> FakeNode:
@@ -59,16 +61,15 @@ def table_rows(output: str) -> list[list[str]]:
 
 
 def test_verify_lists_a_finding_once_with_its_nodes(cluster: ExecCluster) -> None:
-    """Nodes a and c have the same wrong probability in a load-balancing rule."""
-    cluster.reset([FakeNode("a", UNEVEN), FakeNode("b", with_rules()), FakeNode("c", UNEVEN)])
+    cluster.reset([FakeNode("a", DRIFTED), FakeNode("b", with_rules()), FakeNode("c", DRIFTED)])
 
     result = kubectl_onenth(cluster, "verify")
 
     assert result.stdout.splitlines()[:4] == [
         "namespace shop: 1 finding on 2 of 3 nodes",
         "",
-        "shop/web:http: IPv4 nat KUBE-SVC-67NZLRHBNDSAWJRO rule 2 [rule-differs]",
-        "  a, c: probability 1/4 instead of 1/3",
+        "shop/web: IPv4 nat KUBE-SVC-67NZLRHBNDSAWJRO [drift-repaired]",
+        "  a, c: it was missing",
     ]
     assert result.exit_code == 1
 
@@ -78,7 +79,7 @@ def test_verify_counts_but_hides_findings_in_other_namespaces(
     cluster: ExecCluster, option: str, shown: int, hidden: int
 ) -> None:
     """The only finding is in the namespace shop, so ``-n other`` hides it and ``-A`` shows it."""
-    cluster.reset([FakeNode("a", UNEVEN)], namespace_object("other"))
+    cluster.reset([FakeNode("a", DRIFTED)], namespace_object("other"))
 
     report = json.loads(kubectl_onenth(cluster, "verify", option, "-o", "json").stdout)
 
@@ -86,8 +87,8 @@ def test_verify_counts_but_hides_findings_in_other_namespaces(
 
 
 def test_verify_reports_a_node_wide_finding_in_every_namespace(cluster: ExecCluster) -> None:
-    """A firewall that drops all forwarded packets affects the Services in any namespace."""
-    cluster.reset([FakeNode("a", with_firewall())], namespace_object("other"))
+    finding = Finding(kind=FindingKind.WATCH_FAILING, text="no updates")
+    cluster.reset([FakeNode("a", printing({"findings": [finding]}))], namespace_object("other"))
 
     assert kubectl_onenth(cluster, "verify", "-n", "other").exit_code == 1
 
@@ -98,9 +99,7 @@ def test_verify_does_not_count_an_unchecked_node_as_healthy(cluster: ExecCluster
 
     result = kubectl_onenth(cluster, "verify", "-A")
 
-    assert result.stdout.startswith(
-        "no problems found in what was checked on 2 of 3 nodes; 1 node not checked\n"
-    )
+    assert result.stdout.startswith("no problems found on 2 of 3 nodes; 1 node not checked\n")
     assert result.exit_code == 2
 
 
@@ -208,18 +207,14 @@ def test_an_overdue_change_is_a_problem(cluster: ExecCluster) -> None:
     assert "  a: Changes have been pending for too long" in kubectl_onenth(cluster, "status").stdout
 
 
-def test_status_alongside_kube_proxy_is_based_on_verifying_its_rules(cluster: ExecCluster) -> None:
-    """Pods that idle next to kube-proxy write no rules of their own.
+@pytest.mark.parametrize("command", ["verify", "status", "top"])
+def test_observe_mode_supports_only_explain(cluster: ExecCluster, command: str) -> None:
+    cluster.reset([FakeNode("a", DRIFTED, args=("observe",))], *web_objects())
 
-    A node's health then depends on whether kube-proxy's rules are correct.
-    """
-    args = ("observe",)
-    cluster.reset([FakeNode("a", UNEVEN, args=args), FakeNode("b", with_rules(), args=args)])
+    result = kubectl_onenth(cluster, command)
 
-    assert [row[:4] for row in table_rows(kubectl_onenth(cluster, "status").stdout)] == [
-        ["a", "kube-proxy", __version__, "Degraded"],
-        ["b", "kube-proxy", __version__, "Healthy"],
-    ]
+    assert "a: onenth is in observe mode, so no agent is running" in result.stdout
+    assert result.exit_code == 2
 
 
 def test_top_sums_each_endpoint_over_the_nodes(cluster: ExecCluster) -> None:
@@ -311,20 +306,6 @@ def test_top_without_a_service_shows_the_selected_namespaces(
     report = json.loads(kubectl_onenth(cluster, "top", *argv, "-o", "json").stdout)
 
     assert [port["service"] for port in report["ports"]] == services
-
-
-def test_verify_diff_shows_a_wrong_rule_once_for_all_nodes(cluster: ExecCluster) -> None:
-    change = {"type": "~", "table": "nat", "chain": "KUBE-SERVICES", "removed": [{"text": "-j X"}]}
-
-    def run(arguments: Sequence[str]) -> CommandOutput:
-        diff = [{"family": "IPv4", "change": change}] if "--diff" in arguments else []
-        return CommandOutput(0, json.dumps({"findings": [], "diff": diff}).encode())
-
-    cluster.reset([FakeNode("a", run), FakeNode("b", run)])
-
-    result = kubectl_onenth(cluster, "verify", "--diff")
-
-    assert "a, b:\n~ IPv4 nat KUBE-SERVICES\n  - -j X\n" in result.stdout
 
 
 @pytest.mark.parametrize("command", ["verify", "top"])

@@ -313,19 +313,12 @@ def test_response_size_is_limited(
     assert unchecked_nodes(cluster) == {"odd": ("Error", "the response is larger than 1 MiB")}
 
 
-@pytest.mark.parametrize("command", ["verify", "status"])
-def test_node_is_not_healthy_if_verify_fails_without_findings(
-    cluster: ExecCluster, command: str
-) -> None:
-    """A node's ``onenth verify`` exits with 1, yet lists no findings.
-
-    The plugin's ``status`` must handle this too, because it runs ``verify`` on nodes where onenth
-    only monitors kube-proxy's rules.
-    """
+def test_node_is_not_healthy_if_verify_fails_without_findings(cluster: ExecCluster) -> None:
+    """A node's ``onenth verify`` exits with 1, yet lists no findings."""
     output = CommandOutput(1, b'{"findings": []}')
-    cluster.reset([FakeNode("odd", lambda _: output, args=("observe",))])
+    cluster.reset([FakeNode("odd", lambda _: output)])
 
-    result = kubectl_onenth(cluster, command)
+    result = kubectl_onenth(cluster, "verify")
 
     assert "odd: the command failed: it exited with status 1 but reported no" in result.stdout
     assert result.exit_code == 2

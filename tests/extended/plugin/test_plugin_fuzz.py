@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from tests.support.fakes.exec_cluster import ExecCluster
 
-_FINDING = Finding(kind=FindingKind.NO_RULES, family=Family.V4, text="none", service="shop/web")
+_FINDING = Finding(kind=FindingKind.DRIFT, family=Family.V4, text="none", service="shop/web")
 _ENDPOINT = EndpointRow("10.64.0.1:8080", 1.0, 5, 0.5, 2, 1, refusing=True)
 _RESPONSES = {
     "verify": {"findings": [_FINDING], "warnings": ["a"], "not_checked": ["b"]},

@@ -10,6 +10,7 @@ or map appears as a chain with one rule per element.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import re
 from typing import TYPE_CHECKING, Any
@@ -24,7 +25,9 @@ from agent.failover import rules as failover_rules
 from agent.failover.kernel.table import FailoverTable
 from agent.failover.sets import STATIC_SETS
 from agent.kernel.facts import FactsReader
+from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
+from agent.kernel.table_monitor import TableMonitor
 from agent.modes.registry import configured_mode
 from agent.state.destinations import Destinations
 from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel, Family
@@ -37,6 +40,7 @@ from agent.state.node import (
     node_port_ips,
 )
 from agent.state.store import DesiredState, Store
+from agent.testbed.namespaces import Namespace, owned_name
 from tests.support.fakes.store import BY_KIND
 from tests.support.netns.running import (
     NFTABLES,
@@ -53,7 +57,7 @@ if TYPE_CHECKING:
 
     from agent.config.settings import Config
     from agent.modes.iptables.rules.ruleset import Layout
-    from agent.testbed.namespaces import Namespace
+    from agent.state.model import NodeConfig
     from tests.support.fakes.apiserver import FakeAPIServer
     from tests.support.netns.running import Tables
 
@@ -173,6 +177,26 @@ class Oracle:
         name = "iptables-restore" if family is Family.V4 else "ip6tables-restore"
         program = [f"xtables-{backend}-multi", name, "--noflush", "-w"]
         self._scratch.run(program, stdin=text)
+
+
+def differences_from_first_sync(
+    namespace: Namespace, config: Config, node: NodeConfig, store: Store
+) -> list[str]:
+    """Compare a namespace's rules with those that syncing ``store`` writes to an empty one."""
+    mode = configured_mode(config, SubprocessRunner())
+
+    def sync() -> None:
+        mode.probe()
+        with contextlib.closing(TableMonitor()) as monitor:
+            mode.syncer(node, SubprocessRunner(), contextlib.nullcontext, monitor).sync(store)
+
+    with contextlib.closing(Namespace.create(owned_name("oracle"))) as scratch:
+        scratch.call(sync)
+        expected, actual = (
+            own_rules(tables(each, mode.backend(), node.family.value))
+            for each in (scratch, namespace)
+        )
+    return differences(expected, actual)
 
 
 def own_rules(actual: Tables) -> Tables:

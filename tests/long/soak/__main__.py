@@ -42,7 +42,7 @@ def main() -> int:
         for line in lines:
             print_line(str(line))
         correct = soak.verify()
-        print_line(f"onenth verify: the rules are {'correct' if correct else 'NOT correct'}")
+        print_line(f"the rules are {'correct' if correct else 'NOT correct'}")
     return 0 if correct and all(line.flat for line in lines) else 1
 
 

@@ -21,9 +21,10 @@ if TYPE_CHECKING:
     from tests.support.fakes.apiserver import FakeAPIServer
 
 ENDPOINTS = 10
+ALL_CIDRS = ("0.0.0.0/0", "::/0")
 #: Agent flags that serve node ports on all IPs. By default, nftables mode serves health check node
 #: ports only on the Node's IP, which isn't assigned in the test's network namespace.
-ALL_ADDRESSES = ("--nodeport-addresses", "0.0.0.0/0,::/0")
+ALL_ADDRESSES = ("--nodeport-addresses", ",".join(ALL_CIDRS))
 #: The size of each IP family's pod IP pool, as a multiple of the number of Services. The pool is
 #: small so that caches keyed by IP fill up early, and their growth isn't mistaken for a leak.
 _POD_IPS_PER_SERVICE = {"IPv4": 4.0, "IPv6": 0.5}

@@ -16,12 +16,17 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
+import msgspec
+
+from agent.config.click_options import default_config
+from agent.config.settings import node_settings
+from agent.state.model import Algorithm, Family
 from agent.testbed.namespaces import Namespace, owned_name
+from tests.long.faults.oracle import Oracle, Settings, differences, failover_table, own_rules
 from tests.long.soak import slope, vitals
-from tests.long.soak.churn import ALL_ADDRESSES, Churn
+from tests.long.soak.churn import ALL_ADDRESSES, ALL_CIDRS, Churn
 from tests.support.netns.running import NFTABLES, Host, RunningAgent, iptables
 from tests.support.objects import NODE
-from tests.support.paths import ROOT
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -294,20 +299,32 @@ class Soak:
         return False
 
     def _differences(self) -> str:
-        """Return the end of the ``onenth verify`` output, or an empty string on success."""
-        argv = [
-            "env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "agent", "verify",
-            "--kubeconfig", str(self._host.directory / "agent-0" / "kubeconfig"),
-            "--node-name", NODE, *ALL_ADDRESSES,
-        ]  # fmt: skip
-        if self._plan.backend != NFTABLES:
-            argv += ["--iptables-backend", self._plan.backend]
-        done = self._host.namespace.run(argv, timeout=120, check=False)
-        return "" if done.returncode == 0 else done.stdout[-3000:] + done.stderr[-1000:]
+        """Return how the node's rules differ from those that the fault runs' oracle expects."""
+        backend = self._plan.backend
+        config = dataclasses.replace(default_config(), node_port_addresses=ALL_CIDRS)
+        node = node_settings(config.with_mode(NFTABLES) if backend == NFTABLES else config)
+        settings = Settings(
+            backend=backend,
+            layout="auto",
+            families=tuple(Family),
+            node=msgspec.structs.replace(node, name=NODE),
+            failover=config.failover_level,
+            algorithm=Algorithm.RANDOM,
+        )
+        namespace = self._host.namespace
+        with contextlib.closing(Namespace.create(owned_name("oracle"))) as scratch:
+            oracle = Oracle(scratch, namespace)
+            rules = oracle.expected(settings, self._host.api, counters=True)
+            failover = oracle.expected_failover(settings, self._host.api)
+        lines = []
+        for family in Family:
+            lines += differences(rules[family], own_rules(self._agent.tables(family.value)))
+            lines += differences(failover[family], failover_table(namespace, family))
+        return "\n".join(lines)[:3000]
 
 
 def _enable_routing(namespace: Namespace) -> None:
-    """Enable forwarding and add default routes, or ``onenth verify`` would report them missing."""
+    """Enable forwarding and add default routes, or the agent would report them missing."""
     namespace.write_sysctl("net/ipv4/ip_forward", 1)
     namespace.write_sysctl("net/ipv6/conf/all/forwarding", 1)
     namespace.run(["ip", "link", "add", "pods", "type", "bridge"])

@@ -20,7 +20,7 @@ from tests.support.objects import service
 if TYPE_CHECKING:
     from pathlib import Path
 
-INSPECTING = ["verify", "explain shop/web"]
+INSPECTING = ["explain shop/web"]
 RULES = {
     "iptables-save": VALID_DUMP,
     "iptables -S": "-P INPUT ACCEPT\n-N KUBE-SERVICES\n",
@@ -75,7 +75,7 @@ def test_manifests_passed_as_a_dump_are_rejected(command: str, kind: str) -> Non
     ],
 )
 def test_other_formats_are_rejected_with_the_commands_to_run(text: str) -> None:
-    result = onenth("verify", "--from-file", "-", stdin=text)
+    result = onenth("explain", "web", "--from-file", "-", stdin=text)
 
     message = " ".join(result.stderr.split())
     assert result.exit_code == 2
@@ -84,7 +84,7 @@ def test_other_formats_are_rejected_with_the_commands_to_run(text: str) -> None:
 
 
 def test_a_directory_passed_as_a_dump_suggests_the_manifests_option(tmp_path: Path) -> None:
-    assert "with --manifests" in onenth("verify", "--from-file", str(tmp_path)).stderr
+    assert "with --manifests" in onenth("explain", "web", "--from-file", str(tmp_path)).stderr
 
 
 @pytest.mark.parametrize("kind", RULES)

@@ -35,12 +35,10 @@ def set_mark(value: object) -> object:
 @pytest.mark.parametrize(
     ("command", "dump"),
     [
-        ("verify", with_comment(CLEAR_SCREEN)),
         ("explain shop/web", with_comment(CLEAR_SCREEN)),
         ("explain 10.96.0.1:80", nft_dump({"drop": None}, chain=CLEAR_SCREEN)),
-        ("verify", nft_dump(*[{"counter": None}] * 129, chain=CLEAR_SCREEN)),
     ],
-    ids=["finding", "trace", "chain name", "error"],
+    ids=["trace", "chain name"],
 )
 def test_escape_sequences_are_shown_as_text(command: str, dump: str) -> None:
     output = onenth(*command.split(), "--from-file", "-", stdin=dump).output
@@ -70,13 +68,3 @@ def test_an_extreme_expression_is_an_error(dump: str, error: str) -> None:
 
     assert result.exit_code == 2
     assert error in result.stderr
-
-
-def test_an_endless_file_is_an_error() -> None:
-    assert "larger than 256 MiB" in onenth("verify", "--from-file", "/dev/zero").stderr
-
-
-def test_a_malformed_number_is_an_error() -> None:
-    dump = VALID_DUMP.replace("\n-A ", f"\n[{'9' * 5000}:0] -A ", 1)
-
-    assert onenth("verify", "--from-file", "-", stdin=dump).exit_code == 2

@@ -11,7 +11,6 @@ five Services *except* those passed to it, so ``sample_store("web")`` omits shop
 from __future__ import annotations
 
 import json
-import os
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -24,7 +23,7 @@ from agent.cli.main import COMMANDS, load_command
 from agent.config.click_options import SETTINGS
 from tests.support.commands import VALID_DUMP, agent_flags, manifests, onenth
 from tests.support.decoded import service
-from tests.support.fakes.dumps import DumpEditor, rules_for, sample_store, saved
+from tests.support.fakes.dumps import rules_for, sample_store, saved
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,68 +43,6 @@ def _dump(tmp_path: Path) -> str:
 # verify --------------------------------------------------------------------------------------
 
 
-def test_verify_exits_with_status_0_without_findings(dump: str) -> None:
-    """The output says which IP families and how many Service ports were checked."""
-    result = onenth("verify", "--from-file", dump)
-
-    assert result.exit_code == 0
-    assert result.output.splitlines()[-1] == "no problems found in what was checked"
-    assert "IPv4" in result.output
-    assert "5 Service ports" in result.output
-
-
-def test_a_table_omitted_from_the_dump_is_not_a_finding() -> None:
-    """``iptables-save -t nat`` omits the filter table, so its rules can't be checked."""
-    nat = VALID_DUMP[VALID_DUMP.index("*nat") :].partition("COMMIT\n")
-    result = onenth("verify", "--from-file", "-", stdin="".join(nat[:2]))
-
-    assert result.exit_code == 0
-    assert "IPv4, standard input (without table filter): " in result.output
-
-
-def test_verify_exits_with_status_1_and_shows_the_finding(tmp_path: Path) -> None:
-    """The finding names the Service, chain, actual rule and expected rule, within 80 columns."""
-    broken = DumpEditor(VALID_DUMP)
-    broken.replace("0.33333333349", "0.25000000000", within="-A KUBE-SVC-67NZL.*0.33")
-    path = tmp_path / "broken.txt"
-    path.write_text(str(broken), "utf-8")
-    result = onenth("verify", "--from-file", str(path))
-
-    assert result.exit_code == 1
-    assert (
-        "shop/web:http\n  IPv4 nat KUBE-SVC-67NZLRHBNDSAWJRO rule 2 [rule-differs]" in result.output
-    )
-    assert "probability 1/4 instead of 1/3" in result.output
-    assert "should be: " in result.output
-    assert result.output.splitlines()[-1] == "1 finding"
-    assert fits_80_columns(result.output.replace(str(path), "saved.txt"))
-    assert "\x1b" not in result.output
-
-
-def test_limit_truncates_the_findings() -> None:
-    """``--limit 0`` turns truncation off."""
-    broken = DumpEditor(VALID_DUMP)
-    broken.drop_all("-j KUBE-MARK-MASQ")
-    few = onenth("verify", "--from-file", "-", "--limit", "2", stdin=str(broken))
-    all_of_them = onenth("verify", "--from-file", "-", "--limit", "0", stdin=str(broken))
-
-    assert few.output.count("  IPv4 ") == 2
-    assert "more (--limit 0 shows all)" in few.output
-    assert all_of_them.output.count("  IPv4 ") > 10
-
-
-def test_verify_prints_findings_as_json() -> None:
-    broken = DumpEditor(VALID_DUMP)
-    broken.drop("-A PREROUTING .*KUBE-SERVICES")
-    result = onenth("verify", "--from-file", "-", "-o", "json", stdin=str(broken))
-    report = json.loads(result.stdout)
-
-    assert result.exit_code == 1
-    assert (report["ok"], report["source"]) == (False, "")
-    assert [finding["kind"] for finding in report["findings"]] == ["rule-missing"]
-    assert report["families"][0]["services"] == 5
-
-
 @pytest.mark.parametrize(
     ("text", "why"),
     [
@@ -114,7 +51,7 @@ def test_verify_prints_findings_as_json() -> None:
         ("*nat\n:A - [0:0]\n-A A -j\nCOMMIT\n", "line 3: the rule is incomplete after '-j'"),
     ],
 )
-@pytest.mark.parametrize("command", ["verify", "explain"])
+@pytest.mark.parametrize("command", ["explain"])
 def test_invalid_dump_exits_with_status_2(
     command: str, text: str, why: str, tmp_path: Path
 ) -> None:
@@ -126,51 +63,6 @@ def test_invalid_dump_exits_with_status_2(
     assert result.exit_code == 2
     assert "cannot inspect the rules: standard input: " in result.output
     assert why in result.output
-
-
-def test_missing_file_exits_with_status_2() -> None:
-    result = onenth("verify", "--from-file", "/nowhere/at/all")
-
-    assert result.exit_code == 2
-    assert "/nowhere/at/all cannot be read: No such file" in result.output
-
-
-def test_binary_file_exits_with_status_2(tmp_path: Path) -> None:
-    path = tmp_path / "binary"
-    path.write_bytes(b"*nat\n\xff\xfe")
-    result = onenth("verify", "--from-file", str(path))
-
-    assert result.exit_code == 2
-    assert "is not text: byte 5 is not UTF-8" in result.output
-
-
-def test_verify_reports_services_missing_from_the_manifests(tmp_path: Path, dump: str) -> None:
-    flags = agent_flags(manifests(tmp_path / "m"))
-    result = onenth("verify", "--from-file", dump, *flags, "-o", "json")
-    report = json.loads(result.stdout)
-
-    assert result.exit_code == 1
-    assert report["source"] == "the manifests"
-    services = {
-        finding["service"]
-        for finding in report["findings"]
-        if finding["kind"] == "service-unexpected"
-    }
-    assert services == {"shop/api:http", "shop/dns:dns", "shop/empty:http", "shop/sticky:http"}
-
-
-def test_missing_manifests_exit_with_status_2(dump: str) -> None:
-    result = onenth("verify", "--from-file", dump, "--manifests", "/nowhere")
-
-    assert result.exit_code == 2
-    assert "/nowhere does not exist" in result.output
-
-
-def test_missing_kubeconfig_exits_with_status_2(dump: str, tmp_path: Path) -> None:
-    result = onenth("verify", "--from-file", dump, "--kubeconfig", str(tmp_path / "none"))
-
-    assert result.exit_code == 2
-    assert "cannot inspect the rules: cannot read kubeconfig" in result.output
 
 
 # explain -------------------------------------------------------------------------------------
@@ -279,27 +171,6 @@ def test_explain_reports_a_port_name_mismatch(tmp_path: Path) -> None:
     ) in " ".join(result.output.split())
 
 
-def test_verify_lists_objects_without_rules(tmp_path: Path, dump: str) -> None:
-    flags = agent_flags(manifests(tmp_path / "m", clusterIP=None))
-    result = onenth("verify", "--from-file", dump, *flags)
-
-    assert "Service shop/web: it has no clusterIP" in " ".join(result.output.split())
-
-
-def test_verify_reports_an_address_conflict(tmp_path: Path, dump: str) -> None:
-    """If two Services have the same addresses, only one gets them and the other is reported."""
-    flags = agent_flags(manifests(tmp_path / "m"))
-    web = yaml.safe_load_all((tmp_path / "m" / "web.yaml").read_text("utf-8"))
-    copy = next(web)
-    copy["metadata"]["name"] = "zweb"
-    (tmp_path / "m" / "zweb.yaml").write_text(yaml.safe_dump(copy), "utf-8")
-
-    result = onenth("verify", "--from-file", dump, *flags, "-o", "json")
-
-    problems = json.loads(result.stdout)["problems"]
-    assert any("Service shop/zweb: " in text and "shop/web" in text for text in problems)
-
-
 @pytest.mark.parametrize(
     ("spec", "reason"),
     [
@@ -377,15 +248,6 @@ def test_explain_suggests_a_service_of_the_same_name_in_another_namespace(dump: 
     result = onenth("explain", "web", "--from-file", dump)
 
     assert "no rules found for default/web\nDid you mean shop/web?" in result.output
-
-
-@pytest.mark.parametrize(("namespace", "status"), [("shop", 1), ("default", 0)])
-def test_verify_can_be_limited_to_a_namespace(tmp_path: Path, namespace: str, status: int) -> None:
-    """A wrong probability in shop/web's rules is reported with ``-n shop``, not ``-n default``."""
-    path = tmp_path / "saved.txt"
-    path.write_text(VALID_DUMP.replace("--probability 0.33333333349", "--probability 0.9"), "utf-8")
-
-    assert onenth("verify", "-n", namespace, "--from-file", str(path)).exit_code == status
 
 
 def test_explain_reports_a_service_that_is_only_in_the_manifests(tmp_path: Path) -> None:
@@ -578,44 +440,6 @@ def test_client_address_of_the_other_family_is_an_error(dump: str) -> None:
 # verify --diff -------------------------------------------------------------------------------
 
 
-def test_diff_shows_the_rules(tmp_path: Path, dump: str) -> None:
-    """``--diff`` marks the rules to be removed with ``-`` and those to be added with ``+``."""
-    flags = agent_flags(manifests(tmp_path / "m", ready=(True, True, False)))
-    result = onenth("verify", "--from-file", dump, *flags, "--diff")
-
-    assert "- IPv4 nat KUBE-SEP-43AHXAV7RWTHCVFD" in result.output
-    assert "  - -s 10.64.1.3/32 -m comment" in result.output
-    assert '  + -m comment --comment "shop/web:http -> 10.64.0.2:8080"' in result.output
-
-
-def test_diff_omits_other_namespaces(tmp_path: Path, dump: str) -> None:
-    flags = agent_flags(manifests(tmp_path / "m"))
-    result = onenth("verify", "--from-file", dump, *flags, "--diff", "-n", "other", "-o", "json")
-
-    assert json.loads(result.stdout)["diff"] == []
-
-
-def test_diff_without_services_says_what_it_needs(dump: str) -> None:
-    result = onenth("verify", "--from-file", dump, "--diff")
-
-    assert "not checked: --diff, which needs the Services" in result.stdout
-
-
-def test_a_different_dispatch_layout_is_not_reported_as_a_service_change(tmp_path: Path) -> None:
-    """Rearranging the rules that match Service addresses (the dispatch layout) changes no Service.
-
-    The dump has 250 Service ports in one flat ``KUBE-SERVICES`` chain, as with kube-proxy. onenth
-    would split that many rules into a tree of chains, which routes traffic the same way.
-    """
-    ports = [{"name": f"port-{number}", "port": number} for number in range(1, 251)]
-    flags = agent_flags(manifests(tmp_path / "m", type="ClusterIP", ports=ports))
-    rules = onenth("render", *flags, "--family", "IPv4", "--dispatch", "flat").stdout
-    verify = onenth("verify", "--from-file", "-", "--diff", "-o", "json", *flags, stdin=rules)
-
-    assert json.loads(verify.stdout)["diff"] == []
-    assert verify.exit_code == 0, verify.output
-
-
 # node name -----------------------------------------------------------------------------------
 
 
@@ -624,7 +448,7 @@ def add_node(directory: str, name: str) -> None:
     Path(directory, "node.yaml").write_text(text, "utf-8")
 
 
-@pytest.mark.parametrize("command", [("verify",), ("explain", "shop/web")])
+@pytest.mark.parametrize("command", [("explain", "shop/web")])
 def test_unknown_node_name_is_a_warning(
     tmp_path: Path, dump: str, command: tuple[str, ...]
 ) -> None:
@@ -649,20 +473,6 @@ def test_unknown_node_name_is_a_warning(
     assert fits_80_columns(guessed.stderr + wrong.stderr)
     assert right.stderr == ""
     assert "warning" not in guessed.stdout
-
-
-def test_host_name_that_matches_a_node_causes_no_warning(
-    tmp_path: Path, dump: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    directory = manifests(tmp_path / "m")
-    add_node(directory, "my-machine")
-    monkeypatch.setattr(os, "uname", lambda: os.uname_result(("", "My-Machine", "", "", "")))
-
-    assert onenth("verify", "--from-file", dump, "--manifests", directory).stderr == ""
-
-
-def test_verify_without_services_needs_no_node_name(dump: str) -> None:
-    assert onenth("verify", "--from-file", dump).stderr == ""
 
 
 # help and usage errors -----------------------------------------------------------------------
@@ -723,25 +533,6 @@ def test_file_based_examples_run_successfully(
     assert result.output
 
 
-@pytest.mark.parametrize(
-    "argv",
-    [
-        ("top", "--once", "--interval", "-1"),
-        ("top", "--once", "--interval", "1e+99"),
-        ("verify", "--limit", "-1"),
-        ("status", "--timeout", "0"),
-        ("demo", "--connections", "0"),
-    ],
-)
-def test_out_of_range_numbers_are_usage_errors(argv: tuple[str, ...]) -> None:
-    """The error shows the valid range."""
-    result = onenth(*argv)
-
-    assert result.exit_code == 2
-    assert f"Invalid value for '{argv[-2]}': {argv[-1]}" in result.stderr
-    assert " is not in the range " in result.stderr
-
-
 def test_a_misspelled_command_gets_a_suggestion() -> None:
     assert "Did you mean 'status'?" in onenth("sttaus").stderr
 
@@ -770,11 +561,3 @@ def test_every_option_has_help_text() -> None:
     ]
 
     assert undocumented == []
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_dump_saved_on_windows_is_accepted(tmp_path: Path, encoding: str) -> None:
-    path = tmp_path / "rules.txt"
-    path.write_text(VALID_DUMP, encoding, newline="\r\n")
-
-    assert onenth("verify", "--from-file", str(path)).exit_code == 0

@@ -22,7 +22,6 @@ from agent.diagnostics.trace.tracer import trace
 from agent.state.model import Family
 from tests.support.commands import VALID_DUMP, agent_flags, manifests, onenth
 from tests.support.fakes.calico import with_calico
-from tests.support.fakes.dumps import rules_for, sample_store, saved
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,13 +43,6 @@ def test_explain_says_that_calico_rules_depend_on_the_incoming_interface() -> No
 
     assert "Each new connection depends on the incoming interface" in text
     assert "it passes to 10.64.0.1:8080, source IP preserved, for example if -" in text
-
-
-def test_verify_lists_firewalls_that_depend_on_the_interface() -> None:
-    code, text = run(with_calico(VALID_DUMP, pods=2), "verify")
-
-    assert code == 0
-    assert "not checked: whether IPv4 firewalls block pods, which depends on the incoming" in text
 
 
 def test_tracing_an_unknown_interface_is_linear_in_the_number_of_pods() -> None:
@@ -114,33 +106,6 @@ def test_explain_names_the_setting_needed_for_localhost_node_ports() -> None:
     assert "route_localnet=1" in text
 
 
-def test_verify_lists_what_it_cannot_check_in_a_dump() -> None:
-    _, text = run(VALID_DUMP, "verify", "-ojson")
-
-    services, kernel = json.loads(text)["not_checked"]
-    assert services.startswith("missing or stale Services")
-    assert kernel.startswith("kernel settings, routes")
-
-
-def test_verify_infers_missing_settings_from_the_rules(tmp_path: Path) -> None:
-    """``verify`` reports the same problems with or without flags such as ``--cluster-cidr``."""
-    directory = manifests(tmp_path / "m")
-    command = ("verify", "--from-file", "-", "-ojson")
-    explicit = onenth(*command, *agent_flags(directory), stdin=VALID_DUMP)
-    inferred = onenth(*command, "--manifests", directory, "--node-name", "node-a", stdin=VALID_DUMP)
-
-    assert json.loads(inferred.stdout)["findings"] == json.loads(explicit.stdout)["findings"]
-    assert "clusterCIDR or detectLocalMode, which is taken from the rules" in inferred.stdout
-
-
-def test_verify_names_a_setting_that_differs_from_the_rules(tmp_path: Path) -> None:
-    flags = ("--manifests", manifests(tmp_path / "m"), "--cluster-cidr", "10.65.0.0/16")
-
-    _, text = run(VALID_DUMP, "verify", *flags)
-
-    assert "detectLocalMode differs: the IPv4 rules have 10.64.0.0/16" in text
-
-
 @pytest.mark.parametrize("target", ["shop/web", "30080"])
 def test_explain_fails_for_stale_rules(tmp_path: Path, target: str) -> None:
     """After the dump was taken, shop/web was re-created with a new cluster IP and no node port."""
@@ -174,33 +139,3 @@ def test_rules_after_an_nfqueue_target_are_still_traced() -> None:
 
     assert "Another program may drop connections: raw PREROUTING rule 1 queues them" in text
     assert code == 1
-
-
-def test_accepting_all_forwarded_packets_is_only_a_warning() -> None:
-    code, text = run(with_forward_rule("-j ACCEPT"), "verify")
-
-    assert "warning: IPv4 filter FORWARD rule 1: this ACCEPT rule keeps all packets" in text
-    assert code == 0
-
-
-def test_dropping_all_forwarded_packets_fails_verify() -> None:
-    code, text = run(with_forward_rule("-j DROP"), "verify")
-
-    assert "IPv4 filter FORWARD rule 1 [firewall]" in text
-    assert code == 1
-
-
-def test_masquerading_all_packets_passes_verify() -> None:
-    dump = VALID_DUMP.replace(
-        "\n-A POSTROUTING ", "\n-A POSTROUTING -j MASQUERADE\n-A POSTROUTING "
-    )
-
-    assert run(dump, "verify")[0] == 0
-
-
-def test_node_local_dns_cache_passes_verify() -> None:
-    """The cache serves the DNS Service's cluster IP itself, without conntrack."""
-    raw = "*raw\n:OUTPUT ACCEPT [0:0]\n-A OUTPUT -d 10.96.0.5/32 -j NOTRACK\nCOMMIT\n"
-    only_dns = saved(rules_for(sample_store("web", "api", "sticky", "empty")))
-
-    assert run(raw + only_dns, "verify")[0] == 0

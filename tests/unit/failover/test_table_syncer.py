@@ -27,6 +27,7 @@ from agent.failover.element_syncer import HOLD_SECONDS
 from agent.failover.elements import all_elements
 from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
 from agent.failover.table_syncer import TableSyncer
+from agent.nft.chain import comment_of
 from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
 from agent.sync.events import (
     DestinationsChanged,
@@ -110,9 +111,9 @@ class FakeTable:
         changes, self.foreign = self.foreign, ForeignChanges()
         return changes
 
-    def rule_counts(self) -> dict[str, int]:
+    def rule_comments(self) -> dict[str, list[str]]:
         chains = rules.chains(self.family, FailoverLevel.RETRY) if self.text else {}
-        return {name: len(chain.rules) for name, chain in chains.items() if chain.rules}
+        return {name: list(map(comment_of, chain.rules)) for name, chain in chains.items()}
 
     def elements(self) -> set[Element]:
         return set(self.present)
@@ -235,7 +236,7 @@ def test_element_deleted_during_a_loss_is_restored_by_the_next_audit(harness: Ha
 
 def test_failed_check_causes_no_rewrite(harness: Harness) -> None:
     harness.table.foreign.is_incomplete = True
-    with mock.patch.object(harness.table, "rule_counts", side_effect=KernelError("timed out")):
+    with mock.patch.object(harness.table, "rule_comments", side_effect=KernelError("timed out")):
         harness.advance(1)
     harness.advance(AUDIT_PERIOD)
     assert len(harness.table.writes) == 1

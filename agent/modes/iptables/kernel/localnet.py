@@ -41,5 +41,12 @@ def write_guard(kernel: Kernel) -> None:
         kernel.restore("\n".join(("*filter", *lines, "COMMIT", "")))
 
 
+def has_guard(kernel: Kernel) -> bool:
+    """Return whether INPUT leads to the rule that ``write_guard`` adds, or raise ReadError."""
+    jump = next(jump for jump in KUBELET_JUMPS if jump.source == "INPUT")
+    rules = {jump.source: jump.rule, KUBELET_FIREWALL: localnet_guard()}
+    return all(_contains(read_chain(kernel, "filter", name), rule) for name, rule in rules.items())
+
+
 def _contains(chain: list[str] | None, rule: Rule) -> bool:
     return any(parse_canonical(text) == canonical(rule) for text in chain or ())

@@ -48,6 +48,8 @@ if TYPE_CHECKING:
 _MAX_INDIVIDUAL_READS = 5
 #: How many touched chains to check between two syncs, not counting root chains.
 _MAX_CHAINS_PER_CHECK = 1000
+#: How many chains a full audit checks between two syncs. That takes about 50 ms.
+_CHAINS_PER_SLICE = 400
 _MIN_SAMPLE_CHAINS = 100
 _TABLES = ("filter", "nat", "mangle")
 #: A node is *large* if its Services have more chains than this, so that reading them all is slow.
@@ -209,6 +211,27 @@ class Audit:
         elif is_last and self._urgent_rounds:
             self._urgent_rounds -= 1
         return drift
+
+    def check_all(self) -> Iterator[list[Drift]]:
+        """Check every chain regardless of the budgets, and yield the drift in each slice."""
+        chains = self._non_roots()
+        slices = iter(lambda: set(islice(chains, _CHAINS_PER_SLICE)), set())
+        if self._kernel.has_notifications:
+            yield self._compare(self._roots()) + self._find_stray_chains()
+            yield from map(self._compare, slices)
+            return
+
+        # Legacy can only read whole tables, so all slices share one dump. Syncs make it outdated,
+        # which is why the chains that differ from it are compared again at the end.
+        dump = parse_table(self._kernel.save("nat"), "nat", {})
+        suspects: set[ChainId] = set()
+        for batch in slices:
+            expected = self._expected("nat", {name for _, name in batch} & dump.keys())
+            suspects |= batch - {
+                ("nat", name) for name, (rules, _) in expected.items() if equal(rules, dump[name])
+            }
+            yield []
+        yield self._compare(self._roots() | suspects)
 
     # Scheduling --------------------------------------------------------------------------
 

@@ -170,6 +170,10 @@ class IptablesSyncer(FamilySyncer):
         """
         return self.audit() if self.kernel.has_notifications else self._audit.check_changes()
 
+    def audit_all(self) -> Iterator[list[Drift]]:
+        """Check every chain, a few hundred at a time. Raises ReadError if a read fails."""
+        return self._audit.check_all()
+
     @property
     def has_audit_backlog(self) -> bool:
         """Whether ``audit_changes`` has more chains to check right away."""

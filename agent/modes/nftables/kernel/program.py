@@ -125,10 +125,10 @@ class Nft:
             chains = nftables_netlink.chain_names(self._family, TABLE)
             return ExistingTable(chains, nftables_netlink.set_names(self._family, TABLE))
 
-    def listing(self) -> str:
+    def listing(self, timeout: float | None = None) -> str:
         """Return the output of ``nft list table``, or "" if the table doesn't exist."""
         with as_read_error():
-            return list_table(self._family, self._runner)
+            return list_table(self._family, self._runner, timeout=timeout)
 
     def has_kube_proxy_table(self) -> bool:
         """Return whether kube-proxy's nftables mode has a table in this IP family.
@@ -180,7 +180,9 @@ class Nft:
         return changes
 
 
-def list_table(family: Family, runner: Runner, name: str = TABLE) -> str:
+def list_table(
+    family: Family, runner: Runner, name: str = TABLE, timeout: float | None = None
+) -> str:
     """Return the output of ``nft list table``, or "" if the table doesn't exist.
 
     Raises:
@@ -190,4 +192,4 @@ def list_table(family: Family, runner: Runner, name: str = TABLE) -> str:
     """
     if not nftables_netlink.has_table(family, name):
         return ""
-    return NftRunner(runner).output("list", "table", family.nft_name, name)
+    return NftRunner(runner).output("list", "table", family.nft_name, name, timeout=timeout)

@@ -33,8 +33,11 @@ class NftablesKernel(Protocol):
     def existing(self) -> ExistingTable:
         """Return the names of the table's chains, sets and maps, without reading their contents."""
 
-    def listing(self) -> str:
-        """Return the output of ``nft list table``, or "" if the table doesn't exist."""
+    def listing(self, timeout: float | None = None, /) -> str:
+        """Return the output of ``nft list table``, or "" if the table doesn't exist.
+
+        ``timeout`` replaces the default time limit, in seconds.
+        """
 
     def has_kube_proxy_table(self) -> bool:
         """Return whether a table written by kube-proxy's nftables mode exists in this family."""

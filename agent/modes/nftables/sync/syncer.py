@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.modes.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE, TABLE
+from agent.modes.nftables.sync.audit import find_drift
 from agent.modes.nftables.sync.steps import Step, StepPlanner, listed_content, skeleton
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, RuleStatistics, SyncResult
 from agent.sync.foreign_changes import LossRecovery
@@ -28,7 +29,7 @@ from agent.sync.quarantine import rejected_items
 from agent.sync.size_limit import MIN_TRANSACTION_CHARS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from agent.cluster.objects import Key
     from agent.modes.nftables.rules.table_content import DesiredTable
@@ -38,6 +39,9 @@ if TYPE_CHECKING:
 
 #: The errors that a single Service's rules can cause.
 _SERVICE_ERROR_KINDS = (RestoreErrorKind.INPUT, RestoreErrorKind.TOO_LARGE)
+#: The timeout for an audit's listing, which blocks syncs. nft starts over whenever another program
+#: commits a change, so on a busy node it may never finish.
+_AUDIT_TIMEOUT_SECONDS = 20.0
 
 
 class NftablesSyncer(FamilySyncer):
@@ -140,6 +144,11 @@ class NftablesSyncer(FamilySyncer):
             return [Drift(self._qualified_name(TABLE), None, "missing")]
         self._needs_flush_check = False
         return []
+
+    def audit_all(self) -> Iterator[list[Drift]]:
+        """Compare the whole table in one slice, because nft can't list a part of a map."""
+        listing = self._kernel.listing(_AUDIT_TIMEOUT_SECONDS)
+        yield find_drift(self.rules, listing, self._qualified_name(TABLE))
 
     def _poll(self) -> None:
         changes = self._kernel.take_changes()

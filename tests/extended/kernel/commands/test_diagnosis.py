@@ -1,20 +1,15 @@
-"""Test what ``explain`` and ``verify`` infer from the node that they run on.
-
-This covers which client to simulate, whether endpoints have routes, and which proxy is active.
-Rules from a proxy or proxy mode that is no longer active are called *leftovers*.
-"""
+"""Test what ``explain`` infers from its node, such as the client to simulate and the routes."""
 
 from __future__ import annotations
 
 import json
-import re
 import socket
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from tests.support.commands import onenth
-from tests.support.kube_proxy_dumps import KUBE_PROXY_DUMPS, SERVICES
+from tests.support.kube_proxy_dumps import KUBE_PROXY_DUMPS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,11 +47,6 @@ def report(node: Namespace, *argv: str) -> Any:
     return json.loads(node.call(lambda: onenth(*argv, "-4", "-ojson")).stdout)
 
 
-def findings(node: Namespace) -> list[str]:
-    """Return the message of each problem that ``onenth verify`` reports."""
-    return [finding["text"] for finding in report(node, "verify")["findings"]]
-
-
 def load_nftables(node: Namespace, rules: str) -> None:
     node.run(["nft", "-f", "-"], stdin=rules)
 
@@ -86,102 +76,6 @@ def test_explain_mentions_node_port_addresses_for_an_ip_without_node_ports(
 
     assert explanation["result"] == "fails"
     assert "nodePortAddresses" in explanation["hints"][0]
-
-
-def test_missing_pod_route_is_a_warning_if_routes_to_other_nodes_exist(node: Namespace) -> None:
-    """With a route to 10.64.1.0/24 but none to 10.64.2.0/24, ``verify`` warns of the latter.
-
-    A route to one node's pod CIDR suggests that the CNI plugin should add one for every node.
-    """
-    node.run(["ip", "route", "add", "10.64.1.0/24", "via", "192.168.0.3"])
-    load_nftables(node, NFTABLES)
-
-    result = report(node, "verify")
-
-    assert result["findings"] == []
-    assert re.search(r"no route to 10\.64\.2\..* except the default route", str(result["warnings"]))
-
-
-def test_missing_pod_route_may_also_mean_a_deleted_pod(node: Namespace) -> None:
-    node.run(["ip", "route", "add", "unreachable", "10.64.2.0/24"])
-    load_nftables(node, NFTABLES)
-
-    (finding,) = report(node, "verify")["findings"]
-
-    assert "CNI plugin" in finding["expected"]
-    assert "deleted pods" in finding["expected"]
-
-
-def test_default_route_to_all_pods_is_listed_as_not_checked(node: Namespace) -> None:
-    load_nftables(node, NFTABLES)
-
-    result = report(node, "verify")
-
-    assert result["findings"] == []
-    assert "whether the default route leads to 10.64." in str(result["not_checked"])
-
-
-@pytest.mark.parametrize("leftover", ["iptables rules (nft)", "nftables table ip onenth"])
-def test_suggested_cleanup_removes_leftovers_but_keeps_the_kube_proxy_table(
-    node: Namespace, leftover: str
-) -> None:
-    load_nftables(node, NFTABLES)
-    if leftover.startswith("iptables"):
-        chains = re.sub("(?m)^-A (PREROUTING|INPUT|FORWARD|OUTPUT|POSTROUTING) .*\n", "", IPTABLES)
-        node.run(["iptables-nft-restore"], stdin=chains)
-    else:
-        load_nftables(node, onenth("render", "-4", "--proxy-mode", "nftables", *SERVICES).stdout)
-
-    (finding,) = report(node, "verify")["findings"]
-    assert finding["text"].startswith(leftover)
-    assert "'onenth cleanup --leftovers'" in finding["expected"]
-
-    node.call(lambda: onenth("cleanup", "--leftovers"))
-    assert findings(node) == []
-
-
-def test_onenth_table_is_a_leftover_when_kube_proxy_runs_in_iptables_mode(node: Namespace) -> None:
-    node.run(["iptables-nft-restore"], stdin=IPTABLES)
-    before = findings(node)
-    load_nftables(node, onenth("render", "-4", "--proxy-mode", "nftables", *SERVICES).stdout)
-    assert findings(node)[-1].startswith("nftables table ip onenth")
-
-    node.call(lambda: onenth("cleanup", "--leftovers"))
-
-    assert findings(node) == before
-
-
-def test_verify_infers_unspecified_settings_from_the_onenth_table(node: Namespace) -> None:
-    source = ("--manifests", str(KUBE_PROXY_DUMPS / "objects.yaml"), "--node-name", "other")
-    settings = ("--proxy-mode", "nftables", "--masquerade-all", "--iptables-masquerade-bit", "9")
-    addresses = ("--nodeport-addresses", "0.0.0.0/0")
-    load_nftables(
-        node, node.call(lambda: onenth("render", "-4", *source, *settings, *addresses)).stdout
-    )
-
-    result = report(node, "verify", *source)
-
-    assert result["findings"] == []
-    assert "masqueradeAll, which is taken from the rules: true" in result["not_checked"]
-
-
-def test_commands_use_the_configured_min_sync_period(
-    node: Namespace, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The period tells ``verify`` how long to wait for a sync before it rechecks a problem.
-
-    ``explain`` includes the period in its JSON output for the kubectl plugin.
-    """
-    periods: list[float] = []
-    monkeypatch.setenv("ONENTH_IPTABLES_MIN_SYNC_PERIOD", "10s")
-    monkeypatch.setattr("agent.diagnostics.commands.verify.wait_for_sync", periods.append)
-    load_nftables(node, NFTABLES)
-    (explanation,) = report(node, "explain", "10.96.0.1:80")
-    node.run(["ip", "route", "add", "unreachable", "10.64.2.0/24"])
-
-    report(node, "verify")
-
-    assert (periods, explanation["min_sync_period"]) == ([10], 10)
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ suggested fix makes them work again. A *finding* is a problem that ``verify`` re
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from typing import TYPE_CHECKING
@@ -15,7 +16,9 @@ import pytest
 from agent.testbed.testbed import NODE_IPS, Testbed
 from kubectl_onenth.explain.facts.node_traces import decode_traces
 from kubectl_onenth.reports.responses import CommandOutput
-from tests.support.netns.node_with_rules import Node
+from tests.support import objects
+from tests.support.netns.node_with_rules import FLAGS, Node
+from tests.support.netns.running import RunningAgent
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -44,12 +47,18 @@ def is_unreachable(node: Node, address: str = NODE_IPS[0]) -> bool:
     ).answers
 
 
+def verify(node: Node, status: int) -> dict[str, Any]:
+    """Run ``onenth verify`` with a new agent, assert its exit status, and return its report."""
+    directory = node.manifests.parent
+    agent = RunningAgent(node.namespace, directory, node.manifests, *FLAGS, "--failover=none")
+    with contextlib.closing(agent):
+        agent.start()
+        report: dict[str, Any] = json.loads(node.onenth("verify", "-ojson", status=status).stdout)
+    return report
+
+
 def findings(node: Node, status: int = 1) -> list[dict[str, Any]]:
-    """Run ``onenth verify``, assert that it exits with ``status``, and return its findings."""
-    reported: list[dict[str, Any]] = json.loads(
-        node.onenth("verify", "-o", "json", status=status).stdout
-    )["findings"]
-    return reported
+    return list(verify(node, status)["findings"])
 
 
 def repair(node: Node, finding: dict[str, Any]) -> None:
@@ -134,6 +143,17 @@ def test_verify_reports_a_missing_route_to_endpoints(node: Node) -> None:
     assert findings(node, status=0) == []
 
 
+def test_verify_only_warns_of_pods_behind_the_default_route(node: Node) -> None:
+    """A route to one node's pod CIDR suggests that the CNI plugin should add one for every node."""
+    node.namespace.run(["ip", "route", "add", "10.64.1.0/24", "via", "192.168.0.3"])
+    items = [objects.service("far", "10.96.0.2"), objects.endpoint_slice("far", "10.64.2.1")]
+    (node.manifests / "far.json").write_text(json.dumps({"kind": "List", "items": items}), "utf-8")
+
+    (warning,) = verify(node, status=0)["warnings"]
+
+    assert warning.startswith("no route to 10.64.2.1 except the default route")
+
+
 @pytest.mark.parametrize(
     ("command", "fault"),
     [
@@ -166,7 +186,6 @@ def test_kernel_settings_are_not_checked_for_rules_from_a_file(node: Node) -> No
     path.write_text(saved, "utf-8")
     node.namespace.write_sysctl("net/ipv4/ip_forward", 0)
     try:
-        node.onenth("verify", "--from-file", str(path), status=0)
         assert (
             "forward packets"
             not in node.onenth("explain", "default/web", "--from-file", str(path)).stdout

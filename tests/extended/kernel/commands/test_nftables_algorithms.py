@@ -8,8 +8,6 @@ port and current slot in an nftables map, the *endpoint map*. Each of these maps
 from __future__ import annotations
 
 import contextlib
-import json
-import re
 import socket
 from fractions import Fraction
 from typing import TYPE_CHECKING
@@ -19,7 +17,6 @@ import pytest
 
 from agent.config.click_options import default_config
 from agent.diagnostics.checks.sender import find_sender
-from agent.diagnostics.nftables.diff import diff_table
 from agent.diagnostics.registry import configured_reader
 from agent.diagnostics.top.nftables import MovedSlots, Table, read_counters
 from agent.diagnostics.trace.packet import Host
@@ -28,7 +25,6 @@ from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.nftables.rules.map_numbers import PORTS_PER_MAP
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.state.model import FAILOVER_TABLE, Algorithm, Family
-from agent.state.store import DesiredState
 from tests.support.netns import running
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.nftables_cases import load
@@ -133,32 +129,6 @@ def test_algorithm_and_traffic_shares_are_inferred_from_the_rules_alone(
 
     assert sorted(share for _, share in paths if share) == [Fraction(1, 3)] * 3
     assert rules.services.algorithm_of("default/web") is row.algorithm is algorithm
-    assert rules.verify(None) == []
-
-
-@LAYOUTS
-@pytest.mark.parametrize("algorithm", [Algorithm.ROUND_ROBIN, Algorithm.SOURCE_HASH])
-def test_diff_accepts_a_table_written_for_another_node(
-    namespace: Namespace, algorithm: Algorithm, affinity: str
-) -> None:
-    """The round-robin order depends on the node's name, and any order is valid."""
-    items = web_objects(algorithm, affinity, pods=7)
-    load(namespace, Family.V4, build_table(*items).rules.full_sync_commands())
-    actual = listing(namespace)
-
-    for node in ("a", "b", "c", "d"):
-        assert list(diff_table(build_table(*items, node=node).rules, actual)) == []
-
-
-@LAYOUTS
-def test_diff_reports_a_changed_hash_seed(namespace: Namespace, affinity: str) -> None:
-    rules = build_table(*web_objects(Algorithm.SOURCE_HASH, affinity)).rules
-    load(namespace, Family.V4, re.sub(r"seed \d+", "seed 2", rules.full_sync_commands(), count=1))
-
-    (change,) = diff_table(rules, listing(namespace))
-
-    assert change.service == "default/web"
-    assert "seed 2 " in change.removed[0].text
 
 
 def test_connection_counts_survive_slot_reassignment(namespace: Namespace) -> None:
@@ -201,25 +171,12 @@ def test_commands_accept_the_map_that_the_agent_chose(namespace: Namespace) -> N
     connect_from(namespace, Family.V4, ["10.64.1.100"] * 6)
     reader = configured_reader(default_config().with_mode("nftables"), SubprocessRunner())
     (rules,) = namespace.call(reader.read, [Family.V4])
-    desired = DesiredState(updates.rules.node, updates.store)
 
     (row,) = read_counters(listing(namespace)).chains.values()
 
     assert "map-1-tcp-endpoints" in listing(namespace).elements
     assert row.counters[:3] == (2, 2, 2)
-    assert namespace.call(rules.verify, desired) == []
     assert rules.count_rules() == updates.rules.counts()["onenth"]
-
-
-def test_diff_attributes_a_missing_round_robin_element_to_its_service(namespace: Namespace) -> None:
-    updates = table_using_second_map()
-    deletion = "delete element ip onenth map-1-tcp-endpoints { 10.96.0.1 . 80 . 0 }"
-    load(namespace, Family.V4, updates.rules.full_sync_commands())
-    namespace.run(["nft", deletion])
-
-    (change,) = diff_table(updates.rules, listing(namespace))
-
-    assert (change.service, len(change.added)) == ("default/web", 1)
 
 
 def test_map_is_deleted_with_its_last_port(namespace: Namespace) -> None:
@@ -229,26 +186,6 @@ def test_map_is_deleted_with_its_last_port(namespace: Namespace) -> None:
     namespace.run(["nft", "-f", "-"], stdin="\n".join(updates.put(*web_objects(Algorithm.RANDOM))))
 
     assert "round-robin" not in namespace.run(["nft", "list", "ruleset"]).stdout
-
-
-def test_verify_allows_the_algorithms_of_the_detected_proxy_mode(
-    namespace: Namespace, tmp_path: Path
-) -> None:
-    """Without ``--proxy-mode``, ``verify`` must detect nftables mode and accept source-hash.
-
-    The default mode, iptables, doesn't support that algorithm.
-    """
-    manifest = tmp_path / "web.json"
-    items = web_objects(Algorithm.SOURCE_HASH)
-    manifest.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
-    flags = ("-4", "--manifests", str(manifest))
-    rendered = run_onenth(namespace, "render", "--proxy-mode", "nftables", *flags).stdout
-    load(namespace, Family.V4, rendered)
-
-    result = json.loads(run_onenth(namespace, "verify", "-ojson", *flags).stdout)
-
-    assert [finding for finding in result["findings"] if finding["service"]] == []
-    assert result["problems"] == []
 
 
 def test_explain_does_not_mistake_source_hash_for_a_single_endpoint_service(

@@ -1,4 +1,4 @@
-"""Test how the diagnostic commands diff onenth's nftables table and read its counters.
+"""Test how the diagnostic commands parse onenth's nftables table and read its counters.
 
 The rules are loaded into the kernel and listed with nft, which often prints them differently from
 how they were written.
@@ -12,75 +12,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.diagnostics.nftables.diff import diff_table, table_finding
 from agent.diagnostics.top.nftables import Table, read_counters
 from agent.nft.listing import canonical
-from tests.support.netns.nftables_cases import compile_case
 from tests.support.objects import endpoint_slice, service
-from tests.support.parity_cases import golden_file, load_cases
 from tests.support.table_updates import TableUpdates
 
 if TYPE_CHECKING:
-    from agent.diagnostics.checks.changes import Change
-    from agent.modes.nftables.rules.table_content import DesiredTable
     from agent.testbed.namespaces import Namespace
-
-#: The kube-proxy parity tests have many recorded cluster states. Use only every Nth one here.
-CASE_STRIDE = 20
-
-
-def changes(namespace: Namespace, rules: DesiredTable) -> list[Change]:
-    """Return the differences between the namespace's onenth table and the desired ``rules``."""
-    family = rules.node.family.nft_name
-    listed = namespace.run(["nft", "list", "table", family, "onenth"], check=False).stdout
-    return list(diff_table(rules, Table(listed)))
-
-
-def test_diff_of_a_freshly_written_table_is_empty(namespace: Namespace) -> None:
-    """The way that nft reformats rules and elements must not be mistaken for a change."""
-    different = {}
-    for case in load_cases(golden_file())[::CASE_STRIDE]:
-        rules = compile_case(case)
-        namespace.run(["nft", "flush", "ruleset"])
-        namespace.run(["nft", "-f", "-"], stdin=rules.full_sync_commands())
-        if differences := changes(namespace, rules):
-            different[case["name"]] = differences
-
-    assert different == {}
-
-
-def test_findings_name_the_service_and_the_actual_or_expected_rule(namespace: Namespace) -> None:
-    """Simulate another program that deletes a map element, and adds a chain and a rule."""
-    case = next(
-        case
-        for case in load_cases(golden_file())
-        if compile_case(case).content().elements["services"]
-    )
-    rules = compile_case(case)
-    service, element = next(
-        (str(key), f"{address} : {verdict}")
-        for key, content in rules.services.items()
-        for address, verdict in content.elements.get("services", {}).items()
-    )
-    ip = rules.node.family.nft_name
-    namespace.run(["nft", "-f", "-"], stdin=rules.full_sync_commands())
-    for command in (
-        f"delete element {ip} onenth services {{ {element.partition(' : ')[0]} }}",
-        f"add chain {ip} onenth foreign",
-        f"add rule {ip} onenth translate drop",
-    ):
-        namespace.run(["nft", command])
-    differences = changes(namespace, rules)
-    findings = [table_finding(rules.node.family, change) for change in differences]
-
-    assert [
-        (finding.kind.value, finding.chain, finding.service, finding.rule, finding.expected)
-        for finding in findings
-    ] == [
-        ("chain-unexpected", "foreign", "", "", ""),
-        ("rule-missing", "services", service, "", element),
-        ("rule-unexpected", "translate", "", "drop", ""),
-    ]
 
 
 @pytest.mark.parametrize(("external_ips", "tested"), [(0, 0), (9, 30)])
@@ -123,22 +61,6 @@ def test_connections_are_counted_by_endpoint(
     assert sum(chain.after(None).tested) == tested
 
 
-def test_diff_reports_an_endpoint_with_an_unreachable_index(namespace: Namespace) -> None:
-    """The rules select one of two endpoints by looking up a random index, 0 or 1, in a map.
-
-    The test changes one endpoint's index from 1 to 7, so that the endpoint is never selected.
-    """
-    updates = TableUpdates()
-    updates.put(service("a", "10.96.0.1"), endpoint_slice("a", "10.64.1.1", "10.64.1.2", name="a"))
-    namespace.run(
-        ["nft", "-f", "-"], stdin=updates.rules.full_sync_commands().replace(" . 1 :", " . 7 :")
-    )
-
-    (change,) = changes(namespace, updates.rules)
-
-    assert [rule.text for rule in change.removed] == ["10.96.0.1 . 80 . 7 : 10.64.1.2 . 8080"]
-
-
 @pytest.mark.parametrize(
     "rule",
     [
@@ -161,52 +83,6 @@ def test_rules_that_nft_rewrites_as_ranges_or_prefixes_compare_equal(
     (listed,) = Table(namespace.run(["nft", "list", "ruleset"]).stdout).chains["c"]
 
     assert canonical(listed) == canonical(rule)
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "removed"),
-    [
-        ("forward priority 0", "forward priority 5", "type filter hook forward priority 5"),
-        ("102 ; policy accept", "102 ; policy drop", "priority -102; policy drop;"),
-        ("add table ip onenth", "add table ip onenth { flags dormant; }", "dormant"),
-    ],
-)
-def test_diff_reports_a_changed_priority_policy_or_table_flag(
-    namespace: Namespace, old: str, new: str, removed: str
-) -> None:
-    rules = TableUpdates().rules
-    namespace.run(["nft", "-f", "-"], stdin=rules.full_sync_commands().replace(old, new, 1))
-
-    (change,) = changes(namespace, rules)
-
-    assert change.removed[0].text.endswith(removed)
-
-
-def load_and_list(namespace: Namespace, updates: TableUpdates) -> Table:
-    """Load the desired table into the kernel, and return nft's listing of it."""
-    namespace.run(["nft", "-f", "-"], stdin=updates.rules.full_sync_commands())
-    return Table(namespace.run(["nft", "list", "table", "ip", "onenth"]).stdout)
-
-
-@pytest.mark.parametrize("affinity", ["None", "ClientIP"])
-def test_diff_names_added_changed_and_removed_services(namespace: Namespace, affinity: str) -> None:
-    """Changes are attributed to a Service, except for those to the shared ``cluster-ips`` set."""
-    old, new = TableUpdates(), TableUpdates()
-    for updates, name, number, pod in (
-        (old, "a", 1, 1),
-        (old, "b", 2, 2),
-        (new, "b", 2, 3),
-        (new, "c", 3, 4),
-    ):
-        obj = service(name, f"10.96.0.{number}")
-        obj["spec"] |= {"sessionAffinity": affinity, "type": "NodePort"}
-        obj["spec"]["ports"][0]["nodePort"] = 30000 + number
-        updates.put(obj, endpoint_slice(name, f"10.64.1.{pod}", name=name))
-
-    changes = list(diff_table(new.rules, load_and_list(namespace, old)))
-
-    assert {change.service for change in changes} == {"", "default/a", "default/b", "default/c"}
-    assert [change.chain for change in changes if not change.service] == ["cluster-ips"]
 
 
 def test_an_ipv6_prefix_of_32_bits_is_a_network() -> None:

@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.support.commands import onenth
-from tests.support.fakes.apiserver import write_kubeconfig
 from tests.support.netns.running import NFTABLES, flows, iptables
-from tests.support.objects import NODE, endpoint, endpoint_slice, node, port, service
+from tests.support.objects import endpoint, endpoint_slice, node, port, service
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -130,33 +129,15 @@ def test_audits_find_no_drift(host: Host, backend: str) -> None:
     assert [line for line in warnings if "drift" in line["event"]] == []
 
 
-def test_commands_find_no_drift_and_print_normalized_addresses(
-    host: Host, backend: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Run verify, explain and top on the live rules, and verify on dumps of them as well."""
-    monkeypatch.setattr(
-        "agent.diagnostics.commands.verify.persistent_findings", lambda first, _: first.findings
-    )
+def test_commands_find_no_drift_and_print_normalized_addresses(host: Host, backend: str) -> None:
     put_objects(host)
     host.agent(*TREE_DISPATCH, backend=backend).start()
     until(lambda: "::1.2.3.4" in failover_table(host, "ip6"))
-    kubeconfig = write_kubeconfig(host.directory / "kubeconfig", host.api)
-    source = ("--kubeconfig", str(kubeconfig), "--node-name", NODE)
-    if backend == NFTABLES:
-        dump = host.namespace.run(["nft", "-j", "list ruleset"]).stdout
-    else:
-        dump = iptables(host.namespace, backend, "save", family="IPv6")
-        assert "::1.2.4.0/124" in dump
+    if backend != NFTABLES:
+        assert "::1.2.4.0/124" in iptables(host.namespace, backend, "save", family="IPv6")
 
-    def differences(*flags: str) -> list[dict[str, Any]]:
-        findings = onenth_json(host, "verify", *flags)["findings"]
-        return [finding for finding in findings if finding["table"] or finding["chain"]]
-
-    assert differences(*source) == []
-    assert differences() == []
-    (host.directory / "dump").write_text(dump, "utf-8")
-    assert differences("-6", "--from-file", str(host.directory / "dump"), *source) == []
-    assert differences("-6", "--from-file", str(host.directory / "dump")) == []
+    findings = onenth_json(host, "verify")["findings"]
+    assert [each for each in findings if each["kind"].startswith(("drift", "not-audited"))] == []
     for target in ("default/web", "[::1.2.3.4]:80", f"[{NODE_IP}]:30080"):
         (explanation,) = onenth_json(host, "explain", target)
         assert explanation["failover"]["level"] == "eject"

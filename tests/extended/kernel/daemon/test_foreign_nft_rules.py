@@ -128,29 +128,18 @@ def test_syncs_and_audits_see_all_chains(host: Host) -> None:
 
 
 def test_commands_see_all_chains(host: Host) -> None:
-    """verify and cleanup succeed despite the foreign rules.
-
-    verify names the chains that contain those rules, and cleanup leaves the rules in place.
-    """
+    """verify and cleanup succeed despite the foreign rules, which cleanup leaves in place."""
     # verify reports a problem if the node has no route to an endpoint.
     host.namespace.run(["ip", "route", "add", "default", "dev", "lo"])
     host.api.put(*WEB)
-    host.agent().start().stop()
+    agent = host.agent().start()
     add_foreign_rules(host.namespace)
-    flags = (
-        "--kubeconfig",
-        str(host.directory / "agent-0" / "kubeconfig"),
-        "--node-name",
-        objects.NODE,
-    )
-    verified = run_onenth(host.namespace, "verify", *flags)
+    verified = run_onenth(host.namespace, "verify")
+    agent.stop()
     cleaned = run_onenth(host.namespace, "cleanup")
     left = host.namespace.run(["nft", "list", "ruleset"]).stdout
 
     for result in (verified, cleaned):
         assert result.returncode == 0, result
-    places = " ".join(verified.stdout.split()).partition("They are in ")[2]
-    assert "POSTROUTING in table nat" in places
-    assert "INPUT in table filter" in places
     assert "KUBE-S" not in left
     assert left.count("eth9") == len(FOREIGN_RULES)

@@ -149,7 +149,7 @@ class Cluster:
         source = (*self._flags, "--node-name", NODE)
         self._onenth("status")
         assert "default/harmless" in self._onenth("explain", "default/harmless", *source)
-        report = json.loads(self._onenth("verify", *source, "-o", "json"))
+        report = json.loads(self._onenth("verify", "-o", "json"))
         assert not report["findings"], report["findings"]
         self.api.namespace.call(self._assert_plugin_reads_objects)
 

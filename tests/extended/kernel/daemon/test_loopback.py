@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.netns.running import BACKENDS, Host, iptables, tables
+from tests.support.netns.running import BACKENDS, Host, iptables, nftables_objects, tables
 from tests.support.netns.shim import Shim
 from tests.support.wait import until
 
@@ -116,11 +116,7 @@ def test_init_leaves_route_localnet_off_if_the_firewall_rule_is_rejected(
     assert read_route_localnet(host) == "0"
 
 
-def test_init_in_nftables_mode_protects_loopback_until_its_table_is_deleted(host: Host) -> None:
-    """In nftables mode, ``init`` puts the firewall rule in a separate table, ``onenth-loopback``.
-
-    ``onenth verify`` reports CVE-2020-8558 only after that table is deleted.
-    """
+def test_init_in_nftables_mode_protects_loopback_with_a_separate_table(host: Host) -> None:
     onenth = [sys.executable, "-m", "agent"]
     flags = [
         "--proxy-mode=nftables",
@@ -129,7 +125,6 @@ def test_init_in_nftables_mode_protects_loopback_until_its_table_is_deleted(host
     ]
     host.namespace.run([*onenth, "init", *flags])
     assert read_route_localnet(host) == "1"
-    assert "CVE-2020-8558" not in host.namespace.run([*onenth, "verify", "-4"], check=False).stdout
-
-    host.namespace.run(["nft", "delete table ip onenth-loopback"])
-    assert "CVE-2020-8558" in host.namespace.run([*onenth, "verify", "-4"], check=False).stdout
+    guard = nftables_objects(host.namespace, "onenth-loopback", "IPv4")
+    assert guard["loopback-guard"][1].startswith('ip daddr 127.0.0.0/8 iifname != "lo" goto ')
+    assert guard["loopback-guard-drop"][-1] == "drop"

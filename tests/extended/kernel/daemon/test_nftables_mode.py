@@ -169,26 +169,6 @@ def test_agent_replaces_a_table_with_conflicting_declarations(host: Host) -> Non
     assert WEB in str(agent.tables()["onenth"]["services"])
 
 
-@pytest.mark.parametrize(("backend", "with_services"), [(NFTABLES, True), ("nft", False)])
-def test_verify_reports_a_family_that_lost_all_rules(
-    host: Host, tmp_path: Path, backend: str, *, with_services: bool
-) -> None:
-    """``verify`` reports that all IPv4 rules are gone, even though IPv6 rules still exist."""
-    put_web(host)
-    host.agent(backend=backend).start().stop()
-    host.namespace.run(["nft", "flush ruleset ip"])
-    manifest = tmp_path / "web.json"
-    manifest.write_text(json.dumps(service("web", WEB)))
-
-    report = run_onenth(
-        host.namespace, "verify", "-o", "json", *["-f", str(manifest)] * with_services
-    ).stdout
-
-    assert ("no-rules", "IPv4") in [
-        (f["kind"], f["family"]) for f in json.loads(report)["findings"]
-    ]
-
-
 def test_explain_says_why_a_node_port_is_closed(host: Host) -> None:
     """The port is closed because the Node object lists no IP on which to serve node ports.
 

@@ -28,10 +28,10 @@ def _node(tmp_path: Path) -> Iterator[Node]:
         yield Node(testbed, "nft", tmp_path)
 
 
-def findings(node: Node, *flags: str) -> list[dict[str, Any]]:
+def findings(node: Node) -> list[dict[str, Any]]:
     """Run ``onenth verify``, assert that it exits with 1, and return the problems that it found."""
     reported: list[dict[str, Any]] = json.loads(
-        node.onenth("verify", "-o", "json", *flags, status=1).stdout
+        node.onenth("verify", "-o", "json", status=1).stdout
     )["findings"]
     return reported
 
@@ -47,7 +47,7 @@ def test_agent_reports_disabled_forwarding_in_log_and_status(
         line = agent.wait_logged("kernel setting or missing route affects connections")
         assert "net/ipv4/ip_forward is 0" in line["problem"]
         assert line["problem"] in " ".join(node.onenth("status").stdout.split())
-        reported = findings(node, "--manifests", str(node.manifests), *FLAGS)
+        reported = findings(node)
         assert "kernel-setting" in {finding["kind"] for finding in reported}
     finally:
         agent.stop()
@@ -84,7 +84,7 @@ def test_cluster_ips_without_a_route_are_reported(node: Node, tmp_path: Path, ba
         agent.stop()
 
 
-def test_verify_reports_a_full_session_affinity_list(node: Node) -> None:
+def test_verify_reports_a_full_session_affinity_list(node: Node, tmp_path: Path) -> None:
     """Session affinity uses xt_recent, which by default remembers 100 clients per endpoint.
 
     ``verify`` must pass quietly with 99 clients in the list, and with a warning with 100.
@@ -93,13 +93,15 @@ def test_verify_reports_a_full_session_affinity_list(node: Node) -> None:
     items = [service, objects.endpoint_slice("web", objects.endpoint("10.64.0.11"))]
     text = json.dumps({"kind": "List", "items": items})
     (node.manifests / "all.json").write_text(text, "utf-8")
-    for family in objects.FAMILIES:
-        node.hold(family)
-    node.namespace.call(remember_clients, 99)
-    assert "affinity" not in node.onenth("verify", "-4").stderr
-    node.namespace.call(remember_clients, 100)
+    agent = RunningAgent(node.namespace, tmp_path, node.manifests, *FLAGS).start()
+    try:
+        node.namespace.call(remember_clients, 99)
+        assert "affinity" not in node.onenth("verify").stderr
+        node.namespace.call(remember_clients, 100)
 
-    (warning,) = json.loads(node.onenth("verify", "-4", "-ojson").stdout)["warnings"]
+        (warning,) = json.loads(node.onenth("verify", "-ojson").stdout)["warnings"]
+    finally:
+        agent.stop()
     assert warning.startswith("default/web: ")
     assert "the kernel remembers 100 clients" in warning
 

@@ -88,7 +88,6 @@ def test_only_warning_explains_why_failover_is_unavailable(node: Node) -> None:
     [
         ("status", f"eject, but unavailable: {CAUSE}"),
         ("verify", "iptables-legacy"),
-        ("verify {objects}", "iptables-legacy"),
         ("explain default/web", "1/2"),
         ("top --once", "default/web"),
         ("cleanup --leftovers", "nothing to remove"),
@@ -98,8 +97,7 @@ def test_only_warning_explains_why_failover_is_unavailable(node: Node) -> None:
 )
 def test_command_works(node: Node, prefix: list[str], command: str, expected: str) -> None:
     """The kernel fails nftables requests with EINVAL, which must not leak into any output."""
-    line = command.format(objects=f"--manifests {node.manifests} --node-name {objects.NODE}")
-    done = onenth(node.testbed.node, prefix, line)
+    done = onenth(node.testbed.node, prefix, command)
     assert done.returncode == 0, done.stdout + done.stderr
     assert expected in " ".join(done.stdout.split())
     assert "Invalid argument" not in done.stdout + done.stderr

@@ -6,7 +6,6 @@ policies, which failover needs in order to retry an unanswered SYN on another en
 
 from __future__ import annotations
 
-import json
 import re
 from typing import TYPE_CHECKING
 
@@ -14,7 +13,6 @@ import pytest
 
 from agent.failover import rules
 from agent.state.model import FailoverLevel, Family
-from tests.support import objects
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.missing_features import without
@@ -127,10 +125,8 @@ def test_iptables_nft_names_the_missing_compat_module(host: Host, tmp_path: Path
 def test_verify_explains_a_table_that_the_agent_cannot_write(host: Host, tmp_path: Path) -> None:
     agent = host.agent("--ip-families", "IPv4", prefix=without(tmp_path, "numgen"))
     agent.start().wait_logged("failover unavailable")
-    manifest = tmp_path / "web.json"
-    manifest.write_text(json.dumps(objects.service("web", "10.96.0.7")))
 
-    result = run_onenth(host.namespace, "verify", "-4", f"--manifests={manifest}")
+    result = run_onenth(host.namespace, "verify")
 
     assert "onenth-failover" not in result.stdout
     assert "the kernel rejected 'numgen random mod 5'" in " ".join(result.stderr.split())

@@ -53,6 +53,19 @@ def test_only_a_privileged_process_counts_as_an_agent(namespace: Namespace, user
     assert not namespace.call(agent_is_running)
 
 
+def test_an_unprivileged_process_cannot_send_to_any_netfilter_socket(namespace: Namespace) -> None:
+    """The kernel keeps it from sending the agent a request, or a client a forged reply."""
+
+    def send_to_agent() -> None:
+        with announce() as member, as_user(NOBODY):
+            assert member is not None
+            with socket.socket(member.family, member.type, member.proto) as sender:
+                sender.sendto(b"audit", (member.getsockname()[0], 0))
+
+    with pytest.raises(PermissionError):
+        namespace.call(send_to_agent)
+
+
 @pytest.mark.parametrize("user", [0, NOBODY])
 def test_only_a_root_listener_counts_as_kube_proxy(namespace: Namespace, user: int) -> None:
     """Any user can bind kube-proxy's metrics port, so a listener alone proves nothing."""

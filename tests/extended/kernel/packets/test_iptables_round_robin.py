@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.diagnostics.iptables.checks import verify
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel.backend_choice import Backend, installed
 from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables
@@ -23,7 +22,6 @@ from agent.state.algorithms import AlgorithmPolicy
 from agent.state.model import Algorithm, Family, NodeConfig
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
-from tests.support.fakes.dumps import index_of
 from tests.support.netns.running import BACKENDS
 
 if TYPE_CHECKING:
@@ -115,7 +113,7 @@ def test_starting_point_is_ignored_when_comparing_rules(node: Node) -> None:
     """Rules that differ only in their starting point (the ``--packet`` offset) count as equal.
 
     The desired rules always say ``--packet 0``, but the kernel's rules have other offsets. Neither
-    the agent's periodic rule check (``audit``) nor ``onenth verify`` may report that as drift, and
+    the agent's periodic rule check (``audit``) nor its full audit may report that as drift, and
     a restarted agent must not rewrite the rules.
     """
     call = node.namespace.call
@@ -128,5 +126,5 @@ def test_starting_point_is_ignored_when_comparing_rules(node: Node) -> None:
     assert text.count("--packet 0 ") < 19
 
     assert call(node.syncer.audit) == []
-    assert verify(index_of(text)) == verify(index_of(text), node.syncer.rules) == []
+    assert call(lambda: [drift for part in node.syncer.audit_all() for drift in part]) == []
     assert call(node.new_syncer().sync, node.store).transactions == 0

@@ -15,10 +15,9 @@ import pytest
 
 from agent.config.config_file import KUBE_PROXY
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int
-from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import HOST_IPS
 from tests.support.netns.shim import without_programs
-from tests.support.objects import NODE, endpoint, endpoint_slice, port, service
+from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import DEADLINE
 
 if TYPE_CHECKING:
@@ -71,19 +70,6 @@ def test_nftables_mode_serves_node_ports_at_all_addresses_except_loopback(host: 
     assert agent.get("/proxyMode", 10249).body == "nftables"
     assert addresses == [HOST_IPS[0], SECOND_IP]
     assert agent.logged(LIMITATIONS_EVENT) == []
-
-
-def test_verify_with_the_same_file_finds_no_differences(host: Host) -> None:
-    add_node_port(host)
-    config = f"--config={write_config(host, 'rr')}"
-    host.agent(config, backend="").start()
-    kubeconfig = f"--kubeconfig={host.directory / 'agent-0/kubeconfig'}"
-
-    done = run_onenth(
-        host.namespace, "verify", "--diff", "-ojson", config, kubeconfig, f"--node-name={NODE}"
-    )
-
-    assert json.loads(done.stdout)["diff"] == [], done.stdout + done.stderr
 
 
 def test_iptables_fallback_restarts_only_if_the_effective_settings_change(host: Host) -> None:

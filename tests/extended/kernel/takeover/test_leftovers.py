@@ -214,29 +214,17 @@ def test_foreign_rule_keeps_only_the_leftovers_that_it_uses(host: Host) -> None:
 
 
 def test_commands_show_and_remove_leftovers(namespace: Namespace) -> None:
-    """``verify`` suggests ``cleanup --leftovers`` for each leftover, and that command removes them.
-
-    ``cleanup --dry-run`` only lists them.
-    """
+    """``cleanup --leftovers`` removes the leftovers, and ``cleanup --dry-run`` only lists them."""
     namespace.call(add_ipvs_leftovers)
     restore(namespace, "nft", "filter", *IPVS_FILTER)
     restore(namespace, "nft", "nat", *IPVS_NAT)
     namespace.run(["nft", "-f", "-"], stdin=KUBE_PROXY_RULESET % ("10.64.0.11", "10.64.0.12"))
-    verified = run_onenth(namespace, "verify", "-o", "json")
     planned = run_onenth(namespace, "cleanup", "--dry-run")
     before = nft_tables(namespace)
     cleaned = run_onenth(namespace, "cleanup", "--leftovers")
     after = namespace.call(sets_and_interfaces)
     again = run_onenth(namespace, "cleanup", "--leftovers")
 
-    findings = [
-        finding
-        for finding in json.loads(verified.stdout)["findings"]
-        if finding["kind"] == "leftover"
-    ]
-    assert verified.returncode == 1
-    assert len(findings) == 6  # 2 tables + 2 IP sets + kube-ipvs0 twice (once per IP family)
-    assert all("'onenth cleanup --leftovers'" in finding["expected"] for finding in findings)
     assert planned.stdout.count("nftables table") == 2
     assert before == ["table ip kube-proxy", "table ip6 kube-proxy"]
     assert (cleaned.returncode, cleaned.stdout.count("removed")) == (0, 2), cleaned.stderr

@@ -1,4 +1,4 @@
-"""Test onenth's verify, explain and top commands on a node managed by a real kube-proxy."""
+"""Test onenth's explain and top commands on a node managed by a real kube-proxy."""
 
 from __future__ import annotations
 
@@ -61,19 +61,6 @@ def node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Node]:
         flags += ["--node-name", NODE, "--cluster-cidr", ",".join(CLUSTER_CIDRS)]
         yield Node(testbed, flags)
         proxy.stop()
-
-
-def test_the_diff_for_kube_proxys_node_is_empty(node: Node) -> None:
-    """Given kube-proxy's API server and settings, onenth would write the same IPv4 and IPv6 rules.
-
-    ``verify`` also finds no problems, with or without those settings.
-    """
-    status, report = node.onenth("verify", "--diff")
-
-    assert status == 0, report
-    assert report["diff"] == []
-    assert {family["family"] for family in report["families"]} == {"IPv4", "IPv6"}
-    assert node.onenth("verify", settings=False)[0] == 0
 
 
 def test_explain_traces_kube_proxy_rules_for_every_target_and_sender(node: Node) -> None:

@@ -9,23 +9,19 @@ import pytest
 
 from agent.diagnostics.checks.service_index import DispatchAction, PodDetection
 from agent.diagnostics.nftables.rule import (
-    AnonymousSet,
     Comparison,
     Concatenation,
     ListedRule,
     ListedSet,
     ListedTable,
-    MapLookup,
     MetaKey,
     Payload,
-    RandomNumber,
     SetElement,
     SetReference,
     Statement,
     Verdict,
-    VerdictMap,
 )
-from agent.diagnostics.nftables.services import check_table, index_services
+from agent.diagnostics.nftables.services import index_services
 from agent.state.model import DetectLocal, Family
 
 CHAIN = "service-ULMVA6XW-shop/web/tcp/http"
@@ -78,14 +74,3 @@ def test_node_ports_have_no_address_if_the_address_set_is_empty() -> None:
 
     assert index_services(Family.V4, restricted).node_port_ips == ()
     assert index_services(Family.V4, table()).node_port_ips is None
-
-
-def test_endpoints_beyond_the_numgen_modulus_are_reported() -> None:
-    """``numgen random mod 2`` yields 0 or 1, so the endpoint with key 2 is never selected."""
-    endpoints = AnonymousSet(tuple(SetElement(n, Verdict("goto", f"e{n}")) for n in range(3)))
-    rules = table(VerdictMap(MapLookup(RandomNumber("numgen", 2), endpoints)))
-
-    (finding,) = check_table(rules, index_services(Family.V4, rules))
-
-    assert finding.service == "shop/web:http"
-    assert finding.text == "only 2 of 3 endpoints get connections"

@@ -115,11 +115,7 @@ def test_affinity_set_is_flushed_only_when_the_timeout_is_shortened() -> None:
 
 
 def test_affinity_rules_do_not_depend_on_the_order_of_changes() -> None:
-    """Incrementally updated chains must match chains that are compiled from scratch.
-
-    Otherwise ``onenth verify``, which compiles from scratch, would report
-    spurious differences from the agent's rules.
-    """
+    """Incrementally updated chains must match chains that are compiled from scratch."""
     table, other = TableUpdates(), TableUpdates()
     sticky = service("a", "10.96.0.1")
     sticky["spec"]["sessionAffinity"] = "ClientIP"

@@ -68,7 +68,7 @@ class FakeNft:
     def existing(self) -> ExistingTable:
         return ExistingTable({"translate", "old-chain"}, {"services", "old-set"})
 
-    def listing(self) -> str:
+    def listing(self, _timeout: float | None = None) -> str:
         return ""
 
     def has_kube_proxy_table(self) -> bool:

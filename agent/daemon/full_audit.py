@@ -1,0 +1,162 @@
+"""Audit all rules, kernel settings and routes when ``onenth verify`` asks for it.
+
+The audit is a generator that the main loop advances by one *slice* per iteration, so syncs keep
+running. It has *drift* (other programs' changes to our rules) repaired in the usual way, and then
+audits again to see whether that worked. Requests that arrive during an audit share the next one.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+
+from agent.daemon.settings_check import RECHECK_DELAY_SECONDS, identity
+from agent.errors import KernelError, ReadError
+from agent.kernel import agent_socket
+from agent.kernel.subprocess_runner import cpu_seconds_with_children
+from agent.serve.audit_report import AgentReport, FamilyAudit, TableAudit
+
+if TYPE_CHECKING:
+    import socket
+
+    from agent.daemon.settings_check import KernelCheck
+    from agent.failover.table_syncer import TableSyncer
+    from agent.node.findings import Finding
+    from agent.state.model import Family
+    from agent.sync.controller import Controller, FamilySync
+    from agent.sync.family_syncer import Drift
+
+T = TypeVar("T")
+#: A task that yields the seconds to pause after each slice, and returns a result.
+_Sliced = Generator[float, None, T]
+
+#: The share of a core that audits may use over time, and how far they may run ahead of it.
+_CPU_SHARE = 0.25
+_BURST_CPU_SECONDS = 10.0
+#: How long to wait for a pending sync or repair before giving up on a table, and how often to look.
+_MAX_WAIT_SECONDS = 10.0
+_POLL_SECONDS = 0.05
+#: How many cluster IPs, local endpoints and remote endpoints to look up routes for.
+_SAMPLE_SIZE = 1000
+
+
+@dataclass(eq=False, kw_only=True)
+class FullAudit:
+    """Answers the requests that arrive on ``member``, the agent's socket.
+
+    Attributes:
+        failover: The writer of each IP family's failover table.
+        describe: Combines the results with the agent's current state.
+    """
+
+    member: socket.socket | None
+    controller: Controller
+    failover: dict[Family, TableSyncer]
+    kernel_check: KernelCheck
+    describe: Callable[[list[FamilyAudit]], AgentReport]
+
+    def __post_init__(self) -> None:
+        self.due_at = math.inf  # the monotonic time of the next slice
+        self._slices: Iterator[float] = iter(())
+        self._paid_at = -math.inf  # when the CPU time used so far will be within the budget
+
+    def step(self) -> None:
+        """Run a slice if one is due, or start an audit if one has been requested."""
+        started = time.monotonic()
+        if self.due_at == math.inf:
+            if self.member and (clients := agent_socket.take_requests(self.member)):
+                self._slices = self._answer(self.member, clients)
+                self.due_at = started
+        elif self.due_at <= started:
+            cpu_at_start = cpu_seconds_with_children()
+            pause = next(self._slices, math.inf)
+            cost = cpu_seconds_with_children() - cpu_at_start
+            self._paid_at = max(self._paid_at, started) + cost / _CPU_SHARE
+            self.due_at = max(started + pause, self._paid_at - _BURST_CPU_SECONDS / _CPU_SHARE)
+
+    def _answer(self, member: socket.socket, clients: set[int]) -> Iterator[float]:
+        results = []
+        for family in self.controller.families if self.controller.ready else ():
+            results.append((yield from self._audit_family(family)))  # noqa: PERF401  it yields
+        agent_socket.send_reply(member, clients, msgspec.json.encode(self.describe(results)))
+
+    def _audit_family(self, family: FamilySync) -> _Sliced[FamilyAudit]:
+        result = FamilyAudit(family.name)
+        started = time.monotonic()
+        result.rules = yield from _audit_and_repair(
+            family.syncer.audit_all,
+            lambda drift: self.controller.repair(family, drift, time.monotonic() - started),
+            is_written=lambda: family.can_poll,
+            is_failing=lambda: family.scheduler.failures > 1,
+        )
+
+        table = self.failover[family.name]
+        result.failover = yield from _audit_and_repair(
+            lambda: iter([table.find_drift()]),
+            lambda _: table.invalidate("table changed"),
+            is_written=lambda: table.is_complete,
+            is_failing=lambda: table.is_failing or not family.is_synced,
+        )
+
+        try:
+            result.kernel = yield from self._check_kernel(family.name)
+        except (KernelError, OSError) as error:
+            result.kernel_error = str(error)
+        return result
+
+    def _check_kernel(self, family: Family) -> _Sliced[list[Finding]]:
+        """Return the problems that two checks find, since a pod's route can be missing briefly."""
+        first = {identity(item): item for item in self.kernel_check.check(family, _SAMPLE_SIZE)}
+        yield RECHECK_DELAY_SECONDS if first else 0.0
+        return [
+            finding
+            for finding in (self.kernel_check.check(family, _SAMPLE_SIZE) if first else ())
+            if (before := first.get(identity(finding)))
+            and (not finding.endpoints or set(finding.endpoints) & set(before.endpoints))
+        ]
+
+
+def _audit_and_repair(
+    audit: Callable[[], Iterator[list[Drift]]],
+    repair: Callable[[list[Drift]], None],
+    *,
+    is_written: Callable[[], bool],
+    is_failing: Callable[[], bool],
+) -> _Sliced[TableAudit]:
+    """Run ``audit``, and if it finds drift, have that repaired and run it again.
+
+    Slices only run while ``is_written``, as the kernel's rules are known to differ at other times.
+    """
+
+    def wait() -> _Sliced[None]:
+        deadline = time.monotonic() + _MAX_WAIT_SECONDS
+        while not is_written():
+            if is_failing() or time.monotonic() > deadline:
+                raise ReadError("the agent has not managed to write them")
+            yield _POLL_SECONDS
+
+    def audit_once() -> _Sliced[tuple[list[Drift], str]]:
+        found: list[Drift] = []
+        error = ""
+        try:
+            yield from wait()
+            for drift in audit():
+                found += drift
+                yield 0.0
+                yield from wait()
+        except (ReadError, KernelError) as failure:
+            error = str(failure)
+        if found and is_written():
+            repair(found)
+        return found, error
+
+    first, error = yield from audit_once()
+    if error or not first:
+        return TableAudit.of(first, remaining=first, error=error)
+    second, error = yield from audit_once()
+    return TableAudit.of(first, remaining=first + second if error else second, error=error)

@@ -1,0 +1,278 @@
+"""``onenth verify``: have the running agent audit its rules, and list the node's problems.
+
+The agent compares the kernel's rules with those it wrote, and repairs any *drift*: changes made by
+other programs. It also checks sysctls and routes. This module turns its reply into *findings*, the
+problems that make the command fail, and looks for *leftovers*: the rules, IP sets and interfaces of
+a proxy or proxy mode other than the agent's.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.config.click_options import default_config
+from agent.errors import PRIVILEGE_REMEDY, InspectionError, KernelError, LeftoverError, ReadError
+from agent.kernel.agent_socket import ask_agent
+from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.kernel.sysctl import routes_localnet
+from agent.modes.registry import all_modes, configured_mode
+from agent.node.findings import Finding, FindingKind
+from agent.node.leftovers import list_leftovers
+from agent.serve.agent_status import AgentState
+from agent.serve.audit_report import AgentReport
+from agent.state.model import Family, Proxy
+from agent.text import pluralize
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from agent.serve.agent_status import FamilyStatus
+    from agent.serve.audit_report import FamilyAudit, TableAudit
+    from agent.sync.family_syncer import Drift
+
+#: Describes each value of ``Drift.what``.
+_DRIFT_TEXTS = {
+    "missing": "it was missing",
+    "changed": "its content was changed",
+    "stray": "no Service needs it",
+    "dormant": "the table was dormant, so its rules had no effect",
+    "no jump": "a jump to onenth's chains was missing",
+    "jump twice": "a jump to onenth's chains was duplicated",
+    "jump order": "the jumps to onenth's chains were out of order",
+}
+_CHECK_LOG = "check the agent's log and 'onenth status'"
+
+
+class FamilySummary(msgspec.Struct, frozen=True):
+    """An overview of one IP family's rules.
+
+    Attributes:
+        rules: The number of Service rules. In nftables mode, set and map elements count too.
+        failover: The agent's ``failover`` setting, such as ``retry``.
+        ejected: Maps Services to the endpoint IPs that are out of rotation because their node is
+            unreachable.
+    """
+
+    family: str
+    rules: int
+    services: int
+    failover: str
+    ejected: dict[str, tuple[str, ...]]
+
+
+class Verification(msgspec.Struct, kw_only=True):
+    """The report of ``onenth verify``.
+
+    Attributes:
+        backend: The iptables backend (``legacy`` or ``nft``), or ``nftables`` in nftables mode.
+        watches: For each watched resource kind, the seconds since the agent last heard from the API
+            server. Empty if the agent reads manifests.
+        warnings: Possible problems that don't fail the check.
+        not_checked: Descriptions of what the check couldn't cover.
+    """
+
+    node: str
+    mode: str
+    backend: str
+    families: list[FamilySummary] = []
+    watches: dict[str, int] = {}
+    findings: list[Finding] = []
+    warnings: list[str] = []
+    not_checked: list[str] = []
+
+
+def verify_node(timeout: float) -> Verification:
+    """Run all checks, waiting up to ``timeout`` seconds for the agent.
+
+    Raises:
+        InspectionError: No agent answered, or this process isn't allowed to ask.
+    """
+    report = _ask_agent(timeout)
+    status = report.status
+    result = Verification(
+        node=status.facts["node"],
+        mode=status.mode,
+        backend=report.backend,
+        watches={kind: round(seconds) for kind, seconds in sorted(report.contacts.items())},
+        findings=list(_agent_findings(report)),
+    )
+
+    states = {state.family: state for state in status.families}
+    for audit in report.families:
+        _add_family(result, audit, states[audit.family.value])
+
+    try:
+        # Until its first sync, the agent deliberately leaves the previous proxy's rules in place.
+        for state in status.families:
+            if state.last_sync:
+                result.findings += _leftovers(Family(state.family), status.mode, report.backend)
+        result.findings += _open_loopback()
+    except (KernelError, LeftoverError, ReadError) as error:
+        result.not_checked.append(f"other proxies' rules and the guard for 127.0.0.1: {error}")
+
+    if status.state is AgentState.DEGRADED and not (result.findings or result.warnings):
+        result.warnings.append(f"{status.summary}; see 'onenth status'")
+    return result
+
+
+def _ask_agent(timeout: float) -> AgentReport:
+    try:
+        return msgspec.json.decode(ask_agent(timeout), type=AgentReport)
+    except ConnectionRefusedError as error:
+        raise InspectionError(
+            "no onenth agent is running in this network namespace. Run this command on the node or"
+            " in the agent's container. With another proxy, use 'onenth explain --connect'"
+        ) from error
+    except PermissionError as error:
+        raise InspectionError(
+            f"asking the agent for an audit requires the NET_ADMIN capability; {PRIVILEGE_REMEDY}"
+        ) from error
+    except TimeoutError as error:
+        raise InspectionError(
+            f"the agent did not answer within {timeout:g} s; {_CHECK_LOG}. With thousands of"
+            " Services, raise --timeout"
+        ) from error
+    except OSError as error:
+        raise InspectionError(f"cannot reach the agent: {error}; {_CHECK_LOG}") from error
+    except msgspec.DecodeError as error:
+        raise InspectionError(
+            f"cannot read the agent's answer: {error}. Use the same version of onenth as the agent"
+        ) from error
+
+
+def _agent_findings(report: AgentReport) -> Iterator[Finding]:
+    """Report what an audit can't see: rules that are intact, but out of date or never written."""
+    if failure := report.api_failure:
+        yield Finding(
+            kind=FindingKind.WATCH_FAILING,
+            text=f"the agent gets no updates from the API server: {failure.error}",
+            expected="working watches, or the rules go out of date; check the agent's log",
+        )
+    if not report.families:
+        yield Finding(
+            kind=FindingKind.NOT_AUDITED,
+            text="the agent is still waiting for its first list of Services, slices and Nodes",
+            expected=f"a completed first sync; {_CHECK_LOG}",
+        )
+    if report.unserved:
+        yield Finding(
+            kind=FindingKind.NOT_AUDITED,
+            family=Family(report.unserved),
+            text="the agent can't write rules for the Node's primary IP family",
+            expected=f"supported by the kernel and its tools; {_CHECK_LOG}",
+        )
+
+
+def _add_family(result: Verification, audit: FamilyAudit, state: FamilyStatus) -> None:
+    family = audit.family
+    rules = sum(state.rules.values())
+    result.families.append(
+        FamilySummary(state.family, rules, state.services, state.failover, state.ejected)
+    )
+    if state.ignored:
+        result.warnings.append(f"{state.family} syncs fail, but no Service has such an address")
+        return
+
+    result.findings += _drift_findings(family, audit.rules)
+    result.findings += _drift_findings(family, audit.failover)
+    result.findings += _sync_findings(audit, state)
+
+    if state.failover_error:
+        result.warnings.append(f"{state.family} failover is unavailable: {state.failover_error}")
+    elif audit.failover.error:
+        result.not_checked.append(f"the {state.family} failover rules: {audit.failover.error}")
+
+    if audit.kernel_error:
+        result.not_checked.append(f"{state.family} sysctls and routes: {audit.kernel_error}")
+    for finding in audit.kernel:
+        # Only a connection can tell whether the default route leads to a pod. And a Service's full
+        # affinity list may hold mostly expired entries.
+        if finding.example_route or finding.service:
+            text = ": ".join(filter(None, (finding.service, finding.text)))
+            result.warnings.append(f"{text} (should be: {finding.expected})")
+        else:
+            result.findings.append(finding)
+
+
+def _drift_findings(family: Family, audit: TableAudit) -> Iterator[Finding]:
+    def describe(drift: Drift, kind: FindingKind, outcome: str, expected: str = "") -> Finding:
+        return Finding(
+            kind=kind,
+            family=family,
+            table=drift.table,
+            chain=drift.chain or "",
+            service=str(drift.service or ""),
+            text=f"{_DRIFT_TEXTS.get(drift.what, drift.what)}; {outcome}",
+            expected=expected,
+        )
+
+    remedy = f"restored by the agent; stop the program that changes the rules, and {_CHECK_LOG}"
+    for drift in audit.remaining:
+        yield describe(drift, FindingKind.DRIFT, "not repaired yet", remedy)
+    for drift in audit.repaired:
+        yield describe(drift, FindingKind.DRIFT_REPAIRED, "the agent has repaired this")
+    if audit.omitted:
+        yield Finding(
+            kind=FindingKind.DRIFT if audit.remaining else FindingKind.DRIFT_REPAIRED,
+            family=family,
+            text=f"the agent found {pluralize(audit.omitted, 'more difference')}",
+        )
+
+
+def _sync_findings(audit: FamilyAudit, state: FamilyStatus) -> Iterator[Finding]:
+    if audit.rules.error:
+        reason = ": ".join(filter(None, (audit.rules.error, state.sync_error)))
+        yield Finding(
+            kind=FindingKind.NOT_AUDITED,
+            family=audit.family,
+            text=f"the rules could not be audited: {reason}",
+            expected=f"readable and up to date; {_CHECK_LOG}",
+        )
+    for item in state.quarantined:
+        yield Finding(
+            kind=FindingKind.QUARANTINED,
+            family=audit.family,
+            service=item.service,
+            text=f"the Service has no rules, because the kernel rejected them: {item.reason}",
+            expected=f"accepted by the kernel; the agent retries at {item.retry_at}",
+        )
+
+
+def _leftovers(family: Family, mode: str, backend: str) -> Iterator[Finding]:
+    config = default_config().with_mode(mode)
+    runner = SubprocessRunner()
+    for name in sorted(list_leftovers(config, family, runner).find()):
+        yield Finding(
+            kind=FindingKind.LEFTOVER,
+            family=family,
+            text=f"{name} was left by a proxy in another mode and can intercept connections",
+            expected="removed by restarting the agent, after stopping any other proxy",
+        )
+
+    # Only iptables mode has rules whose owner is unknown, and it lists them once per backend.
+    for leftover in configured_mode(config, runner).leftovers(family, {Proxy.EITHER}):
+        if leftover.name and not leftover.name.endswith(f"({backend})"):
+            other = "legacy" if backend == "nft" else "nft"
+            yield Finding(
+                kind=FindingKind.BOTH_BACKENDS,
+                family=family,
+                table="nat",
+                text=f"iptables-{other} also has Service proxy chains, and packets traverse both"
+                " backends",
+                expected=f"no such chains; run 'onenth cleanup --force --backend {other}'",
+            )
+
+
+def _open_loopback() -> Iterator[Finding]:
+    modes = all_modes(default_config(), SubprocessRunner())
+    if routes_localnet() and not any(mode.has_loopback_guard() for mode in modes):
+        yield Finding(
+            kind=FindingKind.LOOPBACK_OPEN,
+            family=Family.V4,
+            text="adjacent hosts can reach servers bound to 127.0.0.1: route_localnet is on, and"
+            " the rule that drops their packets is missing (CVE-2020-8558)",
+            expected="the drop rule that the agent adds if it serves IPv4, or route_localnet=0 on"
+            " all interfaces",
+        )

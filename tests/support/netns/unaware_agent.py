@@ -1,0 +1,49 @@
+"""Run an agent that doesn't notice drift by itself, so that it stays for ``onenth verify`` to find.
+
+If ``$PAUSE_AUDIT`` names a file that exists, a full audit writes to it after its first slice, and
+then makes no progress until the file is deleted.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from unittest import mock
+
+from agent.cli.main import main
+from agent.failover.table_syncer import TableSyncer
+from agent.modes.iptables.sync.syncer import IptablesSyncer
+from agent.modes.nftables.sync.syncer import NftablesSyncer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from agent.sync.family_syncer import Drift
+
+    AuditAll = Callable[[Any], Iterator[list[Drift]]]
+
+
+def _pausable(audit_all: AuditAll, pause: Path) -> AuditAll:
+    def run(syncer: Any) -> Iterator[list[Drift]]:
+        slices = audit_all(syncer)
+        yield next(slices)
+        if pause.is_file():
+            pause.write_text("paused", "ascii")
+        while pause.is_file():
+            time.sleep(0.02)
+            yield []
+        yield from slices
+
+    return run
+
+
+if __name__ == "__main__":
+    for kind in (IptablesSyncer, NftablesSyncer):
+        audit_all = _pausable(kind.audit_all, Path(os.environ.get("PAUSE_AUDIT", "")))
+        mock.patch.multiple(
+            kind, audit=lambda _: [], audit_changes=lambda _: [], audit_all=audit_all
+        ).start()
+    mock.patch.object(TableSyncer, "_check_for_drift", return_value=None).start()
+    main()

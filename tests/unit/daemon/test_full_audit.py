@@ -1,0 +1,41 @@
+"""Test that full audits stay within their CPU budget, however often they are requested."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from agent.daemon import full_audit
+
+
+@pytest.mark.parametrize(("seconds", "cpu_seconds"), [(10, 10), (1000, 260)])
+def test_audits_use_a_quarter_of_a_core_after_a_burst_of_ten_seconds(
+    monkeypatch: pytest.MonkeyPatch, seconds: int, cpu_seconds: int
+) -> None:
+    """A request is always waiting, and each audit has five slices that take 0.1 s each."""
+    clock = mock.Mock(now=0.0, cpu=0.0)
+
+    def work(_: object) -> list[object]:
+        clock.now += 0.1
+        clock.cpu += 0.1
+        return []
+
+    monkeypatch.setattr(full_audit, "time", mock.Mock(monotonic=lambda: clock.now))
+    monkeypatch.setattr(full_audit, "cpu_seconds_with_children", lambda: clock.cpu)
+    monkeypatch.setattr(full_audit, "agent_socket", mock.Mock(take_requests=lambda _: {1}))
+    family = mock.Mock(syncer=mock.Mock(audit_all=lambda: map(work, range(5))))
+    audit = full_audit.FullAudit(
+        member=mock.Mock(),
+        controller=mock.Mock(families=[family]),
+        failover={family.name: mock.Mock(find_drift=list)},
+        kernel_check=mock.Mock(check=lambda *_: ()),
+        describe=mock.Mock(return_value={}),
+    )
+
+    while clock.now < seconds:
+        audit.step()
+        if audit.due_at < float("inf"):
+            clock.now = max(clock.now, audit.due_at)
+
+    assert clock.cpu == pytest.approx(cpu_seconds, abs=0.3)
