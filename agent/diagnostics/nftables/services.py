@@ -14,7 +14,6 @@ from agent.diagnostics.checks.service_index import (
     PodDetection,
     ServiceIndex,
 )
-from agent.diagnostics.nftables.expression import random_size
 from agent.diagnostics.nftables.keys import service_key
 from agent.diagnostics.nftables.rule import (
     AnonymousSet,
@@ -124,20 +123,6 @@ def endpoint_addresses(table: ListedTable) -> set[str]:
             case Concatenation((str(address), *_)):
                 addresses.add(address)
     return addresses
-
-
-def _unselected_endpoints(lookup: MapLookup) -> str:
-    """Return a message if an inline map has more endpoints than its ``numgen`` can select.
-
-    Otherwise, return an empty string.
-    """
-    if not isinstance(lookup.map, AnonymousSet):
-        return ""
-    selected = random_size(lookup.key)
-    endpoints = len(lookup.map.elements)
-    if selected >= endpoints:
-        return ""
-    return f"only {selected} of {endpoints} endpoints get connections"
 
 
 def _addresses(table: ListedTable, *sets: str) -> list[str]:

@@ -55,7 +55,6 @@ BASE_CHAINS: dict[str, tuple[str, ...]] = {
         chain_names.MARK_MASQ,
     ),
 }
-PROXY_CHAINS = frozenset(chain for chains in BASE_CHAINS.values() for chain in chains)
 #: The tables that get an empty KUBE-PROXY-CANARY chain, whose disappearance reveals a flush.
 CANARY_TABLES = ("mangle", "nat", "filter")
 

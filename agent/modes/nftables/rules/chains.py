@@ -74,9 +74,6 @@ REJECT = "goto reject-connection"
 _LOOPBACK = {Family.V4: "127.0.0.0/8", Family.V6: "::1"}
 _JUMP_IF_NEW = "ct state new jump"
 _ENDPOINT_MAP = re.compile(r"(?:map-\d+-)?(tcp|udp|sctp)-(node-port-)?endpoints")
-_OWN_ENTRY_CHAIN = re.compile(
-    r"(?:tcp|udp|sctp)-[-a-z\d]+?-map-(\d+)-(([^/]+/[^/]+)/[a-z]+/[^/]*)(?:/round-robin)?"
-)
 _CHAIN_WITH_ALGORITHM = re.compile(rf"(?:[^/]*/){{4}}({'|'.join(Algorithm)})")
 
 
@@ -242,20 +239,6 @@ class EntryChain(NamedTuple):
         if first:
             number += f" offset {first}"
         return f"dnat {ip} to {address}{self.protocol} dport . {number} map @{self.map_name}"
-
-
-class OwnEntryChain(NamedTuple):
-    """The fields encoded in an unshared ``EntryChain``'s name. ``port`` is a ``port_id``."""
-
-    service: str
-    port: str
-    map_number: int
-
-
-def parse_entry_chain(name: str) -> OwnEntryChain | None:
-    """Parse the name of an unshared ``EntryChain``. Return None for any other chain."""
-    match = _OWN_ENTRY_CHAIN.fullmatch(name)
-    return OwnEntryChain(match[3], match[2], int(match[1])) if match else None
 
 
 def masquerade_internal(node: NodeConfig) -> tuple[str, ...]:

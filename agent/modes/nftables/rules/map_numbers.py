@@ -13,10 +13,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 
-from agent.modes.nftables.rules.chains import parse_entry_chain
-
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection
 
 #: A higher value slows down full syncs. A lower one means more maps, which slows down every sync,
 #: because nft reads them on each run.
@@ -26,20 +24,11 @@ PORTS_PER_MAP = 32
 class MapNumbers:
     """Tracks which map each port is assigned to. Each protocol has its own maps."""
 
-    def __init__(self, existing_chains: Iterable[str] = ()) -> None:
-        """Start with the assignments that are encoded in the names of ``existing_chains``.
-
-        Diagnostics pass the names of the kernel's chains, so that the desired rules get the same
-        map numbers as the installed rules and can be compared with them. Never do so for rules that
-        will be applied: assignments read from chain names don't count toward ``PORTS_PER_MAP``, so
-        a map could end up with too many ports.
-        """
+    def __init__(self) -> None:
         self._map_counts = Counter[str]()  # the number of maps allocated so far, per protocol
         #: A free list per protocol. A map with room for three more ports is listed three times.
         self._free: dict[str, list[int]] = defaultdict(list)
         self._by_service: dict[str, dict[str, int]] = {}
-        for chain in filter(None, map(parse_entry_chain, existing_chains)):
-            self._by_service.setdefault(chain.service, {})[chain.port] = chain.map_number
 
     def assign(self, service: str, ports: Collection[str]) -> dict[str, int]:
         """Return a map number for each of a Service's ports, keeping existing assignments.

@@ -87,13 +87,13 @@ class DesiredTable:
         no_local_external: The same for external traffic.
     """
 
-    def __init__(self, node: NodeConfig, map_numbers: MapNumbers | None = None) -> None:
+    def __init__(self, node: NodeConfig) -> None:
         self.node = node
         self.services: dict[Key, ServiceContent] = {}
         self.quarantined: AbstractSet[Key] = set()
         self.total_endpoints = 0
         self.no_local_internal = self.no_local_external = 0
-        self._map_numbers = map_numbers or MapNumbers()
+        self._map_numbers = MapNumbers()
         self._size = 0  # total rules and elements of all Services, including shared objects
         self._restarts = 0  # how often ``restart_round_robins`` has been called
         self._endpoints: dict[Key, int] = {}

@@ -45,14 +45,3 @@ def test_new_ports_reuse_freed_space_while_existing_ports_keep_their_map() -> No
     numbers.assign("shop/a", [])
 
     assert numbers.assign("shop/b", [new, old]) == {new: 0, old: 1}
-
-
-def test_map_number_is_recovered_from_an_existing_chain_name() -> None:
-    """A chain's name contains its map number as ``map-N``, in this case ``map-7``.
-
-    The name also contains the namespace ``map-3-shop``, which must not be mistaken for map 3.
-    """
-    port = "map-3-shop/a/tcp/"
-    numbers = MapNumbers(["translate", f"tcp-node-port-local-2-1-map-7-{port}/round-robin"])
-
-    assert numbers.assign("map-3-shop/a", [port]) == {port: 7}
