@@ -94,6 +94,12 @@ def test_image_labels_have_version_revision_license_and_base(docker: Docker) -> 
     assert labels[prefix + "revision"]
 
 
+def test_image_leaves_out_the_plugins_extra(docker: Docker) -> None:
+    code = "import importlib.util; print(importlib.util.find_spec('rich'))"
+
+    assert run_in_image(docker, "python", "-c", code).strip() == "None"
+
+
 def test_image_has_no_build_or_install_tools(docker: Docker) -> None:
     script = (
         "for name in gcc cc make pip pip3 curl wget git; do command -v $name; done;"

@@ -258,7 +258,7 @@ require_recent_python() {
 install_python_packages() { # install_python_packages [--group GROUP]...
   require_recent_python
   [ -d .venv ] || echo "setting up .venv with $("$python" --version)"
-  uv_install --require-hashes --requirements pyproject.toml --group install "$@"
+  uv_install --require-hashes --requirements pyproject.toml --extra plugin --group install "$@"
   # uv always rebuilds a project that is named on the command line. If it is listed in a
   # requirements file instead, uv only rebuilds it after a change.
   echo "--editable ." >"$scratch/project.txt"
@@ -276,7 +276,8 @@ install_plugin() {
   require_recent_python
   echo python-iptables >"$scratch/excluded.txt"
   hack/uv.sh tool install --python "$python" --excludes "$scratch/excluded.txt" \
-    --constraints requirements.lock --build-constraints requirements.lock --reinstall-package onenth .
+    --constraints requirements.lock --build-constraints requirements.lock --reinstall-package onenth \
+    '.[plugin]'
 }
 
 install_for_all_tests() { # install_for_all_tests [--group GROUP]...

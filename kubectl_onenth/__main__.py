@@ -2,20 +2,37 @@
 
 from __future__ import annotations
 
+import importlib.util
 import sys
+from typing import TYPE_CHECKING
 
-from kubectl_onenth.commands import plugin
 from kubectl_onenth.completions import completion_lines
+
+if TYPE_CHECKING:
+    import click
+
+
+def _load_plugin() -> click.Group:
+    """Import the commands, or exit with status 2 if the ``plugin`` extra isn't installed."""
+    if importlib.util.find_spec("rich") is None:
+        sys.stderr.write(
+            "Error: the plugin needs the Python package rich, which is missing. Run 'make plugin'"
+            " in a checkout, or install onenth with its extra, as onenth[plugin]\n"
+        )
+        sys.exit(2)
+    from kubectl_onenth.commands import plugin  # noqa: PLC0415  imports rich
+
+    return plugin
 
 
 def main() -> None:
     """Run the subcommand given in ``sys.argv``, and exit with its status."""
-    plugin(prog_name="kubectl onenth")
+    _load_plugin()(prog_name="kubectl onenth")
 
 
 def complete() -> None:
     """Print shell completions for the last argument in ``sys.argv``."""
-    sys.stdout.writelines(f"{line}\n" for line in completion_lines(plugin, sys.argv[1:]))
+    sys.stdout.writelines(f"{line}\n" for line in completion_lines(_load_plugin(), sys.argv[1:]))
 
 
 if __name__ == "__main__":

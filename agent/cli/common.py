@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -95,6 +96,15 @@ def family_option(command: C) -> C:
     ):
         command = option(command)
     return command
+
+
+def print_styled(text: str, *, nl: bool = True) -> None:
+    """Print text that has ``click.style`` codes, which are kept only on a terminal.
+
+    The variables ``NO_COLOR`` and ``FORCE_COLOR`` override that, as they do for other programs.
+    """
+    color = True if os.environ.get("FORCE_COLOR") else None
+    click.echo(text, nl=nl, color=False if os.environ.get("NO_COLOR") else color)
 
 
 def print_notes(*notes: str) -> None:

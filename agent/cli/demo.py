@@ -23,9 +23,8 @@ from typing import TYPE_CHECKING
 import click
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
-from rich.console import Console
 
-from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure
+from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure, print_styled
 from agent.cluster.objects import ANNOTATION_FAILOVER
 from agent.config.click_options import ENV_PREFIX
 from agent.diagnostics.top.statistics import p_value
@@ -102,19 +101,18 @@ def demo(*, backend: str | None, connections: int) -> None:
     if backend is None:
         backend = "legacy" if nftables_netlink.is_missing() else "nft"
     try:
-        failed = run(backend, Console(highlight=False, soft_wrap=True), connections)
+        failed = run(backend, connections)
     except NamespaceError as error:
         raise Failure(str(error), EXIT_RUNTIME_ERROR) from error
     if failed:
         raise Failure(f"failed: {'; '.join(failed)}", EXIT_RUNTIME_ERROR)
 
 
-def run(backend: str, console: Console, connections: int) -> list[str]:
+def run(backend: str, connections: int) -> list[str]:
     """Run the demo, and return a description of each check that failed.
 
     Args:
         backend: The iptables backend, ``legacy`` or ``nft``.
-        console: Where to print the progress and results.
         connections: The number of connections in each load balancing round.
 
     Raises:
@@ -122,21 +120,20 @@ def run(backend: str, console: Console, connections: int) -> list[str]:
         Failure: The agent exited or timed out while the demo was waiting for it.
     """
     with tempfile.TemporaryDirectory(prefix="onenth-demo-") as directory, Testbed(pods=3) as bed:
-        demonstration = _Demo(bed=bed, directory=Path(directory), backend=backend, console=console)
+        demonstration = _Demo(bed=bed, directory=Path(directory), backend=backend)
         demonstration.run(connections)
-    console.print("\nAll namespaces were removed.")
+    click.echo("\nAll namespaces were removed.")
     return demonstration.failed
 
 
 class _Demo:
     """The demo's steps. A failed check is recorded in ``failed`` and doesn't stop the run."""
 
-    def __init__(self, bed: Testbed, directory: Path, backend: str, console: Console) -> None:
+    def __init__(self, bed: Testbed, directory: Path, backend: str) -> None:
         self.failed: list[str] = []
         self._bed = bed
         self._directory = directory
         self._backend = backend
-        self._console = console
         self._log = directory / "agent.log"
         self._manifests = directory / "manifests"
 
@@ -182,7 +179,7 @@ class _Demo:
                 self._bed.node, argv, stdout=log, stderr=log, env=environment
             )
         self._wait("the agent is not ready", self._is_ready)
-        self._console.out(f"  ready after {time.monotonic() - started:.1f} s")
+        click.echo(f"  ready after {time.monotonic() - started:.1f} s")
 
     def _stop_agent(self) -> None:
         self._heading("The agent stops, and its rules stay in place")
@@ -225,7 +222,7 @@ class _Demo:
         for chain in ("KUBE-SERVICES", "KUBE-SVC-", "KUBE-SEP-"):
             for rule in rules:
                 if rule.startswith(f"-A {chain}") and not rule.endswith("KUBE-MARK-MASQ"):
-                    self._console.out(f"  {rule}")
+                    click.echo(f"  {rule}")
 
     def _show_distribution(self, pods: Sequence[Pod], count: int) -> None:
         """Open ``count`` connections, and check each pod's share against the expected 1/n."""
@@ -234,7 +231,7 @@ class _Demo:
         for pod, answered in zip(pods, counts, strict=True):
             share = answered / max(tally.answered, 1)
             bar = _bar(share, 1 / len(pods))
-            self._console.out(f"  {pod.name}  {bar} {answered:>5}  {share:5.1%}  (1/{len(pods)})")
+            click.echo(f"  {pod.name}  {bar} {answered:>5}  {share:5.1%}  (1/{len(pods)})")
 
         probability = p_value(counts)
         self._check(
@@ -277,7 +274,7 @@ class _Demo:
             reason = "this machine doesn't support failover (docs/concepts/failover.md)"
             if is_in_user_namespace():
                 reason = "the kernel refuses failover in a user namespace; 'sudo make demo' adds it"
-            self._console.out(f"  skipped: {reason}")
+            click.echo(f"  skipped: {reason}")
             return
 
         server.process.kill()
@@ -320,10 +317,10 @@ class _Demo:
         metrics = self._metrics()
         syncs = metrics[f"{_SYNC_DURATION}_count"]
         mean = metrics[f"{_SYNC_DURATION}_sum"] / syncs
-        self._console.out(f"  {_SYNC_DURATION}  {mean:.3f} (mean of {syncs:.0f} syncs)")
+        click.echo(f"  {_SYNC_DURATION}  {mean:.3f} (mean of {syncs:.0f} syncs)")
         drops = metrics.get(_DROP_COUNTER)
         value = "needs nfacct in the kernel" if drops is None else f"{drops:.0f}"
-        self._console.out(f"  {_DROP_COUNTER}  {value}")
+        click.echo(f"  {_DROP_COUNTER}  {value}")
 
     def _count_failures(self, level: str) -> Tally:
         # Connect one at a time, to keep the demo reliable. The failover rules tell a client's
@@ -337,7 +334,7 @@ class _Demo:
             concurrency=1,
             connect_timeout=_CONNECT_TIMEOUT_SECONDS,
         )
-        self._console.out(
+        click.echo(
             f"  failover: {level:<5} {tally.failed:>4} of {_CONNS_PER_LEVEL} connections failed"
         )
         return tally
@@ -352,11 +349,11 @@ class _Demo:
         new.replace(self._manifests / name)
 
     def _heading(self, text: str) -> None:
-        self._console.print(f"\n[bold]{text}[/bold]")
+        print_styled(f"\n{click.style(text, bold=True)}")
 
     def _check(self, claim: str, *, passed: bool) -> None:
-        mark = "[green]ok[/green]    " if passed else "[red]FAILED[/red]"
-        self._console.print(f"  {mark}  {claim}", highlight=False)
+        mark = click.style("ok    ", fg="green") if passed else click.style("FAILED", fg="red")
+        print_styled(f"  {mark}  {claim}")
         if not passed:
             self.failed.append(claim)
 

@@ -6,6 +6,9 @@ import contextlib
 import fnmatch
 import functools
 import json
+import os
+import shutil
+import sys
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +25,7 @@ from agent.cli.common import (
     namespace_option,
     output_option,
     print_result,
+    print_styled,
 )
 from agent.config.click_options import default_config
 from agent.diagnostics.programmed import Absence
@@ -54,6 +58,17 @@ _SPLIT_LABELS: dict[Algorithm, dict[bool | None, str]] = {
     Algorithm.ROUND_ROBIN: {True: "in turn", False: "NOT even", None: "in turn"},
     Algorithm.SOURCE_HASH: {None: "by source"},
 }
+#: The arguments of ``click.style`` for each kind of line.
+_STYLES: dict[str, dict[str, Any]] = {
+    "": {},
+    "bold": {"bold": True},
+    "dim": {"dim": True},
+    "red": {"fg": "red"},
+}
+# Terminal control sequences (see "XTerm Control Sequences").
+_ENTER_FULL_SCREEN = "\x1b[?1049h\x1b[?25l"  # switch to the alternate screen, and hide the cursor
+_LEAVE_FULL_SCREEN = "\x1b[?25h\x1b[?1049l"
+_CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
 class Screen(Reading, frozen=True):
@@ -92,7 +107,7 @@ def measure(meter: ConnectionMeter, pattern: str, order: str, namespace: str = "
 
 
 def lines(screen: Screen, *, endpoints: bool, limit: int = 0) -> Iterator[tuple[str, str]]:
-    """Yield the lines of an 80-column table as ``(text, Rich style)`` pairs.
+    """Yield the lines of an 80-column table as ``(text, key of _STYLES)`` pairs.
 
     Args:
         screen: The measurement to show.
@@ -282,18 +297,23 @@ def _print_update(output: str, result: dict[str, Any]) -> None:
 
 def _watch(update: Callable[[], Screen], interval: float, *, endpoints: bool) -> None:
     """Redraw the table until Ctrl-C. If stdout isn't a terminal, append each update instead."""
-    from rich.console import Console
-    from rich.live import Live
-    from rich.text import Text
-
-    console = Console(highlight=False)
     with contextlib.suppress(KeyboardInterrupt):
-        while not console.is_terminal:
+        while not sys.stdout.isatty() or os.environ.get("TERM") == "dumb":
             click.echo("\n".join(line for line, _ in lines(update(), endpoints=endpoints)) + "\n")
             time.sleep(interval)
-        with Live(console=console, auto_refresh=False, screen=True) as live:
+
+        click.echo(_ENTER_FULL_SCREEN, nl=False)
+        try:
             while True:
-                shown = lines(update(), endpoints=endpoints, limit=console.size.height)
-                parts = [(f"{line}\n", style) for line, style in shown]
-                live.update(Text.assemble(*parts), refresh=True)
+                _redraw(update(), endpoints=endpoints)
                 time.sleep(interval)
+        finally:
+            click.echo(_LEAVE_FULL_SCREEN, nl=False)
+
+
+def _redraw(screen: Screen, *, endpoints: bool) -> None:
+    width, height = shutil.get_terminal_size()
+    shown = list(lines(screen, endpoints=endpoints, limit=height))[:height]
+    text = "\n".join(click.style(line[:width], **_STYLES[style]) for line, style in shown)
+    click.echo(_CLEAR_SCREEN, nl=False)
+    print_styled(text, nl=False)

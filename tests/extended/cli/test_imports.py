@@ -52,6 +52,15 @@ assert CliRunner().invoke(cli, {explain_arguments("", ["shop/web"], *options)}).
     assert "kubernetes" not in loaded_modules(code)
 
 
+def test_plugin_names_the_missing_extra() -> None:
+    code = "import sys; sys.modules['rich'] = None; import kubectl_onenth.__main__ as m; m.main()"
+
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, check=False)
+
+    assert (done.returncode, done.stderr.count(b"\n")) == (2, 1)
+    assert b"onenth[plugin]" in done.stderr
+
+
 def test_only_the_run_command_imports_aiohttp() -> None:
     """Importing aiohttp costs 0.25 s and 10 MB, and the other commands don't serve HTTP."""
     modules = ", ".join(f"agent.cli.{command}" for command in COMMANDS if command != "run")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import os
 import re
 import signal
@@ -12,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from rich.console import Console
 
 from agent.cli.demo import run
 from agent.testbed.namespaces import RUN_DIR, Namespace
@@ -96,7 +94,9 @@ def test_demo_reports_why_the_agent_cannot_start(tmp_path: Path) -> None:
     assert namespaces_of(process) == []
 
 
-def test_an_uneven_distribution_fails_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_uneven_distribution_fails_the_check(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The demo reports a failure for each of its two statistical checks of load balancing.
 
     The test makes any distribution count as uneven by requiring an impossible p-value of 1.1.
@@ -106,11 +106,11 @@ def test_an_uneven_distribution_fails_the_check(monkeypatch: pytest.MonkeyPatch)
     """
     monkeypatch.setattr("agent.cli.demo._Demo._has_failover", lambda _: False)
     monkeypatch.setattr("agent.cli.demo.P_MIN", 1.1)
-    shown = io.StringIO()
-    failed = run("nft", Console(file=shown, width=120), connections=90)
+    failed = run("nft", connections=90)
+    shown = capsys.readouterr().out
 
     assert [claim.partition(" (")[0] for claim in failed] == [
         "all answered, and evenly distributed"
     ] * 2
-    assert "skipped: this machine doesn't support failover" in shown.getvalue()
-    assert "All namespaces were removed" in shown.getvalue()
+    assert "skipped: this machine doesn't support failover" in shown
+    assert "All namespaces were removed" in shown

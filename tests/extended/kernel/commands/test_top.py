@@ -7,6 +7,9 @@ endpoints whose cluster IPs are ``VIPS``. No agent is running.
 from __future__ import annotations
 
 import json
+import os
+import pty
+import signal
 import subprocess
 import sys
 from typing import Any
@@ -91,6 +94,26 @@ def test_json_output_has_one_line_per_interval(node: Node) -> None:
         watching.terminate()
 
     assert [len(screen["rows"]) for screen in screens] == [2, 2]
+
+
+def test_top_redraws_a_terminal_and_restores_it_on_ctrl_c(node: Node) -> None:
+    """Two Services and their endpoints need nine lines, so five lines don't suffice."""
+    command = ["env", f"PYTHONPATH={ROOT}", "TERM=xterm", "LINES=5", sys.executable, "-m", "agent"]
+    ours, theirs = pty.openpty()
+    shown = b""
+    with node.namespace.popen([*command, "top", "--interval", "0.1"], stdout=theirs) as watching:
+        while shown.count(b"Services in total") < 2:
+            shown += os.read(ours, 4096)
+        watching.send_signal(signal.SIGINT)
+        while not shown.endswith(b"\x1b[?1049l"):  # leaves the alternate screen
+            shown += os.read(ours, 4096)
+    os.close(ours)
+    os.close(theirs)
+
+    start, first, *_ = shown.split(b"\x1b[H")  # moves to the top left corner
+    assert watching.returncode == 0
+    assert start.startswith(b"\x1b[?1049h")
+    assert first.count(b"\n") == 4
 
 
 def test_top_flags_an_unresponsive_endpoint(node: Node) -> None:
