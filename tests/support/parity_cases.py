@@ -56,13 +56,13 @@ def sample_for_inspection(cases: list[Case]) -> list[Case]:
     return small + large[:1]
 
 
-def parts_to_test(parts: int) -> range:
+def parts_to_test(parts: int, every: int = 5) -> range:
     """Return which parts of the recorded cases an expensive test should run on.
 
     The test splits the cases as ``cases[part::parts]``. The cases are random and differ little in
-    the code that they exercise, so a fifth of the parts suffices unless ``ALL_STATES`` is set.
+    the code that they exercise, so one part in ``every`` suffices unless ``ALL_STATES`` is set.
     """
-    return range(parts) if os.environ.get("ALL_STATES") else range(0, parts, 5)
+    return range(parts) if os.environ.get("ALL_STATES") else range(0, parts, every)
 
 
 def _count_endpoints(case: Case) -> int:

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.diagnostics.nftables.actual_rules import NftablesRules
-from agent.diagnostics.nftables.json_parser import parse_tables
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.state.node import PRIMARY
 from tests.support.parity_cases import (
@@ -19,7 +17,7 @@ from tests.support.parity_cases import (
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
-    from agent.state.model import Family, NodeConfig
+    from agent.state.model import NodeConfig
     from agent.testbed.namespaces import Namespace
     from tests.support.parity_cases import Case
 
@@ -62,9 +60,6 @@ def kube_proxy_commands(ip: str, expected: dict[str, Any]) -> str:
     return "\n".join(commands)
 
 
-def load(namespace: Namespace, family: Family, commands: str) -> NftablesRules:
-    """Replace a namespace's ruleset with an nft script, and return the parsed kernel listing."""
+def replace_ruleset(namespace: Namespace, commands: str) -> None:
+    """Replace a namespace's ruleset with an nft script."""
     namespace.run(["nft", "-f", "-"], stdin=f"flush ruleset\n{commands}")
-    return NftablesRules(
-        family, parse_tables(namespace.run(["nft", "-j", "list", "ruleset"]).stdout)
-    )

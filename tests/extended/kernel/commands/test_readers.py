@@ -231,6 +231,14 @@ def test_foreign_rules_are_skipped_even_if_iptables_cannot_print_them(node: Node
     assert node.endpoints() == {"10.96.0.1": (THIRDS, {})}
 
 
+def test_a_foreign_chain_whose_name_is_not_utf8_is_skipped(node: Node) -> None:
+    """iptables-nft can create such a chain, and ``nft list ruleset`` then aborts."""
+    node.load(web(*PODS))
+    node.namespace.run(["sh", "-c", r"iptables-nft -N $(printf 'a\377')"])
+
+    assert node.endpoints() == {"10.96.0.1": (THIRDS, {})}
+
+
 @IPTABLES
 def test_iptables_listing_follows_the_packet(node: Node) -> None:
     node.load(web(HERE, THERE, **LOAD_BALANCER))

@@ -1,29 +1,31 @@
 """Check that nftables mode treats packets the same way as kube-proxy's nftables mode.
 
 The cases come from 400 cluster states for which kube-proxy's rules were recorded. The two proxies
-lay out their tables differently, so we compare the outcomes of simulated packets rather than the
-rule text. One difference is intentional: only kube-proxy drops packets to unallocated IPs in the
-Service CIDR.
+lay out their tables differently, so we load each table, send the same real packets through it, and
+compare the outcomes. One difference is intentional: only kube-proxy drops packets to unallocated
+IPs in the Service CIDR.
+
+To make the outcomes exact, both tables get ``numgen inc`` in place of ``numgen random``. With n
+endpoints, any n consecutive packets then take each possible path once.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections import defaultdict
-from fractions import Fraction
+import math
+import re
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.diagnostics.trace.packet import Host, Packet
-from agent.diagnostics.trace.result import Condition, Step
-from agent.diagnostics.trace.tracer import trace
 from agent.state.model import Family
+from tests.support.netns.first_packets import DROPPED, REJECTED, Outcome, Packet, Router
 from tests.support.netns.nftables_cases import (
     RECORDED_NFTABLES,
     compile_case,
     kube_proxy_commands,
-    load,
+    replace_ruleset,
 )
 from tests.support.parity_cases import (
     golden_file,
@@ -35,38 +37,12 @@ from tests.support.parity_cases import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.diagnostics.nftables.actual_rules import NftablesRules
     from agent.testbed.namespaces import Namespace
     from tests.support.parity_cases import Case
 
 #: The recorded states are split across this many tests.
 PARTS = 15
 EXTERNAL_CLIENT = {Family.V4: "198.51.100.7", Family.V6: "2001:db8:ffff::7"}
-
-
-def outcomes(ruleset: NftablesRules, packet: Packet, host: Host) -> tuple[object, object]:
-    """Simulate a packet's path through ``ruleset``, and summarize where it can end up.
-
-    Returns a pair:
-
-    - For a new client, a dict that maps ``(verdict, endpoint, masqueraded)`` to its probability.
-    - For a client with session affinity, the set of possible ``(affinity timeout, endpoint)``.
-    """
-    result = trace(ruleset.base_chains(), packet, host)
-    probabilities = {
-        (outcome.end, outcome.endpoint, outcome.masqueraded): Fraction()
-        for outcome in result.default_outcomes
-    }
-    for outcome in result.default_outcomes:
-        probabilities[outcome.end, outcome.endpoint, outcome.masqueraded] += outcome.probability
-    with_affinity = {
-        (condition.affinity_seconds, steps[-1].detail)
-        for table in result.tables
-        for steps, _ in table.paths
-        for condition in steps
-        if isinstance(condition, Condition) and isinstance(steps[-1], Step)
-    }
-    return probabilities, with_affinity
 
 
 def packets(case: Case, expected: dict[str, Any], node_ips: set[str]) -> Iterator[Packet]:
@@ -103,11 +79,7 @@ def packets(case: Case, expected: dict[str, Any], node_ips: set[str]) -> Iterato
     for target in sorted(targets):
         for source, in_interface in sorted(sources):
             address, protocol, port = target
-            # Skip incoming packets with a loopback address. onenth drops them with a rule, whereas
-            # kube-proxy leaves that to the kernel, so the simulated outcomes would differ.
-            if in_interface and (address.startswith("127.") or source.startswith("127.")):
-                continue
-            yield Packet(family, protocol, source, address, port, in_interface)
+            yield Packet(source, address, port, protocol, in_interface)
 
 
 def allowed_sources(case: Case) -> set[str]:
@@ -122,31 +94,75 @@ def allowed_sources(case: Case) -> set[str]:
     return {str(network[0]) for network in networks}
 
 
-def differences(
-    namespace: Namespace, case: Case, expected: dict[str, dict[str, list[str]]]
-) -> list[str]:
-    """Load both proxies' rules for a case, and describe each packet that they treat differently."""
+def repeats(packet: Packet, expected: dict[str, Any]) -> int:
+    """Return how often to send a packet so that each of kube-proxy's endpoints gets it twice."""
+    key = f"{packet.protocol} . {packet.port} : goto "
+    ports = {text.partition(key)[2].removesuffix(" }") for text in expected["elements"]}
+    ports = {chain.partition("-")[2] for chain in ports if chain}
+    rules = [
+        rule
+        for chain, texts in expected["rules"].items()
+        if chain.partition("-")[2] in ports
+        for rule in texts
+    ]
+    return 2 * math.lcm(*map(int, re.findall(r"numgen random mod (\d+)", "\n".join(rules))))
+
+
+def observe(
+    namespace: Namespace, router: Router, commands: str, sent: list[Packet]
+) -> dict[Packet, Counter[Outcome]]:
+    """Load a table, and count the outcomes of each packet."""
+    replace_ruleset(namespace, commands.replace("numgen random", "numgen inc"))
+    outcomes: dict[Packet, Counter[Outcome]] = defaultdict(Counter)
+    for packet, outcome in zip(sent, router.send(sent), strict=True):
+        outcomes[packet][outcome] += 1
+    return outcomes
+
+
+def compare(
+    namespace: Namespace, router: Router, case: Case, expected: dict[str, Any]
+) -> set[Outcome]:
+    """Assert that both proxies treat a case's packets alike, and return the outcomes seen."""
     config = case["config"]
     family = Family(config["ipFamily"])
     node_ips = {config["nodeIP"]} | {cidr.partition("/")[0] for cidr in config["nodeAddresses"]}
-    node_ips = {ip for ip in node_ips if (":" in ip) == (family is Family.V6)}
-    host = Host(frozenset(node_ips))
-    kube_proxy = load(namespace, family, kube_proxy_commands(family.nft_name, expected))
-    onenth = load(namespace, family, compile_case(case).full_sync_commands())
-    different = []
-    for packet in packets(case, expected, node_ips):
-        want, have = outcomes(kube_proxy, packet, host), outcomes(onenth, packet, host)
-        if want != have:
-            different.append(f"{case['name']} {packet}: kube-proxy {want}, onenth {have}")
-    return different
+    node_ips = {ip for ip in node_ips if Family.of(ip) is family}
+    router.set_node_ips(node_ips)
+    once = list(packets(case, expected, node_ips))
+    sent = [packet for packet in once for _ in range(repeats(packet, expected))]
+    if not sent:
+        return set()
+    scripts = (
+        kube_proxy_commands(family.nft_name, expected),
+        compile_case(case).full_sync_commands(),
+    )
+
+    # Without the rules that remember clients for session affinity, every packet is a new client's.
+    forgetful = (re.sub(r".* update @.*", "", script) for script in scripts)
+    kube_proxy, onenth = (observe(namespace, router, script, sent) for script in forgetful)
+    assert onenth == kube_proxy, case["name"]
+
+    if "update @" in "".join(scripts):
+        # The proxies may pin a client to different endpoints, so compare only how many it reaches.
+        pinned = (observe(namespace, router, script, sent) for script in scripts)
+        want, have = ({packet: len(each[packet]) for packet in once} for each in pinned)
+        assert have == want, case["name"]
+        timeouts = [sorted(re.findall(r"timeout (\d+)s", script)) for script in scripts]
+        assert timeouts[1] == timeouts[0], case["name"]
+    return {outcome for outcomes in kube_proxy.values() for outcome in outcomes}
 
 
-@pytest.mark.parametrize("part", parts_to_test(PARTS))
+@pytest.mark.parametrize("part", parts_to_test(PARTS, every=8))
 def test_packets_have_the_same_outcomes_as_with_kube_proxy(namespace: Namespace, part: int) -> None:
     recorded = {case["name"]: case["expected"] for case in load_cases(RECORDED_NFTABLES)}
     cases = sample_for_inspection(load_cases(golden_file()))[part::PARTS]
 
-    assert len(cases) >= 15
-    assert [
-        text for case in cases for text in differences(namespace, case, recorded[case["name"]])
-    ] == []
+    with Router(namespace) as router:
+        seen = {
+            outcome
+            for case in cases
+            for outcome in compare(namespace, router, case, recorded[case["name"]])
+        }
+
+    assert {REJECTED, DROPPED} < seen
+    assert {outcome.masqueraded for outcome in seen - {REJECTED, DROPPED}} == {True, False}

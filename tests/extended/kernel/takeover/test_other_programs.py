@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.config.click_options import default_config
-from agent.diagnostics.registry import configured_reader
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel.backend_choice import choose
 from agent.modes.iptables.syntax.save_parser import parse_save
+from agent.modes.registry import configured_mode
 from agent.state.model import Family, Proxy
 from tests.support.commands import onenth as invoke
 from tests.support.netns.running import NFTABLES
@@ -62,17 +62,15 @@ def test_the_marker_alone_is_not_mistaken_for_kube_proxy(
 ) -> None:
     """A ``kube-proxy`` table that holds only the marker doesn't count as kube-proxy's rules.
 
-    The test covers three code paths: detecting which proxies have rules on the node, reading rules
-    for the CLI, and finding a previous proxy's rules to delete.
+    The test covers two code paths: detecting which proxies have rules on the node, and finding a
+    previous proxy's rules to delete.
     """
     nft(namespace, tables)
-    reader = configured_reader(default_config().with_mode("nftables"), SubprocessRunner())
+    mode = configured_mode(default_config().with_mode("nftables"), SubprocessRunner())
 
-    (rules,) = namespace.call(reader.read, [Family.V4])
-    leftovers = namespace.call(lambda: list(reader.mode.leftovers(Family.V4, {Proxy.KUBE_PROXY})))
+    leftovers = namespace.call(lambda: list(mode.leftovers(Family.V4, {Proxy.KUBE_PROXY})))
 
-    assert namespace.call(reader.mode.proxies, [Family.V4]) == proxies
-    assert {rules.services.proxy} - {None} == proxies
+    assert namespace.call(mode.proxies, [Family.V4]) == proxies
     assert len(leftovers) == len(proxies)
 
 
@@ -109,13 +107,3 @@ def test_chains_with_any_name_are_read(namespace: Namespace, *, has_nft_rule: bo
     names = ["my%20%22x%22%20y", "%22a", 'a"b"c', "two%0Alines", "-j", "n" * 100]
     assert nat["OUTPUT"][1:] == [f"-j {name}" for name in names]
     assert [len(nat[name]) for name in names] == [1] * len(names)
-
-
-def test_a_table_that_nft_cannot_print_is_skipped(namespace: Namespace) -> None:
-    """iptables-nft can create a chain whose name isn't valid UTF-8, which makes nft abort."""
-    namespace.run(["sh", "-c", r"iptables-nft -N $(printf 'a\377')"])
-    reader = configured_reader(default_config().with_mode("nftables"), SubprocessRunner())
-
-    (rules,) = namespace.call(reader.read, [Family.V4])
-
-    assert rules.base_chains() == []

@@ -2,7 +2,6 @@
 
 ``parse_save`` returns only the text of each chain's rules. ``read_save`` also keeps policies,
 counters, line numbers and *remarks* (``#`` lines other than the standard header and footer).
-``read_tables`` builds on ``read_save``, and parses the rules themselves too.
 """
 
 from __future__ import annotations
@@ -13,12 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.diagnostics.iptables.tables import read_tables, target_name
 from agent.errors import ParseError
 from agent.modes.iptables.syntax import rule as r
 from agent.modes.iptables.syntax.rule_parser import canonical
 from agent.modes.iptables.syntax.save_parser import parse_save, read_save
-from agent.state.model import Family
 from tests.support.paths import DATA
 
 if TYPE_CHECKING:
@@ -66,8 +63,10 @@ def test_malformed_dump_is_an_error_with_its_line_number(text: str, why: str) ->
 
 def test_malformed_rule_is_an_error_with_its_line_number() -> None:
     """The error gives the rule's line number in the whole dump, not its position in the chain."""
+    (entry,) = read_save(VALID_DUMP.replace("-j X", "-j")).tables["nat"]["PREROUTING"].entries
+
     with pytest.raises(ParseError, match="line 4: the rule is incomplete after '-j'"):
-        read_tables(VALID_DUMP.replace("-j X", "-j"))
+        _ = entry.rule
 
 
 @pytest.mark.parametrize("cut", range(0, 5000, 97))
@@ -81,14 +80,14 @@ def test_truncated_dump_is_an_error(cut: int) -> None:
         read_save(part)
     else:
         with pytest.raises(ParseError, match="line "):
-            read_tables(part)
+            read_save(part)
 
 
 @given(st.text(st.sampled_from("*:-[]AICOMTnat X\n\"'0:#\\"), max_size=80))
 def test_arbitrary_text_parses_or_raises_parse_error(text: str) -> None:
-    """If the text does parse, ``read_tables`` and ``parse_save`` must also find the same rules."""
+    """If the text does parse, ``read_save`` and ``parse_save`` must also find the same rules."""
     try:
-        dump = read_tables(text)
+        dump = read_save(text)
     except ParseError:
         return
     plain = {
@@ -106,10 +105,9 @@ def test_real_dumps_of_both_backends_are_read(name: str) -> None:
     The dumps have counters, and include rules from Docker, firewalld and fail2ban.
     """
     text = (DUMPS / name).read_text("utf-8")
-    dump = read_tables(text)
+    dump = read_save(text)
     lines = text.splitlines()
 
-    assert dump.family is (Family.V6 if name.startswith("ip6") else Family.V4)
     rules = sum(len(chain.entries) for chains in dump.tables.values() for chain in chains.values())
     assert rules == sum("] -A " in line for line in lines)
     for chains in dump.tables.values():
@@ -121,7 +119,7 @@ def test_real_dumps_of_both_backends_are_read(name: str) -> None:
 @pytest.mark.parametrize("tool", ["iptables", "ip6tables"])
 def test_dumps_of_both_backends_give_the_same_rules(tool: str) -> None:
     legacy, nft = (
-        read_tables((DUMPS / f"{tool}-{backend}.txt").read_text("utf-8"))
+        read_save((DUMPS / f"{tool}-{backend}.txt").read_text("utf-8"))
         for backend in ("legacy", "nft")
     )
 
@@ -131,7 +129,7 @@ def test_dumps_of_both_backends_give_the_same_rules(tool: str) -> None:
     for table, chains in legacy.tables.items():
         for name, chain in chains.items():
             ours = [canonical(entry.rule) for entry in chain.entries]
-            theirs = [canonical(entry.rule) for entry in nft.entries(table, name)]
+            theirs = [canonical(entry.rule) for entry in nft.tables[table][name].entries]
             assert ours == theirs, name
 
 
@@ -140,7 +138,7 @@ def test_comment_may_contain_quotes_backslashes_and_newlines() -> None:
         "*mangle\n:INPUT ACCEPT [0:0]\n"
         '[0:0] -A INPUT -m comment --comment "a\nb \\"q\\" it\\\'s" -j ACCEPT\nCOMMIT\n'
     )
-    (entry,) = read_tables(text).entries("mangle", "INPUT")
+    (entry,) = read_save(text).tables["mangle"]["INPUT"].entries
 
     assert entry.rule.matches == (r.Comment('a\nb "q" it\'s'),)
     assert parse_save(text)["mangle"]["INPUT"] == [entry.text]
@@ -168,12 +166,9 @@ def test_comment_that_looks_like_a_rule_is_not_a_second_rule() -> None:
 def test_inserted_rules_are_read_in_kernel_order() -> None:
     """``-I`` prepends, so the rule that was inserted last comes first."""
     text = "*nat\n:X - [0:0]\n-I OUTPUT -j X\n-I OUTPUT -j RETURN\n-A X -j DROP\nCOMMIT\n"
-    dump = read_tables(text)
+    dump = read_save(text)
 
-    assert [target_name(entry.rule.target) for entry in dump.entries("nat", "OUTPUT")] == [
-        "RETURN",
-        "X",
-    ]
+    assert [entry.text for entry in dump.tables["nat"]["OUTPUT"].entries] == ["-j RETURN", "-j X"]
 
 
 def test_insert_creates_an_undeclared_built_in_chain() -> None:
@@ -332,13 +327,3 @@ def test_text_without_a_table_is_valid_only_if_empty_or_a_remark(text: str, *, g
     else:
         with pytest.raises(ParseError, match=r"^line 1: "):
             read_save(text)
-
-
-def test_incompatible_table_is_reported_as_unreadable() -> None:
-    warning = "# Warning: iptables-legacy tables present\n"
-    unreadable = "# Table `nat' is incompatible, use 'nft' tool.\n"
-    text = warning + unreadable + VALID_DUMP.replace("nat", "filter")
-    dump = read_tables(text)
-
-    assert dump.unreadable == ("nat",)
-    assert len(read_save(text).remarks) == 2
