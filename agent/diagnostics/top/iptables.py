@@ -22,13 +22,22 @@ from agent.modes.iptables.kernel import backend_choice
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool
 from agent.modes.iptables.kernel.iptables import Iptables
 from agent.modes.iptables.rules import chain_names
-from agent.modes.iptables.rules.chain_names import EXT, FW, SEP, SERVICES, SVC, SVL
+from agent.modes.iptables.rules.chain_names import (
+    EXT,
+    EXTERNAL_SERVICES,
+    FW,
+    SEP,
+    SERVICES,
+    SVC,
+    SVL,
+)
+from agent.modes.iptables.rules.service_chains import DispatchChain
 from agent.modes.iptables.syntax.probability import denominator_from_steps, probability_steps
 from agent.state.addresses import canonical_addresses
 from agent.state.model import Algorithm, Family
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from agent.kernel.subprocess_runner import Runner
     from agent.state.model import SocketAddress
@@ -43,6 +52,7 @@ _DISPATCH = re.compile(
 _STATISTIC = re.compile(r"--probability ([\d.]+)|--every (\d+)")
 #: The prefixes of a Service port's chains, in the order in which a packet traverses them.
 _CHAIN_ORDER = (FW, EXT, SVC, SVL, SEP)
+_DISPATCH_CHAINS = {each.chain for each in DispatchChain}
 
 
 class _Rule(NamedTuple):
@@ -58,12 +68,26 @@ class _Dispatch(NamedTuple):
 
 
 class Table:
-    """The KUBE-* chains in the output of ``iptables-save -t TABLE``, with or without ``-c``."""
+    """The KUBE-* chains in the output of ``iptables-save -t TABLE``, with or without ``-c``.
 
-    def __init__(self, text: str) -> None:
+    If ``text`` is incomplete, ``fetch`` must return that output for any given chains.
+    """
+
+    def __init__(self, text: str, fetch: Callable[[set[str]], str] | None = None) -> None:
         self._chains: dict[str, list[_Rule]] = {}
+        self._fetch = fetch
+        self._add(text)
+
+    def _add(self, text: str) -> None:
         for packets, line, chain, target in _RULE.findall(canonical_addresses(text)):
             self._chains.setdefault(chain, []).append(_Rule(line, target, int(packets or 0)))
+
+    def load(self, chains: Iterable[str], is_needed: Callable[[str], bool]) -> None:
+        """Fetch the needed ones of ``chains``, and then those that they jump to, level by level."""
+        while self._fetch and (new := set(filter(is_needed, chains)) - self._chains.keys()):
+            self._chains |= {chain: [] for chain in new}
+            self._add(self._fetch(new))
+            chains = [rule.target for chain in new for rule in self._chains[chain]]
 
     def rules(self, chain: str) -> list[_Rule]:
         """Return a chain's rules, or an empty list if it doesn't exist."""
@@ -71,8 +95,9 @@ class Table:
 
     def dispatch_rules(self, chain: str) -> Iterator[_Dispatch]:
         """Yield the dispatch rules in a chain, and in the dispatch chains that it jumps to."""
+        self.load([chain], _is_dispatch_chain)
         for rule in self.rules(chain):
-            if rule.target == chain_names.NODEPORTS or chain_names.is_tree_chain(rule.target):
+            if _is_dispatch_chain(rule.target):
                 yield from self.dispatch_rules(rule.target)
             elif match := _DISPATCH.match(rule.line):
                 address, protocol, service, port = match.groups("")
@@ -111,6 +136,10 @@ class Table:
         rules = self.rules(_sibling(chain, SVC)) + self.rules(_sibling(chain, SVL))
         is_round_robin = any("--mode nth " in rule.line for rule in rules)
         return Algorithm.ROUND_ROBIN if is_round_robin else Algorithm.RANDOM
+
+
+def _is_dispatch_chain(chain: str) -> bool:
+    return chain in _DISPATCH_CHAINS or chain_names.is_tree_chain(chain)
 
 
 def _sibling(chain: str, prefix: str) -> str:
@@ -176,51 +205,65 @@ class IptablesReader:
         self.where = f"iptables-{tool.backend.value}"
         self._tool = tool
         self._runner = runner
-        self._table = functools.cache(self._dump)
+        self._table = functools.cache(self._open)
 
-    def _dump(self, family: Family, table: str, *, counters: bool = False) -> Table:
+    def _dump(self, family: Family, table: str) -> Table:
         if not self._tool.has_table(family, table):  # on legacy, a dump would create the table
             return Table("")
-        return Table(self._tool.save(family, self._runner, table=table, counters=counters))
+        return Table(self._tool.save(family, self._runner, table=table, counters=True))
 
-    def destinations(self, family: Family) -> list[ProgrammedDestination]:
+    def _open(self, family: Family, table: str) -> Table:
+        """iptables-nft takes ten times as long as legacy to dump a table, but can list chains."""
+        if self._tool.backend is Backend.LEGACY:
+            return self._dump(family, table)
+        iptables = Iptables(self._tool, family, runner=self._runner)
+        return Table("", functools.partial(iptables.save_chains, table))
+
+    def destinations(
+        self, family: Family, select: Callable[[ProgrammedDestination], bool] | None = None
+    ) -> list[ProgrammedDestination]:
         """Return the nat table's destinations, and those that only the filter table blocks."""
-        nat = self._table(family, "nat")
-        shares_of = functools.cache(lambda chain: shares(nat.cascade(chain)))
-        found: dict[SocketAddress, ProgrammedDestination] = {}
-        for service, key, rule in nat.dispatch_rules(SERVICES):
-            if key in found or not chain_names.is_service_chain(rule.target):
-                continue
-            is_external = rule.target.startswith((EXT, FW))
-            destination = ProgrammedDestination(
-                service, *key, is_external, nat.algorithm(rule.target)
-            )
-            for chain in nat.balancing_chains(rule.target):
-                field = "local_endpoints" if chain.startswith(SVL) else "endpoints"
-                destination = replace(destination, **{field: shares_of(chain)})
-            found[key] = destination
+        found: dict[SocketAddress, tuple[ProgrammedDestination, str]] = {}
+        for table, root in (("nat", SERVICES), ("filter", SERVICES), ("filter", EXTERNAL_SERVICES)):
+            for service, key, rule in self._table(family, table).dispatch_rules(root):
+                is_external = root == EXTERNAL_SERVICES or rule.target.startswith((EXT, FW))
+                found.setdefault(
+                    key, (ProgrammedDestination(service, *key, is_external), rule.target)
+                )
+        selected = [(each, chain) for each, chain in found.values() if not select or select(each)]
 
-        for root in (SERVICES, chain_names.EXTERNAL_SERVICES):
-            for service, key, _ in self._table(family, "filter").dispatch_rules(root):
-                found.setdefault(key, ProgrammedDestination(service, *key, root != SERVICES))
-        return list(found.values())
+        nat = self._table(family, "nat")
+        nat.load([chain for _, chain in selected], chain_names.is_service_chain)
+        shares_of = functools.cache(lambda chain: shares(nat.cascade(chain)))
+        return [
+            replace(
+                destination,
+                algorithm=nat.algorithm(target),
+                **{
+                    "local_endpoints" if chain.startswith(SVL) else "endpoints": shares_of(chain)
+                    for chain in nat.balancing_chains(target)
+                },
+            )
+            for destination, target in selected
+        ]
 
     def listing(self, family: Family, service: str) -> list[str]:
         """Return the port's rules in the nat table, followed by those in the filter table."""
         nat = self._table(family, "nat")
         rules = _rules_of(service, nat, [SERVICES])
+        nat.load([rule.target for rule in rules], chain_names.is_service_chain)
         chains = {name: None for rule in rules for name in nat.reachable(rule.target, _CHAIN_ORDER)}
         for prefix in _CHAIN_ORDER:
             rules += [
                 rule for name in chains if name.startswith(prefix) for rule in nat.rules(name)
             ]
-        roots = chain_names.PROXY_FIREWALL, SERVICES, chain_names.EXTERNAL_SERVICES
+        roots = chain_names.PROXY_FIREWALL, SERVICES, EXTERNAL_SERVICES
         rules += _rules_of(service, self._table(family, "filter"), roots)
         return [rule.line for rule in rules]
 
     def counters(self, family: Family) -> TableCounters:
         """Read each endpoint's connection count with ``iptables-save -c``."""
-        nat = self._dump(family, "nat", counters=True)
+        nat = self._dump(family, "nat")
         return read_counters(nat, is_legacy=self._tool.backend is Backend.LEGACY)
 
 

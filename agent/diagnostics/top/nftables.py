@@ -13,6 +13,8 @@ from collections import Counter, defaultdict
 from fractions import Fraction
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from agent.diagnostics.programmed import ProgrammedDestination
 from agent.diagnostics.top.cascade import EndpointRule, counts, shares
 from agent.diagnostics.top.statistics import ChainCounters, TableCounters
@@ -25,7 +27,7 @@ from agent.state.addresses import bracketed
 from agent.state.model import Algorithm, Family
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from agent.kernel.subprocess_runner import Runner
 
@@ -221,24 +223,26 @@ class NftablesReader:
             return Table("")
         return Table(NftRunner(self._runner).output("list", "table", family.nft_name, chains.TABLE))
 
-    def destinations(self, family: Family) -> list[ProgrammedDestination]:
+    def destinations(
+        self, family: Family, select: Callable[[ProgrammedDestination], bool] | None = None
+    ) -> list[ProgrammedDestination]:
         """Return the destinations in the verdict maps."""
         table = self._table(family)
         shares_of = functools.cache(lambda chain: shares(table.cascade(chain)))
         found = {}
         for element in table.destinations(_SERVED + _UNAVAILABLE):
             key = element.protocol, element.address, element.port
-            if key in found:
+            is_external = element.address not in table.elements.get(chains.CLUSTER_IPS, ())
+            destination = ProgrammedDestination(element.service, *key, is_external)
+            if key in found or (select and not select(destination)):
                 continue
             by_policy: dict[bool, dict[str, str]] = {False: {}, True: {}}
             for slot in table.slots(element):
                 by_policy[slot.local][slot.endpoint] = f"1/{slot.one_in}"
             for chain in table.targets(element.chain):
                 by_policy[_is_local(chain)] = shares_of(chain)
-            found[key] = ProgrammedDestination(
-                element.service,
-                *key,
-                is_external=element.address not in table.elements.get(chains.CLUSTER_IPS, ()),
+            found[key] = replace(
+                destination,
                 algorithm=chains.algorithm_of(element.chain),
                 endpoints=by_policy[False],
                 local_endpoints=by_policy[True],

@@ -10,6 +10,8 @@ from agent.diagnostics.top.nftables import find_nftables_rules
 from agent.kernel.agent_socket import kube_proxy_is_running
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from agent.config.settings import Config
     from agent.diagnostics.programmed import ProgrammedDestination
     from agent.diagnostics.top.statistics import TableCounters
@@ -20,8 +22,8 @@ if TYPE_CHECKING:
 class RuleReader(Protocol):
     """Read-only access to onenth's rules in one proxy mode. Other programs' rules are skipped.
 
-    ``destinations`` and ``listing`` share one dump per IP family, which is taken on first use. To
-    see later changes, create another reader. An IP family without rules gives empty results.
+    ``destinations`` and ``listing`` read each rule only once, on first use. To see later changes,
+    create another reader. An IP family without rules gives empty results.
 
     Every method raises ReadError or KernelError if the rules can't be read, and HostError (a
     KernelError) if a binary or privilege is missing.
@@ -31,8 +33,14 @@ class RuleReader(Protocol):
     def where(self) -> str:
         """``iptables-nft``, ``iptables-legacy`` or ``nftables``."""
 
-    def destinations(self, family: Family) -> list[ProgrammedDestination]:
-        """Return every destination once, including those that have no endpoints."""
+    def destinations(
+        self, family: Family, select: Callable[[ProgrammedDestination], bool] | None = None
+    ) -> list[ProgrammedDestination]:
+        """Return every destination once, including those that have no endpoints.
+
+        ``select`` keeps only some. It sees each destination before its algorithm and endpoints are
+        filled in, which is most of the work: about a second per 1,000 Services with iptables-nft.
+        """
 
     def listing(self, family: Family, service: str) -> list[str]:
         """Return the rules of a Service port, in the order in which a packet meets them.

@@ -197,6 +197,14 @@ def test_a_large_cluster_is_read_completely(node: Node) -> None:
     assert found == {f"shop/s{n}:http": ONLY_HERE if n % 2 else {} for n in range(600)}
 
 
+def test_only_the_selected_destinations_are_returned(node: Node) -> None:
+    node.load(web(*PODS, **LOAD_BALANCER))
+
+    found = node.namespace.call(node.reader().destinations, V4, lambda each: each.port == 30080)
+
+    assert [(each.address, each.endpoints) for each in found] == [("", THIRDS)]
+
+
 @IPTABLES
 def test_shares_are_those_of_the_rules_that_packets_reach(node: Node) -> None:
     """Without the second rule, the last endpoint gets its connections too. Its chain remains."""
