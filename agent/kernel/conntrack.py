@@ -38,7 +38,7 @@ from agent.kernel.netlink import (
     values,
 )
 from agent.state.addresses import canonical_addresses
-from agent.state.model import PROTOCOL_NUMBERS, Endpoint, Family
+from agent.state.model import PROTOCOL_NUMBERS, Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -214,17 +214,6 @@ def established_dnat(family: Family) -> Iterator[tuple[tuple[str, str, int], tup
         if connection.destination != connection.endpoint and is_established(connection):
             protocol = connection.protocol
             yield (protocol, *connection.destination), (protocol, *connection.endpoint)
-
-
-def all_dnat(family: Family) -> Iterator[tuple[bytes, tuple[str, str, int], str]]:
-    """Stream ``(identity, destination, endpoint)`` for each DNAT entry, whatever its state.
-
-    The destination is ``(protocol, IP, port)``, and the endpoint is an ``ip:port`` string.
-    """
-    for entry in connections(family):
-        if entry.destination != entry.endpoint:
-            endpoint = Endpoint(*entry.endpoint).address
-            yield identity(family, entry), (entry.protocol, *entry.destination), endpoint
 
 
 def unanswered_without_dnat(family: Family) -> Iterator[ConntrackEntry]:

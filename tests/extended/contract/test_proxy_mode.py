@@ -1,8 +1,7 @@
 """Contract tests for the interfaces that every proxy mode (iptables, nftables) implements.
 
-``ProxyMode`` programs the kernel, and ``ModeReader`` reads the rules back as ``ActualRules`` for
-the diagnostic commands. A *sync* writes the desired rules, and an *audit* checks the kernel for
-drift from them.
+``ProxyMode`` programs the kernel, and ``RuleReader`` reads the rules back for the diagnostic
+commands. A *sync* writes the desired rules, and an *audit* checks the kernel for drift from them.
 
 The tests use the real binaries and kernel, in a network namespace. The five sample Services include
 ``shop/web`` (10.96.0.1, three endpoints) and ``shop/empty`` (10.96.0.4, no endpoints).
@@ -12,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from fractions import Fraction
 from typing import TYPE_CHECKING, TypeVar
 
 import pytest
@@ -20,28 +18,23 @@ import pytest
 from agent.cluster.objects import Key
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
-from agent.diagnostics.checks.service_index import DispatchAction, PodDetection
 from agent.diagnostics.programmed import Absence
-from agent.diagnostics.registry import configured_reader
 from agent.diagnostics.render import render_rules
-from agent.diagnostics.top.reader import detect_reader
-from agent.diagnostics.trace.packet import Host, Packet
-from agent.diagnostics.trace.result import PathEnd
-from agent.diagnostics.trace.tracer import trace
+from agent.diagnostics.top.reader import RuleReader, detect_reader
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.table_monitor import TableMonitor
-from agent.modes.registry import MODES
+from agent.modes.registry import MODES, configured_mode
 from agent.node.leftovers import list_leftovers
-from agent.state.model import DetectLocal, Family
+from agent.state.model import Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from agent.state.store import DesiredState
 from tests.long.faults.oracle import differences_from_first_sync
 from tests.support.fakes.dumps import IPS, sample_store
+from tests.support.netns.first_packets import REJECTED, Outcome, Packet, Router
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from agent.diagnostics.reader_interface import ActualRules
     from agent.state.store import Store
     from agent.sync.family_syncer import Drift
     from agent.testbed.namespaces import Namespace
@@ -49,6 +42,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 V4 = Family.V4
 NODE_IP = "192.0.2.10"
+POD_IP = "10.64.9.9"
+#: The nftables table that has each mode's DNAT rules.
+NAT_TABLES = {"iptables": "nat", "nftables": "onenth"}
 
 
 class Node:
@@ -62,8 +58,7 @@ class Node:
             hostname_override=self.store.node_name,
             cluster_cidr=("10.64.0.0/16",),
         )
-        self.reader = configured_reader(self.config, SubprocessRunner())
-        self.mode = self.reader.mode
+        self.mode = configured_mode(self.config, SubprocessRunner())
         self.capabilities = self.call(self.mode.probe)
         facts = KernelFacts(addresses=(f"{NODE_IP}/24",))
         facts = self.call(lambda: self.mode.kernel_facts(V4, facts))
@@ -82,9 +77,13 @@ class Node:
     def desired(self, store: Store | None = None) -> DesiredState:
         return DesiredState(self.settings, store or self.store)
 
-    def read(self) -> ActualRules:
-        (rules,) = self.call(lambda: self.reader.read([V4]))
-        return rules
+    def detect(self) -> RuleReader | Absence:
+        return self.namespace.call(detect_reader, default_config(), SubprocessRunner())
+
+    def reader(self) -> RuleReader:
+        reader = self.detect()
+        assert not isinstance(reader, Absence)
+        return reader
 
     def differences(self) -> list[str]:
         """Compare the rules with those that a first sync of the current Services would write."""
@@ -93,15 +92,10 @@ class Node:
     def audit_all(self) -> list[Drift]:
         return self.call(lambda: [drift for part in self.syncer.audit_all() for drift in part])
 
-    def outcomes(self, address: str) -> dict[tuple[PathEnd, str], Fraction]:
-        """Simulate a pod's TCP connection to port 80 of ``address`` through the installed rules.
-
-        Returns the probability of each ``(verdict, endpoint)``. The endpoint is the DNAT target as
-        ``ip:port``, or empty if there is none.
-        """
-        packet = Packet(V4, "tcp", "10.64.9.9", address, 80, interface="pod0")
-        result = trace(self.read().base_chains(), packet, Host(frozenset({NODE_IP})))
-        return {(each.end, each.endpoint): each.probability for each in result.default_outcomes}
+    def outcomes(self, address: str, source: str = POD_IP) -> set[Outcome]:
+        """Start 100 TCP connections to port 80 of ``address``, and return where they went."""
+        with Router(self.namespace) as router:
+            return set(router.send([Packet(source, address)] * 100))
 
 
 @pytest.fixture(params=MODES)
@@ -128,10 +122,8 @@ def test_probe_reports_the_version_of_an_installed_binary(empty: Node) -> None:
 
 
 def test_a_node_without_rules_has_no_proxy(empty: Node) -> None:
-    rules = empty.read()
-
     assert empty.call(lambda: empty.mode.proxies([V4])) == set()
-    assert rules.services.proxy is None
+    assert empty.detect() is Absence.NO_RULES
 
 
 def test_the_rendered_rules_are_those_that_a_sync_writes(empty: Node) -> None:
@@ -185,7 +177,7 @@ def test_an_audit_finds_removed_rules_and_a_full_sync_restores_them(node: Node) 
 
 def make_table_dormant(node: Node) -> None:
     """Set the ``dormant`` flag on the table with the DNAT rules, so that packets bypass it."""
-    table = node.read().services.table.removeprefix("ip ")
+    table = NAT_TABLES[node.mode.name]
     node.namespace.run(["nft", f"add table ip {table} {{ flags dormant; }}"])
 
 
@@ -211,64 +203,50 @@ def test_a_node_has_services_only_after_they_are_synced(empty: Node) -> None:
 
 @pytest.mark.parametrize("command", ["flush table ip {}", "add table ip {} {{ flags dormant; }}"])
 def test_a_disabled_table_has_no_services(node: Node, command: str) -> None:
-    node.namespace.run(["nft", command.format(node.read().services.table.removeprefix("ip "))])
+    node.namespace.run(["nft", command.format(NAT_TABLES[node.mode.name])])
 
     assert not node.call(lambda: node.mode.has_services(V4))
 
 
-def test_no_packet_is_traced_through_a_dormant_table(node: Node) -> None:
+def test_packets_bypass_a_dormant_table(node: Node) -> None:
     make_table_dormant(node)
 
-    assert node.outcomes("10.96.0.1") == {(PathEnd.PASSED, ""): 1}
+    assert node.outcomes("10.96.0.1") == {Outcome("10.96.0.1:80")}
 
 
 # Inspection ----------------------------------------------------------------------------------
 
 
-def test_service_index_has_the_type_and_action_of_each_destination(node: Node) -> None:
-    entries = {
-        (entry.service, entry.destination, entry.is_cluster_ip, entry.is_node_port, entry.treatment)
-        for entry in node.read().services.entries
-        if entry.service.startswith(("shop/web", "shop/empty"))
-    }
-
-    assert entries == {
-        ("shop/web:http", "10.96.0.1:80/tcp", True, False, DispatchAction.TRANSLATE),
-        ("shop/web:http", "node port 30080/tcp", False, True, DispatchAction.TRANSLATE),
-        ("shop/empty:http", "10.96.0.4:80/tcp", True, False, DispatchAction.REFUSE),
-    }
-
-
-def test_service_index_reports_how_pod_traffic_is_detected(node: Node) -> None:
-    assert node.read().services.pod_detection == PodDetection(DetectLocal.CIDR, "10.64.0.0/16")
-
-
-def test_all_endpoint_ips_can_be_read_from_the_rules(node: Node) -> None:
-    assert {endpoint.ip for endpoint in node.read().endpoints()} == set(IPS)
-
-
 def test_the_mode_and_its_reader_find_the_same_services(node: Node) -> None:
-    destinations = {
-        (each.protocol, each.address, each.port) for each in node.read().services.entries
-    }
+    found = node.namespace.call(node.reader().destinations, V4)
+    destinations = {(each.protocol, each.address, each.port) for each in found}
+    installed = node.call(lambda: node.mode.installed_services(V4))
 
-    assert node.call(lambda: node.mode.installed_services(V4)) == (destinations, set(IPS))
+    assert len(destinations) == 9
+    # Only iptables mode has rules for a health check node port, and for node ports on localhost.
+    extra = {("tcp", "", 32000), ("tcp", "127.0.0.0/8", 30080), ("tcp", "127.0.0.0/8", 30081)}
+    assert installed.destinations - extra == destinations
+    assert installed.endpoint_ips == set(IPS)
 
 
 def test_connections_are_spread_evenly_across_three_endpoints(node: Node) -> None:
-    assert node.outcomes("10.96.0.1") == {
-        (PathEnd.PASSED, f"{ip}:8080"): Fraction(1, 3) for ip in IPS
-    }
+    found = node.namespace.call(node.reader().destinations, V4)
+
+    (web,) = (each for each in found if each.address == "10.96.0.1")
+    assert web.endpoints == {f"{ip}:8080": "1/3" for ip in IPS}
+    assert node.outcomes("10.96.0.1") == {Outcome(f"{ip}:8080") for ip in IPS}
+
+
+def test_clients_outside_the_cluster_cidr_are_masqueraded(node: Node) -> None:
+    assert {each.masqueraded for each in node.outcomes("10.96.0.1", "203.0.113.7")} == {True}
 
 
 def test_connections_to_a_service_without_endpoints_are_rejected(node: Node) -> None:
-    assert node.outcomes("10.96.0.4") == {(PathEnd.REJECTED, ""): 1}
+    assert node.outcomes("10.96.0.4") == {REJECTED}
 
 
 def test_counters_list_the_endpoints_behind_a_destination(node: Node) -> None:
-    reader = node.call(lambda: detect_reader(node.config, SubprocessRunner()))
-    assert not isinstance(reader, Absence)
-    counters = node.call(lambda: reader.counters(V4))
+    counters = node.namespace.call(node.reader().counters, V4)
 
     (web,) = (chain for chain in counters.chains.values() if chain.service == "shop/web:http")
     assert counters.services["tcp", "10.96.0.1", 80] == "shop/web:http"
@@ -290,7 +268,7 @@ def test_a_dry_run_of_cleanup_reports_what_cleanup_removes(node: Node) -> None:
 
     assert any(result.items for result in removed)
     assert planned == removed
-    assert node.read().services.proxy is None
+    assert node.detect() is Absence.NO_RULES
 
 
 @pytest.mark.parametrize("successor", MODES)
@@ -300,4 +278,4 @@ def test_rules_are_removed_as_leftovers_only_by_other_modes(node: Node, successo
 
     node.call(leftovers.remove)
 
-    assert (node.read().services.proxy is not None) == (successor == node.mode.name)
+    assert (node.detect() is not Absence.NO_RULES) == (successor == node.mode.name)

@@ -19,22 +19,19 @@ from msgspec.structs import replace
 from agent.cluster.objects import ANNOTATION_ALGORITHM
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
-from agent.diagnostics.registry import configured_reader
-from agent.diagnostics.trace.packet import Host, Packet
-from agent.diagnostics.trace.tracer import trace
 from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
 from agent.kernel.table_monitor import TableMonitor
-from agent.modes.registry import MODES
+from agent.modes.registry import MODES, configured_mode
 from agent.state.model import Algorithm, Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from agent.state.store import Store
 from tests.long.faults.oracle import differences_from_first_sync
 from tests.support.decoded import NODE, endpoint_slice, key, service
+from tests.support.netns.first_packets import Packet, Router
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from agent.diagnostics.reader_interface import ActualRules
     from agent.sync.family_syncer import FamilySyncer, SyncResult
     from agent.testbed.namespaces import Namespace
 
@@ -79,12 +76,12 @@ class SmallBufferNode:
     accesses the kernel, inside the test's network namespace with ``namespace.call``.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, router: Router) -> None:
         config = dataclasses.replace(default_config().with_mode(name), hostname_override=NODE)
         self.config = config
         self.runner = SmallBufferRunner()
-        self.reader = configured_reader(config, self.runner)
-        self.mode = self.reader.mode
+        self.router = router
+        self.mode = configured_mode(config, self.runner)
         self.mode.probe()
         facts = self.mode.kernel_facts(V4, KernelFacts(addresses=(f"{NODE_IP}/24",)))
         self.settings = node_config(V4, node_settings(config), NodeInfo(ips=(NODE_IP,)), facts)
@@ -118,33 +115,27 @@ class SmallBufferNode:
     def sync(self) -> SyncResult:
         return self.syncer.sync(self.store)
 
-    def read(self) -> ActualRules:
-        return self.reader.read([V4])[0]
-
     def has_desired_rules(self, namespace: Namespace) -> bool:
         return not differences_from_first_sync(namespace, self.config, self.settings, self.store)
 
     def endpoints(self, numbers: Sequence[int]) -> list[set[str]]:
         """Return the set of endpoints (``ip:port``) that each of the given Services can reach.
 
-        This simulates a packet's path through the installed rules. A set includes the empty string
-        if the packet might reach no endpoint.
+        Each Service gets a connection from 100 clients. Its set also includes its cluster IP, or
+        ``rejected`` or ``dropped``, if one of them reached no endpoint.
         """
-        chains = self.read().base_chains()
-        host = Host(frozenset({NODE_IP}))
-        packets = [
-            Packet(V4, "tcp", "10.64.0.9", f"10.96.0.{n}", 80, interface="pod0") for n in numbers
-        ]
-        results = [trace(chains, packet, host) for packet in packets]
-        return [{outcome.endpoint for outcome in result.default_outcomes} for result in results]
+        packets = [Packet(f"10.65.0.{c}", f"10.96.0.{n}") for n in numbers for c in range(100)]
+        ends = [outcome.end for outcome in self.router.send(packets)]
+        return [set(ends[start : start + 100]) for start in range(0, len(ends), 100)]
 
 
 @pytest.fixture(params=MODES)
 def node(request: pytest.FixtureRequest, namespace: Namespace) -> Iterator[SmallBufferNode]:
     """Yield a node that hasn't synced yet, once for each proxy mode."""
-    created = namespace.call(SmallBufferNode, request.param)
-    yield created
-    created.monitor.close()
+    with Router(namespace) as router:
+        created = namespace.call(SmallBufferNode, request.param, router)
+        yield created
+        created.monitor.close()
 
 
 def test_split_transactions_produce_the_desired_rules(
@@ -203,10 +194,10 @@ def test_a_restart_interrupts_no_service(
 def test_cleanup_removes_all_rules(node: SmallBufferNode, namespace: Namespace) -> None:
     """Like a sync, cleanup has to keep its transactions within the size limit."""
     namespace.call(node.sync)
-    removed = namespace.call(node.reader.mode.cleanup, backend=None, dry_run=False)
+    removed = namespace.call(node.mode.cleanup, backend=None, dry_run=False)
 
     assert [problem for result in removed for problem in result.problems] == []
-    assert namespace.call(node.reader.mode.proxies, [V4]) == set()
+    assert namespace.call(node.mode.proxies, [V4]) == set()
 
 
 @pytest.mark.parametrize("affinity", ["None", "ClientIP"])

@@ -8,12 +8,18 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from agent.diagnostics.nftables.actual_rules import NftablesRules
+from agent.diagnostics.nftables.json_parser import parse_tables
 from agent.diagnostics.trace.packet import Host, Packet
 from agent.diagnostics.trace.tracer import trace
 from agent.modes.iptables.sync.planner import render
 from agent.state.model import Family
 from tests.support.netns.forked import run_onenth
-from tests.support.netns.nftables_cases import RECORDED_NFTABLES, kube_proxy_commands, load
+from tests.support.netns.nftables_cases import (
+    RECORDED_NFTABLES,
+    kube_proxy_commands,
+    replace_ruleset,
+)
 from tests.support.netns.other_programs import FIREWALLD
 from tests.support.objects import endpoint_slice, port, service
 from tests.support.parity_cases import build, golden_file, load_cases
@@ -24,6 +30,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from agent.testbed.namespaces import Namespace
+
+
+def load(namespace: Namespace, family: Family, commands: str) -> NftablesRules:
+    replace_ruleset(namespace, commands)
+    listing = namespace.run(["nft", "-j", "list", "ruleset"]).stdout
+    return NftablesRules(family, parse_tables(listing))
 
 
 def outcomes(namespace: Namespace, *arguments: str) -> list[dict[str, Any]]:

@@ -15,12 +15,7 @@ import socket
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from msgspec.structs import replace
 
-from agent.diagnostics.failover.reader import read_table
-from agent.diagnostics.failover.saved_table import parse_table
-from agent.diagnostics.reader_interface import Dump
-from agent.state.model import Family
 from agent.testbed.testbed import NODE_IPS
 from tests.support.commands import onenth
 from tests.support.netns.running import NFTABLES
@@ -71,8 +66,6 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str) -> No
             node, "explain", "192.168.0.2:30080"
         )
         rows = as_json(node, "top", "--once", "--interval=0", "--filter=web")["rows"]
-        saved = Dump(node.run(["nft", "-j", "list ruleset"]).stdout, "rules.json")
-        in_kernel = node.call(lambda: read_table(Family.V4))
 
     assert [each for each in report["findings"] if each["kind"] != "route-missing"] == []
     assert report["families"][0]["failover"] == "eject"
@@ -88,8 +81,6 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str) -> No
     assert [each["endpoint"] for each in rows[0]["endpoints"] if each["ejected"]] == [
         f"{dead.ips[0]}:8080"
     ]
-    assert in_kernel is not None
-    assert parse_table(saved, Family.V4) == replace(in_kernel, has_agent=False)
 
 
 def test_cleanup_removes_only_an_unused_table(host: Host) -> None:
