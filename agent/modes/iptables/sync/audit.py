@@ -17,7 +17,7 @@ Rules are compared semantically rather than as text. Failed reads raise ``ReadEr
 from __future__ import annotations
 
 import contextlib
-from itertools import islice, zip_longest
+from itertools import islice, starmap, zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.errors import ReadError
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 _MAX_INDIVIDUAL_READS = 5
 #: How many touched chains to check between two syncs, not counting root chains.
 _MAX_CHAINS_PER_CHECK = 1000
-#: How many chains a full audit checks between two syncs. That takes about 50 ms.
+#: How many chains a full audit checks between two syncs. That takes about 0.1 s.
 _CHAINS_PER_SLICE = 400
 _MIN_SAMPLE_CHAINS = 100
 _TABLES = ("filter", "nat", "mangle")
@@ -214,19 +214,17 @@ class Audit:
 
     def check_all(self) -> Iterator[list[Drift]]:
         """Check every chain regardless of the budgets, and yield the drift in each slice."""
-        chains = self._non_roots()
-        slices = iter(lambda: set(islice(chains, _CHAINS_PER_SLICE)), set())
         if self._kernel.has_notifications:
             yield self._compare(self._roots()) + self._find_stray_chains()
-            yield from map(self._compare, slices)
+            yield from starmap(self._compare, self._slices())
             return
 
         # Legacy can only read whole tables, so all slices share one dump. Syncs make it outdated,
         # which is why the chains that differ from it are compared again at the end.
         dump = parse_table(self._kernel.save("nat"), "nat", {})
         suspects: set[ChainId] = set()
-        for batch in slices:
-            expected = self._expected("nat", {name for _, name in batch} & dump.keys())
+        for batch, owners in self._slices():
+            expected = self._expected("nat", {name for _, name in batch} & dump.keys(), owners)
             suspects |= batch - {
                 ("nat", name) for name, (rules, _) in expected.items() if equal(rules, dump[name])
             }
@@ -294,8 +292,26 @@ class Audit:
         for key in interleave_namespaces(accepted.services):
             yield from (("nat", name) for name, _ in iter_chains(accepted.services.get(key, {})))
 
-    def _expected(self, table: str, names: AbstractSet[str]) -> dict[str, _Expected]:
-        """Return the last applied rules of those of the named chains that should exist."""
+    def _slices(self) -> Iterator[tuple[set[ChainId], set[Key]]]:
+        """Yield the non-root chains in batches, each with the Services that own any of them."""
+        accepted = self._planner.accepted
+        owned: list[tuple[ChainId, Key | None]] = [
+            (("nat", name), key)
+            for key, ports in accepted.services.items()
+            for name, _ in iter_chains(ports)
+        ]
+        owned += [(chain, None) for chain in accepted.shared.keys() - self._roots()]
+        for start in range(0, len(owned), _CHAINS_PER_SLICE):
+            batch = dict(owned[start : start + _CHAINS_PER_SLICE])
+            yield set(batch), set(filter(None, batch.values()))
+
+    def _expected(
+        self, table: str, names: AbstractSet[str], owners: Collection[Key] = ()
+    ) -> dict[str, _Expected]:
+        """Return the last applied rules of those of the named chains that should exist.
+
+        ``owners``, if given, saves searching all other Services for the chains.
+        """
         accepted = self._planner.accepted
         expected = {
             name: _Expected(accepted.shared[table, name])
@@ -305,27 +321,29 @@ class Audit:
         if table == "nat" and any(map(chain_names.is_service_chain, names)):
             expected |= {
                 name: _Expected(rules, key)
-                for key, ports in accepted.services.items()
-                for name, rules in iter_chains(ports)
+                for key in owners or accepted.services
+                for name, rules in iter_chains(accepted.services.get(key, {}))
                 if name in names
             }
         return expected
 
     # Comparing ---------------------------------------------------------------------------
 
-    def _compare(self, chains: Collection[ChainId]) -> list[Drift]:
+    def _compare(self, chains: Collection[ChainId], owners: Collection[Key] = ()) -> list[Drift]:
         drift: list[Drift] = []
         for table in _TABLES:
             if names := {name for owner, name in chains if owner == table}:
-                drift += self._compare_table(table, names)
+                drift += self._compare_table(table, names, owners)
         return drift
 
-    def _compare_table(self, table: str, names: AbstractSet[str]) -> Iterator[Drift]:
+    def _compare_table(
+        self, table: str, names: AbstractSet[str], owners: Collection[Key]
+    ) -> Iterator[Drift]:
         """Yield the drift in the named chains. In a built-in one, only our jumps count."""
         if table in BASE_CHAINS and self._kernel.is_dormant(table):
             yield Drift(table=table, chain=None, what="dormant")
 
-        expected = self._expected(table, names)
+        expected = self._expected(table, names, owners)
         wanted = {name: expected[name].rules if name in expected else () for name in names}
         actual = self._read(table, wanted)
         for (owner, name), jumps in jumps_by_chain(self._planner.rules.node).items():
