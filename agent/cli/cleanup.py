@@ -12,6 +12,7 @@ from agent.kernel.agent_socket import agent_is_running
 from agent.kernel.kube_proxy_status import DEFAULT_METRICS_PORT
 from agent.node import rollback
 from agent.node.cleanup import clean
+from agent.node.probe_leftovers import list_scratch_interfaces
 from agent.text import wrap_paragraph
 
 if TYPE_CHECKING:
@@ -72,9 +73,9 @@ def cleanup(
     """Remove onenth's and kube-proxy's rules from this node.
 
     This covers both IP families, both iptables backends, all kube-proxy modes, and the
-    onenth-failover table. Other programs' rules are left alone, including the kubelet's
-    KUBE-FIREWALL chain. Established connections survive only if another NAT chain, such as the CNI
-    plugin's, remains on the node.
+    onenth-failover and onenth-trace tables. Other programs' rules are left alone, including the
+    kubelet's KUBE-FIREWALL chain. Established connections survive only if another NAT chain, such
+    as the CNI plugin's, remains on the node.
 
     The exit status is 1 if something could not be removed, and 3 if a required privilege is
     missing.
@@ -84,6 +85,11 @@ def cleanup(
     """
     if keep_kube_proxy and (backend or leftovers):
         raise click.UsageError("--keep-kube-proxy can't be combined with --backend or --leftovers")
+    # A killed probe's interface is of no use to anyone, so remove it even if the rules must stay.
+    scratch = list_scratch_interfaces().clean("probes", dry_run=dry_run)
+    if scratch.items or scratch.problems:
+        _print_results([scratch], dry_run=dry_run)
+
     may_remove_active_rules = not (leftovers or keep_kube_proxy)
     if may_remove_active_rules and not force and agent_is_running():
         problem = (

@@ -44,12 +44,12 @@ def tcp_segment(
     addresses = b"".join(ipaddress.ip_address(ip).packed for ip, _ in (source, destination))
     fields = source[1], destination[1], sequence, 0, _TCP_OFFSET, flags, _WINDOW
     pseudo_header = addresses + struct.pack("!HH", _TCP, _TCP_HEADER.size)
-    checksum = _checksum(pseudo_header + _TCP_HEADER.pack(*fields, 0, 0))
+    tcp_checksum = checksum(pseudo_header + _TCP_HEADER.pack(*fields, 0, 0))
     if Family.of(source[0]) is Family.V6:
         header = _IPV6_HEADER.pack(_IPV6_VERSION, _TCP_HEADER.size, _TCP, _HOP_LIMIT)
     else:
         header = _IPV4_HEADER.pack(_IPV4_VERSION_AND_SIZE, _HOP_LIMIT, _TCP)
-    return header + addresses + _TCP_HEADER.pack(*fields, checksum, 0)
+    return header + addresses + _TCP_HEADER.pack(*fields, tcp_checksum, 0)
 
 
 def echo_request(data: bytes, *, is_v6: bool) -> bytes:
@@ -59,11 +59,11 @@ def echo_request(data: bytes, *, is_v6: bool) -> bytes:
     """
     if is_v6:  # the kernel computes the checksum of ICMPv6
         return struct.pack("!B7x", _ECHO_REQUEST_V6) + data
-    checksum = _checksum(struct.pack("!B7x", _ECHO_REQUEST) + data)
-    return struct.pack("!BxH4x", _ECHO_REQUEST, checksum) + data
+    icmp_checksum = checksum(struct.pack("!B7x", _ECHO_REQUEST) + data)
+    return struct.pack("!BxH4x", _ECHO_REQUEST, icmp_checksum) + data
 
 
-def _checksum(data: bytes) -> int:
+def checksum(data: bytes) -> int:
     """Return the Internet checksum of an even number of bytes (RFC 1071)."""
     words: tuple[int, ...] = struct.unpack(f"!{len(data) // 2}H", data)
     return -sum(words) % 0xFFFF

@@ -9,6 +9,7 @@ from agent.errors import ToolMissingError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
 from agent.node.leftovers import list_failover_table, list_unused, unused_proxies
+from agent.node.probe_leftovers import list_trace_table
 from agent.state.model import Family, Proxy
 from agent.sync.takeover import CleanupResult
 
@@ -47,6 +48,8 @@ def clean(
             results.append(leftovers.clean(family.value, dry_run=dry_run))
             failover = list_failover_table(family, only_unused=only_leftovers)
             results.append(failover.clean(family.value, dry_run=dry_run))
+            if not only_leftovers:
+                results.append(list_trace_table(family).clean(family.value, dry_run=dry_run))
     return merge_results(results)
 
 

@@ -22,6 +22,8 @@ COUNTER_INVALID = "ct_state_invalid_dropped_pkts"
 COUNTER_LOCALHOST = "localhost_nps_accepted_pkts"
 #: The nftables table that holds the failover rules, in both iptables and nftables mode.
 FAILOVER_TABLE = "onenth-failover"
+#: The nftables table with which ``explain --connect`` and ``verify --connect`` trace their probes.
+TRACE_TABLE = "onenth-trace"
 
 #: The protocols that a Service can use, with their IANA protocol numbers.
 PROTOCOL_NUMBERS = {"tcp": 6, "udp": 17, "sctp": 132}

@@ -1,0 +1,6 @@
+"""Find out what happens to a connection by sending a real packet and reading the kernel's trace.
+
+A *probe* is a TCP SYN or a UDP datagram that carries a random number, which survives NAT. A table
+of our own turns on ``nftrace`` for probes and their replies, and the kernel then reports each rule
+that they match, whichever program wrote it. No rule is interpreted here.
+"""

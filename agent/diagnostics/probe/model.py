@@ -1,0 +1,205 @@
+"""Probes, plain connections and their results. The kubectl plugin uses these types too."""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
+from agent.state.addresses import is_loopback
+
+#: Maximum number of endpoints that one command connects to.
+MAX_ENDPOINTS = 10
+#: Linux takes three seconds to give up on an ARP or NDP lookup. Wait longer than that, so that a
+#: failed lookup is reported as "unreachable" rather than as a timeout.
+CONNECT_TIMEOUT_SECONDS = 4.0
+#: A port that IANA hasn't assigned, so it should be closed. It serves as a control: if a host
+#: returns an error for this port but not for the port being tested, the tested port is likely open.
+CLOSED_PORT = 4
+#: The bits of a probe's sequence number that identify its *run*: a batch of probes that other nodes
+#: can listen for.
+RUN_MASK = 0xFFFF0000
+
+
+class Origin(enum.Enum):
+    """Where a client is, as seen from the node that sends its probes."""
+
+    NODE = "node"
+    POD = "pod"
+    #: Any other host. Replies to it are dropped before they leave the node.
+    OUTSIDE = "outside"
+
+
+class Source(msgspec.Struct, frozen=True):
+    """The client that a probe is sent as.
+
+    ``ip`` is empty for the node itself, and for an outside client whose address is made up.
+    That address is in the node's own subnet if ``is_neighbor`` is set, and far away otherwise.
+    """
+
+    origin: Origin
+    ip: str = ""
+    is_neighbor: bool = False
+
+    @classmethod
+    def default(cls, destination: Destination) -> Source:
+        """Return who to probe a destination as if the user named no client."""
+        is_external = destination.is_external and not is_loopback(destination.address)
+        return cls(Origin.OUTSIDE if is_external else Origin.NODE)
+
+    @property
+    def is_made_up(self) -> bool:
+        """Whether this is an outside client that doesn't exist."""
+        return self.origin is Origin.OUTSIDE and not self.ip
+
+    @property
+    def label(self) -> str:
+        """The words after "from" in messages, such as ``outside`` or ``10.244.1.5``."""
+        return self.ip or ("outside" if self.is_made_up else "the node")
+
+
+class Probe(msgspec.Struct, frozen=True):
+    """A packet to send.
+
+    ``sequence`` is the TCP sequence number or the UDP payload. It is even, so that the reply's
+    acknowledgment number, which is one higher, differs only in the lowest bit.
+    """
+
+    source: Source
+    destination: Destination
+    sequence: int
+
+
+class Outcome(enum.Enum):
+    """How a probe ended. The values appear in JSON output and must not change."""
+
+    #: A SYN-ACK came back.
+    ACCEPTED = "accepted"
+    #: The probe got through the node, and no reply was expected, as with UDP.
+    FORWARDED = "forwarded"
+    #: An RST came back.
+    REFUSED = "refused"
+    #: The probe got through the node, but no reply came back.
+    NO_REPLY = "no reply"
+    #: A rule stopped the probe or its reply.
+    STOPPED = "stopped"
+    #: The probe or its reply vanished between two hooks, for example for lack of a route.
+    LOST = "lost"
+    #: No rule DNATed a probe for a Service's address.
+    UNTRANSLATED = "untranslated"
+    #: The probe never reached netfilter, which proves nothing about the connection.
+    UNSEEN = "unseen"
+
+
+class Fate(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What one node saw of a probe.
+
+    Attributes:
+        text: A phrase for the user, such as ``dropped by filter FORWARD rule 1``.
+        endpoint: The ``ip:port`` that the probe was addressed to after any DNAT. Empty if a probe
+            for a Service's address wasn't DNATed.
+        rule: The rule that stopped it, as the kernel's tools print it.
+        source_ip: The probe's source IP when it was last seen, which masquerading changes.
+        is_policy: Whether that rule belongs to a known NetworkPolicy implementation.
+        met_policy: Whether the probe passed through such an implementation's rules at all.
+        depends_on_source: Whether a probe from another made-up address got past that rule.
+    """
+
+    outcome: Outcome
+    text: str
+    endpoint: str = ""
+    rule: str = ""
+    source_ip: str = ""
+    is_policy: bool = False
+    met_policy: bool = False
+    depends_on_source: bool = False
+
+    @property
+    def has_cause(self) -> bool:
+        """Whether the probe failed on this node, as opposed to somewhere beyond it."""
+        return self.outcome in {Outcome.STOPPED, Outcome.LOST, Outcome.UNTRANSLATED}
+
+
+class ProbeResult(msgspec.Struct, frozen=True):
+    """A probe that ``node`` sent, and its fate. ``place`` is the node that reported the fate."""
+
+    node: str
+    probe: Probe
+    fate: Fate
+    place: str
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether the probe went straight to an endpoint, rather than through a Service's rules."""
+        return self.probe.destination.kind is DestinationKind.DIRECT
+
+    @property
+    def is_blocked_at_source(self) -> bool:
+        """Whether a rule on the node that sent the probe stopped it or its reply."""
+        return self.fate.outcome is Outcome.STOPPED and self.place == self.node
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether this is evidence that connections fail.
+
+        A health check port that refuses doesn't count, because the agent reports that itself.
+        """
+        if self.probe.destination.kind is DestinationKind.HEALTH_CHECK:
+            return self.fate.has_cause
+        return self.fate.has_cause or self.fate.outcome in {Outcome.REFUSED, Outcome.NO_REPLY}
+
+
+class ConnectResult(enum.Enum):
+    """The outcome of a connection attempt. The values appear in JSON output and must not change."""
+
+    #: The endpoint replied, or its UDP port appears to be open: the host returned no error for that
+    #: port, but did return one for ``CLOSED_PORT``.
+    ACCEPTED = "accepted"
+    #: A TCP RST or an ICMP "port unreachable" error, from either the endpoint or a REJECT rule.
+    REFUSED = "refused"
+    NO_ANSWER = "no answer"
+    #: Any other error, such as a missing route or a failed ARP lookup.
+    UNREACHABLE = "unreachable"
+
+
+class DnsResponse(msgspec.Struct, frozen=True):
+    """A DNS response code, such as ``NXDOMAIN``, and the IPs that the name resolved to."""
+
+    code: str
+    addresses: tuple[str, ...] = ()
+
+
+class Connection(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The result of an ordinary connection from a node straight to an endpoint.
+
+    ``dns`` is the response to a DNS query, or None if there was no query or no response.
+    """
+
+    target: ConnectTarget
+    result: ConnectResult
+    dns: DnsResponse | None = None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the attempt failed. A UDP timeout doesn't count, as servers needn't reply."""
+        is_udp_timeout = (self.target.protocol, self.result) == ("udp", ConnectResult.NO_ANSWER)
+        return self.result is not ConnectResult.ACCEPTED and not is_udp_timeout
+
+
+class ProbeReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a node saw of one run.
+
+    Attributes:
+        fates: The fates of the node's own probes, by sequence number. Probes that couldn't be sent
+            are missing.
+        arrivals: The fates of the other nodes' probes that came through this node.
+        tunnel: How a VXLAN packet with one of the probes in it was stopped, if one was. The trace
+            doesn't show enough of such a packet to tell which probe it carried.
+        skipped: Sentences that say what couldn't be checked, and why.
+    """
+
+    fates: dict[int, Fate] = {}
+    arrivals: dict[int, Fate] = {}
+    tunnel: Fate | None = None
+    skipped: tuple[str, ...] = ()

@@ -1,0 +1,158 @@
+"""Send probes from this node, or make them arrive as if a pod or another host had sent them.
+
+No network namespace is entered. To *inject* a packet, we send it on a scratch veth, whose only tc
+filter redirects it to the ingress of the interface that the client's packets arrive on.
+
+All functions raise KernelError if the kernel refuses, for example without CAP_NET_RAW.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import ipaddress
+import socket
+import struct
+import time
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from pyroute2 import IPRoute, NetlinkError
+
+from agent.diagnostics.probe.model import Origin
+from agent.errors import KernelError, error_from_errno
+from agent.kernel.netlink import FAMILIES
+from agent.kernel.pyroute2_query import query
+from agent.node import probe_leftovers
+from agent.state.model import Family
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    #: Sends an IP packet.
+    Send = Callable[[bytes], object]
+
+_ETHERTYPES = {Family.V4: 0x0800, Family.V6: 0x86DD}
+_ETH_P_ALL = 3
+_ARPHRD_ETHER = 1
+#: The sender's MAC address in packets from outside. It is locally administered, so no host has it.
+_OUTSIDE_MAC = "02:00:00:00:00:01"
+#: Makes the kernel resolve a neighbor, as if it had a packet to send (``linux/neighbour.h``).
+_NTF_USE = 1
+_NEIGHBOR_SECONDS = 1.0
+#: Asks for the routing table entry itself, which has the real interface of a local address.
+_RTM_F_FIB_MATCH = 0x2000
+#: The tc handle of a clsact qdisc's egress hook.
+_CLSACT_EGRESS = 0xFFFFFFF3
+
+
+class Ingress(NamedTuple):
+    """The index of the interface on which a client's packets arrive, and their MAC addresses."""
+
+    interface: int
+    macs: bytes
+
+
+@contextlib.contextmanager
+def local_sender(destination: str) -> Iterator[Send]:
+    """Yield a function that sends packets as a process on this node would."""
+
+    def send(packet: bytes) -> None:
+        # Sending fails if the packet is dropped, in which case the trace shows where.
+        with contextlib.suppress(OSError):
+            raw.sendto(packet, (destination, 0))
+
+    with _open_socket(FAMILIES[Family.of(destination)], socket.IPPROTO_RAW) as raw:
+        yield send
+
+
+@contextlib.contextmanager
+def injector(family: Family, ingress: Ingress) -> Iterator[Send]:
+    """Yield a function that makes packets arrive on an interface."""
+    ethertype = _ETHERTYPES[family]
+    frame_header = ingress.macs + struct.pack("!H", ethertype)
+
+    def redirect(routes: IPRoute) -> None:
+        index = socket.if_nametoindex(name)
+        routes.link("set", index=index, state="up")
+        routes.tc("add", "clsact", index)
+        action = {
+            "kind": "mirred",
+            "direction": "ingress",
+            "action": "redirect",
+            "ifindex": ingress.interface,
+        }
+        # The peer stays down, so the kernel sends nothing of its own that this filter could match.
+        match_all = {"protocol": _ETH_P_ALL, "prio": 1, "target": 1, "keys": ["0x0/0x0+0"]}
+        routes.tc("add-filter", "u32", index, parent=_CLSACT_EGRESS, action=action, **match_all)
+
+    def send(packet: bytes) -> None:
+        try:
+            raw.sendto(frame_header + packet, (name, ethertype))
+        except OSError as error:
+            raise error_from_errno("injecting a packet", error.errno or errno.EIO) from error
+
+    with _open_socket(socket.AF_PACKET, 0) as raw, probe_leftovers.scratch_interface() as name:
+        query("adding a tc filter (sch_ingress, cls_u32, act_mirred)", IPRoute, redirect)
+        yield send
+
+
+def find_ingress(origin: Origin, ip: str, fallback: str) -> Ingress:
+    """Return where packets from a pod or an outside host arrive.
+
+    If there is no route to an outside host, it is assumed to be behind the interface that has the
+    address ``fallback``.
+    """
+
+    def find(routes: IPRoute) -> Ingress:
+        try:
+            (route,) = routes.route("get", dst=ip)
+        except NetlinkError:
+            if origin is Origin.POD:
+                raise
+            (route,) = routes.route("get", dst=fallback, flags=_RTM_F_FIB_MATCH)
+        (link,) = routes.get_links(route.get("oif"))
+        if link["ifi_type"] != _ARPHRD_ETHER:  # such as WireGuard, where mirred drops the header
+            return Ingress(link["index"], bytes(12))
+
+        index, mac = link["index"], _OUTSIDE_MAC
+        if origin is Origin.POD:
+            if route.get("gateway"):
+                raise KernelError(f"{ip} is not directly attached to this node")
+            mac = _resolve_neighbor(routes, index, ip)
+            index = _bridge_port(routes, link, mac)
+        return Ingress(index, bytes.fromhex((link.get("address") + mac).replace(":", "")))
+
+    return query(f"looking up the interface of {ip}", IPRoute, find)
+
+
+def _resolve_neighbor(routes: IPRoute, interface: int, ip: str) -> str:
+    """Return a neighbor's MAC address, sending an ARP or NDP request if it isn't known."""
+    deadline = time.monotonic() + _NEIGHBOR_SECONDS
+    family = FAMILIES[Family.of(ip)]
+    while time.monotonic() < deadline:
+        for entry in routes.get_neighbours(family=family, ifindex=interface):
+            is_same = ipaddress.ip_address(entry.get("dst")) == ipaddress.ip_address(ip)
+            if is_same and entry.get("lladdr"):
+                return str(entry.get("lladdr"))
+        routes.neigh("replace", dst=ip, ifindex=interface, flags=_NTF_USE, state=0)
+        time.sleep(0.05)
+    raise KernelError(f"{ip} does not respond on {socket.if_indextoname(interface)}")
+
+
+def _bridge_port(routes: IPRoute, link: Any, mac: str) -> int:
+    """Return the port that leads to a MAC address if ``link`` is a bridge, or else its index."""
+    index: int = link["index"]
+    if link.get(("linkinfo", "kind")) == "bridge":
+        for entry in routes.fdb("dump"):
+            if (entry.get("lladdr"), entry.get("master")) == (mac, index):
+                return int(entry["ifindex"])
+    return index
+
+
+def _open_socket(family: int, protocol: int) -> socket.socket:
+    try:
+        return socket.socket(family, socket.SOCK_RAW, protocol)
+    except PermissionError as error:
+        raise KernelError("the container lacks the NET_RAW capability") from error
+    except OSError as error:
+        raise error_from_errno("opening a raw socket", error.errno or errno.EIO) from error
