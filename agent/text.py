@@ -8,16 +8,14 @@ from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
-    from fractions import Fraction
 
 T = TypeVar("T")
 K = TypeVar("K")
 
 WIDTH = 80
 MAX_NAMES = 3
-#: Longer lines and paragraphs are truncated, because they may quote an untrusted dump.
+#: Longer lines and paragraphs are truncated, because they may quote untrusted objects.
 MAX_PARAGRAPH_CHARS = 4000
-_MAX_SIMPLE_DENOMINATOR = 9
 #: A password can contain an unescaped slash. So an ``@`` only counts as part of the path if the URL
 #: starts with a well-formed host and port.
 _USERINFO = re.compile(r"^(?!\s*(?:\w+://)?(?:[\w.-]+|\[.*\])(?::\d+)?/)(\s*\w+://|).*@", re.DOTALL)
@@ -64,12 +62,6 @@ def truncate(text: str, limit: int = 600, *, keep_end: bool = False) -> str:
 def printable(text: str) -> str:
     """Backslash-escape unprintable characters so that they can't control the terminal."""
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
-
-
-def probability_text(probability: Fraction) -> str:
-    """Format a probability as a fraction if it is simple (1/12, 2/3), or else as a decimal."""
-    is_simple = probability.numerator == 1 or probability.denominator <= _MAX_SIMPLE_DENOMINATOR
-    return str(probability) if is_simple else f"{float(probability):.4g}"
 
 
 def wrap_paragraph(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -10,10 +11,11 @@ import click
 import yaml
 
 from agent.config.value_types import parse_duration
+from agent.errors import InspectionError, KernelError, ReadError
 from agent.text import MAX_PARAGRAPH_CHARS, printable, truncate, wrap_paragraph
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
 C = TypeVar("C", bound="Callable[..., Any]")
 
@@ -24,14 +26,6 @@ EXIT_HOST_ERROR = 3
 #: Exit codes of diagnostic commands such as ``verify``. ``EXIT_FINDINGS`` means that the command
 #: found a problem or a difference.
 EXIT_OK, EXIT_FINDINGS, EXIT_CANNOT_INSPECT = range(3)
-#: The settings that say where Services come from and which node this is. To keep their ``--help``
-#: short, ``explain`` lists only these settings.
-DESIRED_STATE_SETTINGS = (
-    "clientConnection.kubeconfig",
-    "apiServer",
-    "manifests",
-    "hostnameOverride",
-)
 
 output_option = click.option(
     "-o",
@@ -105,6 +99,15 @@ def print_styled(text: str, *, nl: bool = True) -> None:
     """
     color = True if os.environ.get("FORCE_COLOR") else None
     click.echo(text, nl=nl, color=False if os.environ.get("NO_COLOR") else color)
+
+
+@contextlib.contextmanager
+def exit_on_read_error(subject: str = "rules") -> Iterator[None]:
+    """Turn an error in reading from the kernel into a Failure with exit status 2."""
+    try:
+        yield
+    except (InspectionError, KernelError, ReadError) as error:
+        raise Failure(f"cannot read the {subject}: {error}", EXIT_CANNOT_INSPECT) from error
 
 
 def print_notes(*notes: str) -> None:

@@ -26,7 +26,7 @@ COMMANDS = {
     "completion": "Print a shell completion script.",
     "config": "Print every setting with its value and source.",
     "demo": "Demonstrate onenth in network namespaces.",
-    "explain": "Show the endpoints that a packet can reach, and why.",
+    "explain": "Show a Service's rules, and what they do with real packets.",
     "init": "Write the kernel settings that need a privileged container.",
     "render": "Render manifests as input for iptables-restore or nft.",
     "run": "Run the agent.",
@@ -35,6 +35,8 @@ COMMANDS = {
     "verify": "Have the running agent audit and repair its rules.",
     "version": "Print the versions of onenth, Python, tools and libraries.",
 }
+#: Commands that only the kubectl plugin runs.
+HIDDEN_COMMANDS = ("inspect",)
 _OPTION_WITHOUT_VALUE = re.compile(r"-A|--all-namespaces|-h|--help|-\w.+|--.*=.*")
 _SHORT_OPTION_WITH_EQUALS = re.compile(r"-[nlo]=")
 
@@ -113,7 +115,10 @@ class Commands(KubectlGroup):
 
 @click.group(
     cls=Commands,
-    commands=[click.Command(name, help=summary) for name, summary in COMMANDS.items()],
+    commands=[
+        *(click.Command(name, help=summary) for name, summary in COMMANDS.items()),
+        *(click.Command(name, hidden=True) for name in HIDDEN_COMMANDS),
+    ],
     context_settings={
         "help_option_names": ["-h", "--help"],
         "max_content_width": 80,

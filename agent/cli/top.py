@@ -21,6 +21,7 @@ from agent.cli.common import (
     Failure,
     Seconds,
     backend_option,
+    exit_on_read_error,
     family_option,
     namespace_option,
     output_option,
@@ -31,7 +32,6 @@ from agent.config.click_options import default_config
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.top.meter import ConnectionMeter, Reading
 from agent.diagnostics.top.reader import detect_reader
-from agent.errors import KernelError, ReadError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.model import Algorithm, Family
 from agent.text import in_namespace
@@ -252,7 +252,7 @@ def top(
         raise click.UsageError("--interval 0 needs --once")
 
     families = (Family(family),) if family else tuple(Family)
-    with _exit_on_read_error():
+    with exit_on_read_error("counters"):
         reader = detect_reader(default_config().with_backend(backend), SubprocessRunner())
         if isinstance(reader, Absence):
             raise Failure(f"{reader}, and top only reads onenth's counters", EXIT_CANNOT_INSPECT)
@@ -279,14 +279,6 @@ def top(
 
     text = (line for line, _ in lines(screen, endpoints=endpoints))
     print_result(output, heading | msgspec.to_builtins(screen), text)
-
-
-@contextlib.contextmanager
-def _exit_on_read_error() -> Iterator[None]:
-    try:
-        yield
-    except (KernelError, ReadError) as error:
-        raise Failure(f"cannot read the counters: {error}", EXIT_CANNOT_INSPECT) from error
 
 
 def _print_update(output: str, result: dict[str, Any]) -> None:

@@ -14,18 +14,23 @@ from agent.cli.common import (
     EXIT_OK,
     Failure,
     Seconds,
+    exit_on_read_error,
     namespace_option,
     output_option,
     print_notes,
     print_result,
 )
+from agent.config.loader import settings_options
+from agent.diagnostics.firewalls import add_probes
 from agent.diagnostics.verify import FamilySummary, Verification, verify_node
 from agent.errors import InspectionError
+from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.text import group_by, in_namespace, pluralize, wrap_paragraph
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from agent.config.loader import LoadedConfig
     from agent.node.findings import Finding
 
 
@@ -38,6 +43,8 @@ def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:
     if report.watches:
         ages = ", ".join(f"{kind} {seconds} s ago" for kind, seconds in report.watches.items())
         yield from wrap_paragraph(f"last heard from the API server: {ages}", 0, 2)
+    if report.probed:
+        yield from wrap_paragraph(f"probed: {', '.join(report.probed)}", 0, 2)
     for text in report.not_checked:
         yield from wrap_paragraph(f"not checked: {text}", 0, 2)
 
@@ -79,6 +86,9 @@ def _finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
 @output_option
 @namespace_option
 @click.option(
+    "--connect", is_flag=True, help="Also probe a few Services and node ports, to test firewalls."
+)
+@click.option(
     "--limit",
     type=click.IntRange(min=0),
     default=50,
@@ -92,7 +102,10 @@ def _finding_lines(findings: Sequence[Finding]) -> Iterator[str]:
     show_default=True,
     help="How long to wait for the agent.",
 )
-def verify(*, output: str, namespace: str, limit: int, timeout: float) -> None:
+@settings_options("clusterCIDR")
+def verify(
+    *, loaded: LoadedConfig, output: str, namespace: str, connect: bool, limit: int, timeout: float
+) -> None:
     """Have the running agent audit and repair its rules.
 
     Also checks routes, sysctls, the agent's watches and other proxies' leftovers. Run it as root on
@@ -100,13 +113,16 @@ def verify(*, output: str, namespace: str, limit: int, timeout: float) -> None:
     if they were repaired, and 2 if no agent answers.
 
     \b
-    Example: onenth verify
+    Example: onenth verify --connect
     Example: onenth verify -n shop -o json
     """
     try:
         report = verify_node(timeout)
     except InspectionError as error:
         raise Failure(str(error), EXIT_CANNOT_INSPECT) from error
+    if connect:
+        with exit_on_read_error():
+            add_probes(report, loaded.config, SubprocessRunner())
     report.findings = [item for item in report.findings if in_namespace(item.service, namespace)]
 
     print_notes(*(f"warning: {text}" for text in report.warnings))

@@ -69,6 +69,7 @@ class Verification(msgspec.Struct, kw_only=True):
         backend: The iptables backend (``legacy`` or ``nft``), or ``nftables`` in nftables mode.
         watches: For each watched resource kind, the seconds since the agent last heard from the API
             server. Empty if the agent reads manifests.
+        probed: With ``--connect``, the destinations that probes were sent to.
         warnings: Possible problems that don't fail the check.
         not_checked: Descriptions of what the check couldn't cover.
     """
@@ -78,6 +79,7 @@ class Verification(msgspec.Struct, kw_only=True):
     backend: str
     families: list[FamilySummary] = []
     watches: dict[str, int] = {}
+    probed: list[str] = []
     findings: list[Finding] = []
     warnings: list[str] = []
     not_checked: list[str] = []

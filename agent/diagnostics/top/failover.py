@@ -5,17 +5,20 @@ A missing table or set counts as empty. A failed netlink request raises KernelEr
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import math
+from typing import TYPE_CHECKING, NamedTuple
 
-from agent.diagnostics.top.refusals import Refusals, find_refusals
 from agent.failover import sets
 from agent.failover.kernel.table import read_keys
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Mapping
 
     from agent.failover.sets import SetKey
     from agent.state.model import Family
+
+#: A destination is only reported as refusing if it has accepted no connection for this long.
+_MIN_SECONDS_SINCE_ACCEPT = 5.0
 
 
 def read_refusals(family: Family, seconds: float) -> Refusals:
@@ -43,3 +46,45 @@ def retryable_connections(family: Family) -> Collection[SetKey]:
     Each key is ``(client IP, client port, destination IP, destination port)``.
     """
     return read_keys(family, sets.CONNECTING.name, (str, int, str, int))
+
+
+class Refusals(NamedTuple):
+    """The endpoints and destinations that are currently refusing connections.
+
+    Attributes:
+        endpoints: ``(destination IP, destination port, endpoint IP)`` for each endpoint whose last
+            reply to a SYN was an RST or an ICMP "unreachable" error.
+        destinations: ``(IP, port)`` for each destination that appears to refuse all connections.
+            One of its endpoints has refused, and the last accepted connection (if any) was both
+            before that refusal and over five seconds ago. The destination may still have healthy
+            endpoints that no client has tried.
+    """
+
+    endpoints: frozenset[tuple[str, int, str]] = frozenset()
+    destinations: frozenset[tuple[str, int]] = frozenset()
+
+
+def find_refusals(
+    refusing: Mapping[SetKey, float], known_good: Mapping[SetKey, float], seconds: float
+) -> Refusals:
+    """Return the refusals that happened in the last ``seconds``.
+
+    The two mappings hold the ``refusing`` set (endpoints that refused a connection) and the
+    ``known-good`` set (destinations that accepted one). Each maps a set key to the seconds until it
+    expires.
+    """
+    endpoints = set()
+    destinations = set()
+    for key, ttl in refusing.items():
+        age = sets.REFUSING.seconds - ttl
+        if key and age <= seconds:
+            address, port = destination = str(key[0]), int(key[1])
+            endpoints.add((address, port, str(key[2])))
+
+            # Accepted connections refresh a known-good element at most once every 1.5 s
+            # (``ACCEPTING.seconds``). Subtract that interval from the element's age, since another
+            # connection may have been accepted after the last refresh.
+            known_good_age = sets.KNOWN_GOOD.seconds - known_good.get(destination, -math.inf)
+            if known_good_age - sets.ACCEPTING.seconds > max(age, _MIN_SECONDS_SINCE_ACCEPT):
+                destinations.add(destination)
+    return Refusals(frozenset(endpoints), frozenset(destinations))

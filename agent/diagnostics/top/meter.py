@@ -14,11 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.diagnostics.top.failover import (
-    ejected_endpoints,
-    read_refusals,
-    retryable_connections,
-)
+from agent.diagnostics.top.failover import ejected_endpoints, read_refusals, retryable_connections
 from agent.diagnostics.top.statistics import ConnectionStats, Row
 from agent.errors import KernelError
 from agent.kernel import sysctl

@@ -1,0 +1,31 @@
+"""``onenth inspect``: a hidden command, through which the kubectl plugin queries a node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from agent.cli.common import exit_on_read_error
+from agent.config.loader import settings_options
+from agent.diagnostics.inspection import inspect_node
+from agent.diagnostics.node_report import NodeRequest
+from agent.kernel.subprocess_runner import SubprocessRunner
+
+if TYPE_CHECKING:
+    from agent.config.loader import LoadedConfig
+
+
+@click.command(hidden=True)
+@click.argument("request")
+@settings_options("iptables.backend")
+def inspect(*, loaded: LoadedConfig, request: str) -> None:
+    """Answer a JSON request from kubectl onenth. The format changes between versions."""
+    try:
+        decoded = msgspec.json.decode(request, type=NodeRequest)
+    except msgspec.DecodeError as error:
+        raise click.BadParameter(str(error), param_hint="REQUEST") from error
+    with exit_on_read_error():
+        report = inspect_node(decoded, loaded.config, SubprocessRunner())
+    click.echo(msgspec.json.encode(report))

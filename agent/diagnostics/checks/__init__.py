@@ -1,1 +1,0 @@
-"""Checks and result types that apply to every proxy mode. Nothing here performs I/O."""

@@ -1,1 +1,0 @@
-"""The logic behind the diagnostic commands, without option parsing or terminal output."""

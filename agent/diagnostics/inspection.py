@@ -1,0 +1,206 @@
+"""Carry out a ``NodeRequest``: send probes and connections, and read rules, routes and sysctls."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from agent.diagnostics.node_report import NodeReport
+from agent.diagnostics.probe.connect import connect
+from agent.diagnostics.probe.model import MAX_ENDPOINTS, Origin, ProbeReport
+from agent.diagnostics.probe.prober import send_probes
+from agent.diagnostics.programmed import Absence
+from agent.diagnostics.target import DestinationKind
+from agent.diagnostics.top.failover import ejected_endpoints
+from agent.diagnostics.top.reader import detect_reader
+from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface, list_node_addresses
+from agent.kernel.routes import source_ip_for
+from agent.nft.chain import MAX_COMMENT
+from agent.node.findings import Finding, FindingKind
+from agent.node.kernel_queries import LIVE_KERNEL
+from agent.node.kernel_settings import (
+    BRIDGE_SETTINGS,
+    ForwardedClient,
+    check_bridges,
+    check_kernel_settings,
+)
+from agent.node.pod_routes import check_pod_routes
+from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, parse_cidr, split_endpoint
+from agent.state.model import Family
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from agent.config.settings import Config
+    from agent.diagnostics.node_report import NodeRequest
+    from agent.diagnostics.probe.model import Connection, Source
+    from agent.diagnostics.programmed import ProgrammedDestination
+    from agent.diagnostics.target import ConnectTarget
+    from agent.diagnostics.top.reader import RuleReader
+    from agent.kernel.subprocess_runner import Runner
+
+
+def inspect_node(request: NodeRequest, config: Config, runner: Runner) -> NodeReport:
+    """Answer a request. The rules are read last, because probes can get a dead node ejected.
+
+    Raises:
+        ReadError, KernelError: The rules or routes can't be read.
+    """
+    report = send_traffic(request, config, runner)
+    if not (request.service or request.destinations):
+        return report
+    return add_rules(report, request, config, detect_reader(config, runner))
+
+
+def send_traffic(request: NodeRequest, config: Config, runner: Runner) -> NodeReport:
+    """Wait for the request's delay, and then send its probes, connections and queries at once."""
+    start = time.monotonic() + (request.delay or 0)
+
+    def wait() -> None:
+        time.sleep(max(0, start - time.monotonic()))
+
+    def connect_later(target: ConnectTarget, name: str = "") -> Connection:
+        wait()
+        return connect(target, name)
+
+    with ThreadPoolExecutor(3 * MAX_ENDPOINTS, "connect") as pool:
+        connections = pool.map(connect_later, request.connections)
+        answers = pool.map(lambda ip: connect_later(ip, request.dns_name), request.dns_servers)
+        probes = ProbeReport()
+        if request.probes or request.listen:
+            probes = _probe(request, config, runner)
+        wait()
+        return NodeReport(
+            probes=probes,
+            connections=tuple(connections),
+            answers=tuple(answers),
+            has_cilium=has_interface(CILIUM_INTERFACE),
+            min_sync_period=config.min_sync_period or 0,
+        )
+
+
+def _probe(request: NodeRequest, config: Config, runner: Runner) -> ProbeReport:
+    """Send the probes, giving those for a node port one of this node's IPs."""
+    local_ips = [address.ip for address in list_node_addresses()]
+    probes = []
+    skipped = []
+    for probe in request.probes:
+        destination = probe.destination
+        if destination.is_on_node and not destination.address:
+            ip = _node_port_ip(destination.family, request.node_ips, local_ips, config)
+            destination = replace(destination, address=ip)
+        from_outside = probe.source.origin is Origin.OUTSIDE
+        is_elsewhere = destination.is_on_node and destination.address not in local_ips
+        if not destination.address or (from_outside and is_elsewhere):
+            skipped.append(f"{destination.label} was not probed: the node has no such address.")
+        else:
+            probes.append(replace(probe, destination=destination))
+
+    report = send_probes(runner, request.run, probes, delay=request.delay, listen=request.listen)
+    return replace(report, skipped=tuple(dict.fromkeys((*report.skipped, *skipped))))
+
+
+def _node_port_ip(
+    family: Family, node_ips: Sequence[str], local_ips: Sequence[str], config: Config
+) -> str:
+    """Return a local IP on which node ports should be served, or "" if there is none."""
+    preferred = (*config.node_ips, *node_ips, source_ip_for(EXAMPLE_EXTERNAL_IPS[family]))
+    usable = [ip for ip in local_ips if not ip.startswith(("127.", "::1", "fe80:"))]
+    ips = [ip for ip in (*preferred, *usable) if ip in usable and Family.of(ip) is family]
+
+    cidrs = filter(None, map(parse_cidr, config.node_port_addresses))
+    ranges = [cidr for cidr_family, cidr in cidrs if cidr_family is family]
+    allowed = [ip for ip in ips if any(contains(cidr, ip) for cidr in ranges)]
+    return next(iter(allowed or ips), "")
+
+
+def add_rules(
+    report: NodeReport, request: NodeRequest, config: Config, reader: RuleReader | Absence
+) -> NodeReport:
+    """Add the requested rules to a report, with the ejections and findings that concern them.
+
+    Raises:
+        ReadError, KernelError: The rules or routes can't be read.
+    """
+    families = {destination.family for destination in request.destinations} or set(Family)
+    rules = {}
+    ejected: dict[str, list[str]] = {}
+    findings: list[Finding] = []
+    for family in filter(families.__contains__, Family):
+        direct = (each for each in request.destinations if each.kind is DestinationKind.DIRECT)
+        ips = {each.address for each in direct if each.family is family}
+        if not isinstance(reader, Absence):
+            rules[family] = reader.destinations(family, _selector(request, family))
+            ejected |= ejected_endpoints(family)
+            for rule in rules[family]:
+                ips.update(
+                    split_endpoint(each)[0] for each in rule.endpoints | rule.local_endpoints
+                )
+        clients = (each for each in request.clients if not each.ip or Family.of(each.ip) is family)
+        if ips:
+            findings += _check_kernel(config, family, sorted(ips), next(clients, None))
+
+    absence = reader if isinstance(reader, Absence) else None
+    return replace(report, absence=absence, rules=rules, ejected=ejected, findings=tuple(findings))
+
+
+def _selector(request: NodeRequest, family: Family) -> Callable[[ProgrammedDestination], bool]:
+    """Return a function that tells whether a request asks for a rule."""
+    keys = {destination.key for destination in request.destinations}
+
+    def is_requested(rule: ProgrammedDestination) -> bool:
+        if request.service and rule.service.partition(":")[0] == request.service[:MAX_COMMENT]:
+            return True
+        matches = itertools.product((rule.port, 0), (rule.protocol, ""))
+        return any((family, rule.address, *match) in keys for match in matches)
+
+    return is_requested
+
+
+def _check_kernel(
+    config: Config, family: Family, endpoints: Sequence[str], client: Source | None
+) -> Iterator[Finding]:
+    """Report the routes and sysctls that keep a client, or all pods, from reaching endpoint IPs."""
+    kernel = LIVE_KERNEL.with_routes_to(endpoints)
+    forwarded = None
+    if client is None or client.origin is not Origin.NODE:
+        forwarded = ForwardedClient((client and client.ip) or EXAMPLE_EXTERNAL_IPS[family])
+    yield from check_kernel_settings(kernel, family, endpoints, forwarded)
+    yield from check_pod_routes(kernel, family, endpoints, config.cluster_cidr)[0]
+
+    # Replies between two pods on a bridge only pass through the node if it masqueraded the request.
+    bridged: Sequence[str] = endpoints if client is None else ()
+    if client and client.origin is Origin.POD and (bridge := kernel.route(client.ip)):
+        bridged = [ip for ip in endpoints if ip != client.ip and kernel.route(ip) == bridge]
+        if client.ip in endpoints:
+            yield from _check_hairpin(family, client.ip, bridge)
+    if not config.iptables.masquerade_all:
+        yield from check_bridges(kernel, family, bridged)
+
+
+def _check_hairpin(family: Family, pod: str, bridge: str) -> Iterator[Finding]:
+    """Report a bridge port that keeps the pod with IP ``pod`` from reaching itself via a Service.
+
+    With br_netfilter, the DNATed packet stays on the bridge and must leave by the port it arrived
+    on, which requires hairpin mode. Without br_netfilter, the node routes the packet, so hairpin
+    mode doesn't matter.
+
+    A promiscuous bridge needs hairpin mode too. Although such a bridge passes the packet up to the
+    node's IP stack, ``br_nf_local_in`` detaches the conntrack entry that NAT depends on.
+    """
+    kernel = LIVE_KERNEL
+    name, option = BRIDGE_SETTINGS[family]
+    if not (kernel.setting(name) or kernel.setting(f"/sys/class/net/{bridge}/bridge/{option}")):
+        return
+
+    if port := kernel.port_without_hairpin(bridge, pod):
+        text = f"hairpin mode is off on port {port} of {bridge}, so {pod} cannot reach itself"
+        fix = (
+            "on, with hairpinMode in the CNI plugin's configuration; to fix only this pod, run"
+            f" 'ip link set {port} type bridge_slave hairpin on' on the node"
+        )
+        yield Finding(kind=FindingKind.KERNEL_SETTING, family=family, text=text, expected=fix)

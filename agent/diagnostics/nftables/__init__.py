@@ -1,1 +1,0 @@
-"""Read, evaluate and verify nftables rules. Only ``reader`` and ``mode_reader`` perform I/O."""

@@ -1,0 +1,84 @@
+"""What ``explain`` asks of a node, and the node's answer.
+
+The kubectl plugin sends a request as JSON to ``onenth inspect``. ``onenth explain`` handles its own
+requests in the same way.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.diagnostics.probe.model import Connection, Probe, ProbeReport, Source
+from agent.diagnostics.programmed import Absence, ProgrammedDestination
+from agent.diagnostics.target import ConnectTarget, Destination
+from agent.node.findings import Finding
+from agent.state.model import Family
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+class NodeRequest(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The work for one node. It waits for ``delay`` seconds, sends everything, and reads its rules.
+
+    Attributes:
+        service: The ``namespace/name`` of a Service whose rules to report.
+        destinations: Other destinations whose rules to report, and whose routes and sysctls to
+            check. A port of 0 or an empty protocol matches any.
+        clients: Who connects to them, with one entry per IP. Empty means any client.
+        node_ips: The node's addresses according to its Node object, for probing node ports.
+        delay: None in the first round.
+        run: The number of the run that the probes belong to.
+        listen: Whether to report on other nodes' probes of the same run.
+        connections: The endpoints to connect to.
+        dns_servers: The servers to query for ``dns_name``.
+    """
+
+    service: str = ""
+    destinations: tuple[Destination, ...] = ()
+    clients: tuple[Source, ...] = ()
+    node_ips: tuple[str, ...] = ()
+    delay: float | None = None
+    run: int = 0
+    probes: tuple[Probe, ...] = ()
+    listen: bool = False
+    connections: tuple[ConnectTarget, ...] = ()
+    dns_servers: tuple[ConnectTarget, ...] = ()
+    dns_name: str = ""
+
+
+class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A node's answer to a ``NodeRequest``.
+
+    Attributes:
+        absence: Why there are no rules of onenth's to read, or None if there are.
+        rules: The requested destinations that the rules have, by IP family.
+        ejected: Maps cluster IPs to the endpoint IPs that failover avoids, because their node is
+            unreachable.
+        findings: The routes and sysctls that would break connections to those destinations.
+        answers: The results of the DNS queries.
+        has_cilium: Whether Cilium runs here. It selects endpoints for pods before the rules can.
+        min_sync_period: The agent's ``minSyncPeriod`` in seconds, or 0 for ``auto``.
+    """
+
+    absence: Absence | None = None
+    rules: dict[Family, list[ProgrammedDestination]] = {}
+    ejected: dict[str, list[str]] = {}
+    findings: tuple[Finding, ...] = ()
+    probes: ProbeReport = ProbeReport()
+    connections: tuple[Connection, ...] = ()
+    answers: tuple[Connection, ...] = ()
+    has_cilium: bool = False
+    min_sync_period: float = 0.0
+
+
+def repeated_findings(first: Iterable[Finding], second: Iterable[Finding]) -> tuple[Finding, ...]:
+    """Return the findings of a second round that the first one had too.
+
+    A deleted pod's route disappears before its endpoint does, so a missing route only counts as
+    repeated if it is missing for the same endpoint.
+    """
+    earlier = {subject for finding in first for subject in finding.endpoints or [finding.text]}
+    return tuple(f for f in second if not earlier.isdisjoint(f.endpoints or [f.text]))

@@ -1,1 +1,0 @@
-"""Simulate a packet's path through iptables and nftables rules. This package does no I/O."""
