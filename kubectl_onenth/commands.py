@@ -12,19 +12,19 @@ from agent import __version__
 from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds
 from agent.cli.main import KubectlGroup
 from agent.cluster.objects import Key
-from agent.diagnostics.checks.connections import MAX_ENDPOINTS
-from agent.diagnostics.checks.explain_target import PROTOCOLS, TargetError, parse_target
+from agent.diagnostics.probe.model import MAX_ENDPOINTS
+from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
 from agent.state.addresses import parse_ip
 from kubectl_onenth import node_commands
 from kubectl_onenth.completions import SENDERS, complete_senders, complete_services
-from kubectl_onenth.explain.collect.connecting import MAX_CLIENT_NODES
-from kubectl_onenth.explain.facts.request import ExplainRequest
+from kubectl_onenth.explain.facts import ExplainRequest
+from kubectl_onenth.explain.probe import MAX_CLIENT_NODES
 from kubectl_onenth.explain.steps import explain_target
 from kubectl_onenth.options import all_namespaces_option, cluster_options
 from kubectl_onenth.reports.cluster_report import OverallResult
 
 if TYPE_CHECKING:
-    from agent.diagnostics.checks.explain_target import ExplainTarget
+    from agent.diagnostics.target import ExplainTarget
     from kubectl_onenth.options import Invocation
     from kubectl_onenth.reports.cluster_report import ClusterReport
 
@@ -54,70 +54,73 @@ def plugin() -> None:
 @click.argument("target", shell_complete=complete_services)
 @click.option(
     "--from",
-    "sender",
+    "client",
     metavar="CLIENT",
     default="",
     shell_complete=complete_senders,
-    help="pod/NAME also checks that pod's NetworkPolicies and DNS. Other values: pod, node,"
-    " outside or an IP address. Default: pod, or outside for external addresses.",
+    help="pod/NAME, node, outside or an IP address. Default: the nodes, or outside for node ports"
+    " and external addresses. For a pod, its DNS is checked too.",
 )
 @click.option(
     "--proto",
     type=click.Choice(PROTOCOLS),
-    help="Protocol. Default: inferred from the target's rules.",
+    help="Check only this protocol.",
 )
 @click.option(
     "--connect",
     is_flag=True,
-    help=f"Also connect to up to {MAX_ENDPOINTS} endpoints, from their own nodes and from up"
-    f" to {MAX_CLIENT_NODES} others. Sends no data, apart from DNS queries.",
+    help=f"Send probes as the client, and name the rule that stops them. Also connect to up to"
+    f" {MAX_ENDPOINTS} endpoints, from their own nodes and from up to {MAX_CLIENT_NODES} others.",
 )
 @cluster_options
 def explain(
-    invocation: Invocation, *, target: str, sender: str, proto: str | None, connect: bool
+    invocation: Invocation, *, target: str, client: str, proto: str | None, connect: bool
 ) -> None:
-    """Show what each node does with a new connection.
+    """Find out why connections to a Service fail.
 
     TARGET is a Service (svc/web, shop/web, web.shop.svc), an IP address or a node port number.
-    Without :PORT, all ports are checked. Nodes with the same result are grouped together. The
-    Service's pods and NetworkPolicies are checked too. If there is a problem, the first line of
-    output gives the cause.
+    Without :PORT, all ports are checked. The command checks the Service and its pods, and compares
+    each node's rules with them. With --connect, it also sends real packets. If there is a problem,
+    the first line of output gives the cause.
 
     \b
     Example: kubectl onenth explain svc/web -n shop --connect
-    Example: kubectl onenth explain svc/web --from pod/client
+    Example: kubectl onenth explain svc/web --from pod/client --connect
     """
     parsed = _parse_target(target, invocation.namespace, proto or "")
-    pod = _POD.fullmatch(sender)
+    pod = _POD.fullmatch(client)
     has_node_filter = bool(invocation.node_names or invocation.selector)
     if pod and has_node_filter:
         raise click.UsageError("--from pod/NAME selects the nodes itself; omit --node and -l")
-    if not (pod or sender in {"", *SENDERS} or parse_ip(sender)):
-        problem = f"{sender!r} is not pod/NAME, pod, node, outside or an address"
+    if not (pod or client in {"", *SENDERS} or parse_ip(client)):
+        problem = f"{client!r} is not pod/NAME, node, outside or an address"
         raise click.BadParameter(problem, param_hint="--from")
 
-    client = Key(pod["namespace"] or invocation.namespace, pod["name"]) if pod else sender
-    request = ExplainRequest(parsed, client, invocation.node_names, invocation.selector, connect)
+    source = Key(pod["namespace"] or invocation.namespace, pod["name"]) if pod else client
+    request = ExplainRequest(parsed, source, invocation.node_names, invocation.selector, connect)
     report = explain_target(invocation.agent_runner, request)
     _finish(invocation, report, fail_on_problems=True)
 
 
 @plugin.command
 @all_namespaces_option
+@click.option(
+    "--connect", is_flag=True, help="Also probe a few Services and node ports, to test firewalls."
+)
 @cluster_options
-def verify(invocation: Invocation, *, all_namespaces: bool) -> None:
+def verify(invocation: Invocation, *, all_namespaces: bool, connect: bool) -> None:
     """Have all agents audit their rules, and list each finding once.
 
     The agents repair any rules that other programs have changed. Findings that affect all
     Services on a node are shown regardless of the namespace.
 
     \b
-    Example: kubectl onenth verify -A
+    Example: kubectl onenth verify -A --connect
     """
     namespace = "" if all_namespaces else invocation.namespace
     nodes = invocation.nodes()
     invocation.agent_runner.client.require_namespace(namespace)
-    report = node_commands.verify_nodes(invocation.agent_runner, nodes, namespace)
+    report = node_commands.verify_nodes(invocation.agent_runner, nodes, namespace, connect=connect)
     _finish(invocation, report, fail_on_problems=True)
 
 

@@ -30,7 +30,7 @@ _WITHOUT_FILES = ":4"
 #: API request timeout. It is short because the user's shell is blocked in the meantime.
 _TIMEOUT_SECONDS = 5.0
 #: The ``--from`` values that name a kind of client, rather than a specific pod or IP.
-SENDERS = ("pod", "node", "outside")
+SENDERS = ("node", "outside")
 
 
 def completion_lines(command: click.Command, words: Sequence[str]) -> list[str]:
@@ -86,8 +86,8 @@ def _list_names(
     """
     # Imported lazily: the Kubernetes client takes a second to load, and completing an option name
     # doesn't need it.
-    from agent.diagnostics.kubeconfig import load_context
     from kubectl_onenth.api.cluster_client import ClusterClient
+    from kubectl_onenth.api.kubeconfig import load_context
 
     given = {name: value for name, value in ctx.params.items() if isinstance(value, str)}
     try:

@@ -16,10 +16,7 @@ from kubectl_onenth.objects.nodes import ClusterNode, NodeCommand
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause, decode_json
 from kubectl_onenth.reports.status_report import NodeStatus, status_report
 from kubectl_onenth.reports.top_report import NodeConnections, top_report
-from kubectl_onenth.reports.verify_report import (
-    decode_verification,
-    verify_report,
-)
+from kubectl_onenth.reports.verify_report import decode_verification, verify_report
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -42,16 +39,19 @@ _OBSERVER = NoResponse(
     "onenth is in observe mode, so no agent is running",
     "Only 'kubectl onenth explain' works alongside another proxy.",
 )
+#: How long two rounds of probes can take in both IP families.
+_PROBE_SECONDS = 25.0
 
 
 def verify_nodes(
-    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], namespace: str
+    agent_runner: AgentRunner, nodes: Sequence[ClusterNode], namespace: str, *, connect: bool
 ) -> VerifyReport:
     """Verify each node's rules and report on ``namespace``, or on all namespaces if it is empty."""
     timeout = min(agent_runner.timeout + _AUDIT_SECONDS, _MAX_TIMEOUT_SECONDS)
-    arguments = ["verify", JSON, f"--timeout={timeout:g}"]
+    arguments = ["verify", JSON, f"--timeout={timeout:g}", *(["--connect"] if connect else [])]
+    duration = _AUDIT_SECONDS + (_PROBE_SECONDS if connect else 0)
     responses = _run_on_nodes(
-        agent_runner, nodes, arguments, decode_verification, duration=_AUDIT_SECONDS
+        agent_runner, nodes, arguments, decode_verification, duration=duration
     )
     require_access(responses.values())
     return verify_report(responses, namespace)

@@ -118,8 +118,8 @@ def cluster_options(command: Callable[..., None]) -> Callable[..., None]:
         timeout = request_timeout or _ONE_DAY_SECONDS
         with _exit_on_errors():
             # Import lazily: the Kubernetes client takes a second to load, which would slow --help.
-            from agent.diagnostics.kubeconfig import load_context
             from kubectl_onenth.api.agent_runner import AgentRunner
+            from kubectl_onenth.api.kubeconfig import load_context
 
             selected = load_context(kubeconfig, context)
             agent_runner = AgentRunner(

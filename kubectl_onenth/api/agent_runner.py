@@ -31,7 +31,7 @@ from kubectl_onenth.reports.responses import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.diagnostics.kubeconfig import KubeContext
+    from kubectl_onenth.api.kubeconfig import KubeContext
     from kubectl_onenth.objects.nodes import ClusterNode
 
 T = TypeVar("T")

@@ -17,10 +17,11 @@ from agent.cluster.objects import LABEL_SERVICE_NAME, Key, Kind, Service, identi
 from agent.cluster.source import ApiError, SourceError
 from agent.errors import InspectionError
 from agent.text import truncate
-from kubectl_onenth.objects.kubelet_dns import KubeletDns
-from kubectl_onenth.objects.network_policies import NamespaceObject, NetworkPolicy, Policies
+from kubectl_onenth.objects.dns import KubeletDns
+from kubectl_onenth.objects.network_policies import NetworkPolicy
 from kubectl_onenth.objects.nodes import NodeObject
 from kubectl_onenth.objects.pod_object import PodObject
+from kubectl_onenth.objects.readiness import EventObject
 from kubectl_onenth.objects.service_facts import ServiceFacts, ServiceWithSelector, SliceWithPods
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
     from kubernetes.client import ApiClient
 
-    from agent.diagnostics.kubeconfig import KubeContext
+    from kubectl_onenth.api.kubeconfig import KubeContext
 
 T = TypeVar("T")
 
@@ -44,6 +45,7 @@ _REMEDIES: dict[int, str] = {
 }
 _PODS = Resource("v1", "pods")
 _NAMESPACES = Resource("v1", "namespaces")
+_EVENTS = Resource("v1", "events")
 _POLICIES = Resource("networking.k8s.io/v1", "networkpolicies")
 #: Limits for fetching a kubelet's ``/configz``. They are tight because the data is optional.
 _KUBELET_TIMEOUT_SECONDS = 5.0
@@ -160,10 +162,14 @@ class ClusterClient(Client):
         if not exists:
             raise InspectionError(f"there is no namespace {name}. Correct -n, or use -A for all.")
 
-    def policies(self) -> Policies:
-        """Return all NetworkPolicies, along with the namespace labels needed to evaluate them."""
-        policies = self._list(_POLICIES, "", NetworkPolicy)
-        return Policies(policies, self._list(_NAMESPACES, "", NamespaceObject) if policies else ())
+    def policies(self, namespace: str) -> list[NetworkPolicy]:
+        """Return the NetworkPolicies in a namespace."""
+        return self._list(_POLICIES, namespace, NetworkPolicy)
+
+    def warnings(self, pod: PodObject) -> list[EventObject]:
+        """Return the Warning Events about a pod, and about any earlier pod of the same name."""
+        selector = f"type=Warning,involvedObject.kind=Pod,involvedObject.name={pod.name}"
+        return self._list(_EVENTS, pod.namespace, EventObject, field_selector=selector)
 
     def kubelet_dns(self, node: str) -> KubeletDns:
         """Return the DNS settings of a node's kubelet, or empty settings if they can't be read.

@@ -21,7 +21,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 import websocket
 
-from agent.diagnostics.checks.connections import CLOSED_PORT
+from agent.diagnostics.probe.model import CLOSED_PORT
 from agent.errors import InspectionError
 from agent.text import truncate
 from kubectl_onenth.api.cluster_client import LOGIN_REMEDY, PERMISSIONS_REMEDY

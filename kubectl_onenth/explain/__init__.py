@@ -1,8 +1,10 @@
-"""``kubectl onenth explain``, which diagnoses a Service in three steps (see ``steps.py``).
+"""``kubectl onenth explain``, which diagnoses a Service in these steps (see ``steps.py``).
 
-1. ``collect/`` queries the API server and the nodes, and fills in the data types from ``facts/``.
-2. ``checks/`` draws conclusions from those facts, with one module per topic.
-3. ``output/`` picks the verdict (the one-line summary) and formats the report.
+1. ``read.py`` reads the API objects, and returns them as ``Facts``.
+2. ``probe.py`` asks the nodes for their rules, has them send probes, and returns ``Evidence``.
+3. ``checks/`` draws conclusions from both, with one module per topic.
+4. If anything failed, the steps are repeated, and only the failures that recur are kept.
+5. ``report.py`` picks the verdict (the one-line summary) and formats the report.
 
-Only the first step performs I/O.
+Only the first two steps perform I/O.
 """

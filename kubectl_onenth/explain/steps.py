@@ -1,91 +1,121 @@
-"""Run ``kubectl onenth explain``: collect facts, check them, and build the report.
+"""Run ``kubectl onenth explain``: read the objects, query the nodes, check, and report.
 
-API objects and node state are read at different times, so a change in between can look like a
-failure. The run is therefore repeated if the Service changed. A run that found a failure is also
-repeated if any of these changed:
-
-- The client pod.
-- A relevant NetworkPolicy, Node or agent pod.
-- A node's local endpoints, if that node was dropping connections under a Local traffic policy. It
-  may have been without a local endpoint only briefly.
-
-Other endpoint changes are too frequent to repeat the run for. Instead, ``facts/changes.py``
-discards the transient failures that they cause.
+Objects and nodes are read at different times, and pods come and go, so a change in between can look
+like a failure. After any failure, we therefore pause and look again, and report what recurs.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING
 
-from agent.cluster.objects import Key
-from agent.text import abbreviate_list
+from msgspec.structs import replace
+
+from agent.text import abbreviate_list, truncate, unique
+from kubectl_onenth.explain import probe
+from kubectl_onenth.explain.checks import connections, dns, listeners, pods, probes, rules, service
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault
-from kubectl_onenth.explain.checks.runner import run_checks
-from kubectl_onenth.explain.collect.collector import collect_facts
-from kubectl_onenth.explain.collect.snapshots import (
-    changed_local_endpoints,
-    changed_nodes,
-    changed_policies,
-    changed_services,
-)
-from kubectl_onenth.explain.output.explain_report import ExplainReport, explain_report
+from kubectl_onenth.explain.compare import repeated_evidence
+from kubectl_onenth.explain.read import ObjectReader
+from kubectl_onenth.explain.report import ExplainReport, explain_report
+from kubectl_onenth.reports.cluster_report import unchecked_nodes
+from kubectl_onenth.reports.responses import NoResponseCause
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from kubectl_onenth.api.agent_runner import AgentRunner
-    from kubectl_onenth.explain.facts.request import ExplainRequest
-    from kubectl_onenth.objects.pod_object import PodObject
+    from kubectl_onenth.explain.facts import ExplainRequest, Facts
 
-_MAX_RUNS = 3
+#: Order matters. The first failure found becomes the report's headline, so checks for root causes
+#: must come before checks for their symptoms. Without a failure, the same goes for notes.
+CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
+    service.check,
+    pods.check,
+    rules.check,
+    listeners.check,
+    probes.check,
+    connections.check,
+    dns.check,
+    rules.remarks,
+    probes.remarks,
+    service.remarks,
+)
 
 
 def explain_target(agent_runner: AgentRunner, request: ExplainRequest) -> ExplainReport:
-    """Diagnose the requested target. The report is inconclusive if objects change in every run.
+    """Diagnose the requested target.
 
     Raises:
         InspectionError: The cluster can't be read, or the request can't be checked, for example
             because the client pod doesn't exist.
     """
-    for _ in range(_MAX_RUNS):
-        facts = collect_facts(agent_runner, request)
-        conclusions = run_checks(facts)
+    reader = ObjectReader(agent_runner, request)
+    facts = reader.read()
+    addresses: list[str] = []
+    if request.connect and facts.service and facts.service.external_name:
+        addresses = probe.resolve_external_name(agent_runner, facts)
+        facts = reader.read(addresses)
 
-        changed = changed_services(facts)
-        if has_fault(conclusions):
-            changed |= changed_local_endpoints(facts)
-            changed |= changed_policies(agent_runner.client, facts)
-            changed |= changed_nodes(agent_runner, facts)
-            changed_pod, request = _recheck_client_pod(agent_runner, facts.client.pod, request)
-            changed |= changed_pod
-        if not changed:
-            return explain_report(facts, conclusions)
-    return explain_report(facts, _mark_inconclusive(conclusions, changed))
+    first = probe.first_round(agent_runner, facts)
+    facts = dataclasses.replace(facts, evidence=first)
+    if _needs_second_round(facts):
+        second = probe.second_round(agent_runner, facts)
+        facts = reader.read(addresses)
+        facts = dataclasses.replace(facts, evidence=repeated_evidence(facts, first, second))
+    return explain_report(facts, run_checks(facts))
 
 
-def _recheck_client_pod(
-    agent_runner: AgentRunner, pod: PodObject | None, request: ExplainRequest
-) -> tuple[set[str], ExplainRequest]:
-    """Fetch the client pod again to see whether it changed during the run.
+def _needs_second_round(facts: Facts) -> bool:
+    evidence = facts.evidence
+    return bool(
+        evidence.differences
+        or evidence.failed_attempts
+        or probe.doubtful_probes(facts)
+        or not all(query.dns for query in evidence.answers)
+        or has_fault(run_checks(facts))
+    )
 
-    Returns the changed objects (``{"Pod namespace/name"}`` or an empty set) and the request to use
-    for the next run. If the pod is gone, terminating or has no IP, it can no longer be the client,
-    so the new request asks about an arbitrary pod instead.
+
+def run_checks(facts: Facts) -> list[Conclusion]:
+    """Return the conclusions of all checks, deduplicated and with the most severe first."""
+    conclusions = [conclusion for check in CHECKS for conclusion in check(facts)]
+    if not has_fault(conclusions):
+        conclusions = [*_stopped_agents(facts), *conclusions]
+    conclusions.sort(key=lambda conclusion: list(Severity).index(conclusion.severity))
+    return _merge_duplicates(conclusions)
+
+
+def _stopped_agents(facts: Facts) -> Iterator[Conclusion]:
+    """Yield notes about nodes that we couldn't check because they have no running onenth agent.
+
+    This covers only the nodes where the connections being diagnosed start or enter the cluster. A
+    missing agent isn't necessarily a failure, as leftover rules or another proxy may still handle
+    traffic.
     """
-    if pod is None:
-        return set(), request
-    key = Key(pod.namespace, pod.name)
-    current = agent_runner.client.pod(key)
-    if current is None or current.metadata.deletion_timestamp or not current.ips:
-        return {f"Pod {key}"}, request._replace(sender="pod", deleted_client=pod.name)
-    if (current.ips, current.labels, current.spec) != (pod.ips, pod.labels, pod.spec):
-        return {f"Pod {key}"}, request
-    return set(), request
+    responses = facts.evidence.responses
+    for group in unchecked_nodes((n.name, responses.get(n.name)) for n in facts.client_nodes):
+        if group.cause in {
+            NoResponseCause.NO_AGENT,
+            NoResponseCause.NOT_RUNNING,
+            NoResponseCause.UNSUPPORTED,
+        }:
+            yield Conclusion(
+                f"on {abbreviate_list(group.nodes)}, {group.reason}", severity=Severity.NOTE
+            )
 
 
-def _mark_inconclusive(conclusions: Iterable[Conclusion], changed: set[str]) -> list[Conclusion]:
-    """Downgrade failures to notes, and prepend an inconclusive result that says what changed."""
-    text = f"inconclusive because {abbreviate_list(sorted(changed))} changed during the check"
-    note = f"Objects changed during all {_MAX_RUNS} attempts. Try again later."
-    downgraded = [conclusion.downgraded() for conclusion in conclusions]
-    return [Conclusion(text, (note,), severity=Severity.INCONCLUSIVE), *downgraded]
+def _merge_duplicates(conclusions: Iterable[Conclusion]) -> list[Conclusion]:
+    """Merge conclusions that have the same text, and truncate long messages.
+
+    A conclusion reached for both IP families gets ``family=None``.
+    """
+    by_text: dict[str, Conclusion] = {}
+    for conclusion in conclusions:
+        text = conclusion.text
+        if text not in by_text:
+            notes = tuple(map(truncate, unique(conclusion.notes)))
+            by_text[text] = replace(conclusion, text=truncate(text, keep_end=True), notes=notes)
+        elif by_text[text].family is not conclusion.family:
+            by_text[text] = replace(by_text[text], family=None)
+    return list(by_text.values())

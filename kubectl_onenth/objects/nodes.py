@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.cluster.objects import LABEL_ZONE, Meta, NodeAddress, NodeSpec, Struct
+from agent.cluster.objects import LABEL_ZONE, Meta, NodeAddress, Struct
 from kubectl_onenth.objects.pod_object import ContainerStatus, PodObject
 
 if TYPE_CHECKING:
@@ -33,7 +33,6 @@ class NodeObject(Struct, frozen=True):
     """The fields of a Node that the plugin reads."""
 
     metadata: Meta = Meta()
-    spec: NodeSpec = NodeSpec()
     status: _NodeStatus = _NodeStatus()
 
 
@@ -66,7 +65,6 @@ class ClusterNode(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     zone: str = ""
     ips: tuple[str, ...] = ()
-    pod_cidrs: tuple[str, ...] = ()
     is_ready: bool = True
     agent: AgentPod | None = None
     is_unsupported: bool = False
@@ -129,7 +127,6 @@ def _cluster_node(node: NodeObject, agents: list[AgentPod]) -> ClusterNode:
         name=node.metadata.name,
         zone=labels.get(LABEL_ZONE, ""),
         ips=tuple(entry.address for entry in addresses if entry.type == "InternalIP"),
-        pod_cidrs=tuple(filter(None, node.spec.pod_cidrs or [node.spec.pod_cidr or ""])),
         is_ready=_Condition("Ready", "True") in (node.status.conditions or ()),
         agent=max(agents, key=lambda pod: (pod.is_ready, not pod.not_running), default=None),
         is_unsupported=not agents and _is_unsupported(labels),

@@ -10,10 +10,9 @@ from agent.cluster.objects import Meta, Struct
 from agent.state.addresses import parse_ip
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from agent.state.model import Family
-
 
 #: Labels that Kubernetes adds automatically, and that can differ between pods of one workload.
 _GENERATED_LABELS = {
@@ -78,20 +77,13 @@ class _DnsConfig(Struct, frozen=True):
     nameservers: list[str] | None = None
 
 
-class _HostAlias(Struct, frozen=True):
-    ip: str = ""
-    hostnames: list[str] | None = None
-
-
 class _PodSpec(Struct, frozen=True):
     node_name: str = ""
     containers: list[_Container] | None = None
     init_containers: list[_Container] | None = None
-    subdomain: str = ""
     host_network: bool = False
     dns_policy: str = "ClusterFirst"
     dns_config: _DnsConfig = _DnsConfig()
-    host_aliases: list[_HostAlias] | None = None
 
 
 class _StateDetails(Struct, frozen=True):
@@ -108,11 +100,14 @@ class ContainerStatus(Struct, frozen=True):
 
     name: str = ""
     ready: bool = False
-    restart_count: int = 0
     started: bool | None = None
     image_id: str = msgspec.field(default="", name="imageID")
     state: dict[str, _StateDetails] | None = None
     last_state: dict[str, _StateDetails] | None = None
+
+
+class _PodMeta(Meta, frozen=True):
+    uid: str = ""
 
 
 class _PodAddress(Struct, frozen=True):
@@ -137,7 +132,7 @@ class _PodStatus(Struct, frozen=True):
 class PodObject(Struct, frozen=True):
     """The fields of a Pod that the plugin reads."""
 
-    metadata: Meta = Meta()
+    metadata: _PodMeta = _PodMeta()
     spec: _PodSpec = _PodSpec()
     status: _PodStatus = _PodStatus()
 
@@ -226,3 +221,8 @@ def ips_by_family(texts: Iterable[str]) -> dict[Family, str]:
             family, ip = parsed
             ips.setdefault(family, ip)
     return ips
+
+
+def labels_text(labels: Mapping[str, str]) -> str:
+    """Format labels as a selector sorted by key, such as ``app=web,tier=front``."""
+    return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))

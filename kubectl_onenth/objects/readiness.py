@@ -1,11 +1,45 @@
-"""Explain why a pod is not ready, based on its conditions and container statuses."""
+"""Explain why a pod is not ready, based on its conditions, container statuses and Events."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from agent.cluster.objects import Struct
+from agent.text import group_by
+
 if TYPE_CHECKING:
-    from kubectl_onenth.objects.pod_object import ContainerStatus, PodObject, ReadinessProbe
+    from collections.abc import Iterable
+
+    from kubectl_onenth.objects.pod_object import ContainerStatus, PodObject
+
+#: Events that add nothing to the pod's status, or that are out of date once it has a node.
+_UNHELPFUL_REASONS = {"BackOff", "FailedScheduling"}
+
+
+class _InvolvedObject(Struct, frozen=True):
+    uid: str = ""
+
+
+class _Series(Struct, frozen=True):
+    last_observed_time: str | None = None
+
+
+class EventObject(Struct, frozen=True):
+    """The fields of a core/v1 Event that the plugin reads."""
+
+    involved_object: _InvolvedObject = _InvolvedObject()
+    type: str = ""
+    reason: str = ""
+    message: str = ""
+    last_timestamp: str | None = None
+    event_time: str | None = None
+    series: _Series | None = None
+
+    @property
+    def time(self) -> str:
+        """When it last occurred, in RFC 3339 format. Which field says so depends on the writer."""
+        observed = self.series.last_observed_time if self.series else None
+        return observed or self.last_timestamp or self.event_time or ""
 
 
 def why_not_ready(pod: PodObject) -> str:
@@ -23,6 +57,12 @@ def why_not_ready(pod: PodObject) -> str:
     return "" if pod.ips else "no IP address yet"
 
 
+def pods_by_state(pods: Iterable[PodObject]) -> dict[str, list[PodObject]]:
+    """Group pods by why they aren't ready, with the largest group first."""
+    groups = group_by(pods, why_not_ready)
+    return dict(sorted(groups.items(), key=lambda item: -len(item[1])))
+
+
 def unready_container(pod: PodObject) -> ContainerStatus | None:
     """Return the first unready container's status, starting with init containers, or None."""
     for status in pod.container_statuses:
@@ -31,10 +71,28 @@ def unready_container(pod: PodObject) -> ContainerStatus | None:
     return None
 
 
-def readiness_probe(pod: PodObject, status: ContainerStatus) -> ReadinessProbe | None:
-    """Return the readiness probe of the container that ``status`` describes, if it has one."""
-    container = pod.container(status.name)
-    return container.readiness_probe if container else None
+def quoted_cause(pod: PodObject, events: Iterable[EventObject]) -> str:
+    """Return what Kubernetes says about why a pod's container isn't ready, or "" if nothing.
+
+    That is the message in the container's status or, failing that, the latest Warning Event's.
+    """
+    status = unready_container(pod)
+    if status is None:
+        return ""
+    states = status.state or {}
+    if "running" not in states:
+        exited = states.get("terminated") or (status.last_state or {}).get("terminated")
+        # After an exit, the waiting state only says that the restart is delayed.
+        if (details := exited or states.get("waiting")) and details.message:
+            return details.message
+
+    warnings = (
+        event
+        for event in events
+        if (event.type, event.involved_object.uid) == ("Warning", pod.metadata.uid)
+        and event.reason not in _UNHELPFUL_REASONS
+    )
+    return max(warnings, key=lambda event: event.time, default=EventObject()).message
 
 
 def _describe_container_state(pod: PodObject, status: ContainerStatus) -> str:
@@ -48,7 +106,8 @@ def _describe_container_state(pod: PodObject, status: ContainerStatus) -> str:
         )
     if waiting:
         return f"container {status.name} is waiting: {waiting.reason}"
-    probe = readiness_probe(pod, status)
+    container = pod.container(status.name)
+    probe = container.readiness_probe if container else None
     if probe and status.started is not False:
         return f"the readiness probe of container {status.name} ({probe}) is failing"
     return f"container {status.name} is running but has not finished starting"

@@ -15,30 +15,25 @@ import msgspec
 
 from agent.cluster.objects import (
     LABEL_PROXY_NAME,
+    LABEL_SERVICE_NAME,
     EndpointSlice,
     Port,
     SliceEndpoint,
     Struct,
     key_of,
 )
-from agent.diagnostics.checks.connections import ConnectTarget
-from agent.diagnostics.checks.explain_target import (
-    ServiceDestination,
-    matching_ports,
-    port_destinations,
-)
-from agent.diagnostics.checks.no_endpoints import explain_no_endpoints
-from agent.diagnostics.checks.sender import Origin
+from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind, matching_ports
 from agent.state.addresses import bracketed, parse_ip
-from agent.state.model import Family, NodeConfig
+from agent.state.model import Family
 from agent.state.store import ServiceRecord, Store
 from agent.state.topology import Topology, ready_or_draining, select, topology
+from agent.text import pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from agent.cluster.objects import Service
-    from agent.diagnostics.checks.explain_target import ExplainTarget
+    from agent.diagnostics.target import ExplainTarget
     from agent.state.model import Endpoint, ServicePort
     from kubectl_onenth.objects.nodes import ClusterNode
     from kubectl_onenth.objects.pod_object import PodObject
@@ -77,7 +72,6 @@ class ServiceWithSelector(Struct, frozen=True):
 class _Reference(msgspec.Struct, frozen=True):
     name: str = ""
     kind: str = ""
-    namespace: str = ""
 
 
 class _EndpointWithPod(SliceEndpoint, frozen=True):
@@ -111,7 +105,7 @@ class ServiceEndpoint(NamedTuple):
     node: str = ""
 
     @property
-    def probe(self) -> ConnectTarget:
+    def target(self) -> ConnectTarget:
         """The ``ip:port`` and protocol to use for a test connection to this endpoint."""
         return ConnectTarget(f"{bracketed(self.ip)}:{self.port}", self.protocol)
 
@@ -121,19 +115,26 @@ class ServiceEndpoint(NamedTuple):
         return self.pod or self.ip
 
     @property
+    def label(self) -> str:
+        """The endpoint formatted for display, such as ``10.0.1.2:8080 (pod web-1)``."""
+        address = str(self.target).removesuffix("/tcp")
+        return f"{address} (pod {self.pod})" if self.pod else address
+
+    @property
     def port_text(self) -> str:
         """The port in kubectl's notation, such as ``8080/TCP``."""
         return f"{self.port}/{self.protocol.upper()}"
 
 
 class Expectation(NamedTuple):
-    """The endpoints (``ip:port``) that a node should use.
+    """The endpoints (``ip:port``) that a node's rules should have for a destination.
 
-    ``intent`` describes the setting that restricts the node to these endpoints, such as
-    "internalTrafficPolicy is Local". It is empty if there is no restriction.
+    The two sets correspond to those of ``ProgrammedDestination``. ``intent`` names the setting that
+    restricts them, such as "internalTrafficPolicy is Local", and is empty if there is none.
     """
 
     endpoints: frozenset[str]
+    local_endpoints: frozenset[str] = frozenset()
     intent: str = ""
 
 
@@ -147,7 +148,6 @@ class ServiceFacts:
         other_proxy: The value of the ``service.kubernetes.io/service-proxy-name`` label, which
             makes onenth ignore the Service, or None if the label is absent.
         record: The Service's ports and endpoints as an agent stores them.
-        definition: An opaque value for detecting changes to the Service. Endpoints don't affect it.
     """
 
     def __init__(
@@ -162,19 +162,14 @@ class ServiceFacts:
         self.publishes_unready_pods = selecting.spec.publish_not_ready_addresses
         self.is_headless = service.spec.cluster_ip == "None" and not is_alias
         self.other_proxy = (service.metadata.labels or {}).get(LABEL_PROXY_NAME)
-        self.definition = service.spec, service.status, selecting, self.other_proxy
         self._service = service
 
         self._locations: dict[str, Location] = {}
-        #: The endpoint IPs whose ``targetRef`` is a Pod in the Service's own namespace.
-        self.pod_ips: set[str] = set()
         #: The addresses that DNS returns for a headless Service.
         self.ready_addresses: list[str] = []
         for ip, endpoint in _endpoints_by_ip(slices).items():
             target = endpoint.target_ref
             pod = target.name if target and target.kind in {"", "Pod"} else ""
-            if target and target.kind == "Pod" and target.namespace in {"", self.namespace}:
-                self.pod_ips.add(ip)
             self._locations[ip] = Location(pod, endpoint.node_name or "")
             if not endpoint.conditions or endpoint.conditions.ready is not False:
                 self.ready_addresses.append(ip)
@@ -212,11 +207,6 @@ class ServiceFacts:
     def has_health_check(self) -> bool:
         """Whether a ``healthCheckNodePort`` tells load balancers which nodes have endpoints."""
         return bool(self._service.spec.health_check_node_port)
-
-    @property
-    def has_source_ranges(self) -> bool:
-        """Whether ``loadBalancerSourceRanges`` restricts the load balancer's clients."""
-        return any(port.source_ranges for port in self._ports.values())
 
     @property
     def families(self) -> list[Family]:
@@ -288,75 +278,64 @@ class ServiceFacts:
         port = self._ports.get((family, self.port_name(spec)))
         if port is None:
             return [f"it is too large: {self._excess}"] if self._excess else []
-        return list(explain_no_endpoints(self.record, port, NodeConfig(name="", family=family)))
+        return list(explain_no_endpoints(self.record, port, family))
 
-    def destinations(self, spec: PortSpec, family: Family) -> Iterator[ServiceDestination]:
+    def destinations(self, spec: PortSpec, family: Family) -> Iterator[Destination]:
         """Yield a port's cluster IP, node port, external addresses and health check node port."""
         port = self._ports.get((family, self.port_name(spec)))
-        if port is None:
-            return
-        yield from port_destinations(port)
-        if number := port.health_check_node_port:
-            yield ServiceDestination(
-                self.name, "", number, "tcp", is_external=True, is_health_check=True
-            )
+        return port_destinations(port, family) if port else iter(())
 
-    def source_ranges(self, destination: ServiceDestination, family: Family) -> Sequence[str]:
+    def source_ranges(self, destination: Destination) -> Sequence[str]:
         """Return the client CIDRs that may use a destination. Empty means no restriction."""
-        port = self._ports.get((family, destination.service))
-        if port and destination.address in port.load_balancer_ips:
-            return port.source_ranges
-        return ()
+        port = self._ports[destination.family, destination.service]
+        return port.source_ranges if destination.address in port.load_balancer_ips else ()
 
-    def is_local(self, destination: ServiceDestination, family: Family, origin: Origin) -> bool:
-        """Return whether a ``Local`` traffic policy limits this client to node-local endpoints."""
-        port = self._ports.get((family, destination.service))
-        if port is None:
-            return False
+    def local_policy(self, destination: Destination) -> str:
+        """Return the traffic policy that is ``Local`` for a destination, or "" if none is."""
+        port = self._ports[destination.family, destination.service]
         if destination.is_external:
-            return port.external_local and origin is Origin.OUTSIDE
-        return port.internal_local
+            return "externalTrafficPolicy" if port.external_local else ""
+        return "internalTrafficPolicy" if port.internal_local else ""
 
-    def expectations(
-        self, destination: ServiceDestination, family: Family, node: ClusterNode
-    ) -> list[Expectation]:
-        """Return the sets of endpoints that ``node`` may correctly use for a destination.
+    def all_endpoints(self, destination: Destination) -> set[str]:
+        """Return every ``ip:port`` that the slices list for a destination, ready or not."""
+        return {each.address for each in self._endpoints[destination.family, destination.service]}
 
-        There is normally one set. The special cases are:
+    def expectation(self, destination: Destination, node: ClusterNode) -> Expectation:
+        """Return the endpoints that ``node`` should use for a destination, if none are ejected."""
+        key = destination.family, destination.service
+        port, endpoints = self._ports[key], self._endpoints[key]
+        selected = select(port, endpoints, node.name, node.zone).cluster
+        cluster = frozenset(endpoint.address for endpoint in selected)
 
-        - A health check node port or an unknown port: no sets.
-        - A port with no usable endpoints: one empty set.
-        - An external destination with ``externalTrafficPolicy: Local``: a set for external clients,
-          then a set for in-cluster clients, which are exempt from the policy.
-        """
-        if destination.is_health_check or (family, destination.service) not in self._ports:
-            return []
-        port = self._ports[family, destination.service]
-        endpoints = self._endpoints[family, destination.service]
-        if not ready_or_draining(endpoints):
-            return [Expectation(frozenset())]
-
-        if port.internal_local and not destination.is_external:
-            return [self._local_expectation(endpoints, node, "internalTrafficPolicy is Local")]
+        if policy := self.local_policy(destination):
+            on_node = [each for each in endpoints if self.location(each.ip).node == node.name]
+            local = frozenset(endpoint.address for endpoint in ready_or_draining(on_node))
+            # Clients inside the cluster are exempt from externalTrafficPolicy.
+            exempt = cluster if destination.is_external else frozenset()
+            return Expectation(exempt, local, f"{policy} is Local")
 
         hints = topology(endpoints, node.name, node.zone)
         intent = "" if hints is Topology.ANY else f"topology hints select the {hints.value}"
-        selected = select(port, endpoints, node.name, node.zone).cluster
-        cluster = Expectation(frozenset(endpoint.address for endpoint in selected), intent)
-        if port.external_local and destination.is_external:
-            return [
-                self._local_expectation(endpoints, node, "externalTrafficPolicy is Local"),
-                cluster,
-            ]
-        return [cluster]
+        return Expectation(cluster, intent=intent)
 
-    def _local_expectation(
-        self, endpoints: Sequence[Endpoint], node: ClusterNode, intent: str
-    ) -> Expectation:
-        local = [endpoint for endpoint in endpoints if self.location(endpoint.ip).node == node.name]
-        return Expectation(
-            frozenset(endpoint.address for endpoint in ready_or_draining(local)), intent
-        )
+
+def port_destinations(port: ServicePort, family: Family) -> Iterator[Destination]:
+    """Yield a port's cluster IP, node port, external addresses and health check node port."""
+
+    def destination(kind: DestinationKind, address: str, number: int) -> Destination:
+        protocol = "tcp" if kind is DestinationKind.HEALTH_CHECK else port.protocol
+        return Destination(kind, family, address, number, protocol, port.name)
+
+    if port.cluster_ip:
+        yield destination(DestinationKind.CLUSTER_IP, port.cluster_ip, port.port)
+    if port.node_port:
+        yield destination(DestinationKind.NODE_PORT, "", port.node_port)
+    for ip in dict.fromkeys((*port.load_balancer_ips, *port.external_ips)):
+        if ip != port.cluster_ip:
+            yield destination(DestinationKind.EXTERNAL_IP, ip, port.port)
+    if port.health_check_node_port:
+        yield destination(DestinationKind.HEALTH_CHECK, "", port.health_check_node_port)
 
 
 def _endpoints_by_ip(slices: Sequence[SliceWithPods]) -> dict[str, _EndpointWithPod]:
@@ -368,3 +347,44 @@ def _endpoints_by_ip(slices: Sequence[SliceWithPods]) -> dict[str, _EndpointWith
                 _, ip = parsed
                 endpoints[ip] = endpoint
     return endpoints
+
+
+def explain_no_endpoints(record: ServiceRecord, port: ServicePort, family: Family) -> Iterator[str]:
+    """Yield the reasons, each a clause for display such as ``2 endpoints are not ready``."""
+    slices = [slice_ for slice_ in record.slices.values() if slice_.family is family]
+    endpoints = record.endpoints(family).get((port.port_name, port.protocol), ())
+    if not record.slices:
+        yield f"no EndpointSlice has the label {LABEL_SERVICE_NAME}={record.key.name}"
+    elif not slices:
+        yield f"it has no EndpointSlice for {family.value}"
+    elif not any(slice_.endpoints for slice_ in slices):
+        yield (
+            "its EndpointSlices are empty. They list only pods that match its selector and have an"
+            " IP, which Pending pods may not have yet"
+        )
+    elif not endpoints:
+        ports = ((p.port_name, p.protocol) for p in record.service_ports(family))
+        slice_ports = ((name, protocol) for slice_ in slices for name, protocol, _ in slice_.ports)
+        yield (
+            f"no EndpointSlice has the port {_format_ports([(port.port_name, port.protocol)])}. The"
+            f" Service's ports are {_format_ports(ports)}; its EndpointSlices have"
+            f" {_format_ports(slice_ports)}"
+        )
+    else:
+        yield from _describe_conditions(endpoints)
+
+
+def _format_ports(ports: Iterable[tuple[str, str]]) -> str:
+    """Format the distinct ``(name, protocol)`` pairs, as in ``dns/udp, http/tcp``."""
+    texts = {f"{name or '(no name)'}/{protocol}" for name, protocol in ports}
+    return ", ".join(sorted(texts)) or "none"
+
+
+def _describe_conditions(endpoints: Sequence[Endpoint]) -> Iterator[str]:
+    """Yield a message for each kind of unusable endpoint, like ``2 endpoints are not ready``."""
+    not_ready = sum(not e.ready and not e.terminating for e in endpoints)
+    stopped = sum(e.terminating and not e.serving for e in endpoints)
+    if not_ready:
+        yield f"{pluralize(not_ready, 'endpoint is', 'endpoints are')} not ready"
+    if stopped:
+        yield f"{pluralize(stopped, 'endpoint is', 'endpoints are')} terminating and not serving"

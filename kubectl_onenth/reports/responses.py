@@ -7,10 +7,8 @@ plugin.
 from __future__ import annotations
 
 import enum
-import math
 import re
-from fractions import Fraction
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -24,10 +22,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Probabilities must match this pattern before they are passed to Fraction(), which also accepts
-#: exponents and could take hours to parse ``1e9999999999``.
-_PROBABILITY = re.compile(r"[01]|[0-9]{1,1000}/[1-9][0-9]{0,1000}")
-_MAX_DENOMINATOR_BITS = 10_000
 _MAX_COUNT = 2**64
 _ENDPOINT = re.compile(r"[\[\]0-9A-Fa-f:.]{0,53}")
 _VERSION = re.compile(r"onenth, version (\S{1,40})\s*")
@@ -89,16 +83,9 @@ def decode_json(output: CommandOutput, kind: type[T]) -> T:
         reason = output.message or f"it exited with status {output.exit_code} and no result"
         raise InvalidResponseError(f"the command failed: {reason}")
     try:
-        return msgspec.json.decode(output.stdout, type=kind, dec_hook=decode_probability)
+        return msgspec.json.decode(output.stdout, type=kind)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidResponseError(truncate(f"invalid response: {error}")) from error
-
-
-def decode_probability(_: type, value: Any) -> Fraction:
-    """Parse a probability such as ``1/3``, or raise ValueError. This is a msgspec ``dec_hook``."""
-    if not (isinstance(value, str) and _PROBABILITY.fullmatch(value)) or Fraction(value) > 1:
-        raise ValueError("invalid probability")
-    return Fraction(value)
 
 
 def check_endpoints(endpoints: Iterable[str]) -> None:
@@ -118,18 +105,6 @@ def check_counts(numbers: Iterable[float | None]) -> None:
     """
     if not all(0 <= number < _MAX_COUNT for number in numbers if number):
         raise ValueError("invalid number")
-
-
-def check_probabilities(probabilities: Iterable[Fraction]) -> None:
-    """Raise ValueError if the fractions have a huge common denominator.
-
-    Adding up such fractions could take hours.
-    """
-    denominator = 1
-    for probability in probabilities:
-        denominator = math.lcm(denominator, probability.denominator)
-        if denominator.bit_length() > _MAX_DENOMINATOR_BITS:
-            raise ValueError("invalid probabilities")
 
 
 def successful_responses(responses: Mapping[str, T | NoResponse]) -> dict[str, T]:

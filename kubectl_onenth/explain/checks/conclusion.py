@@ -12,12 +12,15 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.state.model import Family
+from agent.text import MAX_NAMES, abbreviate_list
 from kubectl_onenth.objects.readiness import why_not_ready
-from kubectl_onenth.reports.lines import pod_list
+from kubectl_onenth.reports.lines import format_node_count, pod_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from agent.diagnostics.target import Destination
+    from kubectl_onenth.explain.facts import Facts
     from kubectl_onenth.objects.pod_object import PodObject
 
 
@@ -54,6 +57,20 @@ class Conclusion(msgspec.Struct, frozen=True):
         """Return this conclusion with FAULT lowered to NOTE. Other severities are unchanged."""
         return msgspec.structs.replace(self, severity=Severity.NOTE) if self.is_fault else self
 
+    def about_dns(self, facts: Facts) -> Conclusion:
+        """Reword a conclusion about the path from the client pod to its DNS server.
+
+        If that server is only a guess, a failure becomes a note.
+        """
+        dns, pod = facts.dns, facts.client.pod
+        if not (dns and pod):
+            return self
+        server = dns.port.service.name if dns.port and dns.uses_dns_service else dns.server
+        verb = "fail" if self.is_fault else "may fail"
+        text = f"DNS lookups from pod {pod.name} {verb} at {server}: {self.text}"
+        conclusion = msgspec.structs.replace(self, text=text, family=None)
+        return conclusion.downgraded() if dns.is_server_assumed else conclusion
+
     def with_unready_pods(self, pods: Sequence[PodObject]) -> Conclusion:
         """Add that these failing pods, if any, are endpoints even though they aren't ready.
 
@@ -65,6 +82,20 @@ class Conclusion(msgspec.Struct, frozen=True):
         text = f"{self.text}; publishNotReadyAddresses sends connections to the unready {names}"
         note = f"Pod {pods[0].name} is not ready: {why_not_ready(pods[0])}."
         return msgspec.structs.replace(self, text=text, notes=(*self.notes, note))
+
+
+def failure_text(facts: Facts, destination: Destination, verb: str, nodes: Sequence[str]) -> str:
+    """Return a phrase such as "connections to node port 30080/tcp fail on all 3 nodes"."""
+    subject = f"connections to {destination.label}" if destination.is_external else "connections"
+    return f"{subject} {verb} on {nodes_text(facts, nodes)}"
+
+
+def nodes_text(facts: Facts, nodes: Sequence[str]) -> str:
+    """Return a few nodes' names, or else a count such as "all 3 nodes" or "7 of 50 nodes"."""
+    total = len(facts.evidence.responses)
+    if len(nodes) <= MAX_NAMES and len(nodes) < len(facts.nodes):
+        return abbreviate_list(nodes)
+    return format_node_count(nodes, max(total, len(nodes)))
 
 
 def has_fault(conclusions: Iterable[Conclusion]) -> bool:

@@ -11,53 +11,40 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
-from agent.diagnostics.checks.explain_target import parse_service_name
-from agent.state.model import Family
+from agent.diagnostics.target import parse_service_name
+from agent.state.addresses import parse_ip
 from agent.text import abbreviate_list
-from kubectl_onenth.explain.checks import pods
-from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault
-from kubectl_onenth.explain.checks.policies.denial import Denial
-from kubectl_onenth.explain.checks.rules import is_address_without_service
-from kubectl_onenth.explain.facts.dns_names import (
-    full_name,
-    uses_node_resolver,
-)
-from kubectl_onenth.explain.facts.isolation import as_party, may_deny_nodes
-from kubectl_onenth.objects.network_policies import Direction, Party
+from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
+from kubectl_onenth.explain.checks.pods import why_no_endpoints
+from kubectl_onenth.objects.dns import full_name, is_dns_name, uses_node_resolver
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
+    from collections.abc import Collection, Iterator
 
-    from kubectl_onenth.explain.facts.model import DnsFacts, Facts, Lookup
+    from kubectl_onenth.explain.facts import DnsFacts, Facts
     from kubectl_onenth.objects.pod_object import PodObject
     from kubectl_onenth.objects.service_facts import ServiceFacts
 
-    # The type of ``runner.run_checks``, which is passed in to avoid a circular import.
-    _Runner = Callable[[Facts], list[Conclusion]]
 
+def check(facts: Facts) -> Iterator[Conclusion]:
+    """Report problems with the name, the client pod's DNS settings and its DNS server.
 
-def check(facts: Facts, run_checks: _Runner) -> Iterator[Conclusion]:
-    """Report problems with the name's domain, the client pod's DNS settings and its DNS server.
-
-    ``run_checks`` runs the full set of checks. It is used to diagnose the connection to the DNS
-    server in the same way as a connection to any other Service.
+    The path to that server is checked along with the target's, by ``rules.py`` and ``probes.py``.
     """
     dns, pod = facts.dns, facts.client.pod
     if dns is None:
         return
     yield from _check_domain(dns)
-    if dns.unnamed_pod:
-        yield _wrong_subdomain(dns.unnamed_pod)
-    if pod:
-        yield from _check_host_aliases(pod, dns.service)
+    if facts.service and facts.service.external_name:
+        yield from _check_external_name(dns, facts.service)
+
     if pod and uses_node_resolver(pod):
         yield _node_resolver_note(pod)
-    elif pod and dns.dns_server:
-        yield from _check_dns_server(dns, pod, run_checks)
-    elif dns.outage:
-        yield from _explain_outage(dns, dns.outage)
+    elif pod or facts.client.origin is None:
+        yield from _check_outage(facts, dns)
+    yield from _check_answers(facts, dns)
+    if pod and dns.destination and not dns.uses_dns_service and not _was_answered(facts):
+        yield _other_server_note(dns, pod)
 
 
 def _check_domain(dns: DnsFacts) -> Iterator[Conclusion]:
@@ -66,23 +53,6 @@ def _check_domain(dns: DnsFacts) -> Iterator[Conclusion]:
     if dns.kubelet.cluster_domain and dns.target.domain not in {"", domain}:
         text = f"the cluster's domain is {domain}, not {dns.target.domain}"
         yield Conclusion(text, (f"Use the name {full_name(dns.target.service, domain)}.",))
-
-
-def _wrong_subdomain(pod: PodObject) -> Conclusion:
-    cause = f"its subdomain is {pod.spec.subdomain}, but no Service of that name selects it"
-    note = "A StatefulSet's serviceName must be the name of its headless Service."
-    return Conclusion(f"pod {pod.name} has no DNS name: {cause}", (note,), Severity.NOTE)
-
-
-def _check_host_aliases(pod: PodObject, service: ServiceFacts) -> Iterator[Conclusion]:
-    """Report ``hostAliases`` entries that point the Service's name at an unrelated IP."""
-    addresses = {*service.cluster_ips, *service.ready_addresses}
-    for alias in pod.spec.host_aliases or ():
-        for name in alias.hostnames or ():
-            named_service, _ = parse_service_name(name, pod.namespace)
-            if named_service == service.name and alias.ip not in addresses:
-                text = f"hostAliases of pod {pod.name} resolves {name} to {alias.ip}"
-                yield Conclusion(text, severity=Severity.NOTE)
 
 
 def _node_resolver_note(pod: PodObject) -> Conclusion:
@@ -95,105 +65,77 @@ def _node_resolver_note(pod: PodObject) -> Conclusion:
     return Conclusion(text, (remedy,), Severity.NOTE)
 
 
-def _explain_outage(dns: DnsFacts, outage: Facts) -> Iterator[Conclusion]:
+def _other_server_note(dns: DnsFacts, pod: PodObject) -> Conclusion:
+    origin = f"clusterDNS of the kubelet on {pod.spec.node_name}"
+    if pod.spec.dns_policy == "None":
+        origin = "its dnsConfig"
+    text = f"pod {pod.name} uses the DNS server {dns.server} instead of the DNS Service"
+    return Conclusion(text, (f"The address is from {origin}.",), Severity.NOTE)
+
+
+def _check_external_name(dns: DnsFacts, service: ServiceFacts) -> Iterator[Conclusion]:
+    name = service.external_name
+    _, domain = parse_service_name(name, service.namespace)
+    if not is_dns_name(name):
+        # Kubernetes doesn't support an IP here, but a DNS server may resolve it anyway.
+        text = f"externalName is {name}, which is not a valid DNS name"
+        remedy = "To point to an IP, use a Service without a selector and an EndpointSlice."
+        yield Conclusion(text, (remedy,) if parse_ip(name) else (), Severity.NOTE)
+    elif domain == dns.kubelet.domain:
+        # Aliases for other Services in this cluster have been followed, up to a hop limit.
+        yield Conclusion(f"its externalName {name} leads to a loop or too many aliases")
+
+
+def _check_outage(facts: Facts, dns: DnsFacts) -> Iterator[Conclusion]:
     """Report why the DNS Service has no endpoints. It's a failure if pods are known to use it."""
-    is_bypassed = dns.dns_server not in dns.cluster_ips
-    if is_bypassed and not any(outage.pods.selected_by(port.service) for port in outage.ports):
-        return  # It was scaled to zero in favor of another server.
-    is_used = not (is_bypassed or dns.is_server_assumed)
-    for cause in pods.check(outage):
-        text = f"the cluster's DNS {outage.target.service} has no ready endpoint: {cause.text}"
+    port = dns.port
+    if port is None or port.endpoints or port.service.name == dns.service.name:
+        return
+    if not dns.uses_dns_service and (
+        _was_answered(facts) or not facts.pods.selected_by(port.service)
+    ):
+        return  # It was replaced by another server.
+
+    cause = why_no_endpoints(facts, port)
+    if facts.client.pod and dns.uses_dns_service:
+        yield cause.about_dns(facts)
+    else:
+        text = f"the cluster's DNS {port.service.name} has no ready endpoint: {cause.text}"
+        is_used = dns.uses_dns_service and not dns.is_server_assumed
         yield Conclusion(text, cause.notes, Severity.FAULT if is_used else Severity.NOTE)
 
 
-def _check_dns_server(dns: DnsFacts, pod: PodObject, run_checks: _Runner) -> Iterator[Conclusion]:
-    """Check that the pod can reach its DNS server and, if so, that the responses are correct."""
-    conclusions = list(_check_path(dns, dns.path, pod, run_checks)) if dns.path else []
-    for conclusion in conclusions:
-        yield conclusion.downgraded() if dns.is_server_assumed else conclusion
-    if has_fault(conclusions):
-        return
-
-    failed_lookups = list(_check_lookup(dns))
-    if dns.lookup and dns.lookup.queries and not failed_lookups:
-        return
-    if dns.outage:
-        yield from _explain_outage(dns, dns.outage)
-    yield from failed_lookups
-    if dns.dns_server not in dns.cluster_ips:
-        origin = f"clusterDNS of the kubelet on {pod.spec.node_name}"
-        if pod.spec.dns_policy == "None":
-            origin = "its dnsConfig"
-        text = f"pod {pod.name} uses the DNS server {dns.dns_server} instead of the DNS Service"
-        yield Conclusion(text, (f"The address is from {origin}.",), Severity.NOTE)
+def _was_answered(facts: Facts) -> bool:
+    answers = facts.evidence.answers
+    return bool(answers) and all(query.dns and query.dns.addresses for query in answers)
 
 
-def _check_path(
-    dns: DnsFacts, path: Facts, pod: PodObject, run_checks: _Runner
-) -> Iterator[Conclusion]:
-    """Report failures in ``path``, the facts about the pod's connection to its DNS server."""
-    server = dns.dns_server
-    if server in dns.cluster_ips or not is_address_without_service(path):
-        name = next(iter(path.services), server)
-        for conclusion in run_checks(path):
-            if conclusion.is_fault:
-                text = f"DNS lookups from pod {pod.name} fail at {name}: {conclusion.text}"
-                yield replace(conclusion, text=text, family=None)
+def _check_answers(facts: Facts, dns: DnsFacts) -> Iterator[Conclusion]:
+    """Report missing or wrong responses to the test queries, which come from a node."""
+    if silent := [query.target.endpoint for query in facts.evidence.answers if not query.dns]:
+        notes = (f"Queried {abbreviate_list(silent)}.",)
+        endpoints = dns.port.endpoints if dns.port and dns.uses_dns_service else ()
+        if endpoints and (facts.ingress_policies(endpoints) or facts.unknown_policies):
+            text = f"DNS does not respond to a node's query for {dns.name}"
+            yield Conclusion(f"{text}, but a policy may deny nodes", notes, Severity.NOTE)
+        else:
+            yield Conclusion(f"DNS does not respond to queries for {dns.name}", notes)
 
-    # ``run_checks`` evaluates NetworkPolicies only for a Service's endpoints.
-    if path.ports or path.policies is None or not path.client_traces():
-        return
-    client = as_party(pod.ips[Family.of(server)], pod)
-    if not path.policies.allows(Direction.EGRESS, client, Party(server), 53, "udp"):
-        denial = Denial(
-            path.policies.isolating(client, Direction.EGRESS),
-            Direction.EGRESS,
-            cause=f"denies egress from pod {pod.name} to the DNS server {server}",
-            notes=[f"Allow port 53 of {server} with an ipBlock."],
-        )
-        is_on_node = any(trace.has_listener for trace in path.client_traces())
-        yield (denial.depending_on_cni() if is_on_node else denial).conclusion(family=None)
+    is_external = facts.service is not None and dns.name == facts.service.external_name
+    for conclusion in _wrong_answers(
+        facts, dns.name, () if is_external else dns.service.cluster_ips
+    ):
+        # If the cluster domain had to be guessed, we may have queried the wrong name.
+        yield conclusion if is_external or dns.kubelet.cluster_domain else conclusion.downgraded()
 
 
-def _check_lookup(dns: DnsFacts) -> Iterator[Conclusion]:
-    """Report missing or wrong responses to the test lookup of the Service's name.
-
-    If the cluster domain had to be guessed, we may have queried the wrong name. A wrong response is
-    then reported as a note rather than a failure.
-    """
-    if dns.lookup is None or dns.service.external_name:
-        return
-    yield from unanswered_queries(dns.lookup)
-    for conclusion in wrong_answers(dns.lookup, dns.service.cluster_ips):
-        yield conclusion if dns.kubelet.cluster_domain else conclusion.downgraded()
-
-
-def unanswered_queries(lookup: Lookup) -> Iterator[Conclusion]:
-    """Report DNS servers that didn't respond.
-
-    The test queries come from a node. If a NetworkPolicy might deny nodes while still allowing
-    pods, the result is a note rather than a failure.
-    """
-    servers = [query.endpoint for query in lookup.queries if query.dns is None]
-    if not servers:
-        return
-    notes = (f"Queried {abbreviate_list(servers)}.",)
-    if lookup.path and may_deny_nodes(lookup.path):
-        text = (
-            f"DNS does not respond to a node's query for {lookup.name}, but a policy may deny nodes"
-        )
-        yield Conclusion(text, notes, severity=Severity.NOTE)
-    else:
-        yield Conclusion(f"DNS does not respond to queries for {lookup.name}", notes)
-
-
-def wrong_answers(lookup: Lookup, cluster_ips: Collection[str]) -> Iterator[Conclusion]:
+def _wrong_answers(facts: Facts, name: str, cluster_ips: Collection[str]) -> Iterator[Conclusion]:
     """Report DNS responses that contain no address, or none of the expected ``cluster_ips``.
 
     If ``cluster_ips`` is empty, any address is acceptable.
     """
     servers_by_answer: dict[str, list[str]] = {}
-    for query in lookup.queries:
+    for query in facts.evidence.answers:
         if query.dns is None:
             continue
         if not query.dns.addresses:
@@ -202,8 +144,8 @@ def wrong_answers(lookup: Lookup, cluster_ips: Collection[str]) -> Iterator[Conc
             answer = f"{abbreviate_list(query.dns.addresses)} instead of the cluster IP"
         else:
             continue
-        servers_by_answer.setdefault(answer, []).append(query.endpoint)
+        servers_by_answer.setdefault(answer, []).append(query.target.endpoint)
 
     for answer, servers in servers_by_answer.items():
         note = f"Queried {abbreviate_list(servers)}."
-        yield Conclusion(f"DNS returns {answer} for {lookup.name}", (note,))
+        yield Conclusion(f"DNS returns {answer} for {name}", (note,))

@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from agent.diagnostics.checks.connections import ConnectResult
+from agent.diagnostics.probe.model import ConnectResult
 from agent.state.model import Family
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion
-from kubectl_onenth.explain.facts.attempts import Attempt, candidate_ports
-from kubectl_onenth.objects.labels import labels_text
+from kubectl_onenth.explain.evidence import Attempt, candidate_ports
+from kubectl_onenth.objects.pod_object import labels_text
 from kubectl_onenth.objects.readiness import why_not_ready
 from kubectl_onenth.reports.lines import endpoint_list, pod_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from kubectl_onenth.explain.facts.model import CheckedPort, Facts
+    from kubectl_onenth.explain.facts import CheckedPort, Facts
     from kubectl_onenth.objects.pod_object import PodObject
     from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
 
@@ -39,7 +39,7 @@ def check(facts: Facts) -> Iterator[Conclusion]:
     If no known cause fits, report what was observed instead.
     """
     for port in facts.ports:
-        if refusals := facts.connections.refusals(port.endpoints):
+        if refusals := facts.evidence.refusals(port.endpoints):
             yield replace(_RefusedPort(facts, port, refusals).conclusion(), family=port.family)
 
 
@@ -57,8 +57,8 @@ class _RefusedPort:
         self._port = port
         self._refusals = refusals
         self._refusing = [refusal.endpoint for refusal in refusals]
-        self._accepting = facts.connections.accepting(port.endpoints)
-        probed = filter(facts.connections.result_at, self._refusing)
+        self._accepting = facts.evidence.accepting(port.endpoints)
+        probed = filter(facts.evidence.result_at, self._refusing)
         self._endpoint = next(probed, self._refusing[0])
         self._pod = facts.pods.of_endpoint(self._endpoint)
         self._pod_name = self._pod.name if self._pod else self._endpoint.pod
@@ -77,7 +77,7 @@ class _RefusedPort:
 
     def _unchecked_causes(self) -> Iterator[str]:
         endpoint = self._endpoint
-        is_checked = (self._pod_name, endpoint.port) in self._facts.connections.at_localhost
+        is_checked = (self._pod_name, endpoint.port) in self._facts.evidence.at_localhost
         if self._pod_name and endpoint.protocol == "tcp" and not is_checked:
             yield (
                 "Could not port-forward to check whether the server listens only on localhost, or"
@@ -107,7 +107,7 @@ class _RefusedPort:
     def only_localhost(self) -> Conclusion | None:
         """Detect a port that refuses on the pod IP, but accepts a port-forward to localhost."""
         endpoint = self._endpoint
-        if not self._facts.connections.at_localhost.get((self._pod_name, endpoint.port)):
+        if not self._facts.evidence.at_localhost.get((self._pod_name, endpoint.port)):
             return None
         wildcard = "0.0.0.0" if self._port.family is Family.V4 else "::"  # noqa: S104  only printed
         notes = (
@@ -180,7 +180,7 @@ class _RefusedPort:
     def observation(self) -> Conclusion:
         """Report that nothing is listening, with all the evidence but no cause or suggested fix."""
         endpoint = self._endpoint
-        labels = [refusal.label for refusal in self._refusals]
+        labels = [refusal.endpoint.label for refusal in self._refusals]
         notes = [f"Connection refused from the pod's own node: {abbreviate_list(labels)}."]
         if self._pod and why_not_ready(self._pod):
             notes.append(f"Pod {self._pod_name} is not ready: {why_not_ready(self._pod)}.")
@@ -189,11 +189,11 @@ class _RefusedPort:
 
         verbs = {ConnectResult.ACCEPTED: "accepts", ConnectResult.REFUSED: "refuses"}
         for result, verb in verbs.items():
-            ports = ", ".join(str(port.probe) for port in self._other_ports(result))
+            ports = ", ".join(str(port.target) for port in self._other_ports(result))
             if ports:
                 notes.append(f"Pod {self._pod_name} {verb} {ports}.")
 
-        if (self._pod_name, endpoint.port) in self._facts.connections.at_localhost:
+        if (self._pod_name, endpoint.port) in self._facts.evidence.at_localhost:
             notes.append(
                 f"Nothing listens on this port on localhost in pod {self._pod_name} either."
             )
@@ -210,7 +210,7 @@ class _RefusedPort:
         return [
             port
             for port in candidate_ports(self._pod, self._endpoint, self._port.spec)
-            if port != self._endpoint and self._facts.connections.result_at(port) is result
+            if port != self._endpoint and self._facts.evidence.result_at(port) is result
         ]
 
     def _pods_of(self, endpoints: Iterable[ServiceEndpoint]) -> list[PodObject]:

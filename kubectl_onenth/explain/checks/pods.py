@@ -1,4 +1,4 @@
-"""Explain why a Service has no endpoints, by examining its selector and its pods."""
+"""Compare a Service with its pods: why it has no endpoints, and whether its ports match."""
 
 from __future__ import annotations
 
@@ -8,19 +8,23 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from agent.diagnostics.checks.connections import ConnectResult
-from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize, unique
-from kubectl_onenth.explain.checks.conclusion import Conclusion
-from kubectl_onenth.objects.labels import labels_text
-from kubectl_onenth.objects.readiness import readiness_probe, unready_container, why_not_ready
-from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
+from agent.text import MAX_NAMES, abbreviate_list, pluralize, truncate, unique
+from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
+from kubectl_onenth.objects.pod_object import labels_text
+from kubectl_onenth.objects.readiness import (
+    pods_by_state,
+    quoted_cause,
+    unready_container,
+    why_not_ready,
+)
 from kubectl_onenth.reports.lines import pod_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from kubectl_onenth.explain.facts.model import CheckedPort, Facts
+    from kubectl_onenth.explain.facts import CheckedPort, Facts
     from kubectl_onenth.objects.pod_object import PodObject
+    from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
 
 #: Two label values with at least this difflib similarity ratio are treated as a likely typo.
 _TYPO_SIMILARITY = 0.8
@@ -28,16 +32,26 @@ _TYPO_SIMILARITY = 0.8
 #: selector, and how many characters of each value (63 is the maximum that Kubernetes allows).
 _MAX_LABEL_SETS = 2000
 _MAX_VALUE_LENGTH = 63
+#: About how much of a pod's error message goes on the first line.
+_MAX_CAUSE_LENGTH = 120
+#: The termination reasons with which containerd and CRI-O say that there is no log.
+_NEVER_STARTED = {"StartError", "ContainerCannotRun"}
+#: Maximum number of endpoints to examine per Service port.
+_MAX_ENDPOINTS_PER_PORT = 200
+_UNDECLARED_PORT_NOTE = "A pod can listen on an undeclared port. Run with --connect to test it."
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:
-    """Yield the cause for each port without endpoints, ignoring ExternalName Services."""
+    """Yield the cause for each port without endpoints, and notes about undeclared ports."""
     for port in facts.ports:
-        if not (port.endpoints or port.service.external_name):
-            yield replace(_why_no_endpoints(facts, port), family=port.family)
+        if port.endpoints:
+            yield from _undeclared_port(facts, port)
+        elif not port.service.external_name:
+            yield replace(why_no_endpoints(facts, port), family=port.family)
 
 
-def _why_no_endpoints(facts: Facts, port: CheckedPort) -> Conclusion:
+def why_no_endpoints(facts: Facts, port: CheckedPort) -> Conclusion:
+    """Return the cause for a port that has no endpoints."""
     service, spec, family, _ = port
     pods = facts.pods.selected_by(service)
     if pods is None:
@@ -53,7 +67,7 @@ def _why_no_endpoints(facts: Facts, port: CheckedPort) -> Conclusion:
         return _unknown_port_name(spec, pods)
     ready_pods = [pod for pod in pods if not why_not_ready(pod)]
     if not ready_pods:
-        return _no_ready_pod(facts, port, pods)
+        return _no_ready_pod(facts, pods)
     if not any(family in pod.ips for pod in ready_pods):
         return Conclusion(f"the pods have no {family.value} address")
 
@@ -72,59 +86,36 @@ def _unknown_port_name(spec: PortSpec, pods: Sequence[PodObject]) -> Conclusion:
     )
 
 
-def _no_ready_pod(facts: Facts, port: CheckedPort, pods: Sequence[PodObject]) -> Conclusion:
+def _no_ready_pod(facts: Facts, pods: Sequence[PodObject]) -> Conclusion:
     """Report the most common reason why the pods aren't ready, with other reasons in the notes."""
-    pods_by_state = group_by(pods, why_not_ready)
-    most_common_state = max(pods_by_state, key=lambda state: len(pods_by_state[state]))
-    notes: list[str] = []
-    for state, pods_in_state in pods_by_state.items():
-        names = pod_list(pod.name for pod in pods_in_state)
-        if state == most_common_state:
-            notes.insert(0, f"This affects {names}.")
-        else:
-            notes.append(f"{names}: {state}")
-    notes += _container_notes(facts, port, pods_by_state[most_common_state][0])
-    return Conclusion(f"no pod is ready: {most_common_state}", tuple(notes))
+    (state, affected), *others = pods_by_state(pods).items()
+    pod = affected[0]
+    text = f"no pod is ready: {state}"
+    notes = [f"This affects {pod_list(each.name for each in affected)}."]
+    notes += [f"{pod_list(each.name for each in group)}: {other}" for other, group in others]
 
+    cause = " ".join(quoted_cause(pod, facts.events.get((pod.namespace, pod.name), ())).split())
+    if cause:
+        text += f": {_shorten_error_chain(cause)}"
+    if cause and cause not in text:
+        notes.append(f"The full message: {cause}")
 
-def _container_notes(facts: Facts, port: CheckedPort, pod: PodObject) -> Iterator[str]:
-    """Yield troubleshooting hints for the pod's unready container.
-
-    After a crash, the hint is the command that shows the previous log. Otherwise, the hints say why
-    the container is waiting, and what happened when we connected to its readiness probe's port.
-    """
     status = unready_container(pod)
-    if status is None:
-        return
-    if "terminated" in (status.last_state or {}):
+    exited = (status.last_state or {}).get("terminated") if status else None
+    if status and exited and exited.reason not in _NEVER_STARTED:
         command = f"kubectl -n {pod.namespace} logs {pod.name} -c {status.name} --previous"
-        yield f"'{command}' shows the log of the last run."
-        return
-
-    waiting = (status.state or {}).get("waiting")
-    if waiting and waiting.message:
-        yield _shorten_error_chain(waiting.message)
-
-    probe = readiness_probe(pod, status)
-    if probe is None:
-        return
-    ip = pod.ips.get(port.family, "")
-    probe_port = pod.port_number(probe.port, "tcp")
-    target_port = pod.port_number(port.spec.target, "tcp")
-    probe_result = facts.connections.result_at(ServiceEndpoint(ip, probe_port, "tcp"))
-    target_result = facts.connections.result_at(ServiceEndpoint(ip, target_port, "tcp"))
-    if probe_result is ConnectResult.REFUSED and target_result is ConnectResult.ACCEPTED:
-        yield f"Nothing listens on the probe's port {probe_port}, but port {target_port} is open."
-    elif probe_result:
-        yield f"Port {probe_port}: {probe_result.value}."
+        notes.append(f"'{command}' shows the log of the last run.")
+    elif not cause:
+        notes.append(f"'kubectl -n {pod.namespace} describe pod {pod.name}' shows its events.")
+    return Conclusion(text, tuple(notes))
 
 
 def _shorten_error_chain(message: str) -> str:
-    """Shorten a wrapped Go error to what failed and why: "a: b: c: d" becomes "a: ...: c: d"."""
-    errors = message.split(": ")
-    if len(errors) <= 3:
-        return message
-    return ": ".join([errors[0], "...", *errors[-2:]])
+    """Shorten a wrapped Go error to its innermost causes, which say what actually went wrong."""
+    errors = truncate(message, keep_end=True).removesuffix(": unknown").split(": ")
+    while len(errors) > 1 and len(": ".join(errors)) > _MAX_CAUSE_LENGTH:
+        del errors[0]
+    return truncate(": ".join(errors), 2 * _MAX_CAUSE_LENGTH, keep_end=True)
 
 
 def _unmatched_selector(facts: Facts, service: ServiceFacts) -> Conclusion:
@@ -188,3 +179,52 @@ def _is_similar(wanted: str, actual: str) -> bool:
     if len(wanted) == len(actual) and sum(map(operator.ne, wanted, actual)) == 1:
         return True
     return difflib.SequenceMatcher(None, wanted, actual).ratio() >= _TYPO_SIMILARITY
+
+
+def _untried_pods(facts: Facts, port: CheckedPort) -> Iterator[tuple[ServiceEndpoint, PodObject]]:
+    """Yield a limited number of the port's endpoints, each with its pod.
+
+    Yields nothing if any endpoint accepted or refused a test connection (``--connect``). A real
+    connection is better evidence than the ports declared in a pod's spec.
+    """
+    if facts.evidence.accepting(port.endpoints) or facts.evidence.refusals(port.endpoints):
+        return
+    for endpoint in port.endpoints[:_MAX_ENDPOINTS_PER_PORT]:
+        if pod := facts.pods.of_endpoint(endpoint):
+            yield endpoint, pod
+
+
+def _undeclared_port(facts: Facts, port: CheckedPort) -> Iterator[Conclusion]:
+    """Report pods that don't declare the targetPort, if the omission looks like a mistake."""
+    pods_without_port = []
+    workloads_with_port = set()
+    untried_pods = list(_untried_pods(facts, port))
+    # A terminating pod may predate a port change, so ignore it unless all pods are terminating.
+    has_successor = any(not pod.metadata.deletion_timestamp for _, pod in untried_pods)
+    for endpoint, pod in untried_pods:
+        if not endpoint.port or pod.declared_port(endpoint.port, endpoint.protocol):
+            workloads_with_port.add(labels_text(pod.template_labels))
+        elif not (pod.metadata.deletion_timestamp and has_successor):
+            pods_without_port.append(pod)
+
+    # Declaring ports is optional, so a missing one is only suspicious in two cases: another
+    # workload behind the Service does declare it, or every container in the pod declares some other
+    # port.
+    names = []
+    declared_ports: list[str] = []
+    for pod in pods_without_port:
+        other_workloads = workloads_with_port - {labels_text(pod.template_labels)}
+        if other_workloads or (pod.ports and pod.declares_ports):
+            names.append(pod.name)
+            declared_ports += (declared.describe(port.spec.protocol) for declared in pod.ports)
+    if not names:
+        return
+
+    kind, number = (
+        ("port", port.spec.port) if port.service.is_dns_only else ("targetPort", port.spec.target)
+    )
+    wanted = f"{number}/{port.spec.protocol}".removesuffix("/TCP")
+    text = f"{kind} {wanted} is not declared in {pod_list(names)}"
+    if declared_ports:
+        text += f", only {', '.join(unique(declared_ports))}"
+    yield Conclusion(text, (_UNDECLARED_PORT_NOTE,), severity=Severity.NOTE)

@@ -1,131 +1,120 @@
-"""Report nodes whose netfilter rules, routes or sysctls break connections to the target.
+"""Report nodes whose rules disagree with the objects, or whose routes or sysctls are wrong.
 
-The *target* is the Service, IP or node port that the user asked about. It has one or more
-*destinations*, such as a cluster IP and port, or a node port. Each node has simulated a connection
-to each destination. Nodes with the same result for a destination form a *group*.
+Also report the drops that the Service itself asks for, through a traffic policy or source ranges.
+None of this needs ``--connect``.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.checks.reachability import Reachability
-from agent.diagnostics.trace.result import PathEnd
-from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize
-from kubectl_onenth.explain.checks import pods, service
-from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault
-from kubectl_onenth.explain.facts.diagnosis import DELETED
-from kubectl_onenth.explain.facts.node_groups import (
-    DestinationGroups,
-    NodeGroup,
-    group_by_destination,
-)
-from kubectl_onenth.reports.lines import format_node_count
+from agent.text import abbreviate_list
+from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text, nodes_text
+from kubectl_onenth.explain.compare import ejected_ips
+from kubectl_onenth.reports.cluster_report import group_nodes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
-    from kubectl_onenth.explain.facts.model import Facts
+    from agent.diagnostics.target import Destination
+    from agent.node.findings import Finding
+    from kubectl_onenth.explain.evidence import Difference
+    from kubectl_onenth.explain.facts import Facts
+
+_OUT_OF_DATE = "'kubectl onenth status' shows why a node's rules are out of date."
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:
-    """Yield the first failure in each IP family or, if there is none, the first possible problem.
+    """Yield the problems with each destination, and then those with routes and sysctls."""
+    for destination in facts.all_destinations:
+        conclusions = [*_check_differences(facts, destination), *_check_intent(facts, destination)]
+        for conclusion in conclusions:
+            yield conclusion.about_dns(facts) if facts.is_for_dns(destination) else conclusion
 
-    One is enough for the summary, because the report goes on to show every group's result.
-    """
-    if _is_explained_by_service_or_pods(facts):
+    reports = facts.evidence.reports
+    nodes = [name for name, report in reports.items() if any(report.rules.values())]
+    if nodes and facts.target.service and facts.service is None:
+        text = f"the rules of a deleted Service remain on {nodes_text(facts, nodes)}"
+        yield Conclusion(text, (_OUT_OF_DATE,))
+
+    pairs = ((name, finding) for name, report in reports.items() for finding in report.findings)
+    for finding, nodes in group_nodes(pairs).items():
+        yield from _check_finding(facts, finding, nodes)
+
+
+def remarks(facts: Facts) -> Iterator[Conclusion]:
+    """Yield a note about ejected endpoints, because ejection hides a failure from clients."""
+    cluster_ips = [ip for port in facts.ports for ip in port.service.cluster_ips]
+    reports = facts.evidence.reports.values()
+    if ips := sorted({ip for report in reports for ip in ejected_ips(report, cluster_ips)}):
+        yield Conclusion(f"ejected as unreachable: {abbreviate_list(ips)}", severity=Severity.NOTE)
+
+
+def describe_difference(difference: Difference) -> str:
+    """Return a phrase that says how a node's rules are wrong."""
+    texts = [difference.problem]
+    if stale := abbreviate_list(sorted(difference.stale)):
+        texts.append(f"the rules have {stale}, but the EndpointSlices don't")
+    if missing := abbreviate_list(sorted(difference.missing)):
+        texts.append(f"the rules lack {missing} from the EndpointSlices")
+    return "; ".join(filter(None, texts))
+
+
+def _check_differences(facts: Facts, destination: Destination) -> Iterator[Conclusion]:
+    differences = facts.evidence.differences
+    pairs = ((node, each) for (node, key), each in differences.items() if key == destination)
+    for difference, nodes in group_nodes(pairs).items():
+        text = f"the rules are out of date on {nodes_text(facts, nodes)}"
+        if difference.problem or difference.stale:
+            text = failure_text(facts, destination, "fail", nodes)
+        text += f": {describe_difference(difference)}"
+        yield Conclusion(text, (_OUT_OF_DATE,), family=destination.family)
+
+
+def _check_intent(facts: Facts, destination: Destination) -> Iterator[Conclusion]:
+    """Report the clients that ``loadBalancerSourceRanges`` or a Local traffic policy shuts out."""
+    port = facts.port_of(destination)
+    if not (port and port.endpoints and destination.has_rules):
         return
-    destinations = group_by_destination(facts)
-    with_faults = (destination for destination in destinations if destination.faults)
-    failing_by_family = group_by(with_faults, lambda destination: destination.family)
-    for family, failing in failing_by_family.items():
-        yield Conclusion(_fault_text(facts, failing), family=family)
-    if not failing_by_family and (warning := _first_warning(facts, destinations)):
-        yield Conclusion(warning, severity=Severity.NOTE)
+    ip = facts.client.ips.get(destination.family)
+    if ip and facts.is_outside_source_ranges(destination):
+        ranges = abbreviate_list(port.service.source_ranges(destination))
+        yield Conclusion(f"loadBalancerSourceRanges allows only {ranges}, not {ip}")
+
+    nodes = facts.translating_nodes(destination)
+    lacking = [node.name for node in nodes if facts.lacks_local_endpoint(destination, node)]
+    if not lacking:
+        return
+    cause = f"no local endpoints, and {port.service.local_policy(destination)} is Local"
+
+    # Clients may use another node, unless the user named the client or the node's address.
+    is_tied = facts.client.origin is not None
+    if destination.is_external:
+        is_tied = any(node.has_address(facts.target.address) for node in nodes)
+    has_alternative = not is_tied and any(each.node in facts.nodes for each in port.endpoints)
+    if len(lacking) == len(nodes) and not has_alternative:
+        text = f"{failure_text(facts, destination, 'fail', lacking)}: {cause}"
+        yield Conclusion(text, family=destination.family)
+        return
+
+    # Nodes without an endpoint are supposed to drop external traffic. Don't mention that if a load
+    # balancer's health check avoids them, or if the user only asked about the Service as a whole.
+    is_about_service = facts.client.origin is None and facts.target.service
+    if not (destination.is_external and (port.service.has_health_check or is_about_service)):
+        text = f"{failure_text(facts, destination, 'are dropped', lacking)}: {cause}"
+        yield Conclusion(text, severity=Severity.NOTE)
 
 
-def _is_explained_by_service_or_pods(facts: Facts) -> bool:
-    """Return whether the Service and pod checks already explain the failure.
+def _check_finding(facts: Facts, finding: Finding, nodes: list[str]) -> Iterator[Conclusion]:
+    """Report a route or sysctl. Only a connection can tell whether a default route is enough."""
+    severity, verb = Severity.FAULT, "fail"
+    if finding.example_route:
+        attempts = (each for each in facts.evidence.attempts if each.node in nodes)
+        tried = [each for each in attempts if each.endpoint.ip in finding.endpoints]
+        if any(attempt.is_accepted for attempt in tried):
+            return
+        if not tried or facts.ingress_policies(facts.endpoints()):
+            severity, verb = Severity.NOTE, "may fail"
 
-    If the Service is missing or has no endpoints, the state of the rules is only a symptom. If
-    another proxy serves it, it isn't supposed to have rules.
-    """
-    if facts.service and facts.service.other_proxy is not None and not facts.client_traces():
-        return True
-    if facts.ports and all(port.endpoints for port in facts.ports):
-        return False
-    return has_fault(service.check(facts)) or has_fault(pods.check(facts))
-
-
-def _fault_text(facts: Facts, failing: Sequence[DestinationGroups]) -> str:
-    """Describe the first failing group, and say how many other nodes fail too."""
-    first = failing[0]
-    first_group = first.faults[0]
-    if first_group.diagnosis == DELETED:
-        return f"the rules of a deleted Service remain on {_nodes_text(facts, first_group)}"
-    text = _group_text(facts, first, first_group, "fail")
-    if is_address_without_service(facts):
-        return first_group.diagnosis.cause or text
-
-    # Count the other nodes where connections fail. If ``text`` describes an internal destination,
-    # such as a cluster IP, ignore failures of external ones, such as node ports. Counting them
-    # would wrongly suggest that the cluster IP fails on those nodes too.
-    failing_nodes: set[str] = set()
-    for destination in failing:
-        if first.external or not destination.external:
-            for group in destination.faults:
-                failing_nodes.update(group.nodes)
-    other_nodes = failing_nodes.difference(first_group.nodes)
-    if other_nodes:
-        text += f"; they also fail on {pluralize(len(other_nodes), 'other node')}"
-    return text
-
-
-def _first_warning(facts: Facts, destinations: Sequence[DestinationGroups]) -> str:
-    """Describe the first group where connections might fail, or are dropped on purpose.
-
-    Returns "" if there is no such group.
-    """
-    has_health_check = any(port.service.has_health_check for port in facts.ports)
-    # With externalTrafficPolicy: Local, nodes without an endpoint are supposed to drop external
-    # traffic. Don't mention that if a load balancer's health check avoids those nodes, or if the
-    # user asked about the Service by name without specifying a client.
-    is_about_service = facts.client.is_unspecified and bool(facts.target.service)
-
-    for destination in destinations:
-        is_avoided = has_health_check and not destination.fails_everywhere
-        for group in destination.groups:
-            if group.diagnosis.result is Reachability.PASSES:
-                continue
-            if not group.diagnosis.intent:
-                return _group_text(facts, destination, group, "may fail")
-            if not (destination.external and (is_avoided or is_about_service)):
-                return _group_text(facts, destination, group, "are dropped")
-    return ""
-
-
-def is_address_without_service(facts: Facts) -> bool:
-    """Return whether the target is a plain IP: no node has Service rules for it or blocks it."""
-    for trace in facts.client_traces():
-        is_blocked = any(outcome.end is not PathEnd.PASSED for outcome in trace.trace.outcomes)
-        if is_blocked or trace.has_rules:
-            return False
-    return bool(facts.target.address)
-
-
-def _group_text(facts: Facts, destination: DestinationGroups, group: NodeGroup, verb: str) -> str:
-    diagnosis = group.diagnosis
-    cause = diagnosis.cause or diagnosis.text
-    if diagnosis.intent:
-        cause = f"no local endpoints, and {diagnosis.intent}"
-    subject = "connections"
-    if destination.external:
-        subject += f" to {destination.external}"
-    return f"{subject} {verb} on {_nodes_text(facts, group)}: {cause}"
-
-
-def _nodes_text(facts: Facts, group: NodeGroup) -> str:
-    total = len(facts.traced_nodes())
-    if len(group.nodes) <= MAX_NAMES and len(group.nodes) < total:
-        return abbreviate_list(group.nodes)
-    return format_node_count(group.nodes, total)
+    text = f"connections {verb} on {nodes_text(facts, nodes)}: {finding.text}"
+    yield Conclusion(text, (f"should be: {finding.expected}",), severity, finding.family)

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 from agent.cluster.objects import LABEL_PROXY_NAME
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
-from kubectl_onenth.explain.facts.model import MAX_DIRECT_ENDPOINTS, Facts
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.diagnostics.checks.explain_target import ExplainTarget
+    from agent.diagnostics.target import ExplainTarget
+    from kubectl_onenth.explain.facts import Facts
     from kubectl_onenth.objects.service_facts import ServiceFacts
 
 
@@ -25,25 +25,22 @@ def check(facts: Facts) -> Iterator[Conclusion]:
     if facts.service:
         yield from _check_spec(facts, facts.service)
     elif facts.target.service:
-        # The Service doesn't exist. If nodes still have netfilter rules for it, say nothing here,
-        # because ``rules.check`` reports those stale rules.
-        if not facts.client_traces():
-            yield _missing_service(facts)
-    elif facts.client.is_external and _is_cluster_ip(facts):
+        yield _missing_service(facts)
+    elif not facts.ports:
+        kind = "address and port" if facts.target.address else "node port"
+        yield Conclusion(f"no Service has this {kind}")
+    elif facts.client.is_external and not any(each.is_external for each in facts.destinations):
         yield _only_internal(facts)
 
 
 def remarks(facts: Facts) -> Iterator[Conclusion]:
     """Yield notes that are true of many working Services, and so rank below all other notes."""
-    if facts.is_dns_only:
-        yield from _unchecked_addresses(facts)
-    elif facts.service and facts.service.is_load_balancer_pending and facts.client.can_be_external:
+    if facts.service and facts.service.is_load_balancer_pending and facts.client.can_be_external:
         yield _pending_load_balancer(facts)
 
 
 def _check_spec(facts: Facts, service: ServiceFacts) -> Iterator[Conclusion]:
-    destinations = facts.destinations or ()
-    external = [destination for _, destination in destinations if destination.is_external]
+    external = [destination for destination in facts.destinations if destination.is_external]
     if service.other_proxy is not None and not service.is_dns_only:
         label = f"{LABEL_PROXY_NAME}={service.other_proxy}"
         note = "The Service only works if that proxy is running, which was not checked."
@@ -56,28 +53,6 @@ def _check_spec(facts: Facts, service: ServiceFacts) -> Iterator[Conclusion]:
         yield Conclusion(text, severity=Severity.INCONCLUSIVE)
     elif facts.client.is_external and not external:
         yield _only_internal(facts)
-
-
-def _is_cluster_ip(facts: Facts) -> bool:
-    """Return whether the target is a cluster IP, according to the nodes' rules."""
-    traces = facts.client_traces()
-    return any(trace.destination.service and not trace.destination.is_external for trace in traces)
-
-
-def _unchecked_addresses(facts: Facts) -> Iterator[Conclusion]:
-    """Yield notes about what wasn't checked for a headless or ExternalName Service."""
-    checked = len(facts.destinations or ())
-    total = len(facts.endpoints())
-    if checked == MAX_DIRECT_ENDPOINTS and checked < total:
-        text = f"only {checked} of {total:,} addresses and ports were checked"
-        yield Conclusion(text, ("Pass svc/NAME:PORT to check one port.",), severity=Severity.NOTE)
-
-    # If this Service's DNS name resolves to another Service's IP, point out that the other
-    # Service's pods and policies weren't checked.
-    services = sorted({trace.destination.service for trace in facts.client_traces()} - {""})
-    if services:
-        text = f"it points to {abbreviate_list(services)}, whose pods and policies were not checked"
-        yield Conclusion(text, severity=Severity.NOTE)
 
 
 def _missing_service(facts: Facts) -> Conclusion:
@@ -102,7 +77,7 @@ def _missing_port(target: ExplainTarget, service: ServiceFacts) -> Conclusion:
 
 
 def _pending_load_balancer(facts: Facts) -> Conclusion:
-    labels = [dst.label for _, dst in facts.destinations or () if dst.is_external]
+    labels = [dst.label for dst in facts.destinations if dst.is_external]
     notes = (f"Its other external addresses are: {abbreviate_list(labels)}.",) if labels else ()
     return Conclusion("the Service's load balancer has no address yet", notes, Severity.NOTE)
 
@@ -116,5 +91,5 @@ def _only_internal(facts: Facts) -> Conclusion:
     """
     note = "External clients need a node port or a load balancer, or a route through a node."
     text = "its addresses are internal to the cluster, and the client is outside"
-    severity = Severity.FAULT if facts.client.sender == "outside" else Severity.NOTE
+    severity = Severity.NOTE if facts.client.ips else Severity.FAULT
     return Conclusion(text, (note,), severity)

@@ -8,12 +8,14 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+import msgspec
+
+from agent.cluster.objects import Struct
 from agent.state.addresses import parse_ip
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from kubectl_onenth.objects.kubelet_dns import KubeletDns
     from kubectl_onenth.objects.pod_object import PodObject
 
 #: The name of the cluster DNS Service under kubeadm and most providers.
@@ -51,3 +53,15 @@ def configured_dns_servers(pod: PodObject | None, kubelet: KubeletDns) -> Sequen
     if pod and pod.spec.dns_policy == "None":
         return pod.spec.dns_config.nameservers or ()
     return kubelet.servers or ()
+
+
+class KubeletDns(Struct, frozen=True):
+    """The DNS servers and cluster domain that a kubelet gives its pods; None or "" if unknown."""
+
+    servers: list[str] | None = msgspec.field(default=None, name="clusterDNS")
+    cluster_domain: str = ""
+
+    @property
+    def domain(self) -> str:
+        """The cluster domain without leading or trailing dots, defaulting to ``cluster.local``."""
+        return self.cluster_domain.strip(".") or "cluster.local"

@@ -1,0 +1,132 @@
+"""Compare what the nodes report with the API objects, and one round with another."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from agent.diagnostics.node_report import repeated_findings
+from agent.diagnostics.probe import plan
+from agent.diagnostics.probe.model import Origin
+from agent.diagnostics.programmed import Absence
+from agent.nft.chain import MAX_COMMENT
+from agent.state.addresses import split_endpoint
+from agent.text import truncate
+from kubectl_onenth.explain.evidence import Difference, Evidence
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from agent.diagnostics.node_report import NodeReport
+    from agent.diagnostics.programmed import ProgrammedDestination
+    from agent.diagnostics.target import ConnectTarget, Destination
+    from kubectl_onenth.explain.facts import Facts
+    from kubectl_onenth.objects.nodes import ClusterNode
+
+NO_RULES = "no rule matches this address and port"
+DELETED = "the rules of a deleted Service or port remain"
+
+
+def rule_for(report: NodeReport, destination: Destination) -> ProgrammedDestination | None:
+    """Return a node's rule for a destination, in which 0 and "" match any port and protocol."""
+    family, address, port, protocol = destination.key
+    for rule in report.rules.get(family, ()):
+        if rule.address == address and port in {0, rule.port} and protocol in {"", rule.protocol}:
+            return rule
+    return None
+
+
+def find_differences(
+    facts: Facts, reports: Mapping[str, NodeReport]
+) -> dict[tuple[str, Destination], Difference]:
+    """Return where the nodes' rules disagree with the objects, skipping kube-proxy's nodes."""
+    differences = {}
+    for destination in filter(lambda each: each.has_rules, facts.all_destinations):
+        for node in facts.translating_nodes(destination):
+            report = reports.get(node.name)
+            if report and report.absence is not Absence.KUBE_PROXY:
+                differences[node.name, destination] = _difference(facts, node, report, destination)
+    return {key: difference for key, difference in differences.items() if any(difference)}
+
+
+def _difference(
+    facts: Facts, node: ClusterNode, report: NodeReport, destination: Destination
+) -> Difference:
+    port = facts.port_of(destination)
+    rule = rule_for(report, destination)
+    if port is None:
+        return Difference(DELETED if rule else "")
+    if rule is None:
+        return Difference(report.absence or NO_RULES)
+    if rule.service != destination.service[:MAX_COMMENT] and rule.service != destination.service:
+        return Difference(truncate(f"the rules send traffic for this address to {rule.service}"))
+
+    expected = port.service.expectation(destination, node)
+    stale = (rule.endpoints.keys() - expected.endpoints) | (
+        rule.local_endpoints.keys() - expected.local_endpoints
+    )
+    missing = (expected.endpoints - rule.endpoints.keys()) | (
+        expected.local_endpoints - rule.local_endpoints.keys()
+    )
+    if ejected := ejected_ips(report, port.service.cluster_ips):
+        # With endpoints ejected, topology hints may no longer apply, and terminating endpoints may
+        # be all that is left.
+        stale -= port.service.all_endpoints(destination)
+        missing = frozenset(each for each in missing if split_endpoint(each)[0] not in ejected)
+    return Difference(stale=frozenset(stale), missing=frozenset(missing))
+
+
+def ejected_ips(report: NodeReport, cluster_ips: Sequence[str]) -> set[str]:
+    """Return the endpoint IPs that a node has ejected from the Service with these cluster IPs."""
+    return {ip for cluster_ip in cluster_ips for ip in report.ejected.get(cluster_ip, ())}
+
+
+def repeated_evidence(facts: Facts, first: Evidence, second: Evidence) -> Evidence:
+    """Combine two rounds, keeping only the failures that occurred in both.
+
+    ``facts`` were read after the second round. An endpoint that they no longer have can't be
+    expected to answer a direct connection. But a probe that the rules sent to it still counts,
+    since it shows that those rules are stale.
+    """
+    responses = dict(first.responses) | dict(second.responses)
+    for name, report in second.reports.items():
+        earlier = first.reports[name].findings if name in first.reports else ()
+        responses[name] = replace(report, findings=repeated_findings(earlier, report.findings))
+
+    differences = {}
+    for key, difference in find_differences(facts, second.reports).items():
+        if any(shared := difference.shared_with(first.differences.get(key, Difference()))):
+            differences[key] = shared
+
+    dns_server = facts.dns.server if facts.dns else ""
+
+    def is_current(target: ConnectTarget) -> bool:
+        return target in facts.known_endpoints or split_endpoint(target.endpoint)[0] == dns_server
+
+    failed = {attempt.connection.target.endpoint for attempt in first.failed_attempts}
+    current = [
+        r for r in second.probes if not r.is_direct or is_current(r.probe.destination.target)
+    ]
+    probes = plan.repeated(first.probes, current, failed)
+
+    # If a node's own firewall stops its direct connections, they say nothing about the endpoints.
+    from_nodes = (each for each in second.probes if each.probe.source.origin is Origin.NODE)
+    blocked = {(r.node, r.fate.endpoint) for r in from_nodes if r.is_blocked_at_source}
+    failed.update(result.fate.endpoint for result in first.failed_probes)
+    attempts = [
+        attempt
+        for attempt in second.attempts or first.attempts
+        if is_current(attempt.connection.target)
+        and (attempt.node, attempt.connection.target.endpoint) not in blocked
+        and (attempt.connection.target.endpoint in failed or not attempt.connection.has_failed)
+    ]
+
+    unanswered = {each.target for each in first.answers if not each.dns and is_current(each.target)}
+    answers = [q for q in second.answers or first.answers if q.dns or q.target in unanswered]
+    combined = Evidence(
+        responses, differences, probes, attempts, answers, second.pod_ports, second.at_localhost
+    )
+    is_transient = first.has_failures and not combined.has_failures
+    return dataclasses.replace(combined, had_transient_failure=is_transient)

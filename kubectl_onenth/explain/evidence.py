@@ -1,0 +1,168 @@
+"""What the nodes report to ``kubectl onenth explain``: rules, probes and test connections."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from agent.diagnostics.probe.model import Connection, ConnectResult
+from agent.text import unique
+from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint
+from kubectl_onenth.reports.responses import successful_responses
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from agent.diagnostics.node_report import NodeReport
+    from agent.diagnostics.probe.model import ProbeResult
+    from agent.diagnostics.target import ConnectTarget, Destination
+    from kubectl_onenth.objects.pod_object import PodObject
+    from kubectl_onenth.reports.responses import NoResponse
+
+_OTHER_PROTOCOL = {"tcp": "udp", "udp": "tcp"}
+
+
+class Attempt(msgspec.Struct, frozen=True):
+    """A test connection from ``node`` straight to an endpoint."""
+
+    node: str
+    endpoint: ServiceEndpoint
+    connection: Connection
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the endpoint accepted the connection."""
+        return self.connection.result is ConnectResult.ACCEPTED
+
+    @property
+    def is_from_own_node(self) -> bool:
+        """Whether the attempt came from the endpoint's node, which NetworkPolicies always allow."""
+        return self.node == self.endpoint.node
+
+    @property
+    def shows_no_listener(self) -> bool:
+        """Whether the attempt proves that nothing is listening on the endpoint's IP and port."""
+        return self.connection.result is ConnectResult.REFUSED and self.is_from_own_node
+
+
+class Difference(NamedTuple):
+    """How a node's rules for one destination disagree with the API objects.
+
+    ``problem`` is set if the destination as a whole is wrong, such as by having no rules.
+    Otherwise, ``stale`` and ``missing`` hold the endpoints (``ip:port``) that differ.
+    """
+
+    problem: str = ""
+    stale: frozenset[str] = frozenset()
+    missing: frozenset[str] = frozenset()
+
+    def shared_with(self, other: Difference) -> Difference:
+        """Return what this difference and another have in common."""
+        problem = self.problem if self.problem == other.problem else ""
+        return Difference(problem, self.stale & other.stale, self.missing & other.missing)
+
+
+@dataclasses.dataclass(frozen=True)
+class Evidence:
+    """The results of a round, or what remains of two rounds if only repeated failures are kept.
+
+    Attributes:
+        responses: The response of each node that was asked anything.
+        differences: Where the rules disagree with the objects, by node name and destination.
+        probes: The results of the probes.
+        attempts: The test connections to a sample of the endpoints.
+        answers: The results of the DNS queries.
+        pod_ports: Extra test connections, made to find out which port a pod really listens on. When
+            a pod refuses a connection, its node tries the ``candidate_ports``.
+        at_localhost: Maps ``(pod name, port)`` to whether the pod listens on localhost, for the
+            ports that could be checked with a port-forward.
+        had_transient_failure: Whether something failed in only one of the rounds.
+    """
+
+    responses: Mapping[str, NodeReport | NoResponse] = dataclasses.field(default_factory=dict)
+    differences: Mapping[tuple[str, Destination], Difference] = dataclasses.field(
+        default_factory=dict
+    )
+    probes: Sequence[ProbeResult] = ()
+    attempts: Sequence[Attempt] = ()
+    answers: Sequence[Connection] = ()
+    pod_ports: Mapping[ConnectTarget, Connection] = dataclasses.field(default_factory=dict)
+    at_localhost: Mapping[tuple[str, int], bool] = dataclasses.field(default_factory=dict)
+    had_transient_failure: bool = False
+
+    @functools.cached_property
+    def reports(self) -> dict[str, NodeReport]:
+        """The responses of the nodes that did respond, by node name."""
+        return successful_responses(self.responses)
+
+    @property
+    def failed_probes(self) -> list[ProbeResult]:
+        """The probes that are evidence of a failure."""
+        return [result for result in self.probes if result.has_failed]
+
+    @property
+    def failed_attempts(self) -> list[Attempt]:
+        """The test connections that failed."""
+        return [attempt for attempt in self.attempts if attempt.connection.has_failed]
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether any probe or test connection failed."""
+        return bool(self.failed_probes or self.failed_attempts)
+
+    def attempts_to(self, endpoints: Iterable[ServiceEndpoint]) -> list[Attempt]:
+        """Return every node's attempts to connect to any of ``endpoints``."""
+        wanted = set(endpoints)
+        return [attempt for attempt in self.attempts if attempt.endpoint in wanted]
+
+    def refusals(self, endpoints: Iterable[ServiceEndpoint]) -> list[Attempt]:
+        """Return the attempts that prove that one of ``endpoints`` has no listener."""
+        return [attempt for attempt in self.attempts_to(endpoints) if attempt.shows_no_listener]
+
+    def accepting(self, endpoints: Iterable[ServiceEndpoint]) -> list[ServiceEndpoint]:
+        """Return the subset of ``endpoints`` that accepted a connection from at least one node."""
+        attempts = self.attempts_to(endpoints)
+        return unique(attempt.endpoint for attempt in attempts if attempt.is_accepted)
+
+    def result_at(self, pod_port: ServiceEndpoint) -> ConnectResult | None:
+        """Return the result recorded in ``pod_ports`` for a port, or None if it wasn't tried."""
+        connection = self.pod_ports.get(pod_port.target)
+        return connection.result if connection else None
+
+
+def can_be_tried(endpoint: ServiceEndpoint) -> bool:
+    """Return whether a test connection to the endpoint would be informative.
+
+    For UDP, the endpoint's node must be known, because no other node is asked to test it.
+    """
+    if endpoint.protocol == "udp":
+        return bool(endpoint.port and endpoint.node)
+    return endpoint.protocol == "tcp" and bool(endpoint.port)
+
+
+def candidate_ports(
+    pod: PodObject, endpoint: ServiceEndpoint, spec: PortSpec
+) -> list[ServiceEndpoint]:
+    """Return the IP, port and protocol combinations that the pod might really be listening on.
+
+    The candidates cover common configuration mistakes. They are variations on ``endpoint``, which
+    must be TCP or UDP:
+
+    - Each of the pod's IPs, since a dual-stack pod may listen in only one IP family.
+    - UDP instead of TCP, or vice versa.
+    - The targetPort, a container port, a readiness probe's port or the Service port.
+    """
+    candidates = [endpoint._replace(ip=ip) for ip in pod.ips.values()]
+    candidates.append(endpoint._replace(protocol=_OTHER_PROTOCOL[endpoint.protocol]))
+    candidates.append(endpoint._replace(port=pod.port_number(spec.target, endpoint.protocol)))
+    declared = [port for port in pod.ports if port.protocol == endpoint.protocol.upper()]
+    candidates += [endpoint._replace(port=port.container_port) for port in declared]
+    for container in pod.containers:
+        if container.readiness_probe:
+            number = pod.port_number(container.readiness_probe.port, "tcp")
+            candidates.append(endpoint._replace(port=number, protocol="tcp"))
+    candidates.append(endpoint._replace(port=spec.port))
+    return unique(candidate for candidate in candidates if 0 < candidate.port < 2**16)

@@ -1,1 +1,0 @@
-"""The last step of ``kubectl onenth explain``: turn the results of the checks into a report."""
