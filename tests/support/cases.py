@@ -6,7 +6,8 @@ and the pod ``client`` runs on n1. The function's docstring says what is really 
 decorator says what the client and ``explain`` should report. The cluster has no NetworkPolicy
 engine, so scenarios simulate enforcement with nftables rules.
 
-With ``--connect``, ``explain`` also makes test connections from the nodes.
+With ``--connect``, ``explain`` also sends probes, and makes test connections from the nodes. Probes
+can't see rules inside the client pod, so for those, the expected answer is only a note.
 
 The scenarios are collected in two lists, which tests/extended/kernel/commands/test_common_faults.py
 runs:
@@ -24,6 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.support import objects
 from tests.support.fakes.dns_server import EXTERNAL_NAME
+from tests.support.fakes.exec_cluster import warning
 from tests.support.scene import (
     ANY,
     DNS_IP,
@@ -73,7 +75,8 @@ BLIND: list[Case] = []
 FURTHER: list[Case] = []
 #: Common arguments to ``explain``. Only the ``FROM`` variants tell it who the client is.
 WEB, CONNECT, FROM = "svc/web", "svc/web --connect", "svc/web --from pod/client"
-FROM_FRONT = "svc/web --from pod/front/client"
+FROM_CONNECT = f"{FROM} --connect"
+FROM_FRONT = "svc/web --from pod/front/client --connect"
 CLIENT_IP = "10.244.1.11"
 APP_WEB, APP_CLIENT = ({"podSelector": {"matchLabels": {"app": app}}} for app in ("web", "client"))
 NAME_LABEL = "kubernetes.io/metadata.name"
@@ -303,13 +306,14 @@ def ipv6_service_ipv4_server(scene: Scene) -> None:
 @fault(
     BLIND,
     "refused",
-    CONNECT,
-    "the readiness probe of container main (port 8081) is failing",
-    shows="Nothing listens on the probe's port 8081, but port 8080 is open",
+    WEB,
+    "(port 8081) is failing: Readiness probe failed: dial tcp 10.244.2.11:8081: connect: connection",
 )
 def readiness_probe_failing(scene: Scene) -> None:
     """The readiness probe checks the wrong port, so the pods never become ready."""
     scene.change_pods(is_ready=False, container={"readinessProbe": {"tcpSocket": {"port": 8081}}})
+    message = "Readiness probe failed: dial tcp 10.244.2.11:8081: connect: connection refused"
+    scene.others.append(warning("web-a", "Unhealthy", message))
 
 
 @fault(
@@ -414,7 +418,7 @@ def coredns_lacks_permissions(scene: Scene) -> None:
 # NetworkPolicy problems -----------------------------------------------------------------------
 
 
-@fault(BLIND, "timeout", WEB, "NetworkPolicy shop/default-deny allows no client on 8080/TCP")
+@fault(BLIND, "timeout", FROM_CONNECT, "due to a NetworkPolicy; check shop/default-deny")
 def netpol_ingress_deny(scene: Scene) -> None:
     """A default-deny policy isolates the pods, and no other policy allows any client."""
     policy(scene, "shop/default-deny", {"podSelector": {}}, policyTypes=["Ingress"])
@@ -425,8 +429,9 @@ def netpol_ingress_deny(scene: Scene) -> None:
     BLIND,
     "timeout",
     FROM_FRONT,
-    "NetworkPolicy front/egress denies egress from pod client to 8080/TCP",
+    "NetworkPolicy front/egress selects pod client, and may deny its traffic",
     client="client web.shop:80",
+    status=0,
 )
 def netpol_egress_deny(scene: Scene) -> None:
     """An egress policy in the client's namespace allows only DNS."""
@@ -434,14 +439,20 @@ def netpol_egress_deny(scene: Scene) -> None:
     policy(scene, "front/egress", {"podSelector": {}}, policyTypes=["Egress"], egress=[TO_DNS])
 
 
-@fault(BLIND, "timeout", WEB, "allows the Service's port 80, but", remedy="Allow 8080/TCP")
+@fault(
+    BLIND,
+    "timeout",
+    FROM_CONNECT,
+    "due to a NetworkPolicy; check shop/web",
+    shows="Policies see the pod's port 8080/TCP, not the Service's 80",
+)
 def netpol_allows_service_port(scene: Scene) -> None:
     """The policy allows the Service's port, 80, but is evaluated after DNAT to port 8080."""
     ingress_policy(scene, APP_CLIENT, 80)
     enforce_ingress(scene)
 
 
-@fault(BLIND, "no-DNS", FROM, "NetworkPolicy shop/client denies egress from pod client to 53/UDP")
+@fault(BLIND, "no-DNS", FROM_CONNECT, "shop/client selects pod client, and may deny", status=0)
 def netpol_egress_blocks_dns(scene: Scene) -> None:
     """The egress policy has no rule for DNS."""
     rule = {"to": [APP_WEB], "ports": [{"port": 8080}]}
@@ -452,9 +463,9 @@ def netpol_egress_blocks_dns(scene: Scene) -> None:
 @fault(
     BLIND,
     "timeout",
-    FROM,
-    "NetworkPolicy shop/web denies ingress from pod client",
-    shows="so both must match. This pod matches only the podSelector",
+    FROM_CONNECT,
+    "due to a NetworkPolicy; check shop/web",
+    shows="NetworkPolicy shop/web selects pod web-",
 )
 def netpol_selectors_and_instead_of_or(scene: Scene) -> None:
     """The policy is meant to allow the client pod or any pod in the monitoring namespace.
@@ -472,9 +483,8 @@ def netpol_selectors_and_instead_of_or(scene: Scene) -> None:
     BLIND,
     "timeout",
     FROM_FRONT,
-    "NetworkPolicy shop/web denies ingress from pod client",
+    "due to a NetworkPolicy; check shop/web",
     client="client web.shop:80",
-    shows="No namespace has the labels name=front",
 )
 def netpol_namespace_label_missing(scene: Scene) -> None:
     """The policy's namespaceSelector requires a label that no namespace has."""
@@ -486,10 +496,10 @@ def netpol_namespace_label_missing(scene: Scene) -> None:
 @fault(
     BLIND,
     "timeout",
-    WEB,
-    "sees a node's IP instead of the client's",
+    f"{node_ip(1)}:30080 --from {EXTERNAL} --connect",
+    "due to a NetworkPolicy; check shop/web",
     client=f"ext {node_ip(1)}:30080",
-    remedy="With externalTrafficPolicy Local",
+    shows="They see the source 10.244.1.0, because a node masquerades the client",
 )
 def netpol_ipblock_source_masqueraded(scene: Scene) -> None:
     """A policy allows the external client's IP, but masquerading at n1's node port hides it."""
@@ -505,7 +515,7 @@ def netpol_ipblock_source_masqueraded(scene: Scene) -> None:
 @fault(
     BLIND,
     "timeout",
-    WEB,
+    CONNECT,
     "connections to node port 30080/tcp fail on all 3 nodes: dropped by ip host filter rule 1",
     client=f"ext {node_ip(2)}:30080",
 )
@@ -566,9 +576,9 @@ def proxy_down_on_one_node(scene: Scene) -> None:
 @fault(
     BLIND,
     "works timeout",
-    FROM,
-    "fail on n3: ip host filter rule 1 blocks the VXLAN packets of flannel.1 (UDP port 8472)",
-    remedy="should be: a rule in that chain that accepts UDP port 8472",
+    FROM_CONNECT,
+    "fail on n3: VXLAN packets are dropped by ip host filter rule 1",
+    shows="The rule: udp dport 8472 drop",
 )
 def pod_network_blocked_to_one_node(scene: Scene) -> None:
     """A firewall on n3 drops VXLAN packets, cutting its pods off from those on other nodes."""
@@ -611,10 +621,9 @@ def hairpin_off(scene: Scene) -> None:
 # Healthy Services -----------------------------------------------------------------------------
 
 ALL_WORK = "connections pass on all 3 nodes"
-FROM_CONNECT = f"{FROM} --connect"
 
 
-@healthy(BLIND, "allows only pods with app=client in shop; otherwise the rules let connections")
+@healthy(BLIND, "depends on the client: NetworkPolicy shop/web selects the pods; otherwise")
 def ok_netpol_admits_pods_not_nodes(scene: Scene) -> None:
     """The policy allows only the client pod, so the web pods drop connections from remote nodes.
 
@@ -624,7 +633,7 @@ def ok_netpol_admits_pods_not_nodes(scene: Scene) -> None:
     enforce_ingress(scene, CLIENT_IP)
 
 
-@healthy(BLIND, "let connections pass", command=FROM, shows="assumes that the CNI plugin enforces")
+@healthy(BLIND, "connections pass", command=FROM_CONNECT)
 def ok_default_deny_plus_allows(scene: Scene) -> None:
     """A default-deny policy has exceptions for DNS, the client's egress and web's ingress."""
     scene.change_pods(ports=[{"containerPort": 8080, "name": "api"}])
@@ -838,7 +847,7 @@ def unresponsive_pod_is_published(scene: Scene) -> None:
     scene.change_pods("web-b", is_ready=False, filters={"input": "tcp dport 8080 drop"})
 
 
-@fault(FURTHER, "works timeout", WEB, "fail on n3: dropped by ip host filter rule 1")
+@fault(FURTHER, "works timeout", CONNECT, "fail on n3: dropped by ip host filter rule 1")
 def firewall_drops_arriving_packets(scene: Scene) -> None:
     """Pod web-b is healthy, but a firewall on its node drops connections from other nodes."""
     firewall(scene, 3, "forward priority 0", "iif flannel.1 tcp dport 8080 ct state new drop")
@@ -912,9 +921,7 @@ def ok_source_ranges(scene: Scene) -> None:
     )
 
 
-@healthy(
-    FURTHER, "depending on the client's address", command=WEB, client=f"ext {node_ip(1)}:30080"
-)
+@healthy(FURTHER, "depending on the client's address", client=f"ext {node_ip(1)}:30080")
 def ok_firewall_admits_some_clients(scene: Scene) -> None:
     """A firewall restricts the node port to one subnet, which includes the client."""
     node_port(scene)
@@ -923,7 +930,10 @@ def ok_firewall_admits_some_clients(scene: Scene) -> None:
 
 
 @healthy(
-    FURTHER, "connections pass", command="192.168.50.80:30080", client="ext 192.168.50.80:30080"
+    FURTHER,
+    "connections pass",
+    command="192.168.50.80:30080 --connect",
+    client="ext 192.168.50.80:30080",
 )
 def ok_node_port_at_virtual_ip(scene: Scene) -> None:
     """The client uses an IP of n1 that the Node object doesn't list, as with keepalived."""
@@ -933,7 +943,10 @@ def ok_node_port_at_virtual_ip(scene: Scene) -> None:
 
 
 @healthy(
-    FURTHER, "connections pass", command="192.168.50.81:30080", client="ext 192.168.50.81:30080"
+    FURTHER,
+    "connections pass",
+    command="192.168.50.81:30080 --connect",
+    client="ext 192.168.50.81:30080",
 )
 def ok_node_port_at_cloud_ip(scene: Scene) -> None:
     """The network translates n1's ExternalIP, so the node itself never sees that address."""
@@ -949,13 +962,13 @@ def ok_dns_cache_at_cluster_ip(scene: Scene) -> None:
     dns_cache(scene, DNS_IP)
 
 
-@healthy(FURTHER, "; otherwise connections pass", shows="The CNI plugin may not enforce policies")
+@healthy(FURTHER, "; otherwise connections pass", shows="or policies aren't enforced")
 def ok_policy_without_enforcement(scene: Scene) -> None:
     """A default-deny policy has no effect, because the CNI plugin doesn't enforce policies."""
     policy(scene, "shop/default-deny", {"podSelector": {}})
 
 
-@healthy(FURTHER, ALL_WORK, shows="can drop connections queued by filter FORWARD rule 1")
+@healthy(FURTHER, ALL_WORK)
 def ok_nfqueue_bypass(scene: Scene) -> None:
     """NFQUEUE could drop packets, but with no listener, ``--queue-bypass`` accepts them."""
     scene.commands.append((1, "iptables-nft -I FORWARD -j NFQUEUE --queue-bypass", ":"))
@@ -972,7 +985,10 @@ def ok_cilium(scene: Scene) -> None:
 
 
 @healthy(
-    FURTHER, "connections pass on all 3 nodes", command="30080", client=f"ext {node_ip(1)}:30080"
+    FURTHER,
+    "connections pass on all 3 nodes",
+    command="30080 --connect",
+    client=f"ext {node_ip(1)}:30080",
 )
 def ok_firewall_trusts_only_the_pod_cidr(scene: Scene) -> None:
     """n1 masquerades external clients to its tunnel IP, which is in the pod CIDR."""
@@ -982,7 +998,7 @@ def ok_firewall_trusts_only_the_pod_cidr(scene: Scene) -> None:
         firewall(scene, node, "forward priority 10", rules)
 
 
-@healthy(FURTHER, "allows only 10.244.0.0/16", command=WEB)
+@healthy(FURTHER, "depends on the client: NetworkPolicy shop/web selects the pods")
 def ok_policy_allows_pod_cidr(scene: Scene) -> None:
     """The policy allows the pod CIDR, and the client is a pod that uses the cluster IP.
 
@@ -1021,16 +1037,14 @@ def deny_dns_cache(scene: Scene, server: str) -> None:
 @fault(
     FURTHER,
     "no-DNS",
-    FROM,
-    "depends on the CNI plugin: NetworkPolicy shop/client denies egress from pod client to the DNS",
-    remedy=f"Allow port 53 of {DNS_IP} with an ipBlock",
+    FROM_CONNECT,
+    "NetworkPolicy shop/client selects pod client, and may deny its traffic or its DNS",
     status=0,
 )
 def netpol_blocks_dns_cache(scene: Scene) -> None:
     """An egress policy blocks the client's queries to the node's DNS cache.
 
-    Only some CNI plugins enforce policies on traffic from a pod to its own node. The node's rules
-    don't reveal whether this cluster's plugin does, so ``explain`` can only warn.
+    The policy is enforced inside the pod, so ``explain`` can only warn.
     """
     deny_dns_cache(scene, DNS_IP)
     scene.change_pods("client", filters={"output": "udp dport 53 drop"})
@@ -1039,9 +1053,8 @@ def netpol_blocks_dns_cache(scene: Scene) -> None:
 @fault(
     FURTHER,
     "no-DNS",
-    FROM,
+    FROM_CONNECT,
     "fail at 169.254.20.10: connections fail on n1: dropped by ip host filter rule 1",
-    remedy="Allow port 53 of 169.254.20.10 with an ipBlock",
 )
 def netpol_rule_blocks_dns_cache(scene: Scene) -> None:
     """An egress policy blocks the client's queries to the node's DNS cache.
@@ -1055,10 +1068,10 @@ def netpol_rule_blocks_dns_cache(scene: Scene) -> None:
 @fault(
     FURTHER,
     "timeout",
-    f"{node_ip(2)}:30080 --from pod/client",
-    "NetworkPolicy shop/web sees a node's IP instead of the client's",
+    f"{node_ip(2)}:30080 --from pod/client --connect",
+    "due to a NetworkPolicy; check shop/web",
     client=f"client {node_ip(2)}:30080",
-    status=0,
+    shows=f"They see the source {node_ip(1)}",
 )
 def netpol_pod_masqueraded_to_node_port(scene: Scene) -> None:
     """A policy allows the client pod, but masquerading hides the pod's IP.
@@ -1075,15 +1088,14 @@ def netpol_pod_masqueraded_to_node_port(scene: Scene) -> None:
 @fault(
     FURTHER,
     "timeout",
-    "svc/web --from pod/web-a",
-    "depends on the CNI plugin: NetworkPolicy shop/web denies ingress from pod web-a",
+    "svc/web --from pod/web-a --connect",
+    "(pod web-a) fail even from its own node",
     client="web-a web:80",
-    status=0,
 )
 def netpol_pod_calls_itself(scene: Scene) -> None:
     """Pod web-a connects to itself through the Service, but a policy allows only the client pod.
 
-    Only some CNI plugins block such a hairpin connection, so ``explain`` can only warn.
+    This policy blocks the pod's own node too, so ``explain`` blames the pod rather than the policy.
     """
     del scene.pods["web-b"]
     ingress_policy(scene, APP_CLIENT)
@@ -1092,8 +1104,8 @@ def netpol_pod_calls_itself(scene: Scene) -> None:
 
 @healthy(
     FURTHER,
-    "depends on the CNI plugin: NetworkPolicy shop/web sees a node's IP",
-    command=f"{node_ip(2)}:30080 --from pod/client",
+    "30080: connections pass",
+    command=f"{node_ip(2)}:30080 --from pod/client --connect",
     client=f"client {node_ip(2)}:30080",
 )
 def ok_pod_masqueraded_twice(scene: Scene) -> None:
@@ -1101,9 +1113,6 @@ def ok_pod_masqueraded_twice(scene: Scene) -> None:
 
     The ingress policy allows only the client pod. The connection still works, because it appears to
     come from the endpoint's own node, which is always allowed.
-
-    ``explain`` must warn anyway. Some CNI plugins, such as kindnet, apply the policy before the
-    second masquerade, when the source is still the client's node.
     """
     node_port(scene)
     del scene.pods["web-b"]

@@ -109,6 +109,7 @@ class Scene:
         dns_failure: The DNS response code, such as ``SERVFAIL``, for every name in the cluster
             domain. Empty if DNS works.
         stopped: The node whose onenth agent crashed before shop/web was created, or 0 for none.
+        backend: The iptables backend that rendered rules are loaded into.
         proxy: ``onenth`` or ``kube-proxy`` to run that proxy on each node. If empty, the output of
             ``onenth render`` is loaded instead, which is faster.
         firewall: A real firewall to run on each node, configured as the docs describe.
@@ -138,6 +139,7 @@ class Scene:
         self.dns_failure = ""
         self.stopped = 0
         self.mode = "iptables"
+        self.backend = "nft"
         self.proxy = ""
         self.firewall: Firewall | None = None
 

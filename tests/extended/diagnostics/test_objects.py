@@ -17,7 +17,7 @@ from agent.config.loader import load
 from agent.diagnostics.commands import desired_state, objects
 from agent.diagnostics.commands.actual_state import RuleSource
 from agent.diagnostics.commands.objects import has_source, node_name, read_objects
-from agent.diagnostics.kubeconfig import load_context
+from kubectl_onenth.api.kubeconfig import load_context
 from agent.errors import InspectionError
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.fakes.dumps import rules_for, sample_store, saved

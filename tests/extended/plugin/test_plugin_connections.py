@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from agent.diagnostics.kubeconfig import load_context
+from kubectl_onenth.api.kubeconfig import load_context
 from agent.errors import InspectionError
 from kubectl_onenth.api.cluster_client import ClusterClient
 from tests.support import programs

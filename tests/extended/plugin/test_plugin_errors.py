@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent import __version__
-from agent.diagnostics.kubeconfig import load_context
+from kubectl_onenth.api.kubeconfig import load_context
 from kubectl_onenth.api import agent_runner, pod_exec
 from kubectl_onenth.objects.nodes import NodeCommand
 from kubectl_onenth.reports.responses import CommandOutput

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.diagnostics.kubeconfig import load_context
+from kubectl_onenth.api.kubeconfig import load_context
 from agent.diagnostics.top.statistics import EndpointRow
 from agent.node.findings import Finding, FindingKind
 from agent.state.model import Family

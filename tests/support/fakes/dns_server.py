@@ -33,7 +33,7 @@ def serving(server: socket.socket, scene: Scene) -> Iterator[None]:
 
     def serve() -> None:
         while (received := server.recvfrom(512))[1]:
-            if received[0]:
+            if len(received[0]) >= 12:  # like CoreDNS, ignore anything shorter than a header
                 server.sendto(
                     _build_response(scene, dns.message.from_wire(received[0])), received[1]
                 )

@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.iptables.rule_index import RuleIndex
-from agent.diagnostics.iptables.tables import read_tables
 from agent.modes.iptables.rules.base_chains import CANARY_TABLES, JUMPS, KUBELET_JUMPS
 from agent.modes.iptables.rules.ruleset import Layout, RuleSet
 from agent.modes.iptables.sync.planner import render
@@ -114,11 +112,6 @@ def as_dump(expected: Mapping[str, Mapping[str, Iterable[str]]]) -> str:
         lines += [f"-A {chain} {rule}" for chain, rules in chains.items() for rule in rules]
         lines.append("COMMIT")
     return "\n".join([*lines, ""])
-
-
-def index_of(text: str, family: Family = Family.V4) -> RuleIndex:
-    """Parse a dump into the ``RuleIndex`` that the diagnostic commands work with."""
-    return RuleIndex(read_tables(text, family))
 
 
 class DumpEditor:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import json
 import socket
 import ssl
@@ -40,6 +41,7 @@ _KINDS = {
     "nodes": "Node",
     "namespaces": "Namespace",
     "pods": "Pod",
+    "events": "Event",
     "services": "Service",
     "endpointslices": "EndpointSlice",
     "networkpolicies": "NetworkPolicy",
@@ -111,6 +113,19 @@ def pod(name: str, node: str, *ips: str, namespace: str = "shop") -> Object:
         "metadata": {"namespace": namespace, "name": name},
         "spec": {"nodeName": node},
         "status": {"phase": "Running" if ips else "Pending", "podIPs": [{"ip": ip} for ip in ips]},
+    }
+
+
+def warning(pod_name: str, reason: str, message: str, minute: int = 0, uid: str = "") -> Object:
+    """Build a Warning Event about a pod in the namespace shop, last seen at 12:``minute``."""
+    return {
+        "kind": "Event",
+        "metadata": {"namespace": "shop", "name": f"{pod_name}.{minute}"},
+        "involvedObject": {"kind": "Pod", "name": pod_name, "uid": uid},
+        "type": "Warning",
+        "reason": reason,
+        "message": message,
+        "lastTimestamp": f"2026-01-31T12:{minute:02}:00Z",
     }
 
 
@@ -296,15 +311,16 @@ class ExecCluster:
 def _is_selected(obj: Object, request: web.Request) -> bool:
     """Return whether ``obj`` matches a list request's resource, namespace and selectors.
 
-    Only ``key=value`` label selectors and the ``metadata.name`` field selector are supported.
+    Only selectors of the form ``key=value`` are supported.
     """
     metadata = obj["metadata"]
     labels = {f"{key}={value}" for key, value in metadata.get("labels", {}).items()}
-    name = request.query.get("fieldSelector", "").removeprefix("metadata.name=")
+    terms = filter(None, request.query.get("fieldSelector", "").split(","))
+    fields = dict(term.split("=") for term in terms)
     return (
         obj["kind"] == _KINDS[request.match_info["resource"]]
         and request.match_info.get("namespace") in {None, metadata.get("namespace")}
-        and name in {"", metadata["name"]}
+        and all(functools.reduce(dict.get, key.split("."), obj) == fields[key] for key in fields)
         and set(request.query.get("labelSelector", "").split(",")) <= {"", *labels}
     )
 

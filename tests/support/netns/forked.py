@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from pyroute2 import netns
 
-from agent.cli.main import COMMANDS, main
+from agent.cli.main import COMMANDS, HIDDEN_COMMANDS, main
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -33,7 +33,7 @@ _CONTEXT.set_forkserver_preload(
         __name__,
         "structlog",
         "agent.cluster.client",
-        *(f"agent.cli.{command}" for command in COMMANDS),
+        *(f"agent.cli.{command}" for command in (*COMMANDS, *HIDDEN_COMMANDS)),
     ]
 )
 

@@ -97,6 +97,8 @@ class OverlayCluster(contextlib.ExitStack):
             self._receivers.clear()
             for number in reversed(NODES):
                 stack.callback(self._hosts[number].run, ["nft", "flush ruleset"])
+                if scene.backend == "legacy":
+                    stack.callback(_flush_legacy, self._hosts[number])
                 if scene.firewall:
                     neighbors = stack.enter_context(Neighbors(self._hosts[number]))
                     neighbors.start(scene.firewall)
@@ -112,8 +114,8 @@ class OverlayCluster(contextlib.ExitStack):
                 self._hosts[number].run(["sh", "-ec", command])
                 stack.callback(self._hosts[number].run, ["sh", "-ec", reverse])
             for pod in scene.pods.values():
-                self._listen(stack, scene, self._namespace_of(pod), pod.listens)
-                _add_pod_filters(stack, self._namespace_of(pod), pod.filters)
+                self._listen(stack, scene, self.pod(pod), pod.listens)
+                _add_pod_filters(stack, self.pod(pod), pod.filters)
             for number, sockets in scene.host_sockets.items():
                 self._listen(stack, scene, self._hosts[number], sockets)
             self.api.reset([self._node(scene, number) for number in NODES], *scene.objects())
@@ -123,6 +125,11 @@ class OverlayCluster(contextlib.ExitStack):
     def host(self, number: int) -> Namespace:
         """Return the network namespace of node ``n<number>``."""
         return self._hosts[number]
+
+    def pod(self, pod: ScenePod) -> Namespace:
+        """Return the network namespace of a pod, which is its node's for a hostNetwork pod."""
+        is_host = pod.spec.get("hostNetwork")
+        return self._hosts[pod.node] if is_host else self._slots[pod.node, pod.slot]
 
     def outcomes(self, scene: Scene, client: str, address: str, *, is_patient: bool) -> set[str]:
         """Open several TCP connections or send one datagram, and return the distinct results.
@@ -138,7 +145,7 @@ class OverlayCluster(contextlib.ExitStack):
             the only result is its response code, or ``no-DNS`` if there was no response.
         """
         pod = scene.pods.get(client)
-        namespace = self._namespace_of(pod) if pod else self._hosts[0]
+        namespace = self.pod(pod) if pod else self._hosts[0]
         host, _, port = address.removesuffix("/udp").rpartition(":")
         host = host.strip("[]")
         seconds = DEADLINE if is_patient else _SHORT_TIMEOUT_SECONDS
@@ -158,11 +165,7 @@ class OverlayCluster(contextlib.ExitStack):
 
     def _accepts(self, pod: ScenePod, port: int) -> bool:
         """Return whether a port-forward, which connects to the pod's localhost, would succeed."""
-        return self._namespace_of(pod).call(_connect, ["127.0.0.1"], port, DEADLINE) == {"works"}
-
-    def _namespace_of(self, pod: ScenePod) -> Namespace:
-        is_host = pod.spec.get("hostNetwork")
-        return self._hosts[pod.node] if is_host else self._slots[pod.node, pod.slot]
+        return self.pod(pod).call(_connect, ["127.0.0.1"], port, DEADLINE) == {"works"}
 
     def _listen(
         self,
@@ -202,7 +205,7 @@ class OverlayCluster(contextlib.ExitStack):
                 f"--manifests={self._manifests}",
             )
             rules = onenth("render", *options, "--cluster-cidr", ",".join(_POD_CIDRS)).stdout
-            restore = "iptables-nft-restore" if family == "IPv4" else "ip6tables-nft-restore"
+            restore = f"{'iptables' if family == 'IPv4' else 'ip6tables'}-{scene.backend}-restore"
             program = [restore, "-n"] if scene.mode == "iptables" else ["nft", "-f", "-"]
             self._hosts[number].run(program, stdin=rules)
 
@@ -258,6 +261,12 @@ def _flush_conntrack() -> None:
     """Flush conntrack, so that a reused source port can't match an earlier scene's entry."""
     with Conntrack() as conntrack:
         conntrack.flush()
+
+
+def _flush_legacy(node: Namespace) -> None:
+    empty = "".join(f"*{table}\nCOMMIT\n" for table in ("raw", "mangle", "nat", "filter"))
+    for program in ("iptables", "ip6tables"):
+        node.run([f"{program}-legacy-restore"], stdin=empty)
 
 
 def _connect(ips: Sequence[str], port: int, seconds: float) -> set[str]:

@@ -95,19 +95,19 @@ def test_explain_names_the_cause_first_and_suggests_only_the_right_fix(
 @pytest.mark.parametrize(
     ("client", "gets", "status", "verdict"),
     [
-        ("client", "works", 0, "the rules let connections pass on all 3 nodes"),
-        ("batch", "refused", 1, "fail on n2: rejected by filter KUBE-POD-FW-WEB-A rule 5"),
-        ("", "", 0, "rules filter by client, as NetworkPolicy rules do"),
+        ("client", "works", 0, "connections pass on all 3 nodes"),
+        ("batch", "refused", 1, "denied by a NetworkPolicy, rejected by filter KUBE-POD-FW-WEB-"),
+        ("", "", 0, "a network policy denies nodes, but may allow pods; otherwise"),
     ],
 )
 def test_policy_rules_are_a_problem_only_for_a_client_that_they_deny(
     cluster: OverlayCluster, client: str, gets: str, status: int, verdict: str
 ) -> None:
-    """The plugin must work out from the iptables rules alone which clients a policy denies.
+    """The probes alone must show which clients a policy denies.
 
     No NetworkPolicy object exists. The rules allow the pod ``client`` and deny the pod ``batch``.
 
-    The last case uses ``--connect``, which connects to the endpoints from the nodes themselves. An
+    The last case names no client, so the probes come from the nodes themselves. An
     endpoint's policy rules reject connections from other nodes, but allowed pods still get through,
     so the plugin must not report the Service as broken.
     """
@@ -125,10 +125,12 @@ def test_policy_rules_are_a_problem_only_for_a_client_that_they_deny(
         )
         write = f"echo '{SETS}' | {ipset} -! restore; echo '{rules}' | iptables-nft-restore -n"
         scene.commands.append((scene.pods[name].node, write, ":"))
-    option = f"--from=pod/{client}" if client else "--connect"
+    options = ["--connect", f"--from=pod/{client}"] if client else ["--connect"]
 
     with cluster.running(scene):
         assert not client or cluster.outcomes(scene, client, "web:80", is_patient=True) == {gets}
-        result = kubectl_onenth(cluster.api, "explain", "svc/web", option)
+        result = kubectl_onenth(cluster.api, "explain", "svc/web", *options)
 
-    assert (verdict in result.stdout, result.exit_code) == (True, status), result.output
+    assert (verdict in result.stdout.splitlines()[0], result.exit_code) == (True, status), (
+        result.output
+    )

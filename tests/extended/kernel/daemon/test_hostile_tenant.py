@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.diagnostics.kubeconfig import load_context
+from kubectl_onenth.api.kubeconfig import load_context
 from agent.testbed.namespaces import Namespace, owned_name
 from kubectl_onenth.api.cluster_client import ClusterClient
 from tests.support import extreme_objects, programs

@@ -14,7 +14,7 @@ from agent.diagnostics.checks.explain_target import ServiceDestination
 from agent.diagnostics.checks.service_index import ServiceIndex
 from agent.diagnostics.failover.actual_table import ActualTable
 from agent.diagnostics.failover.effective_level import effective_level
-from agent.diagnostics.top.refusals import Refusals
+from agent.diagnostics.top.failover import Refusals
 from agent.failover.sets import declarations
 from agent.state.model import FailoverLevel, Family
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.diagnostics.top.refusals import Refusals, find_refusals
+from agent.diagnostics.top.failover import Refusals, find_refusals
 
 WEB = ("10.96.0.1", 80)
 ENDPOINT = (*WEB, "10.1.0.1")
