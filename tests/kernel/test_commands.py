@@ -47,7 +47,7 @@ def test_verify_has_the_agent_repair_deleted_balancing_rules(host: Host, backend
 def test_explain_gives_each_endpoint_a_third_of_the_connections(host: Host) -> None:
     output = run_onenth(host.namespace, "explain", f"{CLUSTER_IP}:80", check=True).stdout
 
-    assert [pod for pod in PODS if f"1/3  passes to {pod}:8080" in output] == list(PODS)
+    assert [pod for pod in PODS if f"1/3  {pod}:8080" in output] == list(PODS)
 
 
 def test_cleanup_removes_only_the_rules_of_onenth(host: Host) -> None:

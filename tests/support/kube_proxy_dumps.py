@@ -1,4 +1,4 @@
-"""Paths to rule dumps from several kube-proxy versions, and to the manifests that produced them."""
+"""Paths to kube-proxy's rule dumps, and to the manifests that produced them."""
 
 from __future__ import annotations
 

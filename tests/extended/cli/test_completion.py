@@ -13,7 +13,6 @@ from click.testing import CliRunner
 
 from agent.cli.main import cli
 from tests.support import programs
-from tests.support.fakes.dumps import rules_for, sample_store, saved
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
@@ -84,16 +83,6 @@ def test_commands_options_and_choices_are_completed(program: Path) -> None:
     assert completions("onenth run --config ", program) == [""]  # the shell completes paths
 
 
-def test_explain_targets_are_completed_from_the_dump(program: Path, tmp_path: Path) -> None:
-    """Completion offers the Service ports in the ``--from-file`` dump, or none if it is missing."""
-    dump = tmp_path / "saved.txt"
-    dump.write_text(saved(rules_for(sample_store())), "utf-8")
-
-    candidates = completions(f"onenth explain --from-file {dump} shop/s", program)
-    assert candidates == ["shop/sticky:http"]
-    assert completions(f"onenth explain --from-file {tmp_path}/none shop/", program) == []
-
-
 def test_completion_works_in_bash(program: Path) -> None:
     programs.require("bash")
 
@@ -137,10 +126,7 @@ def test_completion_works_in_zsh(program: Path) -> None:
     assert in_zsh(["onenth", "top", "--sort", "e"], program) == ["established"]
 
 
-def test_completion_works_in_fish(program: Path, tmp_path: Path) -> None:
-    dump = tmp_path / "saved.txt"
-    dump.write_text(saved(rules_for(sample_store())), "utf-8")
-
+def test_completion_works_in_fish(program: Path) -> None:
     def in_fish(line: str) -> list[str]:
         script = f"onenth completion fish | source; complete -C '{line}'"
         candidates = run_shell(["fish", "--no-config", "-c", script], program)
@@ -148,4 +134,3 @@ def test_completion_works_in_fish(program: Path, tmp_path: Path) -> None:
 
     assert in_fish("onenth ver") == ["verify", "version"]
     assert in_fish("onenth verify --li") == ["--limit"]
-    assert in_fish(f"onenth explain --from-file {dump} shop/st") == ["shop/sticky:http"]

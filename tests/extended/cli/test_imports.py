@@ -4,17 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from typing import TYPE_CHECKING
 
 import pytest
 
 from agent.cli.main import COMMANDS
-from kubectl_onenth.explain.collect.tracing import explain_arguments
-from tests.support.commands import VALID_DUMP
 from tests.support.paths import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def loaded_modules(code: str) -> set[str]:
@@ -34,22 +28,6 @@ def test_no_command_imports_the_kubernetes_client_before_it_connects() -> None:
     modules = ", ".join(f"agent.cli.{command}" for command in COMMANDS)
 
     assert "kubernetes" not in loaded_modules(f"import {modules}, agent.daemon.agent")
-
-
-def test_explain_does_not_import_the_kubernetes_client_when_the_plugin_runs_it(
-    tmp_path: Path,
-) -> None:
-    """An API server is configured, as in an agent's pod. Without the client, it gets no request."""
-    dump = tmp_path / "rules"
-    dump.write_text(VALID_DUMP, "utf-8")
-    options = f"--from-file={dump}", "--api-server=https://127.0.0.1:1"
-    code = f"""
-from click.testing import CliRunner
-from agent.cli.main import cli
-assert CliRunner().invoke(cli, {explain_arguments("", ["shop/web"], *options)}).exit_code == 0
-"""
-
-    assert "kubernetes" not in loaded_modules(code)
 
 
 def test_plugin_names_the_missing_extra() -> None:

@@ -1,11 +1,9 @@
-"""Generate dumps (``iptables-save`` output) for a sample cluster, and corrupt them for tests."""
+"""Generate dumps (``iptables-save`` output) for a sample cluster."""
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING
 
-from agent.modes.iptables.rules.base_chains import CANARY_TABLES, JUMPS, KUBELET_JUMPS
 from agent.modes.iptables.rules.ruleset import Layout, RuleSet
 from agent.modes.iptables.sync.planner import render
 from agent.state.algorithms import AlgorithmPolicy
@@ -14,10 +12,9 @@ from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, service
 from tests.support.fakes.kernel import FakeKernel
-from tests.support.fakes.kernel_transaction import BUILT_IN
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Sequence
 
 TABLES = ("mangle", "nat", "filter")
 #: The endpoint IPs of the sample Services, sorted as strings.
@@ -90,74 +87,3 @@ def saved(rules: RuleSet) -> str:
     kernel.counters |= {COUNTER_INVALID, COUNTER_LOCALHOST}
     kernel.restore(render(rules))
     return "".join(kernel.save(table) for table in TABLES)
-
-
-def as_dump(expected: Mapping[str, Mapping[str, Iterable[str]]]) -> str:
-    """Format ``{table: {chain: rules}}`` as a dump, keeping the text of each rule verbatim.
-
-    To make the dump look like a real node's, this adds the built-in chains, their jumps to KUBE-*
-    chains, and the empty KUBE-PROXY-CANARY chains.
-    """
-    lines: list[str] = []
-    jumps = JUMPS + (KUBELET_JUMPS if "KUBE-FIREWALL" in expected.get("filter", {}) else ())
-    for table in TABLES:
-        chains = expected.get(table, {})
-        lines += [f"*{table}", *(f":{chain} ACCEPT [0:0]" for chain in BUILT_IN[table])]
-        if table in CANARY_TABLES:
-            lines.append(":KUBE-PROXY-CANARY - [0:0]")
-        lines += [f":{chain} - [0:0]" for chain in chains]
-        for jump in reversed(jumps):
-            if jump.table == table:
-                lines.append(f"-A {jump.source} {jump.rule.text()}")
-        lines += [f"-A {chain} {rule}" for chain, rules in chains.items() for rule in rules]
-        lines.append("COMMIT")
-    return "\n".join([*lines, ""])
-
-
-class DumpEditor:
-    """Edits a dump line by line to simulate broken rules. ``str(editor)`` returns the result.
-
-    Lines are selected by regular expression. Except for ``drop_all``, each method acts on the first
-    matching line. ``after`` is an optional second pattern: lines up to and including its first
-    match are skipped. A pattern that matches nothing raises AssertionError.
-    """
-
-    def __init__(self, text: str) -> None:
-        self.lines = text.splitlines()
-
-    def __str__(self) -> str:
-        return "\n".join([*self.lines, ""])
-
-    def find(self, pattern: str, after: str = "") -> int:
-        """Return the zero-based index of the first matching line."""
-        start = self.find(after) + 1 if after else 0
-        for number in range(start, len(self.lines)):
-            if re.search(pattern, self.lines[number]):
-                return number
-        raise AssertionError(f"no line matches {pattern!r}")
-
-    def drop(self, pattern: str, after: str = "") -> str:
-        """Remove and return the first matching line."""
-        return self.lines.pop(self.find(pattern, after))
-
-    def drop_all(self, pattern: str) -> None:
-        self.find(pattern)
-        self.lines = [line for line in self.lines if not re.search(pattern, line)]
-
-    def replace(self, pattern: str, new: str, after: str = "", within: str = "") -> None:
-        """Replace the first match of ``pattern`` with ``new``.
-
-        If the pattern ``within`` is given, it selects the line to edit.
-        """
-        number = self.find(within or pattern, after)
-        changed = re.sub(pattern, new, self.lines[number], count=1)
-        assert changed != self.lines[number]
-        self.lines[number] = changed
-
-    def insert(self, line: str, before: str) -> None:
-        """Insert ``line`` above the first line that matches ``before``."""
-        self.lines.insert(self.find(before), line)
-
-    def append(self, line: str, below: str) -> None:
-        """Insert ``line`` below the first line that matches ``below``."""
-        self.lines.insert(self.find(below) + 1, line)

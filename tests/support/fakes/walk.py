@@ -1,7 +1,6 @@
 """Trace a connection's first packet through the in-memory iptables rules of a ``FakeKernel``.
 
-Every random branch is followed, which gives the exact probability of each outcome. This module is
-independent of the agent's own packet tracer (``onenth explain``).
+Every random branch is followed, which gives the exact probability of each outcome.
 
 An incoming packet traverses nat PREROUTING, then filter FORWARD or INPUT. A locally generated
 packet traverses nat OUTPUT and filter OUTPUT. Clients are assumed to be new, so session affinity

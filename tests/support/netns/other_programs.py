@@ -34,16 +34,3 @@ def restore(namespace: Namespace, backend: str, table: str, *lines: str) -> None
     text = "\n".join([f"*{table}", *lines, "COMMIT", ""])
     program = [f"xtables-{backend}-multi", "iptables-restore", "--noflush"]
     namespace.run([*program, "-w"], stdin=text)
-
-
-#: The rules that firewalld writes for a zone that accepts nothing, with StrictForwardPorts=yes.
-FIREWALLD = """
-table inet firewalld {
-  chain filter_FORWARD {
-    type filter hook forward priority filter + 10; policy accept;
-    ct state established,related accept
-    iifname "lo" accept
-    reject with icmpx admin-prohibited
-  }
-}
-"""

@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.testbed.testbed import NODE_IPS, Testbed
-from kubectl_onenth.explain.facts.node_traces import decode_traces
-from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.netns.node_with_rules import FLAGS, Node
 from tests.support.netns.running import RunningAgent
@@ -77,7 +75,7 @@ def test_verify_and_explain_report_disabled_forwarding(node: Node, name: str) ->
     (finding,) = findings(node)
     assert (finding["kind"], finding["family"]) == ("kernel-setting", "IPv4")
     assert f"{name} is 0" in finding["text"]
-    explained = " ".join(node.onenth("explain", "default/web", "-4", status=1).stdout.split())
+    explained = " ".join(node.onenth("explain", "default/web", status=1).stdout.split())
     assert f"{name} is 0" in explained
 
     repair(node, finding)
@@ -154,46 +152,6 @@ def test_verify_only_warns_of_pods_behind_the_default_route(node: Node) -> None:
     assert warning.startswith("no route to 10.64.2.1 except the default route")
 
 
-@pytest.mark.parametrize(
-    ("command", "fault"),
-    [
-        ("sysctl -w net.ipv4.ip_forward=0", "this node does not forward packets"),
-        ("ip route add unreachable 10.64.0.11", "no route to 10.64.0.11"),
-    ],
-)
-def test_explain_checks_forwarding_and_routes_for_an_endpoint_ip(
-    node: Node, command: str, fault: str
-) -> None:
-    """``explain`` simulates a packet that another node has DNATed to an endpoint on this node.
-
-    The kubectl plugin requests such simulations, so the test uses the plugin's output parser.
-    """
-
-    def faults() -> list[str]:
-        argv = ("explain", "-ojson", "--from=192.168.0.3", "10.64.0.11:8080/tcp")
-        output = CommandOutput(1, node.onenth(*argv, status=1).stdout.encode())
-        (trace,) = decode_traces(output).traces
-        return [text.partition(":")[0] for text in trace.kernel_faults]
-
-    assert faults() == []
-    node.namespace.run(command.split())
-    assert faults() == [fault]
-
-
-def test_kernel_settings_are_not_checked_for_rules_from_a_file(node: Node) -> None:
-    saved = node.namespace.run(["iptables-nft-save"]).stdout
-    path = node.manifests.parent / "saved.txt"
-    path.write_text(saved, "utf-8")
-    node.namespace.write_sysctl("net/ipv4/ip_forward", 0)
-    try:
-        assert (
-            "forward packets"
-            not in node.onenth("explain", "default/web", "--from-file", str(path)).stdout
-        )
-    finally:
-        node.namespace.write_sysctl("net/ipv4/ip_forward", 1)
-
-
 def test_verify_reports_bridged_pod_traffic_that_bypasses_netfilter(node: Node) -> None:
     """Put the pods on a shared subnet, as the ``bridge`` CNI plugin does.
 
@@ -218,7 +176,7 @@ def test_verify_reports_bridged_pod_traffic_that_bypasses_netfilter(node: Node) 
 
     (finding,) = findings(node)
     assert f"{name} is 0" in finding["text"]
-    explained = " ".join(node.onenth("explain", "default/web", "-4", status=1).stdout.split())
+    explained = " ".join(node.onenth("explain", "default/web", status=1).stdout.split())
     assert f"{name} is 0" in explained
 
     repair(node, finding)

@@ -139,9 +139,8 @@ def test_commands_find_no_drift_and_print_normalized_addresses(host: Host, backe
     findings = onenth_json(host, "verify")["findings"]
     assert [each for each in findings if each["kind"].startswith(("drift", "not-audited"))] == []
     for target in ("default/web", "[::1.2.3.4]:80", f"[{NODE_IP}]:30080"):
-        (explanation,) = onenth_json(host, "explain", target)
-        assert explanation["failover"]["level"] == "eject"
-        assert all(f'"[{pod}]:8080"' in json.dumps(explanation) for pod in PODS)
+        (rules,) = onenth_json(host, "explain", target)["ports"]
+        assert list(rules["destinations"][0]["endpoints"]) == [f"[{pod}]:8080" for pod in PODS]
     rows = onenth_json(host, "top", "-6", "--once", "--interval=0")["rows"]
     shown = {each["endpoint"] for row in rows for each in row["endpoints"]}
     assert shown == {f"[{pod}]:8080" for pod in PODS}

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from kubectl_onenth.api.kubeconfig import load_context
 from agent.testbed.namespaces import Namespace, owned_name
 from kubectl_onenth.api.cluster_client import ClusterClient
+from kubectl_onenth.api.kubeconfig import load_context
 from tests.support import extreme_objects, programs
 from tests.support.extreme_objects import TENANT, Extreme, ordinary
 from tests.support.netns.forked import run_onenth
@@ -146,9 +146,8 @@ class Cluster:
         assert self.agent.metrics()
 
     def _assert_commands_work(self) -> None:
-        source = (*self._flags, "--node-name", NODE)
         self._onenth("status")
-        assert "default/harmless" in self._onenth("explain", "default/harmless", *source)
+        assert "default/harmless" in self._onenth("explain", "default/harmless")
         report = json.loads(self._onenth("verify", "-o", "json"))
         assert not report["findings"], report["findings"]
         self.api.namespace.call(self._assert_plugin_reads_objects)

@@ -207,23 +207,6 @@ def test_packet_missed_by_the_first_nat_chain_is_still_dnated(host: Host) -> Non
     assert host.namespace.call(connect) == (WEB, 80)
 
 
-@pytest.mark.parametrize(("mark", "is_dropped"), [("0x0", True), ("0x10000", False)])
-def test_explain_evaluates_a_mark_match_in_prefix_notation(
-    host: Host, mark: str, *, is_dropped: bool
-) -> None:
-    """nft lists the mask 0xffff0000 as ``/16``, which ``onenth explain`` has to understand."""
-    put_web(host)
-    host.agent(backend=NFTABLES).start().stop()
-    chain = f"type filter hook postrouting priority 0; meta mark & 0xffff0000 == {mark} drop;"
-    host.namespace.run(["nft", f"add table inet fw; add chain inet fw c {{ {chain} }}"])
-
-    _, outcome = run_onenth(host.namespace, "explain", f"{WEB}:80").stdout.split(
-        "Each new connection:"
-    )
-
-    assert ("is dropped" in outcome) is is_dropped
-
-
 @pytest.mark.parametrize("backend", ["nft", "legacy"])
 def test_agent_finishes_an_interrupted_mode_switch(host: Host, backend: str) -> None:
     """An orphaned KUBE-SVC chain is removed even though KUBE-SERVICES is already gone.
