@@ -10,7 +10,6 @@ import msgspec
 import yaml
 
 from agent.cluster.deep_json import decode_json
-from agent.cluster.file_kinds import looks_like_rules
 from agent.cluster.objects import InvalidObjectError, Key, Kind, Object, decode, identify, key_of
 from agent.cluster.source import SourceError
 
@@ -66,29 +65,8 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
     ``data`` is the file's UTF-8 content. ``path`` is only used to label the results.
 
     Raises:
-        ManifestError: The content is neither YAML nor JSON, or is an iptables or nftables dump.
+        ManifestError: The content is neither YAML nor JSON.
     """
-    try:
-        objects = _parse(path, data)
-    except ManifestError:
-        _reject_rule_dump(data)
-        raise
-    # The user may have passed an iptables or nft dump by mistake. Some dumps are valid YAML, so
-    # they parse without an error but contain no named objects.
-    if not any(obj.key for obj in objects):
-        _reject_rule_dump(data)
-    return objects
-
-
-def _reject_rule_dump(data: bytes) -> None:
-    if looks_like_rules(data.decode("utf-8-sig", errors="replace")):
-        raise ManifestError(
-            "it is a rule dump, but --manifests (-f) expects Services and EndpointSlices. Pass"
-            " dumps to verify or explain with --from-file"
-        )
-
-
-def _parse(path: str, data: bytes) -> list[ManifestObject]:
     try:
         return [obj for document in _documents(data) for obj in _objects(path, document)]
     except yaml.MarkedYAMLError as error:
