@@ -2,18 +2,14 @@
 
 The plugin execs ``onenth`` commands in the agent's pod on each node. A fake node handles them with
 an *exec handler* (``RunCommand``), a function from the command's arguments to its output. The
-*sample rules* are ``VALID_DUMP``, an iptables dump that includes the Service shop/web.
+*sample rules* are ``SAMPLE_RULES``, which include the Service shop/web.
 """
 
 from __future__ import annotations
 
-import functools
-import json
 import os
 import sys
-import tempfile
 import tomllib
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -25,17 +21,20 @@ from agent.serve.agent_status import FamilyStatus, Status, summarize
 from kubectl_onenth.commands import plugin
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects, programs
-from tests.support.commands import VALID_DUMP, onenth
-from tests.support.fakes.dumps import IPS
+from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved
 from tests.support.fakes.exec_cluster import FakeNode
+from tests.support.fakes.inspected_node import DROPPED, InspectedNode
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from pathlib import Path
 
+    from agent.diagnostics.probe.model import Fate
     from tests.support.fakes.exec_cluster import ExecCluster, RunCommand
     from tests.support.objects import Object
 
+SAMPLE_RULES = saved(rules_for(sample_store()))
 #: Maps each endpoint IP of shop/web to the name of its node.
 ENDPOINT_NODES = dict(zip(IPS, ("node-1", "node-1", "node-2"), strict=True))
 
@@ -79,41 +78,14 @@ def web_objects(**spec: Any) -> list[Object]:
     ]
 
 
-def with_rules(dump: str = VALID_DUMP) -> RunCommand:
-    """Return an exec handler that runs the real ``onenth explain`` on ``dump``.
-
-    ``onenth verify`` finds no problems.
-    """
-    passing = printing({"findings": []})
-    return lambda argv: passing(argv) if argv[0] == "verify" else _run_on_file(dump, *argv)
+def with_rules(rules: str = SAMPLE_RULES, **fields: Any) -> RunCommand:
+    """Return an exec handler for a node with these rules, and these ``NodeReport`` fields."""
+    return InspectedNode(rules, fields=fields)
 
 
-@functools.cache
-def _run_on_file(dump: str, command: str, *arguments: str) -> CommandOutput:
-    with tempfile.TemporaryDirectory() as directory:
-        path = Path(directory, "rules")
-        path.write_text(dump, "utf-8")
-        result = onenth(command, f"--from-file={path}", *arguments)
-    return CommandOutput(result.exit_code, result.stdout_bytes, result.stderr_bytes)
-
-
-def connecting(result: str = "accepted", **fields: Any) -> RunCommand:
-    """Return an exec handler that uses the sample rules and fakes ``explain --connect``.
-
-    Every test connection is reported with the given ``result`` and extra JSON ``fields``.
-    """
-
-    def run(arguments: Sequence[str]) -> CommandOutput:
-        output = with_rules()([word for word in arguments if word != "--connect"])
-        if "--connect" not in arguments:
-            return output
-        explanations = json.loads(output.stdout)
-        for each in explanations:
-            endpoint = "{address}:{port}".format(**each["destination"])
-            each["connections"] = [{"endpoint": endpoint, "result": result, **fields}]
-        return CommandOutput(1, json.dumps(explanations).encode())
-
-    return run
+def connecting(result: str = "accepted") -> RunCommand:
+    """Return an exec handler for the sample rules, where every connection ends with ``result``."""
+    return InspectedNode(SAMPLE_RULES, connect=lambda _: result)
 
 
 def printing(result: object) -> RunCommand:
@@ -172,17 +144,16 @@ def healthy_nodes(count: int, **fields: Any) -> list[FakeNode]:
 
 
 def large_cluster(count: int, delay: float) -> list[FakeNode]:
-    """Return healthy nodes, except that node-7 drops forwarded packets and node-9 has no agent.
+    """Return healthy nodes, except that node-7 has no rules for shop/web and node-9 has no agent.
 
     Each command takes ``delay`` seconds.
     """
     nodes = healthy_nodes(count, delay=delay)
-    nodes[6].run = with_firewall()
+    nodes[6].run = with_rules(saved(rules_for(sample_store("web"))))
     nodes[8].run = None
     return nodes
 
 
-def with_firewall(rule: str = "-j DROP") -> RunCommand:
-    """Return an exec handler for the sample rules, with ``rule`` first in the FORWARD chain."""
-    before, table, rest = VALID_DUMP.partition("*filter")
-    return with_rules(before + table + rest.replace("-A ", f"-A FORWARD {rule}\n-A ", 1))
+def with_firewall(fate: Fate = DROPPED) -> RunCommand:
+    """Return an exec handler for the sample rules, where every probe meets ``fate``."""
+    return InspectedNode(SAMPLE_RULES, firewall=lambda *_: fate)

@@ -1,29 +1,33 @@
 """A simulated two-node cluster and object builders for testing ``kubectl onenth explain``.
 
 The module is named after the ``shop`` namespace, which holds the client pod and the Service
-``web``. Each fake node runs the real ``onenth explain`` on an iptables dump generated from the
-test's objects. No packets are sent: the test supplies the results of connection attempts and DNS
-queries.
+``web``. Each fake node has rules generated from the test's objects. No packets are sent: the test
+supplies the results of probes, connections and DNS queries.
 """
 
 from __future__ import annotations
 
-import json
-import re
+import functools
 from typing import TYPE_CHECKING, Any
 
 from agent.cluster.objects import Kind
+from agent.diagnostics.probe.model import DnsResponse
+from agent.node.findings import missing_route
+from agent.state.model import Family
 from agent.state.store import Store
-from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import objects
 from tests.support.fakes.dumps import rules_for, saved
 from tests.support.fakes.exec_cluster import FakeNode, pod
-from tests.support.plugin import kubectl_onenth, with_rules
+from tests.support.fakes.inspected_node import InspectedNode, parse_request
+from tests.support.plugin import kubectl_onenth
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from tests.support.fakes.exec_cluster import ExecCluster, RunCommand
+    from agent.diagnostics.node_report import NodeRequest
+    from agent.diagnostics.probe.model import Fate, Probe
+    from kubectl_onenth.reports.responses import CommandOutput
+    from tests.support.fakes.exec_cluster import ExecCluster
     from tests.support.objects import Object
 
 FROM_CLIENT = "--from=pod/client"
@@ -31,7 +35,8 @@ CONNECTING = f"svc/web --connect {FROM_CLIENT}"
 KUBELET = {"clusterDomain": "cluster.local", "clusterDNS": ["10.96.0.10"]}
 NODE_PORT: Object = {"type": "NodePort", "ports": [objects.port(name="http", node_port=30080)]}
 BALANCER: Object = {**NODE_PORT, "type": "LoadBalancer", "ingress": ["10.200.0.5"]}
-NO_ANSWER = {"result": "no answer"}
+UP_TO_DATE = "the rules are up to date on all 2 nodes", 0
+CONNECTIONS_PASS = "connections pass on all 2 nodes", 0
 
 
 def server(number: int, namespace: str = "shop", **labels: str) -> Object:
@@ -93,69 +98,70 @@ def policy(labels: dict[str, str], namespace: str = "shop", **spec: Any) -> Obje
     return {"kind": "NetworkPolicy", "metadata": metadata, "spec": spec}
 
 
-def allowing(*cidrs: str, **labels: str) -> Object:
-    """Return a NetworkPolicy that lets ``cidrs`` and pods with ``labels`` reach the web pods."""
-    peers: list[Object] = [{"ipBlock": {"cidr": cidr}} for cidr in cidrs]
-    peers += [{"podSelector": {"matchLabels": labels}}] if labels else []
-    return policy({"app": "web"}, ingress=[{"from": peers}])
+def answering(*addresses: str) -> DnsResponse:
+    """Return a DNS response that contains ``addresses``. Assign it to ``Shop.answer``."""
+    return DnsResponse("NOERROR", addresses)
 
 
-def answering(*addresses: str) -> Object:
-    """Return a simulated DNS response that contains ``addresses``. Assign it to ``Shop.query``."""
-    return {"result": "accepted", "dns": {"code": "NOERROR", "addresses": addresses}}
+def refusing(*prefixes: str) -> Callable[[str, str], str]:
+    """Return a function for ``Shop.connect`` that refuses the ``ip:port`` with these prefixes."""
+    return lambda _, endpoint: "refused" if endpoint.startswith(prefixes) else "accepted"
 
 
-def accepts_only_from_own_node(node: str, endpoint: str) -> Object:
+def accepts_only_from_own_node(node: str, endpoint: str) -> str:
     """Simulate a broken overlay network, in which connections between nodes get no reply.
 
     Assign this function to ``Shop.connect``.
     """
     is_local = (node == "node-1") == endpoint.startswith("10.64.0.")
-    return {"result": "accepted"} if is_local else {**NO_ANSWER, "interface": "tun0"}
+    return "accepted" if is_local else "no answer"
 
 
 class Shop:
     """A two-node cluster with a client pod and cluster DNS.
 
-    Set attributes to simulate faults, then call ``explain``. Both nodes use the rules generated for
-    node-1, even where a ``Local`` traffic policy would make them differ in a real cluster.
+    Set attributes to simulate faults, then call ``explain``.
 
     Attributes:
         client: The client Pod, which runs on node-1.
         dns: The DNS Service, its EndpointSlice and its pod.
-        before_command: Called with the node name and arguments before each command that the plugin
-            runs on a node. It can call ``change`` to modify the cluster mid-run.
+        before_request: Called with the node name and the request before a node answers the plugin.
+            It can call ``change`` and ``sync`` to modify the cluster mid-run.
         without_route: Maps a node name to an IP that the node has no route to.
-        connect: Takes a node name and an ``ip:port``, and returns the JSON fields that the node
-            reports for that connection attempt, such as ``{"result": "accepted"}``.
-        trace_fields: Maps a node name to fields to override in its ``onenth explain`` JSON output.
-        query: The JSON fields that nodes report for every DNS query (see ``answering``).
-        firewall: An iptables rule, such as ``-j DROP``, to put first in both nodes' FORWARD chain.
+        connect: Takes a node name and an ``ip:port``, and returns ``accepted``, ``refused`` or
+            ``no answer``.
+        firewall: Takes a probe and its ``ip:port``, and returns its fate if the nodes stop it.
+        answer: The response to every DNS query (see ``answering``), or None for no response.
+        report_fields: Maps a node name to the fields to override in its ``NodeReport``.
         kubelet: The kubelet configuration of both nodes, or None to make it unreadable.
         forbidden: What the API server denies access to, as ``resource`` or ``namespace/resource``.
-        lines: The output lines of the last ``explain`` call.
+        at_localhost: Whether the pods accept a port-forward, or None to forbid port-forwarding.
+        requests: The node name and request of each command in the last ``explain`` call.
+        lines: The output lines of that call.
         output: The same output as a single line, with whitespace collapsed.
     """
 
     def __init__(self, cluster: ExecCluster) -> None:
-        self.connect: Callable[[str, str], Object] = lambda *_: {"result": "accepted"}
-        self.query = answering("10.96.0.1")
-        self.firewall = ""
+        self.connect: Callable[[str, str], str] = lambda *_: "accepted"
+        self.firewall: Callable[[Probe, str], Fate | None] = lambda *_: None
+        self.answer: DnsResponse | None = answering("10.96.0.1")
         self.kubelet: Object | None = None
         self.forbidden: set[str] = set()
+        self.at_localhost: bool | None = None
         self.client = pod("client", "node-1", "10.64.0.77")
         self.client["metadata"]["labels"] = {"app": "client"}
         self.dns = dns_service()
-        self.before_command: Callable[[str, Sequence[str]], None] = lambda *_: None
+        self.before_request: Callable[[str, NodeRequest], None] = lambda *_: None
         self.without_route: dict[str, str] = {}
-        self.trace_fields: dict[str, Object] = {}
+        self.report_fields: dict[str, Object] = {}
         self.nodes = [
-            FakeNode(f"node-{number}", self._agent(f"node-{number}"), ip=f"192.0.2.{number}")
-            for number in (1, 2)
+            FakeNode(name, functools.partial(self._inspect, name), ip=f"192.0.2.{number}")
+            for number, name in enumerate(("node-1", "node-2"), 1)
         ]
+        self.requests: list[tuple[str, NodeRequest]] = []
         self.lines: list[str] = []
         self.output = ""
-        self._dump = ""
+        self._rules: dict[str, str] = {}
         self._cluster = cluster
 
     def explain(self, arguments: str, *others: Object) -> tuple[str, int]:
@@ -172,6 +178,9 @@ class Shop:
         self.change(*others)
         self.sync(*others)
         self._cluster.forbidden = self.forbidden
+        if self.at_localhost is not None:
+            self._cluster.accepts = lambda *_: bool(self.at_localhost)
+        self.requests = []
         result = kubectl_onenth(self._cluster, "explain", *arguments.split())
         self.lines = result.output.splitlines()
         self.output = " ".join(result.output.split())
@@ -183,50 +192,24 @@ class Shop:
 
     def sync(self, *others: Object) -> None:
         """Regenerate the nodes' rules from the DNS Service and the API objects in ``others``."""
-        self._dump = self._rules([*self.dns, *others])
 
-    def _rules(self, everything: Sequence[Object]) -> str:
         def of_kind(kind: Kind, name: str) -> list[Any]:
-            return [objects.convert(kind, each) for each in everything if each["kind"] == name]
+            matching = (each for each in (*self.dns, *others) if each["kind"] == name)
+            return [objects.convert(kind, each) for each in matching]
 
-        store = Store("node-1")
-        store.replace_services(of_kind(Kind.SERVICE, "Service"))
-        store.replace_slices(of_kind(Kind.SLICE, "EndpointSlice"))
-        before, table, rest = saved(rules_for(store)).partition("*filter")
-        if self.firewall:
-            rest = rest.replace("-A ", f"-A FORWARD {self.firewall}\n-A ", 1)
-        return before + table + rest
+        for node in self.nodes:
+            store = Store(node.name)
+            store.replace_services(of_kind(Kind.SERVICE, "Service"))
+            store.replace_slices(of_kind(Kind.SLICE, "EndpointSlice"))
+            self._rules[node.name] = saved(rules_for(store))
 
-    def _agent(self, node: str) -> RunCommand:
-        """Return a handler for the ``onenth explain`` calls that ``kubectl onenth`` makes.
-
-        The handler stands in for ``node``. It runs the real command on the generated iptables dump,
-        then edits the JSON output to include what the test simulates, such as missing routes and
-        failed connections.
-        """
-
-        def run(arguments: Sequence[str]) -> CommandOutput:
-            self.before_command(node, arguments)
-            options = [word for word in arguments if word.startswith(("--connect", "--resolve"))]
-            output = with_rules(self._dump)([word for word in arguments if word not in options])
-            explanations = json.loads(output.stdout)
-            for explanation in explanations:
-                explanation.update(self.trace_fields.get(node, {}))
-                self._add_missing_route(node, explanation)
-                if options:
-                    self._add_connection(node, explanation, is_query=options != ["--connect"])
-            return CommandOutput(0, json.dumps(explanations).encode())
-
-        return run
-
-    def _add_missing_route(self, node: str, explanation: Object) -> None:
-        ip = self.without_route.get(node)
-        if ip and re.search(rf"{ip}\b", json.dumps(explanation)):
-            fault = {"kind": "route-missing", "family": "IPv4", "text": f"no route to {ip}"}
-            explanation |= {"result": "kernel", "faults": [fault | {"endpoints": [ip]}]}
-
-    def _add_connection(self, node: str, explanation: Object, *, is_query: bool) -> None:
-        endpoint = "{address}:{port}".format(**explanation["destination"])
-        fields = self.query if is_query else self.connect(node, endpoint)
-        protocol = explanation["destination"]["protocol"]
-        explanation["connections"] = [{"endpoint": endpoint, "protocol": protocol, **fields}]
+    def _inspect(self, node: str, arguments: Sequence[str]) -> CommandOutput:
+        request = parse_request(arguments)
+        self.requests.append((node, request))
+        self.before_request(node, request)
+        fields = self.report_fields.get(node, {})
+        if ip := self.without_route.get(node):
+            fields = fields | {"findings": [missing_route(Family.V4, [ip])]}
+        connect = functools.partial(self.connect, node)
+        inspect = InspectedNode(self._rules[node], connect, self.firewall, self.answer, fields)
+        return inspect(arguments)

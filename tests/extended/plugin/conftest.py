@@ -28,7 +28,7 @@ def _cluster(server: ExecCluster, monkeypatch: pytest.MonkeyPatch) -> ExecCluste
     The plugin normally gives agents time to sync before it rechecks a problem. This fixture sets
     that delay to zero.
     """
-    monkeypatch.setattr("agent.diagnostics.checks.stability.SETTLE_SECONDS", 0)
+    monkeypatch.setattr("agent.diagnostics.probe.plan.REPEAT_DELAY_SECONDS", 0)
     server.reset(healthy_nodes(2), *web_objects())
     return server
 

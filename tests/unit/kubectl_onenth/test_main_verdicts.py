@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.support.fakes.exec_cluster import ExecCluster
-from tests.support.shop import BALANCER, Shop, policy, service
+from tests.support.fakes.inspected_node import DENIED, DROPPED
+from tests.support.shop import BALANCER, CONNECTING, Shop, policy, service
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,7 +25,7 @@ PENDING_BALANCER: Object = {**BALANCER, "ingress": []}
 
 @pytest.fixture(name="shop")
 def _shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
-    monkeypatch.setattr("agent.diagnostics.checks.stability.SETTLE_SECONDS", 0)
+    monkeypatch.setattr("agent.diagnostics.probe.plan.REPEAT_DELAY_SECONDS", 0)
     with ExecCluster(tmp_path) as cluster:
         yield Shop(cluster)
 
@@ -44,17 +45,25 @@ def test_unmatched_selector_comes_before_a_note(shop: Shop) -> None:
 
 
 def test_closed_port_fails(shop: Shop) -> None:
-    shop.connect = lambda *_: {"result": "refused"}
+    shop.connect = lambda *_: "refused"
     verdict = "nothing listens on 8080/TCP in pods web-1, web-2"
     assert shop.explain("svc/web --connect", *service()) == (verdict, 1)
 
 
 def test_firewall_fails(shop: Shop) -> None:
-    shop.firewall = "-j DROP"
+    shop.firewall = lambda *_: DROPPED
     verdict = "connections fail on all 2 nodes: dropped by filter FORWARD rule 1"
-    assert shop.explain("svc/web", *service()) == (verdict, 1)
+    assert shop.explain("svc/web --connect", *service()) == (verdict, 1)
 
 
-def test_default_deny_policy_fails(shop: Shop) -> None:
-    verdict = "NetworkPolicy shop/p allows no client on 8080/TCP"
-    assert shop.explain("svc/web", *service(), policy({})) == (verdict, 1)
+def test_denial_names_the_policy(shop: Shop) -> None:
+    shop.firewall = lambda probe, _: DENIED if probe.destination.protocol == "tcp" else None
+    verdict = "connections fail on node-1: denied by a NetworkPolicy; check shop/p"
+    assert shop.explain(CONNECTING, *service(), policy({})) == (verdict, 1)
+
+
+def test_nothing_is_sent_without_connect(shop: Shop) -> None:
+    assert shop.explain("svc/web --from=pod/client", *service())[1] == 0
+    ((_, request),) = shop.requests
+    assert (request.probes, request.connections, request.dns_servers) == ((), (), ())
+    assert "Nothing was sent. Add --connect" in shop.output
