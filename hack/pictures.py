@@ -8,17 +8,15 @@ is a copy of the file that ``make failover-report`` writes.
 
 from __future__ import annotations
 
-import functools
 import json
 import os
 import re
-import shlex
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rich.console import Console
 from rich.terminal_theme import MONOKAI
@@ -26,13 +24,11 @@ from rich.text import Text
 
 from agent.testbed.testbed import PORT, Testbed
 from e2e.failover_report.results import markdown, median_failed_percent
-from kubectl_onenth.reports.responses import CommandOutput
 from tests.support import chromium, programs
-from tests.support.fakes.exec_cluster import ExecCluster, FakeNode
-from tests.support.plugin import kubectl_onenth, web_objects
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from tests.support.cases import firewall
+from tests.support.netns.overlay_cluster import OverlayCluster
+from tests.support.plugin import kubectl_onenth
+from tests.support.scene import Scene
 
 ROOT = Path(__file__).resolve().parent.parent
 PICTURES = ROOT / "docs/pictures"
@@ -58,16 +54,7 @@ TERMINALS = {
         f"{LOAD_RULES.format(MANIFESTS)}; onenth explain demo/hello",
     ),
 }
-PLUGIN_COMMAND = "kubectl onenth explain svc/web -n shop"
-#: Maps each broken node in the kubectl plugin's screenshot to the shell command that breaks it.
-NODE_FAULTS = {
-    "worker-7": (
-        "nft 'table inet firewalld { chain filter_FORWARD { type filter hook forward priority 10;"
-        " ct state established accept; ct state invalid drop; tcp dport 443 accept;"
-        " tcp dport 8080 drop; }; }'"
-    ),
-    "worker-23": "ip route add unreachable 10.64.1.0/24",
-}
+PLUGIN_COMMAND = "kubectl onenth explain svc/web -n shop --connect"
 #: Maps each Service port in the status page screenshot to (endpoint count, connections to open).
 SERVICES = {
     "shop/web:http": (3, 3000),
@@ -92,42 +79,25 @@ FAILOVER_BARS = {
 }
 
 
-def run_in_new_netns(command: str, *, check: bool) -> subprocess.CompletedProcess[str]:
-    """Run a shell command in a new network namespace, and capture its colored output."""
+def run_in_new_netns(command: str) -> str:
+    """Run a shell command in a new network namespace, and return its colored output."""
     environment = {
         **os.environ,
         "PATH": f"{ROOT / '.venv/bin'}:{os.environ['PATH']}",
         "FORCE_COLOR": "1",
-        "KUBECONFIG": "",  # no API server is reachable from the new namespace
     }
-    return subprocess.run(
-        ["/usr/bin/unshare", "--net", "sh", "-c", command],
-        cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=check,
-    )  # fmt: skip
+    argv = ["/usr/bin/unshare", "--net", "sh", "-c", command]
+    return subprocess.check_output(argv, cwd=ROOT, env=environment, text=True)
 
 
 def plugin_output() -> str:
-    """Run ``PLUGIN_COMMAND`` against a fake 50-node cluster, and return its output.
-
-    The nodes in ``NODE_FAULTS`` are broken, so that the plugin has problems to report.
-    """
-
-    @functools.cache
-    def run(fault: str, arguments: Sequence[str]) -> CommandOutput:
-        rules = f"onenth render --family IPv4 {flags} | iptables-nft-restore"
-        command = f"{ADD_ROUTE}; {rules}; {fault}; onenth {shlex.join(arguments)}"
-        result = run_in_new_netns(command, check=False)
-        return CommandOutput(result.returncode, result.stdout.encode())
-
-    def node(name: str) -> FakeNode:
-        return FakeNode(name, lambda arguments: run(NODE_FAULTS.get(name, ":"), tuple(arguments)))
-
-    with tempfile.TemporaryDirectory() as directory, ExecCluster(Path(directory)) as cluster:
-        manifests = Path(directory, "web.json")
-        manifests.write_text(json.dumps({"kind": "List", "items": web_objects()}), "utf-8")
-        flags = f"--manifests {manifests} --node-name worker-1 --cluster-cidr 10.64.0.0/16"
-        cluster.reset([node(f"worker-{number}") for number in range(1, 51)], *web_objects())
-        return kubectl_onenth(cluster, *PLUGIN_COMMAND.split()[2:], FORCE_COLOR="1").stdout
+    """Run ``PLUGIN_COMMAND`` on three nodes, one of which has a firewall, and return its output."""
+    scene = Scene()
+    firewall(scene, 3, "forward priority 10", "tcp dport 8080 drop")
+    with tempfile.TemporaryDirectory() as directory, OverlayCluster(Path(directory)) as cluster:
+        cluster.build()
+        with cluster.running(scene):
+            return kubectl_onenth(cluster.api, *PLUGIN_COMMAND.split()[2:], FORCE_COLOR="1").stdout
 
 
 def terminal(shown: str, output: str, prompt: str = "#") -> str:
@@ -294,7 +264,7 @@ def main() -> int:
         sys.stderr.write("cannot create network namespaces for the screenshots: run as root\n")
         return 3
     for name, (shown, command) in TERMINALS.items():
-        output = run_in_new_netns(command, check=True).stdout
+        output = run_in_new_netns(command)
         (PICTURES / f"{name}.svg").write_text(terminal(shown, output), "utf-8")
     (PICTURES / "plugin.svg").write_text(terminal(PLUGIN_COMMAND, plugin_output(), "$"), "utf-8")
     if programs.find("chromium"):
