@@ -24,5 +24,5 @@ body:
     id: state
     attributes:
       label: Node status and logs
-      description: Output of `onenth status` and `onenth verify`, and the agent's log. Redact confidential names and addresses.
+      description: Output of `onenth status` and `onenth verify --connect`, and the agent's log. Redact confidential names and addresses.
       render: text

@@ -158,4 +158,6 @@ def test_a_link_cannot_add_to_the_suggested_command(page: Page) -> None:
     page.evaluate("location.hash = 'shop/web;reboot'")
 
     expect(page.locator("dialog h1")).to_have_text("shop/web;reboot")
-    expect(page.locator("pre")).to_have_text("kubectl onenth explain svc/NAME -n NAMESPACE")
+    expect(page.locator("pre")).to_have_text(
+        "kubectl onenth explain svc/NAME -n NAMESPACE --connect"
+    )
