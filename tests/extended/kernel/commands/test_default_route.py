@@ -23,7 +23,7 @@ def test_a_connection_disproves_a_missing_pod_route(tmp_path: Path) -> None:
         node = cluster.host(1)
         node.run(["ip", "-batch", "-"], stdin=routes)
         with cluster.running(Scene()):
-            result = node.call(onenth, "explain", "shop/web", "--connect", "--no-wait")
+            result = node.call(onenth, "explain", "shop/web", "--connect")
 
     assert result.exit_code == 0, result.output
 

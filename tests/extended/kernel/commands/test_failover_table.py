@@ -16,16 +16,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.testbed.testbed import NODE_IPS
 from tests.support.commands import onenth
 from tests.support.netns.running import NFTABLES
 from tests.support.netns.small_cluster import SmallCluster
-from tests.support.objects import NODE, OTHER_NODE, endpoint, endpoint_slice, port, service
+from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
 from tests.support.wait import until
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from agent.testbed.namespaces import Namespace
     from tests.support.netns.running import Host
 
@@ -62,22 +59,16 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str) -> No
         cluster.testbed.start_client(client.namespace, WEB, 80, count=40, concurrency=40, timeout=5)
         until(lambda: dead.ips[0] in node.run(["nft", f"list set {TABLE} ejected"]).stdout)
         report = json.loads(output(node, "verify", "-ojson"))
-        explained = as_json(node, "explain", "default/web") + as_json(
-            node, "explain", "192.168.0.2:30080"
-        )
+        explained = [
+            json.loads(output(node, "explain", target, "-ojson"))["ejected"]
+            for target in ("default/web", "192.168.0.2:30080")
+        ]
         rows = as_json(node, "top", "--once", "--interval=0", "--filter=web")["rows"]
 
     assert [each for each in report["findings"] if each["kind"] != "route-missing"] == []
     assert report["families"][0]["failover"] == "eject"
     assert report["families"][0]["ejected"] == {"default/web": [dead.ips[0]]}
-    expected = {
-        "level": "eject",
-        "node_level": "eject",
-        "reason": "",
-        "ejected": [dead.ips[0]],
-        "notes": [],
-    }
-    assert [explanation["failover"] for explanation in explained] == [expected] * 2
+    assert explained == [[dead.ips[0]]] * 2
     assert [each["endpoint"] for each in rows[0]["endpoints"] if each["ejected"]] == [
         f"{dead.ips[0]}:8080"
     ]
@@ -98,28 +89,7 @@ def test_cleanup_removes_only_an_unused_table(host: Host) -> None:
     assert "onenth-failover" not in node.run(["nft", "list tables"]).stdout
 
 
-@pytest.mark.parametrize(
-    ("annotation", "note"), [("full", "full has no effect"), ("off", "unknown value 'off'")]
-)
-def test_explain_notes_session_affinity_and_an_ineffective_annotation(
-    namespace: Namespace, tmp_path: Path, annotation: str, note: str
-) -> None:
-    manifests = tmp_path / "web.json"
-    sticky = service("web", WEB, sessionAffinity="ClientIP")
-    sticky["metadata"]["annotations"] = {"onenth.dev/failover": annotation}
-    items = [sticky, endpoint_slice("web", "10.64.0.1", "10.64.0.2")]
-    manifests.write_text(json.dumps({"kind": "List", "items": items}), "utf-8")
-    flags = ("--manifests", str(manifests), "--proxy-mode", NFTABLES, "--node-name", NODE)
-    for more in ((), ("--failover-table",)):
-        namespace.run(["nft", "-f", "-"], stdin=onenth("render", *flags, *more).stdout)
-
-    (explanation,) = as_json(namespace, "explain", "default/web", *flags)
-    about_annotation, about_affinity = explanation["failover"]["notes"]
-    assert note in about_annotation
-    assert "clients stick to an unresponsive endpoint" in about_affinity
-
-
-def test_top_and_explain_report_a_destination_whose_only_endpoint_refuses() -> None:
+def test_top_reports_a_destination_whose_only_endpoint_refuses() -> None:
     with SmallCluster(NFTABLES) as cluster:
         node = cluster.testbed.node
         server, _, client = cluster.testbed.pods
@@ -136,8 +106,6 @@ def test_top_and_explain_report_a_destination_whose_only_endpoint_refuses() -> N
 
         # ``top`` only reports refusals from the last 10 s, so each poll triggers a new one.
         until(lambda: is_reported("top", "--once", "--interval", "0.1"))
-        assert is_reported("explain", f"{WEB}:80")
-        assert "refuses all" not in output(node, "explain", f"{NODE_IPS[0]}:30080")
 
 
 def test_cleanup_dry_run_mentions_the_table_that_would_protect_localhost(
@@ -147,21 +115,3 @@ def test_cleanup_dry_run_mentions_the_table_that_would_protect_localhost(
     namespace.write_sysctl("net/ipv4/conf/all/route_localnet", 1)
 
     assert "ip onenth-loopback: it protects" in output(namespace, "cleanup", "--dry-run")
-
-
-def test_explain_says_that_affinity_limits_failover_even_if_the_packet_is_dropped(
-    host: Host, tmp_path: Path
-) -> None:
-    node = host.namespace
-    web = service("web", WEB, sessionAffinity="ClientIP")
-    items = [web, endpoint_slice("web", "10.64.0.1", "10.64.0.2")]
-    manifests = tmp_path / "web.json"
-    manifests.write_text(json.dumps({"kind": "List", "items": items}), "utf-8")
-    host.api.put(*items)
-    host.agent().start()
-    until(lambda: "onenth-failover" in node.run(["nft", "list tables"]).stdout)
-    node.run(["iptables-nft", "-t", "raw", "-A", "PREROUTING", "-d", WEB, "-j", "DROP"])
-
-    (result,) = as_json(node, "explain", "default/web", f"--manifests={manifests}")
-
-    assert result["failover"]["reason"].endswith("a Service with session affinity")

@@ -30,20 +30,19 @@ def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OverlayCluste
 
 
 @pytest.fixture(name="scene")
-def _scene(monkeypatch: pytest.MonkeyPatch) -> Scene:
-    monkeypatch.setattr("agent.diagnostics.checks.stability.SETTLE_SECONDS", 0)
+def _scene() -> Scene:
     scene = Scene()
     scene.mode = "nftables"
     return scene
 
 
-def explain(cluster: OverlayCluster, scene: Scene, target: str) -> tuple[str, int]:
+def explain(cluster: OverlayCluster, scene: Scene, target: str, *options: str) -> tuple[str, int]:
     """Publish the scene's objects without syncing the rules, and explain ``target`` on n2.
 
     Returns the output as a single line, and the exit status.
     """
     cluster.api.set_objects(*scene.objects())
-    result = kubectl_onenth(cluster.api, "explain", target, "--node=n2")
+    result = kubectl_onenth(cluster.api, "explain", target, "--node=n2", *options)
     return " ".join(result.output.split()), result.exit_code
 
 
@@ -60,7 +59,7 @@ def test_a_missing_node_port_is_not_mistaken_for_a_health_check_port(
         node_port(scene)
         output, status = explain(cluster, scene, target)
 
-    assert ("shop/web:main should have IPv4 rules" in output, status) == (True, 1), output
+    assert ("no rule matches this address and port" in output, status) == (True, 1), output
 
 
 def test_a_node_port_that_no_service_has_fails(cluster: OverlayCluster, scene: Scene) -> None:
@@ -82,7 +81,7 @@ def test_a_health_check_port_passes_without_a_rule(
     assert ("serves load balancer health checks" in output, status) == (True, 0), output
 
 
-def test_a_health_check_port_at_a_node_ip_is_traced_from_outside(
+def test_a_health_check_port_at_a_node_ip_is_probed_from_outside(
     cluster: OverlayCluster, scene: Scene
 ) -> None:
     """The firewall blocks load balancers, but would let a pod's connection through."""
@@ -90,7 +89,7 @@ def test_a_health_check_port_at_a_node_ip_is_traced_from_outside(
     firewall(scene, 2, "input priority 0", "iifname eth0 tcp dport 32000 drop")
 
     with cluster.running(scene):
-        output, status = explain(cluster, scene, f"{node_ip(2)}:32000")
+        output, status = explain(cluster, scene, f"{node_ip(2)}:32000", "--connect")
 
     assert ("dropped by ip host filter rule 1" in output, status) == (True, 1), output
 
@@ -123,4 +122,4 @@ def test_rules_for_a_port_that_the_service_no_longer_has_are_stale(
         set_service_port(scene, port=81, nodePort=30081)
         output, status = explain(cluster, scene, target)
 
-    assert ("no Service has this address and port" in output, status) == (True, 1), output
+    assert ("the rules of a deleted Service or port remain" in output, status) == (True, 1), output

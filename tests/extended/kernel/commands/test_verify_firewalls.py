@@ -1,229 +1,123 @@
-"""Tests how ``onenth verify`` reports host firewalls that block Service traffic.
+"""Tests how ``onenth verify --connect`` reports host firewalls that block Service traffic.
 
 ``verify`` distinguishes *findings*, which make it fail, from warnings, which don't.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
-from typing import TYPE_CHECKING
+import subprocess
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from agent.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects
-from tests.support.commands import onenth as invoke
+from tests.support.netns.forked import run_onenth
+from tests.support.netns.node_with_rules import FLAGS
+from tests.support.netns.running import NFTABLES, RunningAgent
+from tests.support.wait import until
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from collections.abc import Iterator
 
     from agent.testbed.namespaces import Namespace
 
-NETWORK = """
-link add eth0 up type veth peer name veth1
-link set veth1 up
-address add 192.168.0.2/24 dev eth0
-address add 10.64.0.1/24 dev veth1
-route add default dev eth0
-"""
-WEB = (
-    objects.service(
-        "web",
-        "10.96.0.10",
-        ports=[{"name": "http", "port": 80, "nodePort": 30080}],
-        type="LoadBalancer",
-        externalTrafficPolicy="Local",
-        healthCheckNodePort=32000,
-    ),
-    {
-        **objects.endpoint_slice("web"),
-        "ports": [{"name": "http", "port": 8080}],
-        "endpoints": [{"addresses": [f"10.64.0.1{n}"], "nodeName": "node-1"} for n in (1, 2)],
-    },
-)
-WITH_EXTERNAL_IP = (
+PODS = ("10.64.0.11", "10.64.0.12")
+OBJECTS = (
+    objects.node(NODE_IPS[0]),
+    objects.service("web", "10.96.0.10", type="NodePort", ports=[objects.port(node_port=30080)]),
+    objects.endpoint_slice("web", *PODS),
     objects.service(
         "shop",
         "10.96.0.11",
-        ports=[{"port": 80, "nodePort": 30081}],
-        type="NodePort",
-        externalIPs=["198.51.100.81"],
+        type="LoadBalancer",
+        ports=[objects.port(node_port=30081)],
+        ingress=["198.51.100.80"],
     ),
-    objects.endpoint_slice("shop", "10.64.0.13"),
+    objects.endpoint_slice("shop", *PODS),
 )
-SETTINGS = ("--node-name=node-1", "--cluster-cidr=10.64.0.0/16")
-LOAD_COMMANDS = {"iptables": ("iptables-nft-restore",), "nftables": ("nft", "-f", "-")}
-CLUSTER_IP = "10.96.0.10:80/tcp (default/web:http)"
-NODE_PORT = "from external clients to node port 30080/tcp (default/web:http)"
-HEALTH = "from external clients to health check node port 32000/tcp (default/web"
-#: Each case is a firewall's hook, its rules, and text that the finding must contain. The text is
-#: empty if no finding is expected.
-FIREWALLS = (
-    ("prerouting priority -300", "tcp dport 30080 drop", NODE_PORT),
-    ("input priority 0", "tcp dport 32000 reject", HEALTH),
-    ("forward priority 0", 'iifname "veth*" drop', f"from pods to {CLUSTER_IP}"),
-    ("forward priority 0", "ip saddr != 10.64.0.0/16 drop", NODE_PORT),
-    ("output priority 0", "ip daddr 10.64.0.12 drop", f"from this node to {CLUSTER_IP}"),
-    ("postrouting priority 0", "tcp dport 8080 drop", NODE_PORT),
-    ("input priority 0", "tcp dport 22 drop", ""),
-    ("input priority 0", "ip saddr 198.51.100.0/24 accept; tcp dport 32000 drop", ""),
-    ("forward priority 0", "ip saddr 10.64.0.11 drop", ""),
-    ("forward priority 0", "limit rate 10/second accept; drop", ""),
-    ("forward priority 0", "jump cali-tw-1; }; chain cali-tw-1 { drop", ""),
-)
+NODE_PORT = "node port 30080/tcp"
+CLUSTER_IP = "10.96.0.10:80/tcp"
 
 
-class Node:
-    """A namespace into which tests load one proxy mode's rules, without running an agent."""
-
-    def __init__(self, namespace: Namespace, mode: str, manifests: Path) -> None:
-        self._namespace = namespace
-        self._mode = mode
-        self._manifests = manifests
-        self._flags = ("-4", f"--manifests={manifests}", "--node-ip=192.168.0.2", *SETTINGS)
-
-    def serve(self, *items: objects.Object) -> None:
-        """Load the Service rules for ``items``."""
-        self._manifests.write_text(json.dumps({"kind": "List", "items": items}), "utf-8")
-        rules = invoke("render", f"--proxy-mode={self._mode}", *self._flags).stdout
-        self._namespace.run(LOAD_COMMANDS[self._mode], stdin=rules)
-
-    def verify(self, hook: str, rules: str) -> tuple[list[str], list[str]]:
-        """Run ``onenth verify`` with a temporary firewall that has ``rules`` in the given hook.
-
-        Returns the messages of the firewall findings, and all warnings.
-        """
-        table = f"table inet other {{ chain c {{ type filter hook {hook}; {rules}; }}; }}"
-        self._namespace.run(["nft", "-f", "-"], stdin=table)
-        report = json.loads(self._namespace.call(invoke, "verify", "-ojson", *self._flags).stdout)
-        self._namespace.run(["nft", "delete", "table", "inet", "other"])
-        texts = [finding["text"] for finding in report["findings"] if finding["kind"] == "firewall"]
-        return texts, report["warnings"]
-
-
-@pytest.fixture(name="node", params=LOAD_COMMANDS)
+@pytest.fixture(name="node", params=["nft", NFTABLES], scope="module")
 def _node(
-    request: pytest.FixtureRequest,
-    namespace: Namespace,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> Node:
-    """Return a node with an uplink (eth0), a pod interface (veth1) and no rules yet."""
-    monkeypatch.setattr("agent.diagnostics.checks.stability.SETTLE_SECONDS", 0)
-    namespace.run(["ip", "-batch", "-"], stdin=NETWORK.strip())
-    return Node(namespace, request.param, tmp_path / "web.json")
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Namespace]:
+    """A node with a running agent, and two pods that serve ``OBJECTS``."""
+    directory = tmp_path_factory.mktemp("node")
+    manifests = directory / "objects.json"
+    manifests.write_text(json.dumps({"kind": "List", "items": OBJECTS}), "utf-8")
+    with Testbed(pods=2) as testbed:
+        testbed.serve()
+        agent = RunningAgent(testbed.node, directory, manifests, *FLAGS, backend=request.param)
+        with contextlib.closing(agent):
+            agent.start()
+            yield testbed.node
 
 
-def with_ingress(ip_mode: str) -> tuple[objects.Object, ...]:
-    """Return the ``WEB`` objects, adding a load balancer IP with the given ``ipMode``."""
-    service, endpoints = WEB
-    ingress = [{"ip": "198.51.100.80", "ipMode": ip_mode}]
-    return service | {"status": {"loadBalancer": {"ingress": ingress}}}, endpoints
+def verify(node: Namespace) -> list[dict[str, Any]]:
+    result = run_onenth(node, "verify", "--connect", "-ojson")
+    findings: list[dict[str, Any]] = json.loads(result.stdout)["findings"]
+    assert result.returncode == bool(findings)
+    return findings
 
 
-def test_verify_reports_only_rules_that_block_a_whole_class_of_clients(node: Node) -> None:
-    """The three classes are pods, external clients and the node itself. Every hook is checked.
-
-    Source restrictions, rate limits and NetworkPolicy chains are not reported.
-    """
-    node.serve(*WEB)
-
-    for hook, rules, expected in FIREWALLS:
-        texts, _ = node.verify(hook, rules)
-
-        assert [expected in text for text in texts] == [True] * bool(expected), (rules, texts)
-
-
-@pytest.mark.parametrize("node_of_pod", ["node-1", "node-2"])
-def test_a_blocked_node_port_is_only_a_warning_if_the_load_balancer_ip_works(
-    node: Node, node_of_pod: str
-) -> None:
-    """With ``ipMode: VIP``, traffic arrives at the load balancer IP, bypassing the node port."""
-    service, endpoints = with_ingress("VIP")
-    pod = {"addresses": ["10.64.0.11"], "nodeName": node_of_pod}
-    node.serve(service, endpoints | {"endpoints": [pod]})
-
-    findings, warnings = node.verify("prerouting priority -110", "tcp dport 30080 drop")
-
-    assert findings == []
-    (warning,) = [text for text in warnings if "blocks node port 30080/tcp" in text]
-    assert "allocateLoadBalancerNodePorts: false" in warning
-
-
-def test_a_blocked_node_port_is_a_finding_even_if_an_external_ip_works(node: Node) -> None:
-    node.serve(*WITH_EXTERNAL_IP)
-
-    (finding,), _ = node.verify("prerouting priority -110", "tcp dport 30081 drop")
-
-    assert "node port 30081/tcp" in finding
+def verify_with(node: Namespace, hook: str, rules: str) -> list[dict[str, Any]]:
+    """Return the findings while ``inet filter``, Debian's firewall table, has these rules."""
+    table = f"table inet filter {{ chain c {{ type filter hook {hook}; {rules}; }}; }}"
+    node.run(["nft", "-f", "-"], stdin=table)
+    try:
+        return verify(node)
+    finally:
+        node.run(["nft", "delete table inet filter"])
 
 
 @pytest.mark.parametrize(
-    ("ip_mode", "rules", "expected"),
+    ("hook", "rule", "blocked"),
     [
-        ("Proxy", "tcp dport 30080 drop", "node port 30080/tcp"),
-        ("VIP", "tcp dport { 80, 30080 } drop", "node port 30080/tcp"),
-        ("VIP", "tcp dport { 30080, 32000 } drop", HEALTH),
+        ("prerouting priority -300", "tcp dport 30080 drop", NODE_PORT),
+        ("prerouting priority -120", "ip daddr 198.51.100.80 drop", "198.51.100.80:80/tcp"),
+        ("forward priority 0", "ip saddr != 10.64.0.0/16 drop", NODE_PORT),
+        ("forward priority 10", "ct state new reject with icmpx admin-prohibited", NODE_PORT),
+        ("output priority 0", "tcp dport 8080 drop", CLUSTER_IP),
+        ("postrouting priority 0", "tcp dport 8080 drop", CLUSTER_IP),
     ],
-    ids=["no address on the node", "closed address", "health check"],
 )
-def test_a_blocked_port_that_a_load_balancer_needs_is_a_finding(
-    node: Node, ip_mode: str, rules: str, expected: str
+def test_a_rule_that_blocks_a_service_is_a_finding(
+    node: Namespace, hook: str, rule: str, blocked: str
 ) -> None:
-    node.serve(*with_ingress(ip_mode))
+    (finding,) = verify_with(node, hook, rule)
 
-    (finding,), _ = node.verify("prerouting priority -110", rules)
-
-    assert expected in finding
-
-
-def test_allowing_one_source_clears_the_finding_for_a_health_check_node_port(node: Node) -> None:
-    node.serve(*with_ingress("VIP"))
-    closed = "ip daddr 192.168.0.2 ct state new drop"
-    trusted = "ip saddr 192.168.0.0/24 tcp dport 32000 accept"
-
-    (before,), _ = node.verify("prerouting priority -110", closed)
-    after, _ = node.verify("prerouting priority -110", f"{trusted}; {closed}")
-
-    assert HEALTH in before
-    assert after == []
+    assert (finding["kind"], finding["rule"]) == ("firewall", rule)
+    assert blocked in finding["text"]
+    assert finding["text"].endswith("by inet filter c rule 1")
 
 
 @pytest.mark.parametrize(
-    "first", ["ip saddr 198.51.100.0/24 accept", "ip saddr vmap { 198.51.100.0/24 : accept }"]
+    ("hook", "rules"),
+    [
+        ("input priority 0", "tcp dport 22 drop"),
+        ("prerouting priority -110", "tcp dport 30081 drop"),
+        ("prerouting priority -110", "ip saddr 192.168.0.0/24 accept; tcp dport 30080 drop"),
+        ("forward priority 0", "jump cali-tw-1; }; chain cali-tw-1 { drop"),
+    ],
+    ids=["other port", "unused node port", "source restriction", "network policy"],
 )
-def test_a_rule_that_no_source_can_reach_is_not_blamed(node: Node, first: str) -> None:
-    node.serve(*WEB)
-
-    _, warnings = node.verify(
-        "forward priority 0", f"{first}; ip saddr != 198.51.100.0/24 accept; drop"
-    )
-
-    assert [text for text in warnings if "blocks" in text] == []
-
-
-def huge_service() -> tuple[objects.Object, ...]:
-    """Return a Service that in iptables mode has 5,000 paths to each of its 100 endpoints."""
-    ranges = [f"198.18.{number // 100}.{number % 100 * 2}/32" for number in range(5000)]
-    big = objects.service("big", "10.96.0.9", type="LoadBalancer", loadBalancerSourceRanges=ranges)
-    big["status"] = {"loadBalancer": {"ingress": [{"ip": "198.51.100.9"}]}}
-    pods = [f"10.64.1.{number}" for number in range(1, 101)]
-    return big, objects.endpoint_slice("big", *pods)
-
-
-def test_a_huge_service_does_not_hide_a_rule_that_blocks_another(node: Node) -> None:
-    node.serve(*WEB, *huge_service())
-
-    (finding,), _ = node.verify("prerouting priority -300", "tcp dport 30080 drop")
-
-    assert NODE_PORT in finding
-
-
-def test_explain_passes_a_service_with_thousands_of_source_ranges(
-    node: Node, namespace: Namespace
+def test_a_rule_that_may_be_intended_is_not_a_finding(
+    node: Namespace, hook: str, rules: str
 ) -> None:
-    node.serve(*huge_service())
-    namespace.write_sysctl("net/ipv4/ip_forward", 1)
+    assert verify_with(node, hook, rules) == []
 
-    result = namespace.call(invoke, "explain", "default/big")
 
-    assert result.exit_code == 0, result.output
+def test_the_policy_of_a_table_that_another_process_owns_is_named(node: Namespace) -> None:
+    """firewalld 2.2 and later sets the ``owner`` flag on its table."""
+    chain = "chain c { type filter hook forward priority 0; policy drop; }"
+    with node.popen(["nft", "-i"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as owner:
+        print(f"table inet owned {{ flags owner; {chain}; }}", file=owner.stdin, flush=True)
+        until(lambda: "owned" in node.run(["nft", "list", "tables"]).stdout)
+        (finding,) = verify(node)
+
+    assert finding["text"].endswith("dropped by the policy of inet owned c")

@@ -1,4 +1,4 @@
-"""Test that ``onenth verify`` blames a real firewall exactly if it blocks connections.
+"""Test that ``verify --connect`` and ``explain --connect`` blame a real firewall only if it blocks.
 
 The firewall runs on node n2, which has one of shop/web's two pods. The client is on n1.
 """
@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.commands import onenth
+from tests.support.netns.forked import run_onenth
 from tests.support.netns.neighbors import FIREWALLS, Firewall, Neighbors
 from tests.support.netns.overlay_cluster import OverlayCluster
+from tests.support.plugin import kubectl_onenth
 from tests.support.scene import NODES, WEB_IP, Scene, node_ip
 
 if TYPE_CHECKING:
@@ -32,16 +33,11 @@ def _cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OverlayCluste
         yield cluster
 
 
-@pytest.fixture(autouse=True)
-def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.diagnostics.checks.stability.SETTLE_SECONDS", 0)
-
-
 @contextlib.contextmanager
 def firewalled(cluster: OverlayCluster, firewall: Firewall, network: str) -> Iterator[Neighbors]:
     """Make shop/web a NodePort Service, and start a firewall with its default settings on n2."""
     scene = Scene()
-    scene.mode = "nftables"  # firewalld flushes iptables, and no agent is running to repair that
+    scene.proxy, scene.mode = "onenth", "nftables"  # firewalld would flush iptables
     scene.service["spec"]["type"] = "NodePort"
     scene.service["spec"]["ports"][0]["nodePort"] = 30080
     if network == "routed":
@@ -58,8 +54,14 @@ def firewalled(cluster: OverlayCluster, firewall: Firewall, network: str) -> Ite
 
 
 def findings(cluster: OverlayCluster) -> list[str]:
-    result = cluster.host(2).call(onenth, "verify", "-ojson")
+    result = run_onenth(cluster.host(2), "verify", "--connect", "-ojson")
     return [finding["text"] for finding in json.loads(result.stdout)["findings"]]
+
+
+def verdict(cluster: OverlayCluster, client: str) -> str:
+    """Return the first line of the plugin's ``explain`` for the connections that ``works`` makes."""
+    target = [f"{node_ip(1)}:30080"] if client == "ext" else ["svc/web", f"--from=pod/{client}"]
+    return kubectl_onenth(cluster.api, "explain", *target, "--connect").stdout.partition("\n")[0]
 
 
 def works(cluster: OverlayCluster, client: str, *, is_patient: bool = False) -> bool:
@@ -75,13 +77,15 @@ def test_a_firewall_is_blamed_until_it_is_set_up_as_documented(
 ) -> None:
     with firewalled(cluster, firewall, network) as neighbors:
         assert not works(cluster, "client")
-        assert any("from pods on other nodes to 10.244.2." in text for text in findings(cluster))
+        assert any(firewall in text for text in findings(cluster))
+        assert firewall in verdict(cluster, "client")
 
         neighbors.configure_as_documented(firewall, [POD_CIDR], [NODE_CIDR])
 
         assert works(cluster, "client", is_patient=True)
         assert works(cluster, "ext", is_patient=True)
         assert findings(cluster) == []
+        assert "connections pass" in verdict(cluster, "client")
 
 
 @pytest.mark.parametrize(
