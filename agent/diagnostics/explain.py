@@ -192,7 +192,7 @@ def check_paths(
     ) -> tuple[NodeReport, list[ProbeResult]]:
         request = NodeRequest(delay=delay, run=run.number, probes=tuple(probes), connections=sample)
         report = send_traffic(request, config, runner)
-        results = (plan.locate("", probe, {"": report.probes}, {}) for probe in probes)
+        results = (plan.locate("local", probe, {"local": report.probes}, {}) for probe in probes)
         return report, list(filter(None, results))
 
     run = plan.Run(secrets.randbits(32))
