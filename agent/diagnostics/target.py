@@ -140,7 +140,7 @@ class Destination(msgspec.Struct, frozen=True):
         """The display form, such as ``10.96.0.1:80/tcp`` or ``node port 30080/tcp``."""
         text = self.target.endpoint if self.address else f"node port {self.port}"
         kind = "health check " if self.kind is DestinationKind.HEALTH_CHECK else ""
-        return f"{kind}{text}/{self.protocol}"
+        return f"{kind}{text}/{self.protocol}".removesuffix("/")
 
 
 def parse_target(text: str, protocol: str = "", namespace: str = "default") -> ExplainTarget:
