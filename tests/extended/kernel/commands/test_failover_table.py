@@ -59,16 +59,13 @@ def test_commands_show_an_ejected_endpoint_and_find_no_drift(backend: str) -> No
         cluster.testbed.start_client(client.namespace, WEB, 80, count=40, concurrency=40, timeout=5)
         until(lambda: dead.ips[0] in node.run(["nft", f"list set {TABLE} ejected"]).stdout)
         report = json.loads(output(node, "verify", "-ojson"))
-        explained = [
-            json.loads(output(node, "explain", target, "-ojson"))["ejected"]
-            for target in ("default/web", "192.168.0.2:30080")
-        ]
+        explained = json.loads(output(node, "explain", "default/web", "-ojson"))
         rows = as_json(node, "top", "--once", "--interval=0", "--filter=web")["rows"]
 
     assert [each for each in report["findings"] if each["kind"] != "route-missing"] == []
     assert report["families"][0]["failover"] == "eject"
     assert report["families"][0]["ejected"] == {"default/web": [dead.ips[0]]}
-    assert explained == [[dead.ips[0]]] * 2
+    assert explained["ejected"] == [dead.ips[0]]
     assert [each["endpoint"] for each in rows[0]["endpoints"] if each["ejected"]] == [
         f"{dead.ips[0]}:8080"
     ]

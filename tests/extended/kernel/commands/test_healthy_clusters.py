@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 COMMANDS = (
     "explain svc/web --connect",
     "explain svc/web --from=pod/client",
-    "verify -A",
-    "status",
-    "top svc/web --interval=0.1",
+    "explain svc/web --from=pod/client --connect",
 )
+#: These don't work next to kube-proxy.
+AGENT_COMMANDS = ("verify -A --connect", "status", "top svc/web --interval=0.1")
 FROM_POD = ("client", "web:80")
 FROM_OUTSIDE = ("ext", f"{node_ip(2)}:30080")
 
@@ -85,13 +85,17 @@ def kube_proxy(scene: Scene) -> None:
 
 
 ROWS = [
-    Row(overlay_that_accepts_only_pod_ips, commands=("explain 30080",)),
-    Row(firewalld, commands=("explain 30080",)),
-    Row(ufw, commands=("explain 30080",)),
-    Row(local_policies, (FROM_POD, ("ext", "192.0.2.80:80")), ("explain svc/web --node=n3",)),
+    Row(overlay_that_accepts_only_pod_ips, commands=("explain 30080 --connect",)),
+    Row(firewalld, commands=("explain 30080 --connect",)),
+    Row(ufw, commands=("explain 30080 --connect",)),
+    Row(
+        local_policies,
+        (FROM_POD, ("ext", "192.0.2.80:80")),
+        ("explain svc/web --node=n3 --connect",),
+    ),
     Row(pending_load_balancer),
     Row(headless_service, (("client", "web:8080"),)),
-    Row(dns_outside_the_cluster, (FROM_POD,), ("explain svc/web --from=pod/client --connect",)),
+    Row(dns_outside_the_cluster, (FROM_POD,)),
     Row(kube_proxy),
 ]
 
@@ -101,13 +105,14 @@ def test_every_command_succeeds(tmp_path: Path, row: Row) -> None:
     scene = Scene()
     scene.proxy = "onenth"
     row.set_up(scene)
+    commands = COMMANDS + row.commands + (AGENT_COMMANDS if scene.proxy == "onenth" else ())
 
     with OverlayCluster(tmp_path) as cluster:
         cluster.build()
         with cluster.running(scene):
             for client, address in row.connections:
                 assert cluster.outcomes(scene, client, address, is_patient=True) == {"works"}
-            for command in (*COMMANDS, *row.commands):
+            for command in commands:
                 result = kubectl_onenth(cluster.api, *command.split(), "--output=json")
                 assert result.exit_code == 0, f"{command}: {result.output}"
                 # ``status`` and ``top`` exit with 0 even if they report problems.

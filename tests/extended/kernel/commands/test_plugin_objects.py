@@ -66,7 +66,7 @@ def test_a_node_port_that_no_service_has_fails(cluster: OverlayCluster, scene: S
     with cluster.running(scene):
         output, status = explain(cluster, scene, "32000")
 
-    assert ("no Service uses it" in output, status) == (True, 1), output
+    assert ("no Service has this node port" in output, status) == (True, 1), output
 
 
 @pytest.mark.parametrize("target", ["svc/web", "32000", f"{node_ip(2)}:32000"])
@@ -78,7 +78,7 @@ def test_a_health_check_port_passes_without_a_rule(
     with cluster.running(scene):
         output, status = explain(cluster, scene, target)
 
-    assert ("serves load balancer health checks" in output, status) == (True, 0), output
+    assert ("the rules are up to date on n2" in output, status) == (True, 0), output
 
 
 def test_a_health_check_port_at_a_node_ip_is_probed_from_outside(

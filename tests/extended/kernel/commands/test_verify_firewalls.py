@@ -39,7 +39,6 @@ OBJECTS = (
     objects.endpoint_slice("shop", *PODS),
 )
 NODE_PORT = "node port 30080/tcp"
-CLUSTER_IP = "10.96.0.10:80/tcp"
 
 
 @pytest.fixture(name="node", params=["nft", NFTABLES], scope="module")
@@ -82,8 +81,8 @@ def verify_with(node: Namespace, hook: str, rules: str) -> list[dict[str, Any]]:
         ("prerouting priority -120", "ip daddr 198.51.100.80 drop", "198.51.100.80:80/tcp"),
         ("forward priority 0", "ip saddr != 10.64.0.0/16 drop", NODE_PORT),
         ("forward priority 10", "ct state new reject with icmpx admin-prohibited", NODE_PORT),
-        ("output priority 0", "tcp dport 8080 drop", CLUSTER_IP),
-        ("postrouting priority 0", "tcp dport 8080 drop", CLUSTER_IP),
+        ("output priority 0", "tcp dport 8080 drop", "from the node"),
+        ("postrouting priority 0", "tcp dport 8080 drop", "from the node"),
     ],
 )
 def test_a_rule_that_blocks_a_service_is_a_finding(

@@ -24,6 +24,10 @@ if TYPE_CHECKING:
 POD_CIDR = "10.244.0.0/16"
 NODE_CIDR = "192.168.50.8/29"
 NETWORKS = ("overlay", "routed")
+CAUSES = {
+    "firewalld": "rejected by inet firewalld ",
+    "ufw": "dropped by the policy of filter ",
+}
 
 
 @pytest.fixture(name="cluster", scope="module")
@@ -59,7 +63,7 @@ def findings(cluster: OverlayCluster) -> list[str]:
 
 
 def verdict(cluster: OverlayCluster, client: str) -> str:
-    """Return the first line of the plugin's ``explain`` for the connections that ``works`` makes."""
+    """Return the plugin's first line about the connections that ``works`` makes."""
     target = [f"{node_ip(1)}:30080"] if client == "ext" else ["svc/web", f"--from=pod/{client}"]
     return kubectl_onenth(cluster.api, "explain", *target, "--connect").stdout.partition("\n")[0]
 
@@ -77,8 +81,8 @@ def test_a_firewall_is_blamed_until_it_is_set_up_as_documented(
 ) -> None:
     with firewalled(cluster, firewall, network) as neighbors:
         assert not works(cluster, "client")
-        assert any(firewall in text for text in findings(cluster))
-        assert firewall in verdict(cluster, "client")
+        assert any(CAUSES[firewall] in text for text in findings(cluster))
+        assert CAUSES[firewall] in verdict(cluster, "client")
 
         neighbors.configure_as_documented(firewall, [POD_CIDR], [NODE_CIDR])
 
@@ -90,7 +94,10 @@ def test_a_firewall_is_blamed_until_it_is_set_up_as_documented(
 
 @pytest.mark.parametrize(
     ("network", "expected"),
-    [("overlay", "blocks the VXLAN packets"), ("routed", "from other nodes to 10.244.2.")],
+    [
+        ("overlay", "VXLAN packets are rejected by inet firewalld"),
+        ("routed", "to 10.244.2.11:8080/tcp: rejected by inet firewalld"),
+    ],
 )
 def test_firewalld_is_blamed_if_it_trusts_only_the_pods(
     cluster: OverlayCluster, network: str, expected: str
@@ -101,3 +108,4 @@ def test_firewalld_is_blamed_if_it_trusts_only_the_pods(
         assert not works(cluster, "ext")
         (finding,) = findings(cluster)
         assert expected in finding
+        assert CAUSES["firewalld"] in verdict(cluster, "ext")
