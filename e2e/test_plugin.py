@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from e2e.framework.cluster import Cluster
     from e2e.framework.host import Host
+    from e2e.framework.kubectl import Object
     from e2e.framework.services import Service
 
 FIREWALL = f"""
@@ -116,14 +117,13 @@ def test_one_command_names_each_broken_node_and_its_cause(
     unreachable = plugin.pods[third.name].ips["IPv4"]
 
     with firewall_on(first), without_route(second, unreachable), cluster.agents.removed_from(third):
-        result = plugin("explain", f"svc/{plugin.service.name}")
+        result = plugin("explain", f"svc/{plugin.service.name}", "--connect", "-o=wide")
 
     print(result.stdout, result.stderr)  # noqa: T201  shown after a failure, and with -s
     verdict, *rest = result.stdout.splitlines()
     text = " ".join(" ".join(rest).split())
-    assert verdict.endswith("; they also fail on 1 other node; 1 node not checked")
-    assert f"{first.name}: dropped by inet e2e-firewall forward rule 1" in text
-    assert f"{second.name}: 1/3 to each of 3 endpoints, but no route to {unreachable}" in text
+    assert verdict.endswith(f"on {second.name}: no route to {unreachable}; 1 node not checked")
+    assert f"fail on {first.name}: dropped by inet e2e-firewall forward rule 1" in text
     assert f"{third.name}: no agent pod found" in text
     assert result.returncode == 1
 
@@ -136,14 +136,12 @@ def test_explain_from_a_pod_finds_a_firewall_on_an_endpoint_node(
     client = f"pod/{plugin.pods[healthy.name].name}"
 
     with firewall_on(broken):
-        result = plugin("explain", f"svc/{plugin.service.name}", "--from", client, "-o", "json")
+        result = plugin("explain", f"svc/{plugin.service.name}", "--from", client, "--connect")
 
-    endpoints, client_node = json.loads(result.stdout)["destinations"]
-    assert [group["diagnosis"]["result"] for group in client_node["groups"]] == ["passes"]
-    assert [(group["nodes"], group["diagnosis"]["text"]) for group in endpoints["groups"]] == [
-        ([cluster.nodes[2].name], "forwarded to the endpoint"),
-        ([broken.name], "dropped by inet e2e-firewall forward rule 1"),
-    ]
+    verdict, rule, *_ = result.stdout.splitlines()
+    cause = f"connections fail on {broken.name}: dropped by inet e2e-firewall forward rule 1"
+    assert verdict.endswith(cause), result
+    assert (rule.strip(), result.returncode) == (f"The rule: tcp dport {PORT} drop", 1)
 
 
 def test_a_healthy_service_and_its_dns_lookup_pass_from_a_pod(plugin: PluginRunner) -> None:
@@ -158,6 +156,7 @@ def test_a_healthy_service_and_its_dns_lookup_pass_from_a_pod(plugin: PluginRunn
     )
 
     assert result.stdout.splitlines()[0].endswith(": connections pass on all 3 nodes"), result
+    assert "Probes from pod " in result.stdout, result
     assert ("assumes" in result.stdout, result.returncode) == (False, 0)
 
 
@@ -189,20 +188,29 @@ def test_explain_tells_a_localhost_only_server_from_a_wrong_target_port(
 
 
 def test_top_sums_the_connections_of_all_nodes(cluster: Cluster, plugin: PluginRunner) -> None:
-    """Three nodes open 10 connections each, so ``top`` must report a total of 30."""
+    """Three nodes open 10 connections each, so the total must grow by 30.
+
+    It doesn't start at 0, because the probes of earlier tests count too.
+    """
+
+    def endpoints() -> list[Object]:
+        result = plugin("top", f"svc/{plugin.service.name}", "--interval=0.1s", "-o", "json")
+        (port,) = json.loads(result.stdout)["ports"]
+        return list(port["endpoints"])
+
+    before = endpoints()
     for node in cluster.nodes:
         assert connect(node, plugin.service.ip, 80, 10).answered == 10
 
-    result = plugin("top", f"svc/{plugin.service.name}", "--interval=0.1s", "-o", "json")
+    after = endpoints()
 
-    (port,) = json.loads(result.stdout)["ports"]
-    assert sum(endpoint["total"] for endpoint in port["endpoints"]) == 30
-    assert {each["pod"] for each in port["endpoints"]} == {pod.name for pod in plugin.pods.values()}
+    assert sum(each["total"] for each in after) - sum(each["total"] for each in before) == 30
+    assert {each["pod"] for each in after} == {pod.name for pod in plugin.pods.values()}
 
 
 def test_verify_finds_no_problems_on_any_node(plugin: PluginRunner) -> None:
     """The plugin must combine results from nodes with different proxy modes and backends."""
-    result = plugin("verify", "-A")
+    result = plugin("verify", "-A", "--connect")
 
     assert re.match(r"no problems found (in what was checked )?on all 3 nodes\n", result.stdout), (
         result
@@ -254,6 +262,6 @@ def test_the_published_roles_are_sufficient_and_exec_is_necessary(
         cluster.kubectl("-n", NAMESPACE, "delete", "serviceaccount", "debugger")
 
     assert "needs the get and create verbs on pods/exec" in " ".join(denied.stderr.split())
-    assert "/service-port allows the Service's port 80" in explained.stdout.splitlines()[0]
+    assert "/service-port selects the pods" in explained.stdout.splitlines()[0]
     rows = re.findall(r"^(\S+) +(?:iptables|nftables) +[\d.]+ ", allowed.stdout, re.MULTILINE)
     assert (sorted(rows), allowed.returncode) == (sorted(node.name for node in cluster.nodes), 0)

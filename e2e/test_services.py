@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 import pytest
@@ -148,6 +149,18 @@ def test_explain_shows_the_probability_of_each_endpoint(cluster: Cluster, servic
     for node in cluster.nodes[:3]:
         output = cluster.agents.on(node).run("onenth", "explain", target)
         assert output.count("1/3") >= 3, output
+
+
+def test_probes_work_with_the_agents_privileges(cluster: Cluster, service: Service) -> None:
+    """The agent's container can inject a packet as a local pod, and trace it to the reply."""
+    (pod,) = cluster.workload("probing", 1, cluster.nodes[:1]).pods()
+    ip = pod.ips[cluster.families[0]]
+    target = f"{service.namespace}/{service.name}:tcp"
+
+    agent = cluster.agents.on(cluster.nodes[0])
+    output = agent.run("onenth", "explain", target, "--from", ip, "--connect")
+
+    assert re.search(rf"from {re.escape(ip)}:\n +\dx to \S+: accepted\n", output), output
 
 
 def test_a_service_without_endpoints_refuses_connections(cluster: Cluster) -> None:

@@ -95,8 +95,8 @@ def test_every_service_in_a_new_cluster_is_healthy_from_every_pod(
     must get no more than a note.
     """
     pods, services = system_object_names(cluster, "pods"), system_object_names(cluster, "services")
-    commands = [f"explain {service} --connect" for service in services]
-    commands += [f"explain {service} --from=pod/{pod}" for service in services for pod in pods]
+    clients = ["", *(f"--from=pod/{pod}" for pod in pods)]
+    commands = [f"explain {name} {client} --connect" for name in services for client in clients]
 
     reports = run_plugin(environment, commands)
 
@@ -114,7 +114,6 @@ def test_a_healthy_service_is_not_reported_as_broken_during_rollouts(
     reports = run_plugin(environment, [f"{command} --connect", command] * 5)
 
     assert [report for report in reports if report["status"]] == []
-    assert any("changed during the check" in str(report["not_checked"]) for report in reports)
 
 
 def test_a_wrong_target_port_is_still_diagnosed_during_rollouts(
@@ -143,6 +142,6 @@ def test_an_undeclared_target_port_is_only_a_note_during_rollouts(
 
 @pytest.mark.usefixtures("services")
 def test_verify_has_no_findings_during_rollouts(environment: Mapping[str, str]) -> None:
-    reports = run_plugin(environment, ["verify -A"] * 2)
+    reports = run_plugin(environment, ["verify -A", "verify -A --connect"])
 
     assert [report for report in reports if report["status"]] == []

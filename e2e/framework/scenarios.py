@@ -48,11 +48,11 @@ KIND_SCENARIOS = {
         host * get events * reportingComponent=onenth.dev/agent
         host * get events * reason=NodeEjected
         host * exec $POD -- onenth status
-        host * exec $POD -- onenth verify
+        host * exec $POD -- onenth verify --connect
         host make plugin
         shell uv tool list => kubectl-onenth
         host * apply -f deploy/plugin-rbac.yaml
-        shell kubectl onenth explain svc/web => pass on all 3 nodes
+        shell kubectl onenth explain svc/web --connect => pass on all 3 nodes
         host kubectl get svc,endpointslices * => default/web
         forward kubectl port-forward * => <html
         restart_container
@@ -141,7 +141,7 @@ KIND_SCENARIOS = {
     "side by side": """
         host * apply -k my-check
         agents 3
-        shell kubectl onenth explain svc/web => pass on all 3 nodes
+        shell kubectl onenth explain svc/web --connect => pass on all 3 nodes
         host * delete -k my-check
         agents 0
         check_service
