@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import zlib
 from typing import TYPE_CHECKING
 
 import click
@@ -21,10 +23,11 @@ if TYPE_CHECKING:
 @click.argument("request")
 @settings_options("iptables.backend")
 def inspect(*, loaded: LoadedConfig, request: str) -> None:
-    """Answer a JSON request from kubectl onenth. The format changes between versions."""
+    """Answer a request from kubectl onenth. The format changes between versions."""
     try:
-        decoded = msgspec.json.decode(request, type=NodeRequest)
-    except msgspec.DecodeError as error:
+        text = zlib.decompress(base64.urlsafe_b64decode(request))
+        decoded = msgspec.json.decode(text, type=NodeRequest)
+    except (msgspec.DecodeError, ValueError, zlib.error) as error:
         raise click.BadParameter(str(error), param_hint="REQUEST") from error
     with exit_on_read_error():
         report = inspect_node(decoded, loaded.config, SubprocessRunner())

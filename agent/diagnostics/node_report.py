@@ -1,7 +1,7 @@
 """What ``explain`` asks of a node, and the node's answer.
 
-The kubectl plugin sends a request as JSON to ``onenth inspect``. ``onenth explain`` handles its own
-requests in the same way.
+The kubectl plugin sends a request to ``onenth inspect`` as JSON, compressed with zlib and encoded
+in URL-safe base64. ``onenth explain`` handles its own requests in the same way.
 """
 
 from __future__ import annotations

@@ -10,10 +10,12 @@ Service nor a compromised node can make it send more, or send to anything but th
 
 from __future__ import annotations
 
+import base64
 import dataclasses
 import functools
 import secrets
 import time
+import zlib
 from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -335,7 +337,9 @@ def _ask(
             *request.connections,
         ]
         encoded = msgspec.json.encode(replace(request, connections=tuple(unique(targets))))
-        commands.append(NodeCommand(nodes[name], ["inspect", encoded.decode()]))
+        # The command travels in a URL, which proxies in front of the API server limit to 8 KiB.
+        argument = base64.urlsafe_b64encode(zlib.compress(encoded)).decode()
+        commands.append(NodeCommand(nodes[name], ["inspect", argument]))
 
     duration = max((request.delay or 0 for request in requests.values()), default=0)
     duration += 2 * CONNECT_TIMEOUT_SECONDS if facts.connect else 0

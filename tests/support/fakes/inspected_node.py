@@ -6,8 +6,10 @@ connections and probes end. tests/extended/kernel/commands covers what the kerne
 
 from __future__ import annotations
 
+import base64
 import dataclasses
 import functools
+import zlib
 from typing import TYPE_CHECKING, Any
 from unittest.mock import Mock
 
@@ -47,7 +49,7 @@ def parse_request(arguments: Sequence[str]) -> NodeRequest:
     """Decode the arguments of ``onenth inspect REQUEST``."""
     command, request = arguments
     assert command == "inspect"
-    return msgspec.json.decode(request, type=NodeRequest)
+    return msgspec.json.decode(zlib.decompress(base64.urlsafe_b64decode(request)), type=NodeRequest)
 
 
 @dataclasses.dataclass
