@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from agent.cluster.objects import LABEL_PROXY_NAME, Ingress, Key, key_of
+from agent.cluster.objects import LABEL_PROXY_NAME, Ingress, Key, is_proxied, key_of
 from agent.diagnostics.probe.model import Origin
 from agent.diagnostics.probe.plan import sample_endpoints
 from agent.diagnostics.target import PROTOCOLS, Destination, DestinationKind
@@ -142,7 +142,7 @@ class ObjectReader:
         families = _client_families(client, [target.family] if target.family else [*Family], target)
         services = self._api.services("")
         store = Store(node_name="")  # decides who owns an address that several Services claim
-        store.replace_services(services)
+        store.replace_services(list(filter(is_proxied, services)))
         declared = [
             destination
             for record, family in itertools.product(store, families)

@@ -176,7 +176,7 @@ class ServiceFacts:
 
         # Reuse the agent's Service cache, to get the same ports and endpoints as the nodes do.
         store = Store(node_name="")
-        store.replace_services([service])
+        store.replace_services([service] if self.other_proxy is None else [])
         store.replace_slices(slices)
         self.record = store.get(key_of(service)) or ServiceRecord(key_of(service))
         _, self._excess = store.oversized.get(key_of(service), ((), ""))
