@@ -39,7 +39,7 @@ MAX_DESTINATIONS = 24
 
 def repeat_delay(min_sync_period: float) -> float:
     """Return the pause in seconds before the second round, given the agent's ``minSyncPeriod``."""
-    return REPEAT_DELAY_SECONDS + min(min_sync_period, _MAX_SYNC_PERIOD_SECONDS)
+    return REPEAT_DELAY_SECONDS + min(max(min_sync_period, 0), _MAX_SYNC_PERIOD_SECONDS)
 
 
 def sample_endpoints(groups: Iterable[Iterable[T]], limit: int) -> list[T]:
