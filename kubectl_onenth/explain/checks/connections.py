@@ -56,7 +56,8 @@ def _fails_from_other_nodes(
     endpoints = unique(failure.endpoint for failure in failures)
     nodes = abbreviate_list(unique(failure.node for failure in failures))
     text = f"{nodes} cannot connect to {endpoint_list(endpoints)}: {_results(failures)}"
-    if facts.evidence.accepting(endpoints) == endpoints and all(each.node for each in endpoints):
+    accepting = facts.evidence.accepting(endpoints)
+    if all(each.node and each in accepting for each in endpoints):
         own = (
             "is reachable from its own node"
             if len(endpoints) == 1
