@@ -169,6 +169,8 @@ def _result_without_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> st
     success = _success(facts)
     if conclusions:
         return f"{conclusions[0].text}; otherwise {success}"
+    if not (facts.connect or facts.is_dns_only):  # kube-proxy's nodes weren't compared
+        nodes = [name for name in nodes if evidence.reports[name].absence is None] or nodes
     total = len(evidence.responses)
     if facts.client.pod and len(nodes) == total < len(facts.nodes):
         return f"{success} on {abbreviate_list(nodes)}"
