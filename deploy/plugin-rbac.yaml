@@ -7,10 +7,10 @@ metadata:
   name: onenth-plugin
 rules:
   # The plugin lists pods to find the agents, the client pod given with --from, and the pods that
-  # "kubectl onenth explain" checks against a Service. It lists namespaces to evaluate the namespace
-  # selectors in NetworkPolicies.
+  # "kubectl onenth explain" checks against a Service. It lists Events to say why a pod won't
+  # start, and namespaces to check that the one given with -n exists.
   - apiGroups: [""]
-    resources: [namespaces, nodes, pods, services]
+    resources: [events, namespaces, nodes, pods, services]
     verbs: [list]
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
