@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from agent.cluster.objects import Kind
+from agent.cluster.objects import Kind, is_proxied
 from agent.diagnostics.probe.model import DnsResponse
 from agent.node.findings import missing_route
 from agent.state.model import Family
@@ -135,7 +135,7 @@ class Shop:
         report_fields: Maps a node name to the fields to override in its ``NodeReport``.
         kubelet: The kubelet configuration of both nodes, or None to make it unreadable.
         forbidden: What the API server denies access to, as ``resource`` or ``namespace/resource``.
-        at_localhost: Whether the pods accept a port-forward, or None to forbid port-forwarding.
+        at_localhost: Whether a port-forward to 8080 is accepted, or None to forbid it.
         requests: The node name and request of each command in the last ``explain`` call.
         lines: The output lines of that call.
         output: The same output as a single line, with whitespace collapsed.
@@ -179,7 +179,7 @@ class Shop:
         self.sync(*others)
         self._cluster.forbidden = self.forbidden
         if self.at_localhost is not None:
-            self._cluster.accepts = lambda *_: bool(self.at_localhost)
+            self._cluster.accepts = lambda _, port: bool(self.at_localhost) and port == 8080
         self.requests = []
         result = kubectl_onenth(self._cluster, "explain", *arguments.split())
         self.lines = result.output.splitlines()
@@ -195,7 +195,7 @@ class Shop:
 
         def of_kind(kind: Kind, name: str) -> list[Any]:
             matching = (each for each in (*self.dns, *others) if each["kind"] == name)
-            return [objects.convert(kind, each) for each in matching]
+            return list(filter(is_proxied, (objects.convert(kind, each) for each in matching)))
 
         for node in self.nodes:
             store = Store(node.name)
@@ -208,7 +208,8 @@ class Shop:
         self.requests.append((node, request))
         self.before_request(node, request)
         fields = self.report_fields.get(node, {})
-        if ip := self.without_route.get(node):
+        ip = self.without_route.get(node)
+        if ip and ip in f"{self._rules[node]} {request.destinations}":
             fields = fields | {"findings": [missing_route(Family.V4, [ip])]}
         connect = functools.partial(self.connect, node)
         inspect = InspectedNode(self._rules[node], connect, self.firewall, self.answer, fields)

@@ -14,16 +14,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 import yaml
-from click.testing import CliRunner
 from cryptography import x509
 
-from agent.cli.main import cli
 from agent.cluster.client import make_client
 from agent.cluster.event_recorder import EventRecorder, NodeEvent
 from tests.support import handshakes, programs
 from tests.support.fakes import certificates
 from tests.support.fakes.apiserver import FakeAPIServer, write_kubeconfig
-from tests.support.fakes.dumps import rules_for, sample_store, saved
 from tests.support.paths import ROOT
 from tests.support.wait import until
 
@@ -159,25 +156,14 @@ def test_kubectl_rejects_only_the_certificates_in_the_rejected_group(
         assert (result.returncode == 0) == (directory.parent.name != "rejected"), directory.name
 
 
-def test_event_recorder_and_cli_trust_an_intermediate_ca(chains: Path, tmp_path: Path) -> None:
-    """The kubeconfig's CA bundle holds only an intermediate CA, without its root.
-
-    That must be enough for the agent to post a Kubernetes Event, and for ``explain`` to list
-    Services.
-    """
+def test_event_recorder_trusts_an_intermediate_ca(chains: Path, tmp_path: Path) -> None:
+    """The kubeconfig's CA bundle holds only an intermediate CA, without its root."""
     directory = chains / "accepted/only an intermediate is trusted"
-    dump = tmp_path / "saved"
-    dump.write_text(saved(rules_for(sample_store())))
     with FakeAPIServer(tls=(directory / "leaf.pem", directory / "leaf.key")) as server:
         kubeconfig = str(kubeconfig_for(server, directory / "ca.pem", tmp_path / "kubeconfig"))
         recorder = EventRecorder(make_client(kubeconfig), "node-1")
         recorder.record(NodeEvent("Reason", "Action", "A problem."))
-        for command in (["explain", "shop/web"],):
-            arguments = [*command, "--from-file", str(dump), "--kubeconfig", kubeconfig]
-            CliRunner().invoke(cli, arguments)
         until(lambda: server.events)
-
-        assert len(server.seen("list", "services")) == 1
 
 
 def kubeconfig_for(server: FakeAPIServer, ca_bundle: Path, path: Path) -> Path:

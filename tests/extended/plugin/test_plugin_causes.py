@@ -1,8 +1,7 @@
 """Test how ``kubectl onenth explain`` finds the cause of a problem with a Service.
 
-The plugin compares the Service with its pods, and has nodes *trace* a packet, which means
-simulating its path through their rules. With ``--connect``, it also has nodes make test
-connections. The first output line is the *verdict*.
+The plugin compares the Service with its pods. With ``--connect``, it also has nodes send probes and
+make test connections. The first output line is the *verdict*.
 
 By default, the Service shop/web has targetPort 8080 and three endpoints: web-1 and web-2 on node-1,
 and web-3 on node-2. The nodes are fakes; tests/extended/kernel/commands/test_common_faults.py
@@ -16,29 +15,33 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from kubectl_onenth.reports.responses import CommandOutput
+from agent.diagnostics.probe.model import Connection, ConnectResult
+from agent.diagnostics.target import ConnectTarget
 from tests.support import objects
 from tests.support.fakes.dumps import rules_for, sample_store, saved
 from tests.support.fakes.exec_cluster import FakeNode, pod
+from tests.support.fakes.inspected_node import InspectedNode, parse_request
 from tests.support.plugin import (
     ENDPOINT_NODES,
+    SAMPLE_RULES,
     connecting,
     healthy_nodes,
     kubectl_onenth,
     web_objects,
-    with_firewall,
     with_rules,
 )
+from tests.support.shop import NODE_PORT, Shop, refusing, server, service
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from kubectl_onenth.reports.responses import CommandOutput
     from tests.support.fakes.exec_cluster import ExecCluster, RunCommand
     from tests.support.objects import Object
 
 SELECTOR = {"app": "web", "tier": "front"}
-PASSES = "shop/web: the rules let connections pass on all 2 nodes"
-OTHERWISE = "otherwise the rules let connections pass"
+PASSES = "shop/web: the rules are up to date on all 2 nodes"
+OTHERWISE = "otherwise the rules are up to date"
 
 
 def web_pod(number: int, *ports: Object, labels: dict[str, str] = SELECTOR) -> Object:
@@ -66,8 +69,8 @@ def explain(cluster: ExecCluster, *options: str) -> list[str]:
 
 def requested_connections(cluster: ExecCluster) -> list[tuple[str, str]]:
     """Return ``(node, "ip:port/protocol")`` for each test connection that the plugin requested."""
-    commands = ((node, argv) for node, argv in cluster.commands if "--connect" in argv)
-    return [(node, each) for node, argv in commands for each in argv[argv.index("--") + 1 :]]
+    requests = ((node, parse_request(argv)) for node, argv in cluster.commands if argv[1:])
+    return [(node, str(each)) for node, request in requests for each in request.connections]
 
 
 @pytest.mark.parametrize(
@@ -93,9 +96,9 @@ def test_undeclared_target_port_is_noted_only_if_the_pod_declares_other_ports(
 
 
 def test_udp_target_port_is_contrasted_with_a_declared_tcp_port(cluster: ExecCluster) -> None:
-    service, endpoint_slice = web_objects(selector=SELECTOR)
-    service["spec"]["ports"][0]["protocol"] = endpoint_slice["ports"][0]["protocol"] = "UDP"
-    cluster.reset(healthy_nodes(2), service, endpoint_slice, web_pod(1, {"containerPort": 8080}))
+    web, endpoint_slice = web_objects(selector=SELECTOR)
+    web["spec"]["ports"][0]["protocol"] = endpoint_slice["ports"][0]["protocol"] = "UDP"
+    cluster.reset(healthy_nodes(2), web, endpoint_slice, web_pod(1, {"containerPort": 8080}))
 
     assert "8080/UDP is not declared in pod web-1, only 8080/TCP" in " ".join(explain(cluster))
 
@@ -104,7 +107,7 @@ def test_udp_target_port_is_contrasted_with_a_declared_tcp_port(cluster: ExecClu
     ("options", "verdict"),
     [
         ([], PASSES),
-        (["--connect"], "shop/web: nothing listens on 8080/TCP in pods web-1, web-2"),
+        (["--connect"], "shop/web: nothing listens on 8080/TCP in pods web-1, web-2, web-3"),
     ],
 )
 def test_target_port_is_not_blamed_if_only_a_sidecar_declares_ports(
@@ -113,7 +116,7 @@ def test_target_port_is_not_blamed_if_only_a_sidecar_declares_ports(
     """The main container declares no ports, so it could be listening on any port."""
     meshed = web_pod(1)
     meshed["spec"]["containers"].append({"name": "proxy", "ports": [{"containerPort": 15090}]})
-    runs = connecting("refused"), connecting("refused", rule="filter OUTPUT rule 1")
+    runs = connecting("refused"), connecting("refused")
     cluster.reset(nodes(*runs), *web_objects(selector=SELECTOR), meshed)
 
     assert explain(cluster, *options)[0] == verdict
@@ -143,8 +146,8 @@ def test_target_port_is_not_blamed_if_only_one_pod_refuses_connections(
 ) -> None:
     """web-3 refuses connections, but its replica web-1 accepts them, so the targetPort is right."""
     pods = (web_pod(number, {"containerPort": 9090}) for number in (1, 3))
-    runs = connecting(), connecting("refused", is_local=True)
-    cluster.reset(nodes(*runs), *web_objects(selector=SELECTOR), *pods)
+    run = InspectedNode(SAMPLE_RULES, lambda to: "refused" if "10.64.1.3" in to else "accepted")
+    cluster.reset(nodes(run, run), *web_objects(selector=SELECTOR), *pods)
 
     assert explain(cluster, "--connect")[0] == "shop/web: nothing listens on 8080/TCP in pod web-3"
 
@@ -154,12 +157,12 @@ def test_named_target_port_can_belong_to_a_sidecar(
     cluster: ExecCluster, policy: str, *, is_named: bool
 ) -> None:
     """An init container's ports count only if ``restartPolicy: Always`` makes it a sidecar."""
-    service, endpoint_slice = web_objects(selector=SELECTOR)
-    service["spec"]["ports"][0]["targetPort"] = "proxy"
+    web, endpoint_slice = web_objects(selector=SELECTOR)
+    web["spec"]["ports"][0]["targetPort"] = "proxy"
     with_sidecar = web_pod(1)
     ports = [{"name": "proxy", "containerPort": 8080}]
     with_sidecar["spec"]["initContainers"] = [{"restartPolicy": policy, "ports": ports}]
-    cluster.reset(healthy_nodes(2), service, endpoint_slice | {"ports": []}, with_sidecar)
+    cluster.reset(healthy_nodes(2), web, endpoint_slice | {"ports": []}, with_sidecar)
 
     assert ("no pod has a TCP port with this name" not in explain(cluster)[0]) == is_named
 
@@ -173,8 +176,8 @@ def test_only_pods_with_similar_labels_suggest_a_typo(cluster: ExecCluster) -> N
     ended = web_pod(3)
     ended["status"]["phase"] = "Succeeded"
     near = web_pod(2, labels={"app": "web", "teir": "front", "hash": "5d8f"})
-    service, _ = web_objects(selector=SELECTOR)
-    cluster.reset(healthy_nodes(1), service, web_pod(1, labels={"app": "db"}), near, ended)
+    web, _ = web_objects(selector=SELECTOR)
+    cluster.reset(healthy_nodes(1), web, web_pod(1, labels={"app": "db"}), near, ended)
 
     assert explain(cluster)[:4] == [
         "shop/web: no running pod matches the selector app=web,tier=front",
@@ -199,72 +202,70 @@ def test_rules_are_checked_even_without_permission_to_list_pods(cluster: ExecClu
     lines = explain(cluster)
 
     assert lines[0] == PASSES
-    assert lines[5].startswith("The Service was not compared with all pods: cannot list")
+    assert "The Service was not compared with its pods: cannot list" in " ".join(lines)
     assert "deploy/plugin-rbac.yaml" in " ".join(lines)
 
 
 def test_connections_are_sampled_for_a_large_service_on_many_nodes(cluster: ExecCluster) -> None:
     """At most 60 connections are made: to ten endpoints, each from its own node and five others."""
-    service, _ = web_objects()
+    web, _ = web_objects()
     endpoints = (objects.endpoint(f"10.70.0.{n}", f"node-{n // 5 + 2}") for n in range(1, 240))
     ports = [{"name": "http", "port": 8080}]
     large = objects.endpoint_slice("web", *endpoints, namespace="shop", ports=ports)
-    cluster.reset(nodes(*[connecting()] * 50), service, large)
+    ips = [endpoint["addresses"][0] for endpoint in large["endpoints"]]
+    run = with_rules(saved(rules_for(sample_store(endpoints=ips))))
+    cluster.reset(nodes(*[run] * 50), web, large)
 
     lines = explain(cluster, "--connect")
 
     pairs = requested_connections(cluster)
     assert len(set(pairs)) == len(pairs) <= 60
     assert len({endpoint for _, endpoint in pairs}) == 10
-    assert any(line.endswith(" of 50 nodes to 10 of 239 endpoints") for line in lines)
+    assert "Direct connections to 10 of 239 endpoints" in lines
 
 
 @pytest.mark.parametrize(
     ("policy", "arguments", "count"),
     [
-        ("internalTrafficPolicy", ["10.96.0.1"], 3),
-        ("internalTrafficPolicy", ["svc/web"], 9),
-        ("internalTrafficPolicy", ["30080"], 9),
-        ("externalTrafficPolicy", ["30080"], 3),
-        ("externalTrafficPolicy", ["30080", "--from=pod"], 9),
-        ("externalTrafficPolicy", ["svc/web"], 9),
+        ("internalTrafficPolicy", "10.96.0.1", 2),
+        ("internalTrafficPolicy", "svc/web", 4),
+        ("internalTrafficPolicy", "30080", 4),
+        ("externalTrafficPolicy", "30080", 2),
+        ("externalTrafficPolicy", "30080 --from=node", 4),
+        ("externalTrafficPolicy", "svc/web", 4),
     ],
 )
 def test_only_the_endpoints_node_connects_under_a_local_traffic_policy(
-    cluster: ExecCluster, policy: str, arguments: list[str], count: int
+    shop: Shop, policy: str, arguments: str, count: int
 ) -> None:
-    """Where a Local traffic policy applies, nodes don't need to reach each other's endpoints.
+    """Where a Local traffic policy applies, nodes don't need to reach each other's endpoints."""
+    spec: Object = {**NODE_PORT, policy: "Local"}
 
-    With three nodes and three endpoints, that makes 3 test connections instead of 9.
+    shop.explain(f"{arguments} --connect", *service(**spec))
+
+    assert sum(len(request.connections) for _, request in shop.requests) == count
+
+
+def test_hostile_node_cannot_choose_the_targets_of_probes_and_connections(
+    cluster: ExecCluster,
+) -> None:
+    """The node claims that 192.0.2.66 is an endpoint, and that probes and connections to it fail.
+
+    The plugin must take its targets from the API objects, and ignore unrequested connections.
     """
-    cluster.reset(nodes(*[connecting()] * 3), *web_objects(type="NodePort", **{policy: "Local"}))
+    unrequested = Connection(ConnectTarget("192.0.2.66:22"), ConnectResult.REFUSED)
+    hostile = InspectedNode(
+        SAMPLE_RULES.replace("10.64.1.3", "192.0.2.66"),
+        connect=lambda _: "no answer",
+        fields={"connections": [unrequested]},
+    )
+    cluster.reset(nodes(hostile, with_rules()), *web_objects())
 
-    result = kubectl_onenth(cluster, "explain", *arguments, "--connect")
+    output = "\n".join(explain(cluster, "--connect", "-o", "wide"))
 
-    assert len(requested_connections(cluster)) == count
-    assert "not checked" not in result.stdout
-
-
-def test_hostile_node_cannot_choose_the_connection_targets(cluster: ExecCluster) -> None:
-    """The node claims that 192.0.2.66 is an endpoint, and reports unrequested connections to it.
-
-    The plugin must take its targets from the EndpointSlice, and discard those reports.
-    """
-
-    def hostile(arguments: Sequence[str]) -> CommandOutput:
-        if "--connect" in arguments:
-            return connecting("refused", endpoint="192.0.2.66:22")(arguments)
-        output = with_rules()(arguments)
-        return CommandOutput(0, output.stdout.replace(b"10.64.1.3", b"192.0.2.66"))
-
-    cluster.reset(nodes(hostile), *web_objects())
-
-    report = json.loads("\n".join(explain(cluster, "--connect", "-o", "json")))
-
-    assert {each for _, each in requested_connections(cluster)} == {
-        f"{ip}:8080/tcp" for ip in ENDPOINT_NODES
-    }
-    assert report["connections"]["attempts"] == []
+    requests = [parse_request(argv) for _, argv in cluster.commands if argv[1:]]
+    assert "192.0.2.66" not in str(requests)
+    assert ("192.0.2.66:8080" in output, "192.0.2.66:22" in output) == (True, False)
 
 
 def test_endpoints_node_also_connects_even_if_not_selected(
@@ -278,8 +279,10 @@ def test_endpoints_node_also_connects_even_if_not_selected(
 
     lines = explain(cluster, "--connect", "--node", "node-3")
 
-    assert lines[0] == "shop/web: pods are reachable from their own nodes, but not from node-3"
-    assert [node for node, _ in sorted(requested_connections(cluster))] == [
+    assert lines[0] == (
+        "shop/web: pods web-1, web-3, web-2 are reachable from their own nodes, but not from node-3"
+    )
+    assert [node for node, _ in sorted(set(requested_connections(cluster)))] == [
         *("node-1", "node-1", "node-2"),
         *("node-3", "node-3", "node-3"),
     ]
@@ -288,15 +291,15 @@ def test_endpoints_node_also_connects_even_if_not_selected(
 @pytest.mark.parametrize(
     ("own_node", "verdict"),
     [
-        (connecting("refused", is_local=True), "nothing listens on 8080/TCP in pod web-3"),
+        (connecting("refused"), "nothing listens on 8080/TCP in pod web-3"),
         (
-            connecting("refused", is_local=True, rule="filter OUTPUT rule 1"),
-            "connections to 10.64.1.3:8080 (pod web-3) fail even from its own node: refused",
+            connecting("no answer"),
+            "connections to 10.64.1.3:8080 (pod web-3) fail even from its own node: no answer",
         ),
         (connecting(), "pod web-3 is reachable from its own node, but not from node-1"),
-        (None, "nodes cannot connect to 10.64.1.3:8080 (pod web-3): refused"),
+        (None, "node-1 cannot connect to pod web-3: refused"),
     ],
-    ids=["closed", "rule", "accepted", "no-agent"],
+    ids=["closed", "silent", "accepted", "no-agent"],
 )
 def test_diagnosis_of_a_refusal_depends_on_the_result_from_the_endpoints_node(
     cluster: ExecCluster, own_node: RunCommand | None, verdict: str
@@ -305,135 +308,27 @@ def test_diagnosis_of_a_refusal_depends_on_the_result_from_the_endpoints_node(
 
     It depends on what happens when the endpoint's own node, node-2, tries to connect.
     """
-    service, endpoint_slice = web_objects()
+    web, endpoint_slice = web_objects()
     del endpoint_slice["endpoints"][:2]
-    cluster.reset(nodes(connecting("refused"), own_node), service, endpoint_slice)
+    cluster.reset(nodes(connecting("refused"), own_node), web, endpoint_slice)
 
     report = json.loads("\n".join(explain(cluster, "--connect", "-o", "json")))
 
     assert verdict in [conclusion["text"] for conclusion in report["conclusions"]]
 
 
-def test_one_command_both_traces_the_last_hop_and_connects(cluster: ExecCluster) -> None:
-    cluster.reset(nodes(connecting(), connecting()), *web_objects())
-
-    explain(cluster, "--connect")
-
-    commands = [argv for node, argv in cluster.commands if node == "node-1" and "explain" in argv]
-    assert ["--connect" in argv for argv in commands] == [False, True]
-
-
-def test_one_command_traces_all_endpoints_on_a_node(
-    cluster: ExecCluster,
-) -> None:
-    """node-1 hosts two endpoints, and its firewall drops packets to only one of them."""
-    runs = with_firewall("-d 10.64.0.2/32 -j DROP"), with_rules()
-    cluster.reset(nodes(*runs), *web_objects(), pod("client", "node-2", "10.64.0.77"))
-
-    lines = explain(cluster, "--from", "pod/client")
-
-    assert [argv[6:] for node, argv in cluster.commands if node == "node-1" and argv[1:]] == [
-        ["10.64.0.1:8080/tcp", "10.64.0.2:8080/tcp"]
-    ]
-    assert [line for line in lines if "affects" in line] == [
-        "      affects 10.64.0.2:8080/tcp (pod web-2)"
-    ]
-
-
-@pytest.mark.parametrize(
-    ("field", "pattern", "commands"), [("endpoint", "10.64.1.3:{}", 0), ("source", "10.64.9.{}", 1)]
-)
-def test_hostile_node_cannot_trigger_many_commands_on_another_node(
-    cluster: ExecCluster, field: str, pattern: str, commands: int
-) -> None:
-    """A packet that leaves the client's node is traced again on the endpoint's node.
-
-    Here, the client's node claims to send 200 different packets to node-2. If they go to ports that
-    the EndpointSlice doesn't list, the plugin ignores them. If they differ only in their source IP,
-    it runs a single command on node-2.
-    """
-
-    def hostile(arguments: Sequence[str]) -> CommandOutput:
-        (explanation,) = json.loads(with_rules()(arguments).stdout)
-        passed = {"end": "passed", "endpoint": "10.64.1.3:8080", "probability": "1/200"}
-        outcomes = [passed | {field: pattern.format(number)} for number in range(1, 201)]
-        explanation["trace"]["outcomes"] = outcomes
-        return CommandOutput(0, json.dumps([explanation]).encode())
-
-    client = pod("client", "node-1", "10.64.0.77")
-    cluster.reset(nodes(hostile, with_rules()), *web_objects(), client)
-
-    explain(cluster, "--from", "pod/client")
-
-    assert (
-        sum(node == "node-2" and "explain" in argv for node, argv in cluster.commands) == commands
-    )
-
-
-def test_only_a_sample_is_traced_on_a_node_with_many_endpoints(cluster: ExecCluster) -> None:
-    """node-2 hosts 25 endpoints, but a command traces at most 20."""
-    ips = [f"10.64.1.{number}" for number in range(1, 26)]
-    service, endpoint_slice = web_objects()
-    endpoint_slice["endpoints"] = [objects.endpoint(ip, "node-2") for ip in ips]
-    run = with_rules(saved(rules_for(sample_store(endpoints=ips))))
-    cluster.reset(nodes(run, run), service, endpoint_slice, pod("client", "node-1", "10.64.0.77"))
-
-    lines = explain(cluster, "--from", "pod/client")
-
-    assert "Only 20 of 25 endpoints were traced on their own nodes." in lines
-
-
 def test_rules_for_an_endpoint_added_mid_run_are_not_a_problem(cluster: ExecCluster) -> None:
-    """The third endpoint appears after the plugin lists the EndpointSlices but before the trace."""
-    service, endpoint_slice = web_objects()
+    """The third endpoint appears after the plugin has listed the EndpointSlices."""
+    web, endpoint_slice = web_objects()
     third = endpoint_slice["endpoints"].pop()
 
     def node(arguments: Sequence[str]) -> CommandOutput:
         endpoint_slice["endpoints"][2:] = [third]
         return with_rules()(arguments)
 
-    cluster.reset(nodes(node), service, endpoint_slice)
+    cluster.reset(nodes(node), web, endpoint_slice)
 
-    assert explain(cluster)[0] == "shop/web: the rules let connections pass on node-1"
-
-
-@pytest.mark.parametrize(
-    ("status", "state"),
-    [
-        (
-            {
-                "conditions": [
-                    {"type": "PodScheduled", "status": "False", "message": "no node fits"}
-                ]
-            },
-            "not scheduled: no node fits",
-        ),
-        (
-            {
-                "containerStatuses": [
-                    {"name": "main", "state": {"waiting": {"reason": "ErrImagePull"}}}
-                ]
-            },
-            "container main is waiting: ErrImagePull",
-        ),
-        (
-            {"initContainerStatuses": [{"name": "migrate", "state": {"running": {}}}]},
-            "container migrate is running but has not finished starting",
-        ),
-        (
-            {"conditions": [{"type": "Ready", "status": "False", "message": "a gate"}]},
-            "the Ready condition is False. a gate",
-        ),
-    ],
-)
-def test_the_first_line_says_why_no_pod_is_ready(
-    cluster: ExecCluster, status: Object, state: str
-) -> None:
-    unready = web_pod(1)
-    unready["status"] |= status
-    cluster.reset(healthy_nodes(1), web_objects(selector=SELECTOR)[0], unready)
-
-    assert explain(cluster)[0] == f"shop/web: no pod is ready: {state}"
+    assert explain(cluster)[0] == "shop/web: the rules are up to date on node-1"
 
 
 def test_matching_pods_in_another_namespace_are_pointed_out(cluster: ExecCluster) -> None:
@@ -457,3 +352,35 @@ def test_no_fix_is_suggested_for_a_refusal_if_port_forwarding_fails(cluster: Exe
 
     assert "Could not port-forward to check" in text
     assert "Make the server" not in text
+
+
+@pytest.mark.parametrize(
+    ("at_localhost", "verdict"),
+    [(True, "8080/TCP is reachable only on localhost"), (False, "nothing listens on 8080/TCP")],
+)
+def test_port_forward_tells_whether_a_server_is_bound_to_localhost(
+    shop: Shop, verdict: str, *, at_localhost: bool
+) -> None:
+    shop.connect, shop.at_localhost = lambda *_: "refused", at_localhost
+
+    assert shop.explain("svc/web --connect", *service())[0].startswith(verdict)
+
+
+def test_handwritten_slice_is_told_which_label_it_needs(shop: Shop) -> None:
+    web, endpoint_slice, *_ = service(selector={})
+    endpoint_slice["metadata"] |= {"name": "web", "labels": {"app": "web"}}
+
+    assert shop.explain("svc/web", web, endpoint_slice) == (
+        (
+            "the Service has no endpoints and no selector: no EndpointSlice has the label"
+            " kubernetes.io/service-name=web"
+        ),
+        1,
+    )
+
+
+def test_a_wrong_target_port_is_named_with_the_port_that_is_open(shop: Shop) -> None:
+    shop.connect = refusing("10.64.1.2:8080")
+
+    verdict = "targetPort is 8080, but the pods listen on 80"
+    assert shop.explain("svc/web --connect", *service(server(2))) == (verdict, 1)

@@ -12,13 +12,15 @@ import json
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from msgspec.structs import replace
 
 from agent import __version__
-from kubectl_onenth.api.kubeconfig import load_context
 from kubectl_onenth.api import agent_runner, pod_exec
+from kubectl_onenth.api.kubeconfig import load_context
 from kubectl_onenth.objects.nodes import NodeCommand
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.fakes.exec_cluster import FakeNode, pod
+from tests.support.fakes.inspected_node import DROPPED
 from tests.support.objects import endpoint_slice
 from tests.support.plugin import (
     healthy_nodes,
@@ -87,23 +89,6 @@ def test_invalid_service_is_not_treated_as_deleted(cluster: ExecCluster, command
     cluster.reset([FakeNode("node-1", with_rules())], service, endpoint_slice)
 
     assert error_of(cluster, command, "svc/web").startswith("Error: Service shop/web is invalid: ")
-
-
-def test_unreadable_service_is_not_an_error_if_its_name_came_from_a_node(
-    cluster: ExecCluster,
-) -> None:
-    """The user specifies an IP, so the plugin learns the Service's name from a node's response.
-
-    If the Service had to be readable, one node could abort the whole command by naming a namespace
-    that the user has no access to.
-    """
-    cluster.reset([FakeNode("node-1", with_rules())], *web_objects())
-    cluster.forbidden = {"shop/services"}
-
-    lines = kubectl_onenth(cluster, "explain", "10.96.0.1:80").stdout.splitlines()
-
-    assert lines[0] == "10.96.0.1:80: the rules let connections pass on node-1"
-    assert lines[5].startswith("The rules were not compared with shop/web: cannot list")
 
 
 def test_cluster_without_agents_is_an_error_with_a_suggested_fix(cluster: ExecCluster) -> None:
@@ -258,8 +243,8 @@ def test_rejected_exec_suggests_a_fix_that_matches_the_cause(
         (CommandOutput(1, b"", b"Traceback"), "the command failed: Traceback"),
         (CommandOutput(0, b"\xff"), "invalid response"),
         (CommandOutput(0, b"[]"), "invalid response"),
-        (CommandOutput(0, b'[{"result": 1}]'), "invalid response"),
-        (CommandOutput(0, b'[{"x": ' + b"[" * 100_000), "invalid response"),
+        (CommandOutput(0, b'{"rules": 1}'), "invalid response"),
+        (CommandOutput(0, b'{"x": ' + b"[" * 100_000), "invalid response"),
     ],
     ids=["error", "killed", "crash", "binary", "empty", "types", "deep"],
 )
@@ -271,30 +256,6 @@ def test_unusable_response_leaves_only_that_node_unchecked(
     assert {node: text[: len(reason)] for node, (_, text) in unchecked_nodes(cluster).items()} == {
         "odd": reason
     }
-
-
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        (b'"1/3"', b'"1e999999999"'),
-        (b'"1/3"', b'"1/0"'),
-        (b'"jump to"', b"7"),
-        (b":8080", b":" + b"8" * 5000),
-    ],
-    ids=["exponent", "zero", "step", "port"],
-)
-def test_response_with_an_invalid_trace_is_rejected(
-    cluster: ExecCluster, old: bytes, new: bytes
-) -> None:
-    """Each case corrupts a field in the trace (the simulated packet path) of a valid response.
-
-    The probability ``1e999999999`` must be rejected up front, as ``Fraction`` would take hours to
-    parse it.
-    """
-    valid = with_rules()(["explain", "--output=json", "--", "shop/web"]).stdout
-    cluster.reset([node_returning(CommandOutput(0, valid.replace(old, new)))], *web_objects())
-
-    assert unchecked_nodes(cluster)["odd"][1].startswith("invalid response")
 
 
 @pytest.mark.parametrize(
@@ -336,10 +297,10 @@ def test_a_node_cannot_control_the_terminal(cluster: ExecCluster) -> None:
 
 def test_rule_comment_cannot_control_the_terminal(cluster: ExecCluster) -> None:
     """``explain`` quotes other programs' rules, whose comments can contain escape sequences."""
-    node = FakeNode("a", with_firewall('-m comment --comment "\x1b[2J" -j DROP'))
+    node = FakeNode("a", with_firewall(replace(DROPPED, rule='--comment "\x1b[2J" -j DROP')))
     cluster.reset([node], *web_objects())
 
-    assert '"\\x1b[2J"' in kubectl_onenth(cluster, "explain", "svc/web").stdout
+    assert '"\\x1b[2J"' in kubectl_onenth(cluster, "explain", "svc/web", "--connect").stdout
 
 
 def test_a_node_cannot_flood_the_screen(cluster: ExecCluster) -> None:
@@ -362,7 +323,7 @@ def test_a_node_cannot_flood_the_screen(cluster: ExecCluster) -> None:
         ),
         ("explain web --from pod/v6", "pod v6 has no address in the IP family of shop/web"),
         ("explain web --from pod/v6 --node node-1", "--from pod/NAME selects the nodes itself"),
-        ("explain web --from client", "'client' is not pod/NAME, pod, node, outside or an address"),
+        ("explain web --from client", "'client' is not pod/NAME, node, outside or an address"),
         ("explain WEB", "'WEB' is not a Service"),
         ("top svc/absent", "Service shop/absent not found. Specify its namespace with -n."),
         ("top 10.96.0.1", "specify one Service such as svc/web"),

@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 import json
 import re
-import threading
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -16,24 +15,26 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kubectl_onenth.api.kubeconfig import load_context
 from agent.diagnostics.top.statistics import EndpointRow
-from agent.node.findings import Finding, FindingKind
+from agent.node.findings import Finding, FindingKind, missing_route
 from agent.state.model import Family
 from kubectl_onenth.api import agent_runner
 from kubectl_onenth.api.cluster_client import ClusterClient
+from kubectl_onenth.api.kubeconfig import load_context
 from kubectl_onenth.api.pod_exec import PodExec
 from kubectl_onenth.reports.responses import CommandOutput
 from tests.support.fakes.exec_cluster import FakeNode, pod
+from tests.support.fakes.inspected_node import DROPPED, InspectedNode
 from tests.support.plugin import (
+    SAMPLE_RULES,
     agent_status,
     connections,
     healthy_nodes,
     kubectl_onenth,
     synced_family,
     web_objects,
-    with_firewall,
 )
+from tests.support.shop import answering, dns_service
 from tests.support.wait import DEADLINE
 
 if TYPE_CHECKING:
@@ -48,13 +49,23 @@ _RESPONSES = {
     "top": {"rows": [connections(_ENDPOINT, _ENDPOINT, fair=False)], "connections": "c"},
     "status": agent_status(synced_family(ejected={"shop/web": ["10.64.0.1"]}), services=1),
 }
-#: Fake nodes run commands in-process and redirect ``sys.stdout``, so only one may run at a time.
-_COMMAND_LOCK = threading.Lock()
+#: A node on which one endpoint is blocked, one refuses, and the third is unrouted and ejected.
+_NODE = InspectedNode(
+    SAMPLE_RULES,
+    connect=lambda endpoint: "refused" if "10.64.0.2" in endpoint else "no answer",
+    firewall=lambda _, endpoint: DROPPED if "10.64.0.1" in endpoint else None,
+    answer=answering("10.96.0.1"),
+    fields={
+        "findings": [missing_route(Family.V4, ["10.64.1.3"], "a route")],
+        "ejected": {"10.96.0.1": ["10.64.1.3"]},
+        "min_sync_period": 1.0,
+    },
+)
 _NUMBERS = (0, -1, 2**64, 10**400, int("9" * 4300), -int("9" * 4300), 1e308, -1e308, 5e-324)
 _STRINGS = (
     *("", "a" * 5000, "\x1b[2J\0\n", "%s{0}[/]", "/", ":", "²", "0001-01-01T00:00:00+23:59"),
     *("::", "[", "[::1]:", "1:1", "1.2.3.4:0", "[fd00::1]:99999", "10.64.1.3", "shop/other:http"),
-    *("0", "1", f"1/{'7' * 999}", "passes", "fails", "passed", "unknown", "udp", "IPv6"),
+    *("0", "1", "accepted", "refused", "forwarded", "lost", "untranslated", "udp", "IPv6"),
 )
 
 
@@ -107,13 +118,8 @@ def mutated(draw: st.DrawFn, output: CommandOutput) -> CommandOutput:
 
 def valid_response(arguments: Sequence[str]) -> CommandOutput:
     """Return a well-formed response to the ``onenth`` command with these arguments."""
-    if arguments[0] == "explain":
-        with _COMMAND_LOCK:
-            node = with_firewall("-d 10.64.0.1 -m set --match-set s src -j DROP")
-            output = node([word for word in arguments if word != "--connect"])
-        connected = [{"endpoint": _ENDPOINT.endpoint, "result": "refused", "is_local": True}]
-        traces = [trace | {"connections": connected} for trace in json.loads(output.stdout)]
-        return CommandOutput(output.exit_code, json.dumps(traces).encode())
+    if arguments[0] == "inspect":
+        return _NODE(arguments)
     return CommandOutput(0, msgspec.json.encode(_RESPONSES[arguments[0]]))
 
 
@@ -125,7 +131,7 @@ def valid_response(arguments: Sequence[str]) -> CommandOutput:
         "verify",
         "explain web",
         "explain 30080 --connect",
-        "explain web --from pod/client",
+        "explain web --from pod/client --connect",
     ],
 )
 def test_no_response_from_a_node_crashes_a_command(
@@ -133,9 +139,13 @@ def test_no_response_from_a_node_crashes_a_command(
 ) -> None:
     """A first run records node-1's valid response, and later runs get mutations of it.
 
-    For speed, API server reads are cached, and pod exec is replaced with a function call.
+    For speed, API server reads are cached, and pod exec is replaced with a function call. Probes
+    get the same sequence numbers every time, so that the response matches both rounds of any run.
     """
-    cluster.reset(healthy_nodes(2), *web_objects(), pod("client", "node-1", "10.64.0.7"))
+    others = *web_objects(type="NodePort"), *dns_service(), pod("client", "node-1", "10.64.0.7")
+    cluster.reset(healthy_nodes(2), *others)
+    monkeypatch.setattr("secrets.randbits", lambda _: 0)
+    monkeypatch.setattr("time.sleep", lambda _: None)
     client = ClusterClient(load_context(str(cluster.kubeconfig), ""), DEADLINE, pytest.fail)
     for name in ("nodes", "pods", "service_facts", "policies", "kubelet_dns"):
         monkeypatch.setattr(client, name, functools.cache(getattr(client, name)))
@@ -178,17 +188,3 @@ def test_a_number_whose_sum_could_be_too_long_to_print_is_rejected(
     cluster.reset([FakeNode("odd", lambda _: CommandOutput(0, response))])
 
     assert "odd: invalid response" in kubectl_onenth(cluster, command).stdout
-
-
-def test_probabilities_that_would_be_slow_to_sum_are_rejected(cluster: ExecCluster) -> None:
-    """``onenth explain`` gives the probability of each outcome for a packet, such as "1/3".
-
-    The plugin sums the probabilities as exact fractions, which is slow with huge denominators. Each
-    fraction in this response would add about 1,000 digits to the sum's denominator.
-    """
-    (trace,) = json.loads(valid_response(["explain", "--output=json", "shop/web"]).stdout)
-    shares = (f"1/{10**999 + number}" for number in range(10))
-    trace["trace"]["outcomes"] = [{"end": "dropped", "probability": share} for share in shares]
-    cluster.reset([FakeNode("odd", lambda _: CommandOutput(0, json.dumps([trace]).encode()))])
-
-    assert "invalid probabilities" in kubectl_onenth(cluster, "explain", "web").stdout

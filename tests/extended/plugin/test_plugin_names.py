@@ -26,9 +26,6 @@ def with_dns_servers(*servers: str) -> Object:
     [
         ({"dnsPolicy": "Default"}, "its dnsPolicy is Default"),
         (with_dns_servers("8.8.8.8"), "the DNS server 8.8.8.8 instead of the DNS Service"),
-        (with_dns_servers("127.0.0.1"), "the DNS server 127.0.0.1"),
-        ({"hostAliases": [{"ip": "10.9.9.9", "hostnames": ["web"]}]}, "resolves web to 10.9"),
-        ({"hostAliases": [{"ip": "10.96.0.1", "hostnames": ["web.shop"]}]}, "connections pass"),
     ],
 )
 def test_untested_dns_settings_of_a_pod_get_at_most_a_note(
@@ -47,7 +44,7 @@ def test_untested_dns_settings_of_a_pod_get_at_most_a_note(
     ("name", "verdict", "status"),
     [
         ("db.example.com.", "an alias for db.example.com (not resolved); no connection was", 0),
-        ("web.shop.svc.cluster.local", "an alias for shop/web: the rules let connections pass", 0),
+        ("web.shop.svc.cluster.local", "an alias for shop/web: the rules are up to date", 0),
         ("wbe.shop.svc.cluster.local", "an alias for shop/wbe: there is no Service wbe", 1),
         ("db.shop.svc.cluster.local", "leads to a loop or too many aliases", 1),
         ("web.shop", "an alias for web.shop (not resolved)", 0),

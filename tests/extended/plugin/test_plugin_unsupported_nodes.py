@@ -17,7 +17,7 @@ from tests.support.plugin import (
     web_objects,
     with_rules,
 )
-from tests.support.shop import CONNECTING, FROM_CLIENT, NO_ANSWER, NODE_PORT, service
+from tests.support.shop import CONNECTING, FROM_CLIENT, NODE_PORT, service
 
 if TYPE_CHECKING:
     from tests.support.fakes.exec_cluster import ExecCluster, RunCommand
@@ -78,17 +78,16 @@ def test_an_explicitly_selected_node_gets_a_reason(cluster: ExecCluster, selecti
 
 
 @pytest.mark.parametrize("arguments", ["svc/web", "svc/web --connect", CONNECTING, "10.96.0.1:80"])
-def test_an_endpoint_on_fargate_is_only_a_caveat(shop: Shop, arguments: str) -> None:
+def test_an_endpoint_on_fargate_is_not_a_problem(shop: Shop, arguments: str) -> None:
     make_fargate(shop.nodes[1])
     _, exit_code = shop.explain(f"{arguments} -o wide", *service(**NODE_PORT))
     assert exit_code == 0, shop.output
-    assert "wasn't traced on nodes without onenth: node-2" in shop.output
 
 
 def test_an_unreachable_endpoint_on_fargate_is_a_failure(shop: Shop) -> None:
     make_fargate(shop.nodes[1])
-    shop.connect = lambda _, to: NO_ANSWER if to == "10.64.1.2:8080" else {"result": "accepted"}
-    verdict = "nodes cannot connect to 10.64.1.2:8080 (pod web-2): no answer"
+    shop.connect = lambda _, to: "no answer" if to == "10.64.1.2:8080" else "accepted"
+    verdict = "node-1 cannot connect to pod web-2: no answer"
     assert shop.explain("svc/web --connect", *service()) == (verdict, 1)
 
 

@@ -147,6 +147,7 @@ class ExecCluster:
             entry such as ``shop/pods`` applies to only one namespace.
         accepts: Given a pod name and a port, returns whether the pod accepts connections to that
             port on localhost. If None, port-forward requests get a 403.
+        listed: The resources that have been listed so far, such as ``pods``.
         commands: The node name and ``onenth`` arguments of each exec so far.
         peak_concurrency: The maximum number of commands that were in flight at the same time.
     """
@@ -175,6 +176,7 @@ class ExecCluster:
         self.token = TOKEN
         self.impersonations: list[tuple[tuple[str, str], ...]] = []
         self.forbidden: set[str] = set()
+        self.listed: set[str] = set()
         self.commands: list[tuple[str, list[str]]] = []
         self.accepts: Callable[[str, int], bool] | None = None
         self.peak_concurrency = 0
@@ -242,6 +244,7 @@ class ExecCluster:
     async def _list(self, request: web.Request) -> web.Response:
         if (refusal := self._check_access(request)) is not None:
             return refusal
+        self.listed.add(request.match_info["resource"])
         items = [obj for obj in self._objects if _is_selected(obj, request)]
         return web.json_response({"items": items})
 
