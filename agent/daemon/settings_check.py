@@ -12,7 +12,6 @@ from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface
 from agent.node.findings import FindingKind
 from agent.node.kernel_queries import LIVE_KERNEL
 from agent.node.kernel_settings import (
-    ForwardedClient,
     check_affinity_lists,
     check_bridges,
     check_cluster_ips,
@@ -114,13 +113,10 @@ class KernelCheck:
         """Check once, with samples of up to ``size`` IPs. Raises KernelError or OSError."""
         endpoints = self._sample_endpoints(family, size)
         kernel = LIVE_KERNEL.with_routes_to(endpoints)
-        yield from check_kernel_settings(
-            kernel, family, endpoints, ForwardedClient(EXAMPLE_EXTERNAL_IPS[family])
-        )
+        yield from check_kernel_settings(kernel, family, endpoints, EXAMPLE_EXTERNAL_IPS[family])
         yield from check_cluster_ips(kernel, family, self._sample_cluster_ips(family, size))
         if self._pod_ranges:
-            lost_routes, _ = check_pod_routes(kernel, family, endpoints, self._pod_ranges)
-            yield from lost_routes
+            yield from check_pod_routes(kernel, family, endpoints, self._pod_ranges)
         if not self._masquerade_all:
             yield from check_bridges(kernel, family, endpoints)
         yield from check_affinity_lists(kernel, family, self._syncers[family].affinity_lists())

@@ -22,12 +22,7 @@ from agent.kernel.routes import source_ip_for
 from agent.nft.chain import MAX_COMMENT
 from agent.node.findings import Finding, FindingKind
 from agent.node.kernel_queries import LIVE_KERNEL
-from agent.node.kernel_settings import (
-    BRIDGE_SETTINGS,
-    ForwardedClient,
-    check_bridges,
-    check_kernel_settings,
-)
+from agent.node.kernel_settings import BRIDGE_SETTINGS, check_bridges, check_kernel_settings
 from agent.node.pod_routes import check_pod_routes
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, parse_cidr, split_endpoint
 from agent.state.model import Family
@@ -168,9 +163,9 @@ def _check_kernel(
     kernel = LIVE_KERNEL.with_routes_to(endpoints)
     forwarded = None
     if client is None or client.origin is not Origin.NODE:
-        forwarded = ForwardedClient((client and client.ip) or EXAMPLE_EXTERNAL_IPS[family])
+        forwarded = (client and client.ip) or EXAMPLE_EXTERNAL_IPS[family]
     yield from check_kernel_settings(kernel, family, endpoints, forwarded)
-    yield from check_pod_routes(kernel, family, endpoints, config.cluster_cidr)[0]
+    yield from check_pod_routes(kernel, family, endpoints, config.cluster_cidr)
 
     # Replies between two pods on a bridge only pass through the node if it masqueraded the request.
     bridged: Sequence[str] = endpoints if client is None else ()

@@ -1,4 +1,4 @@
-"""List this node's routes, virtual interfaces, VXLAN tunnels and neighbor (ARP and NDP) entries.
+"""List this node's routes.
 
 Routes are read from /proc, because there can be one per node in the cluster, and pyroute2 takes
 seconds to decode thousands of them. The file formats are defined by the kernel's
@@ -11,20 +11,13 @@ import ipaddress
 import socket
 from pathlib import Path
 
-from pyroute2 import IPRoute
-
-from agent.kernel.netlink import FAMILIES
-from agent.kernel.pyroute2_query import as_text, query
+from agent.kernel.pyroute2_query import as_text
 from agent.state.addresses import canonical_addresses
-from agent.state.model import Family, Route, Tunnel
+from agent.state.model import Family, Route
 
 _ROUTES = {Family.V4: "net/route", Family.V6: "net/ipv6_route"}
 #: Flags of IPv6 routes that forward nothing: RTF_LOCAL, RTF_ANYCAST and RTF_REJECT.
 _NOT_FORWARDING = 0x80000000 | 0x100000 | 0x200
-#: The link types that CNI plugins use to connect pods.
-_POD_KINDS = {"veth", "bridge", "netkit", "openvswitch"}
-#: Neighbor states with a known link-layer address: NUD_REACHABLE, STALE, DELAY, PROBE, PERMANENT.
-_RESOLVED_STATES = 0x02 | 0x04 | 0x08 | 0x10 | 0x80
 
 
 def list_routes(family: Family) -> list[Route]:
@@ -68,48 +61,3 @@ def _ipv6_route(row: list[str]) -> Route:
         interface="".join(row[9:]),
         gateway=canonical_addresses(str(ipaddress.IPv6Address(gateway))) if gateway else "",
     )
-
-
-def virtual_interfaces() -> set[str]:
-    """Return the names of the interfaces that may lead to pods, such as veths and bridges.
-
-    Raises:
-        NetlinkError: The interfaces can't be listed.
-    """
-
-    def read(sock: IPRoute) -> set[str]:
-        links = (link for link in sock.get_links() if link.get(("linkinfo", "kind")) in _POD_KINDS)
-        return {as_text(link.get("ifname")) for link in links}
-
-    return query("listing interfaces", IPRoute, read)
-
-
-def list_tunnels() -> list[Tunnel]:
-    """Return the VXLAN interfaces. Raises NetlinkError."""
-
-    def read(sock: IPRoute) -> list[Tunnel]:
-        names = dict(socket.if_nameindex())
-        links = (link for link in sock.get_links() if link.get(("linkinfo", "kind")) == "vxlan")
-        settings = {as_text(link.get("ifname")): link.get(("linkinfo", "data")) for link in links}
-        return [
-            Tunnel(
-                name,
-                port=vxlan.get("vxlan_port"),
-                underlay=names.get(vxlan.get("vxlan_link")),
-                local=vxlan.get("vxlan_local") or vxlan.get("vxlan_local6"),
-            )
-            for name, vxlan in settings.items()
-        ]
-
-    return query("listing tunnels", IPRoute, read)
-
-
-def list_neighbors(family: Family) -> list[str]:
-    """Return the IPs of the neighbors whose link-layer address is known. Raises NetlinkError."""
-
-    def read(sock: IPRoute) -> list[str]:
-        entries = sock.get_neighbours(family=FAMILIES[family])
-        resolved = (entry for entry in entries if entry["state"] & _RESOLVED_STATES)
-        return sorted(canonical_addresses(entry.get("dst")) for entry in resolved)
-
-    return query("listing neighbors", IPRoute, read)

@@ -1,8 +1,7 @@
 """The interface that each proxy mode (iptables or nftables) implements.
 
-``ProxyMode`` is what the daemon, ``onenth init`` and ``onenth cleanup`` need. The diagnostic
-commands also use a second interface, ``ModeReader``. ``tests/extended/contract`` checks both for
-every mode in ``agent.modes.registry``.
+``ProxyMode`` is what the daemon, ``onenth init`` and ``onenth cleanup`` need. The tests in
+``tests/extended/contract`` check it for every mode in ``agent.modes.registry``.
 """
 
 from __future__ import annotations

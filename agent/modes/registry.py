@@ -16,8 +16,7 @@ if TYPE_CHECKING:
     from agent.kernel.subprocess_runner import Runner
     from agent.modes.interface import ProxyMode
 
-#: Maps each value of the ``mode`` setting to its implementation. On a node with no proxy rules, the
-#: diagnostic commands fall back to the first entry.
+#: Maps each value of the ``mode`` setting to its implementation.
 MODES: dict[str, Callable[[Config, Runner], ProxyMode]] = {
     IptablesMode.name: IptablesMode,
     NftablesMode.name: NftablesMode,

@@ -45,7 +45,6 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         text: A short description of the problem.
         service: ``namespace/name[:port]``, or "" if the problem isn't specific to one Service.
         rule: The text of the offending rule, or "" if there is none, as when a rule is missing.
-        number: The offending rule's 1-based position in its chain, or 0 if not applicable.
         expected: A suggested fix, worded to follow "should be:", or "" if there is none.
         endpoints: For a missing route, the affected endpoint IPs.
         example_route: If ``endpoints`` match only the default route, a route to other pods that
@@ -59,7 +58,6 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     text: str
     service: str = ""
     rule: str = ""
-    number: int = 0
     expected: str = ""
     endpoints: tuple[str, ...] = ()
     example_route: str = ""
@@ -68,8 +66,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     def heading(self) -> str:
         """The problem's location and kind, such as ``IPv4 nat KUBE-SERVICES [drift]``."""
         family = self.family.value if self.family else ""
-        number = f"rule {self.number}" if self.number else ""
-        parts = family, self.table, self.chain, number, f"[{self.kind.value}]"
+        parts = family, self.table, self.chain, f"[{self.kind.value}]"
         return " ".join(filter(None, parts))
 
 

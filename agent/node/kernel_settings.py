@@ -32,16 +32,6 @@ BRIDGE_SETTINGS = {
 AFFINITY_LIMIT_PATH = "/sys/module/xt_recent/parameters/ip_list_tot"
 
 
-class ForwardedClient(msgspec.Struct, frozen=True):
-    """A client, such as a pod, whose packets this node has to forward.
-
-    ``interface`` is where the packets arrive. None means the interface of the route to ``ip``.
-    """
-
-    ip: str
-    interface: str | None = None
-
-
 class KernelQueries(msgspec.Struct, frozen=True):
     """The kernel lookups that the checks need, injected so that the checks do no I/O themselves.
 
@@ -90,11 +80,11 @@ class KernelQueries(msgspec.Struct, frozen=True):
 
 
 def check_kernel_settings(
-    kernel: KernelQueries, family: Family, endpoints: Iterable[str], client: ForwardedClient | None
+    kernel: KernelQueries, family: Family, endpoints: Iterable[str], client: str | None
 ) -> list[Finding]:
     """Report the sysctls and missing routes that keep a client from reaching the endpoint IPs.
 
-    ``client`` is None for a process on this node, whose packets don't need forwarding.
+    ``client`` is an IP, or None for a process on this node, whose packets need no forwarding.
     """
     findings = list(_check_conntrack_limit(kernel, family))
     by_interface = kernel.by_interface(endpoints)
@@ -103,13 +93,13 @@ def check_kernel_settings(
     # Check that the node forwards both the client's packets and the replies. The settings are per
     # interface, so use one endpoint for each outgoing interface.
     if client:
-        incoming = client.interface or kernel.route(client.ip)
+        incoming = kernel.route(client)
         for outgoing, (endpoint, *_) in by_interface.items():
             if not outgoing or outgoing == "lo":
                 continue
             if incoming:
-                findings += _check_forwarding(kernel, family, client.ip, incoming, endpoint)
-            findings += _check_forwarding(kernel, family, endpoint, outgoing, client.ip)
+                findings += _check_forwarding(kernel, family, client, incoming, endpoint)
+            findings += _check_forwarding(kernel, family, endpoint, outgoing, client)
 
     if unreachable:
         findings.append(missing_route(family, unreachable))

@@ -10,10 +10,10 @@ from __future__ import annotations
 import ipaddress
 from typing import TYPE_CHECKING
 
-from agent.node.findings import Finding, endpoints_text, missing_route
+from agent.node.findings import Finding, missing_route
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from agent.node.kernel_settings import KernelQueries
     from agent.state.model import Family, Route
@@ -21,25 +21,14 @@ if TYPE_CHECKING:
 
 def check_pod_routes(
     kernel: KernelQueries, family: Family, endpoints: Iterable[str], pod_ranges: Iterable[str]
-) -> tuple[list[Finding], str]:
-    """Check for endpoints that match only the default route but should have a more specific one.
+) -> Iterator[Finding]:
+    """Report endpoint IPs that match only the default route but should have a more specific one.
 
-    Args:
-        kernel: Provides the route lookups.
-        family: The endpoints' IP family.
-        endpoints: The endpoint IPs.
-        pod_ranges: The cluster's pod CIDRs, of either family. Empty if unknown.
-
-    Returns:
-        ``(findings, not_checked)``. ``findings`` has one entry if routes seem to be missing, which
-        only a connection can confirm. If any endpoint uses the default route, ``not_checked`` is a
-        phrase such as "whether the default route leads to ...". Otherwise, it is empty.
+    ``pod_ranges`` are the cluster's pod CIDRs, of either family. Only a connection can confirm that
+    the route is missing.
     """
     routes = kernel.route_table(family)
     default_routed = _default_routed_ips(kernel, routes, endpoints)
-    if not default_routed:
-        return [], ""
-
     ranges = [ipaddress.ip_network(cidr, strict=False) for cidr in pod_ranges]
     pods = [ip for ip in default_routed if any(ipaddress.ip_address(ip) in cidr for cidr in ranges)]
     routes_to_pods = (
@@ -49,10 +38,8 @@ def check_pod_routes(
         and kernel.route(route.gateway) != "lo"
     )
 
-    findings = []
     if pods and (example := next(routes_to_pods, None)):
-        findings.append(missing_route(family, pods, f"{example.network} via {example.gateway}"))
-    return findings, f"whether the default route leads to {endpoints_text(default_routed)}"
+        yield missing_route(family, pods, f"{example.network} via {example.gateway}")
 
 
 def _default_routed_ips(

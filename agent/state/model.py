@@ -184,21 +184,6 @@ class Endpoint(msgspec.Struct, frozen=True, gc=False):
         force_setattr(self, "address", address)
 
 
-class Tunnel(msgspec.Struct, frozen=True, gc=False):
-    """A VXLAN interface on this node.
-
-    Attributes:
-        port: The UDP port of the encapsulated packets.
-        underlay: The interface that they arrive on, or None if the tunnel isn't bound to one.
-        local: The local IP that they are addressed to, or None if the tunnel isn't bound to one.
-    """
-
-    name: str
-    port: int
-    underlay: str | None = None
-    local: str | None = None
-
-
 class Route(msgspec.Struct, frozen=True, gc=False):
     """A route on this node. ``gateway`` is empty for a directly connected network."""
 

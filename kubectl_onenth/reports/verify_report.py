@@ -62,7 +62,7 @@ def decode_verification(output: CommandOutput) -> NodeVerification:
 class SharedFinding(msgspec.Struct, frozen=True):
     """A finding, and the names of the nodes that reported it.
 
-    Details that can vary between nodes, such as the rule's text and position and the suggested fix,
+    Details that can vary between nodes, such as the rule's text and the suggested fix,
     come from the first node that reported the finding.
     """
 
@@ -128,9 +128,7 @@ def _shared_findings(results: Mapping[str, NodeVerification]) -> list[SharedFind
     pairs = []
     for node, result in results.items():
         for finding in result.findings:
-            identity = msgspec.structs.replace(
-                finding, rule="", number=0, expected="", endpoints=()
-            )
+            identity = msgspec.structs.replace(finding, rule="", expected="", endpoints=())
             examples.setdefault(identity, finding)
             pairs.append((node, identity))
     return [SharedFinding(nodes, examples[key]) for key, nodes in group_nodes(pairs).items()]

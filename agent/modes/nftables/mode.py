@@ -29,7 +29,6 @@ from agent.modes.nftables.rules.chains import (
     TABLE,
     loopback_guard,
 )
-from agent.modes.nftables.rules.proxy_tables import PROXIES
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
 from agent.nft.runner import NftRunner, find_program, is_installed
@@ -47,6 +46,10 @@ if TYPE_CHECKING:
     from agent.state.node import KernelFacts
     from agent.sync.family_syncer import Measure
 
+#: The proxy that writes each table.
+_PROXIES = {TABLE: Proxy.ONENTH, KUBE_PROXY_TABLE: Proxy.KUBE_PROXY}
+#: The proxy that writes each table.
+_PROXIES = {TABLE: Proxy.ONENTH, KUBE_PROXY_TABLE: Proxy.KUBE_PROXY}
 #: An endpoint in a DNAT statement (``to IP:PORT``) or in a map value (``: IP . PORT``).
 _ENDPOINT_IP = re.compile(r" (?:to|:) \[?([\da-f.:]+)\]?(?::| \. )\d+")
 
@@ -128,7 +131,7 @@ class NftablesMode:
 
     def has_services(self, family: Family) -> bool:
         """Return whether onenth's or kube-proxy's table is active and lists a cluster IP."""
-        for table in PROXIES:
+        for table in _PROXIES:
             if nftables_netlink.has_active_rules(family, table):
                 cluster_ips = NftSet(family, table, CLUSTER_IPS, fields=(str,))
                 with NetlinkSocket() as channel:
@@ -138,7 +141,7 @@ class NftablesMode:
 
     def installed_services(self, family: Family) -> InstalledServices:
         """Extract Service destinations and endpoint IPs from onenth's and kube-proxy's tables."""
-        tables = (program.list_table(family, self._runner, name) for name in PROXIES)
+        tables = (program.list_table(family, self._runner, name) for name in _PROXIES)
         rules = canonical_addresses("".join(tables))
         keys = program.DESTINATION.findall(rules)
         return InstalledServices(
@@ -148,7 +151,7 @@ class NftablesMode:
 
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
         """Yield the existing tables of ``proxies``, treating the Calico marker as onenth's."""
-        owners = dict(PROXIES)
+        owners = dict(_PROXIES)
         if calico.is_marker(family):
             owners[KUBE_PROXY_TABLE] = Proxy.ONENTH
         for name, proxy in owners.items():

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.node.kernel_settings import (
-    ForwardedClient,
     KernelQueries,
     check_bridges,
     check_kernel_settings,
@@ -45,7 +44,7 @@ def test_full_conntrack_table_is_a_finding(count: int, limit: int, findings: int
     name = "net/netfilter/nf_conntrack_"
     queries = fake_kernel({f"{name}count": count, f"{name}max": limit})
     reported = check_kernel_settings(
-        queries, Family.V4, {"10.64.0.11"}, ForwardedClient("203.0.113.7")
+        queries, Family.V4, {"10.64.0.11"}, "203.0.113.7"
     )
     fix = "200, set with 'sysctl -w net/netfilter/nf_conntrack_max=200'"
     assert [finding.expected for finding in reported] == [fix] * findings

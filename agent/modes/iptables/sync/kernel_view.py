@@ -23,7 +23,7 @@ from agent.modes.iptables.rules.base_chains import base_jumps, misplaced_jumps
 from agent.modes.iptables.rules.dispatch import ChainId
 from agent.modes.iptables.sync.reject_rules import DISPATCH_CHAINS, rules_below
 from agent.modes.iptables.syntax.rule_parser import canonical, equal, parse_canonical
-from agent.modes.iptables.syntax.save_parser import SaveOutput, stream_save
+from agent.modes.iptables.syntax.save_parser import SavedRules, stream_save
 from agent.state.addresses import canonical_addresses
 
 if TYPE_CHECKING:
@@ -170,21 +170,21 @@ def parse_table(
     instead of the iptables-save output, which saves memory. With ``skip_others``, chains that
     aren't in ``desired`` are reported as empty.
     """
-    saved = SaveOutput()
+    saved: SavedRules = {}
     rules = dict[str, tuple[str, ...]]()
     try:
-        for chain in stream_save(dump, saved):
-            if chain.name in desired or not skip_others:
-                printed = (*rules.get(chain.name, ()), *[entry.text for entry in chain.entries])
-                texts = desired.get(chain.name, ())
-                rules[chain.name] = tuple(texts) if equal(texts, printed) else printed
-            chain.entries.clear()
+        for name, entries in stream_save(dump, saved):
+            if name in desired or not skip_others:
+                printed = (*rules.get(name, ()), *entries)
+                texts = desired.get(name, ())
+                rules[name] = tuple(texts) if equal(texts, printed) else printed
+            entries.clear()
     except ParseError as error:
         raise ReadError(f"cannot parse table {table}: {error}") from error
 
-    if table not in saved.tables:  # unexpected: iptables-save -t prints even nonexistent tables
+    if table not in saved:  # unexpected: iptables-save -t prints even nonexistent tables
         raise ReadError(f"iptables-save printed no table {table}")
-    return {name: rules.get(name, ()) for name in saved.tables[table]}
+    return {name: rules.get(name, ()) for name in saved[table]}
 
 
 def read_chain(kernel: Kernel, table: str, chain: str) -> list[str] | None:

@@ -32,7 +32,6 @@ from agent.modes.iptables.syntax.rule import (
     DestinationPort,
     Jump,
     Protocol,
-    UnknownMatch,
 )
 from agent.modes.iptables.syntax.rule_parser import parse_canonical, parse_rule
 
@@ -160,9 +159,5 @@ def rules_below(
 
 def _may_be_from_a_proxy(text: str) -> bool:
     rule = parse_canonical(text)
-    return (
-        rule is not None
-        and isinstance(rule.target, Jump)
-        and not any(isinstance(match, UnknownMatch) for match in rule.matches)
-        and text.isprintable()  # a newline in a comment would corrupt iptables-restore input
-    )
+    # A newline in a comment would corrupt the input of iptables-restore.
+    return rule is not None and isinstance(rule.target, Jump) and text.isprintable()

@@ -17,7 +17,6 @@ the jumps to KUBE-FIREWALL, even if a proxy added them. Removing the rules doesn
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from agent.modes.iptables.rules import chain_names
@@ -28,7 +27,10 @@ from agent.modes.iptables.syntax.rule import Comment, Jump, rule
 from agent.modes.iptables.syntax.rule_parser import canonical, parse_canonical
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from agent.modes.iptables.rules.dispatch import ChainId
+    from agent.modes.iptables.syntax.save_parser import SavedRules
 
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"')
 _TARGET = re.compile(r"(?:^| )-[jg] (\S+)")
@@ -63,8 +65,8 @@ _STATIC_CHAINS = (
     ("nat", chain_names.POSTROUTING),
     ("filter", chain_names.FORWARD),
 )
-#: Rules without ``-A CHAIN``, by table and chain, as ``parse_save`` returns them.
-SavedRules = Mapping[str, Mapping[str, list[str]]]
+#: The start of a rule that has no matches except for comments.
+_UNCONDITIONAL = re.compile(rf"(?:-m comment --comment (?:{_QUOTED.pattern}|[^\s\"]+) )*-[jg] ")
 
 
 def is_proxy_chain(table: str, chain: str) -> bool:
@@ -141,7 +143,7 @@ def cleanup_transactions(saved: SavedRules) -> list[list[TableUpdate]]:
 
 
 def exclude_referenced_chains(
-    saved: Mapping[str, dict[str, list[str]]],
+    saved: SavedRules,
 ) -> dict[ChainId, list[str]]:
     """Protect Service-independent chains from cleanup if another program jumps to them.
 
@@ -193,11 +195,7 @@ def _drops_by_default(chains: Mapping[str, list[str]], target: str) -> bool:
     if target in {"DROP", "REJECT"}:
         return True
     for text in chains.get(target, ()):
-        parsed = parse_canonical(text)
-        if parsed is None:
-            continue
-        is_unconditional = all(type(match) is Comment for match in parsed.matches)
-        if is_unconditional and _drops_by_default(chains, _target(text)):
+        if _UNCONDITIONAL.match(text) and _drops_by_default(chains, _target(text)):
             return True
     return False
 

@@ -1,8 +1,7 @@
 """Immutable objects that represent iptables rules and render them in iptables-restore syntax.
 
 ``rule_parser`` converts in the other direction. Nothing is validated here, as the values in
-onenth's own rules have already been checked by ``agent.state``. Comments are quoted and escaped,
-because those parsed from other programs' rules can contain any character.
+onenth's own rules have already been checked by ``agent.state``.
 """
 
 from __future__ import annotations
@@ -168,15 +167,6 @@ class Nfacct(Value, frozen=True):
         return f"-m nfacct --nfacct-name {self.name}"
 
 
-class UnknownMatch(Value, frozen=True):
-    """A match that onenth never writes, kept as uninterpreted text."""
-
-    options: str
-
-    def __str__(self) -> str:
-        return self.options
-
-
 class Jump(Value, frozen=True):
     """``-j``: a chain, or a target without options (DROP, REJECT, ACCEPT, RETURN)."""
 
@@ -214,15 +204,6 @@ class Masquerade(Value, frozen=True):
         return "-j MASQUERADE --random-fully" if self.random_fully else "-j MASQUERADE"
 
 
-class UnknownTarget(Value, frozen=True):
-    """A target that onenth never writes, kept as raw text that starts with ``-j`` or ``-g``."""
-
-    options: str
-
-    def __str__(self) -> str:
-        return self.options
-
-
 Match = (
     Comment
     | Protocol
@@ -238,9 +219,8 @@ Match = (
     | Statistic
     | Nth
     | Nfacct
-    | UnknownMatch
 )
-Target = Jump | Dnat | SetMark | Masquerade | UnknownTarget
+Target = Jump | Dnat | SetMark | Masquerade
 
 DROP = Jump("DROP")
 REJECT = Jump("REJECT")

@@ -4,8 +4,7 @@ iptables-save doesn't print a rule the way it was written: it adds prefix length
 matches, rounds probabilities to multiples of 2^-31 and spells out defaults. To compare rules, use
 ``canonical`` or ``equal`` rather than their text.
 
-Matches and targets that onenth never writes are preserved as ``UnknownMatch`` and
-``UnknownTarget``. Only malformed rules cause a ``ParseError``.
+Only the matches and targets that onenth writes are understood. Any other causes a ``ParseError``.
 """
 
 from __future__ import annotations
@@ -39,10 +38,8 @@ from agent.modes.iptables.syntax.rule import (
     Source,
     Statistic,
     Target,
-    UnknownMatch,
-    UnknownTarget,
 )
-from agent.modes.iptables.syntax.tokenizer import MAX_QUOTED, integer, is_number, join, tokens
+from agent.modes.iptables.syntax.tokenizer import MAX_QUOTED, integer, is_number, tokens
 from agent.state.addresses import IPV4, canonical_addresses
 from agent.text import truncate
 
@@ -53,26 +50,15 @@ if TYPE_CHECKING:
 #: more than once in a rule. Such repeated matches are sorted by their text.
 _KINDS: tuple[type[Match], ...] = (
     *(Protocol, Source, Destination, DestinationPort, DestinationPorts, InInterface, Recent),
-    *(Comment, AddressType, Mark, ConntrackState, Statistic, Nth, Nfacct, UnknownMatch),
+    *(Comment, AddressType, Mark, ConntrackState, Statistic, Nth, Nfacct),
 )
 _RANKS = {kind: rank for rank, kind in enumerate(_KINDS)}
 _FIRST_REPEATABLE = _RANKS[Comment]
 
-_TARGET_OPTIONS = {"-j", "-g"}
-#: Options that do not belong to a match extension.
-_GENERIC = {"-s", "-d", "-i", "-p", "-o", "-f", "-4", "-6"}
-_WITHOUT_VALUE = {"-f", "-4", "-6"}
-#: Match extensions that are parsed one option at a time, using ``_OPTIONS``.
+#: The options that can follow a match extension without being part of it.
+_GENERIC = {"-s", "-d", "-i", "-p", "-m", "-j", "!"}
+#: Match extensions whose options each take one argument, and are parsed one at a time.
 _EXTENSIONS = {"comment", "tcp", "udp", "sctp", "addrtype", "mark", "conntrack", "nfacct"}
-#: The recognized options, each of which takes one argument. An option with an unsupported argument
-#: becomes an ``UnknownMatch``, whose text starts with the prefix given here. For example, ``--mark
-#: 0x1/0xff`` is kept as ``-m mark --mark 0x1/0xff``.
-_OPTIONS = {
-    **dict.fromkeys(("-s", "-d", "-i", "-p", "--comment", "--dport", "--ctstate"), ""),
-    **dict.fromkeys(("--src-type", "--dst-type"), "-m addrtype "),
-    "--mark": "-m mark ",
-    "--nfacct-name": "-m nfacct ",
-}
 _STATES = ("INVALID", "NEW", "RELATED", "ESTABLISHED", "UNTRACKED", "SNAT", "DNAT")
 _PROTOCOLS = {"6": "tcp", "17": "udp", "132": "sctp", "tcp": "tcp", "udp": "udp", "sctp": "sctp"}
 _V4 = re.compile(rf"{IPV4}(?:/(?:3[0-2]|[12]?\d|{IPV4}))?", re.ASCII)
@@ -86,7 +72,7 @@ def parse_rule(text: str) -> Rule:
     """Parse a rule that has no ``-A CHAIN`` prefix, such as ``-d 10.0.0.1/32 -j DROP``.
 
     Raises:
-        ParseError: A token is missing or unexpected, or a value is invalid.
+        ParseError: The rule is malformed, or has a part that onenth never writes.
     """
     words = tokens(text)
     try:
@@ -112,11 +98,7 @@ def _sort_key(match: Match) -> tuple[int, str]:
 
 
 def parse_canonical(text: str) -> Rule | None:
-    """Parse a rule and sort its matches, or return None if it is malformed.
-
-    Even real iptables-save output may not parse, because an old version prints placeholders for
-    parts of a rule that a newer version wrote.
-    """
+    """Parse a rule and sort its matches, or return None if onenth couldn't have written it."""
     try:
         return canonical(parse_rule(text))
     except ParseError:
@@ -158,30 +140,22 @@ def _parse_words(words: list[str]) -> Rule:
     """Parse a tokenized rule. Raises IndexError if the rule ends prematurely."""
     matches: list[Match] = []
     position = 0
-    end = len(words)
-    while position < end:
-        start = position
+    while position < len(words):
         negated = words[position] == "!"
-        name = words[position + negated]
-        position += negated + 1
-        if name in _TARGET_OPTIONS:
-            return Rule(tuple(matches), _parse_target(name, words[position], words[position + 1 :]))
-        if name in _OPTIONS:
-            matches.append(_parse_match(name, words[position], negated=negated))
-            position += 1
-        elif name == "-m" and words[position] in _EXTENSIONS:
-            position += 1  # skip the extension's name; later iterations parse its options
-        elif name == "-m":
-            position = _end_of_extension(words, position + 1)
-            matches.append(_parse_extension(words[start:position]))
-        else:
-            position = _end_of_unknown(words, name, position)
-            matches.append(UnknownMatch(join(words[start:position])))
+        name, value = words[position + negated], words[position + negated + 1]
+        position += negated + 2
+        if name == "-j":
+            return Rule(tuple(matches), _parse_target(value, words[position:]))
+        if name != "-m":
+            matches.append(_parse_match(name, value, negated=negated))
+        elif value not in _EXTENSIONS:
+            options = list(itertools.takewhile(lambda word: word not in _GENERIC, words[position:]))
+            position += len(options)
+            matches.append(_parse_extension(value, options))
     return Rule(tuple(matches), None)
 
 
 def _parse_match(option: str, value: str, *, negated: bool) -> Match:  # noqa: C901  a flat switch
-    """Parse one of the ``_OPTIONS`` and its argument, falling back to ``UnknownMatch``."""
     match: Match | None = None
     if option == "--comment" and not negated:
         match = Comment(value)
@@ -207,10 +181,9 @@ def _parse_match(option: str, value: str, *, negated: bool) -> Match:  # noqa: C
     elif option in {"--src-type", "--dst-type"} and not negated:
         match = AddressType(option[2:5], value)
 
-    if match is not None:
-        return match
-    words = ["!", option, value] if negated else [option, value]
-    return UnknownMatch(_OPTIONS[option] + join(words))
+    if match is None:
+        raise ParseError(f"unsupported match {option}")
+    return match
 
 
 def _parse_ports(first: str, colon: str, last: str) -> Match | None:
@@ -233,28 +206,28 @@ def _normalize_cidr(cidr: str) -> str:
     return canonical_addresses(cidr).removesuffix("/128")
 
 
-def _parse_extension(words: list[str]) -> Match:
+def _parse_extension(name: str, options: list[str]) -> Match:
     """Parse ``-m NAME OPTION...``. Only our uses of ``statistic`` and ``recent`` are recognized."""
-    match words:
-        case ["-m", "statistic", "--mode", "random", "--probability", probability]:
+    match name, options:
+        case "statistic", ["--mode", "random", "--probability", probability]:
             if one_in := _one_in(probability):
                 return Statistic(one_in)
-        case ["-m", "statistic", "--mode", "nth", "--every", every, "--packet", packet]:
+        case "statistic", ["--mode", "nth", "--every", every, "--packet", packet]:
             if is_number(every) and is_number(packet) and int(packet) < int(every):
                 return Nth(int(every))
-        case ["-m", "recent", *options]:
+        case "recent", _:
             named = {"--name", "--seconds", "--mask"}
-            values = {name: value for name, value in itertools.pairwise(options) if name in named}
+            values = {key: value for key, value in itertools.pairwise(options) if key in named}
             flags = {*options} - {*values, *values.values(), "--rsource"}
-            name = values.get("--name", "DEFAULT")
+            list_name = values.get("--name", "DEFAULT")
             seconds = values.get("--seconds", "")
             if values.get("--mask", "") not in _FULL_MASKS:
                 pass
             elif flags == {"--set"} and not seconds:
-                return Recent(name)
+                return Recent(list_name)
             elif flags == {"--rcheck", "--reap"} and is_number(seconds):
-                return Recent(name, int(seconds))
-    return UnknownMatch(join(words))
+                return Recent(list_name, int(seconds))
+    raise ParseError(f"unsupported match -m {name}")
 
 
 @functools.lru_cache(maxsize=4096)
@@ -262,48 +235,25 @@ def _one_in(probability: str) -> int:
     return denominator_from_steps(probability_steps(probability))
 
 
-def _end_of_extension(words: list[str], position: int) -> int:
-    """Return the index just past the match extension options that start at ``position``."""
-    while position < len(words):
-        at = position + (words[position] == "!")
-        if words[at] == "-m" or words[at] in _TARGET_OPTIONS or words[at] in _GENERIC:
-            return position
-        position = at + 1
-    return position
-
-
-def _end_of_unknown(words: list[str], name: str, position: int) -> int:
-    """Return the index just past the arguments of the unrecognized option ``name``."""
-    if name == "[unsupported":  # an old iptables-save prints "[unsupported revision]"
-        return position + 1
-    if not name.startswith("--") and name not in _GENERIC:
-        raise ParseError(f"{name!r} is not an option")
-    if name not in _WITHOUT_VALUE:
-        while position < len(words) and words[position][0:1] not in {"-", "!"}:
-            position += 1
-    return position
-
-
 # Targets ---------------------------------------------------------------------------------
 
 
-def _parse_target(option: str, name: str, rest: list[str]) -> Target:
-    target: Target | None = None
-    match (option, name, rest):
-        case ("-j", "MASQUERADE", [] | ["--random-fully"]):
-            target = Masquerade(random_fully=bool(rest))
-        case ("-j", _, []):
-            target = Jump(name)
-        case ("-j", "DNAT", ["--to-destination", destination]):
+def _parse_target(name: str, options: list[str]) -> Target:
+    match name, options:
+        case "MASQUERADE", [] | ["--random-fully"]:
+            return Masquerade(random_fully=bool(options))
+        case _, []:
+            return Jump(name)
+        case "REJECT", ["--reject-with", kind] if kind in _DEFAULT_REJECTS:
+            return Jump(name)
+        case "DNAT", ["--to-destination", destination]:
             address, bracket, port = destination.removeprefix("[").partition("]")
-            target = Dnat(f"[{_normalize_cidr(address)}]{port}" if bracket else destination)
-        case ("-j", "MARK", [("--or-mark" | "--xor-mark") as operation, mark]):
-            target = SetMark(operation[2:-5], integer(mark))
-        case ("-j", "MARK", ["--set-xmark", value]):
+            return Dnat(f"[{_normalize_cidr(address)}]{port}" if bracket else destination)
+        case "MARK", [("--or-mark" | "--xor-mark") as operation, mark]:
+            return SetMark(operation[2:-5], integer(mark))
+        case "MARK", ["--set-xmark", value]:
             mark, _, mask = value.partition("/")
             # iptables-save prints "--or-mark M" as "--set-xmark M/M", and "--xor-mark M" as "M/0".
             if mask and integer(mask) in {0, integer(mark)}:
-                target = SetMark("or" if integer(mask) else "xor", integer(mark))
-        case ("-j", "REJECT", ["--reject-with", kind]) if kind in _DEFAULT_REJECTS:
-            target = Jump("REJECT")
-    return target or UnknownTarget(join([option, name, *rest]))
+                return SetMark("or" if integer(mask) else "xor", integer(mark))
+    raise ParseError(f"unsupported target {name}")

@@ -1,15 +1,11 @@
-"""Split an iptables rule into tokens and join them again, using iptables-save's quoting."""
+"""Split an iptables rule into tokens, using iptables-save's quoting."""
 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 from agent.errors import ParseError
 from agent.text import truncate
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _WORD = re.compile(r'\s*(?:"((?:[^"\\]|\\.)*)"(?=\s|$)|([^\s"]\S*))', re.DOTALL)
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
@@ -48,11 +44,6 @@ def tokens(text: str) -> list[str]:
         rest_of_rule = truncate(text[position:].strip(), MAX_QUOTED)
         raise ParseError(f"unpaired quotation mark: {rest_of_rule}")
     return words
-
-
-def join(words: Iterable[str]) -> str:
-    """Join tokens with spaces, quoting them as needed. This is the inverse of ``tokens``."""
-    return " ".join(map(quote, words))
 
 
 def quote(word: str) -> str:

@@ -19,7 +19,7 @@ from agent.modes.iptables.rules.base_chains import (
     static_chains,
 )
 from agent.modes.iptables.syntax import rule as rules
-from agent.modes.iptables.syntax.rule_parser import canonical, equal, parse_rule
+from agent.modes.iptables.syntax.rule_parser import canonical, equal, parse_canonical, parse_rule
 from agent.state.addresses import canonical_addresses
 from agent.state.model import DetectLocal, Family, NodeConfig
 from tests.parity.written import load_written
@@ -138,7 +138,7 @@ def rule_texts(ruleset: RuleSet) -> set[str]:
     return {text for chains in tables for texts in chains.values() for text in texts}
 
 
-def test_every_generated_rule_is_parsed_without_unknown_parts() -> None:
+def test_every_generated_rule_is_parsed() -> None:
     """Rendering a parsed rule gives the original text, except that ``::1/128`` becomes ``::1``."""
     texts = generated_rules()
 
@@ -146,15 +146,12 @@ def test_every_generated_rule_is_parsed_without_unknown_parts() -> None:
     for text in texts:
         parsed = parse_rule(text)
         assert parsed.text() == text.replace("::1/128", "::1")
-        foreign = [m for m in parsed.matches if isinstance(m, rules.UnknownMatch)]
-        assert not foreign, text
-        assert not isinstance(parsed.target, rules.UnknownTarget), text
 
 
 # Matches and targets --------------------------------------------------------------------------
 
-# Short aliases for the tables below: source, destination and other (unrecognized) matches.
-S, D, O = rules.Source, rules.Destination, rules.UnknownMatch  # noqa: E741
+# Short aliases for the tables below: source and destination matches.
+S, D = rules.Source, rules.Destination
 
 
 @pytest.mark.parametrize(
@@ -174,22 +171,11 @@ S, D, O = rules.Source, rules.Destination, rules.UnknownMatch  # noqa: E741
         ("-p 6", [rules.Protocol("tcp")]),
         ("-p 17", [rules.Protocol("udp")]),
         ("-p 132", [rules.Protocol("sctp")]),
-        ("-p icmp", [O("-p icmp")]),
-        ("! -p tcp", [O("! -p tcp")]),
         ("-p tcp -m tcp --dport 80", [rules.Protocol("tcp"), rules.DestinationPort(80)]),
         ("-m udp --dport 80:90", [rules.DestinationPorts(80, 90)]),
-        ("-m tcp --dport http", [O("--dport http")]),
-        ("-m tcp --dport :90", [O("--dport :90")]),
-        ("-m tcp --dport 80:", [O("--dport 80:")]),
-        ("-m tcp ! --dport 80", [O("! --dport 80")]),
-        ("-m tcp ! --dport 80:90", [O("! --dport 80:90")]),
         ("-m comment --comment a", [rules.Comment("a")]),
-        ('-m comment ! --comment "a b"', [O('! --comment "a b"')]),
         ("-m mark --mark 0x4000/0x4000", [rules.Mark(0x4000)]),
         ("-m mark ! --mark 0x4000/0x4000", [rules.Mark(0x4000, negated=True)]),
-        ("-m mark --mark 0x1/0xff", [O("-m mark --mark 0x1/0xff")]),
-        ("-m mark ! --mark 0x1", [O("-m mark ! --mark 0x1")]),
-        ("-m mark ! --mark 0x1/0x3", [O("-m mark ! --mark 0x1/0x3")]),
         (
             "-m conntrack ! --ctstate FOO,DNAT,SNAT,UNTRACKED,ESTABLISHED,RELATED,NEW,INVALID,BAR",
             [
@@ -200,47 +186,14 @@ S, D, O = rules.Source, rules.Destination, rules.UnknownMatch  # noqa: E741
         ),
         ("-m addrtype --src-type LOCAL", [rules.AddressType("src", "LOCAL")]),
         ("-m addrtype --dst-type UNICAST", [rules.AddressType("dst", "UNICAST")]),
-        ("-m addrtype ! --dst-type LOCAL", [O("-m addrtype ! --dst-type LOCAL")]),
-        ("-m addrtype ! --src-type LOCAL", [O("-m addrtype ! --src-type LOCAL")]),
         ("-m nfacct --nfacct-name n", [rules.Nfacct("n")]),
-        ("-m nfacct ! --nfacct-name n", [O("-m nfacct ! --nfacct-name n")]),
         ("-m statistic --mode random --probability 0.5", [rules.Statistic(2)]),
-        (
-            "-m statistic --mode random --probability 0.4",
-            [O("-m statistic --mode random --probability 0.4")],
-        ),
-        ("-m statistic --mode nth --every 2", [O("-m statistic --mode nth --every 2")]),
-        ("-m recent -s ::1", [O("-m recent"), S("::1")]),
-        ("-m statistic -s ::1", [O("-m statistic"), S("::1")]),
         ("-m recent --set", [rules.Recent("DEFAULT")]),
         ("-m recent --set --name K --rsource", [rules.Recent("K")]),
-        ("-m recent --set --name K --seconds 5", [O("-m recent --set --name K --seconds 5")]),
-        ("-m recent --rcheck --reap --name K", [O("-m recent --rcheck --reap --name K")]),
         ("-m recent --seconds 60 --rcheck --reap --name K", [rules.Recent("K", 60)]),
-        (
-            "-m recent --rcheck --reap --seconds 6 --mask 255.255.0.0 -s ::1",
-            [O("-m recent --rcheck --reap --seconds 6 --mask 255.255.0.0"), S("::1")],
-        ),
-        ("-m recent --set --mask 255.255.0.0", [O("-m recent --set --mask 255.255.0.0")]),
-        ("-o eth0 -f -4 -s ::1", [O("-o eth0"), O("-f"), O("-4"), S("::1")]),
-        ("--foo a b ! --bar c --baz", [O("--foo a b"), O("! --bar c"), O("--baz")]),
-        ("--foo a -s ::1", [O("--foo a"), S("::1")]),
-        ("[unsupported revision] -s ::1", [O("[unsupported revision]"), S("::1")]),
-        ("-s ::1 ! [unsupported revision]", [S("::1"), O("! [unsupported revision]")]),
-        (
-            "-m set --match-set b src ! --match-set c dst -m comment --comment a",
-            [O("-m set --match-set b src ! --match-set c dst"), rules.Comment("a")],
-        ),
-        (
-            "-m set --match-set b src ! -s ::1",
-            [O("-m set --match-set b src"), S("::1", negated=True)],
-        ),
-        ("-m socket -s ::1", [O("-m socket"), S("::1")]),
-        ('-m string --string "a b" -o eth0', [O('-m string --string "a b"'), O("-o eth0")]),
     ],
 )
 def test_each_match_is_parsed_into_its_type(text: str, expected: list[Match]) -> None:
-    """A match that onenth never writes is kept as text."""
     assert parse_rule(text) == rules.Rule(tuple(expected), None)
     assert parse_rule(f"{text} -j A") == rules.Rule(tuple(expected), rules.Jump("A"))
 
@@ -251,7 +204,6 @@ def test_each_match_is_parsed_into_its_type(text: str, expected: list[Match]) ->
         ("-j DROP", rules.DROP),
         ("-j MASQUERADE", rules.Masquerade(random_fully=False)),
         ("-j MASQUERADE --random-fully", rules.Masquerade(random_fully=True)),
-        ("-j MASQUERADE --random", rules.UnknownTarget("-j MASQUERADE --random")),
         ("-j DNAT --to-destination 10.0.0.1:80", rules.Dnat("10.0.0.1:80")),
         ("-j DNAT --to-destination [::1.2.3.4]:80", rules.Dnat("[::102:304]:80")),
         ("-j DNAT --to-destination [fd00::1]:80", rules.Dnat("[fd00::1]:80")),
@@ -259,16 +211,7 @@ def test_each_match_is_parsed_into_its_type(text: str, expected: list[Match]) ->
         ("-j MARK --xor-mark 0x10", rules.SetMark("xor", 16)),
         ("-j MARK --set-xmark 0x10/0x10", rules.SetMark("or", 16)),
         ("-j MARK --set-xmark 0x10/0x0", rules.SetMark("xor", 16)),
-        ("-j MARK --set-xmark 0x10/0xff", rules.UnknownTarget("-j MARK --set-xmark 0x10/0xff")),
-        ("-j MARK --set-xmark 0x10", rules.UnknownTarget("-j MARK --set-xmark 0x10")),
-        ("-j MARK --and-mark 0x10", rules.UnknownTarget("-j MARK --and-mark 0x10")),
         ("-j REJECT --reject-with icmp-port-unreachable", rules.REJECT),
-        (
-            "-j REJECT --reject-with tcp-reset",
-            rules.UnknownTarget("-j REJECT --reject-with tcp-reset"),
-        ),
-        ("-g A", rules.UnknownTarget("-g A")),
-        ('-j LOG --log-prefix "a b"', rules.UnknownTarget('-j LOG --log-prefix "a b"')),
     ],
 )
 def test_each_target_is_parsed_with_its_options(text: str, expected: Target) -> None:
@@ -281,7 +224,7 @@ def test_canonical_form_sorts_matches() -> None:
         *(rules.Protocol("tcp"), S("10.0.0.1"), D("10.0.0.2"), rules.DestinationPort(80)),
         *(rules.DestinationPorts(1, 2), rules.InInterface("eth0"), rules.Recent("K")),
         *(rules.Comment("a"), rules.Comment("b"), rules.AddressType("dst"), rules.Mark(1)),
-        *(rules.ConntrackState("NEW"), rules.Statistic(2), rules.Nfacct("n"), O("-o x"), O("-o y")),
+        *(rules.ConntrackState("NEW"), rules.Statistic(2), rules.Nfacct("n")),
     )
 
     assert canonical(rules.Rule(matches[::-1], rules.DROP)) == rules.Rule(matches, rules.DROP)
@@ -296,14 +239,8 @@ def test_canonical_form_sorts_matches() -> None:
         ("-s", "the rule is incomplete after '-s': -s"),
         ("-s ::1 -m", "the rule is incomplete after '-m': -s ::1 -m"),
         ("! -s", "the rule is incomplete after '-s': ! -s"),
-        ("-m set --foo !", "the rule is incomplete after '!': -m set --foo !"),
-        ("-s ::1 stray -j A", "'stray' is not an option: -s ::1 stray -j A"),
-        ("! stray -j A", "'stray' is not an option: ! stray -j A"),
-        ("-f stray", "'stray' is not an option: -f stray"),
-        ("-X A", "'-X' is not an option: -X A"),
+        ("-o eth0 -j A", "unsupported match -o: -o eth0 -j A"),
         ("-m mark --mark x/1", "'x' is not a number: -m mark --mark x/1"),
-        (f"-X {'a' * 117}", f"'-X' is not an option: -X {'a' * 117}"),
-        (f"-X {'a' * 118}", f"'-X' is not an option: -X {'a' * 117}..."),
         (f"-i {'a' * 118} -d", f"the rule is incomplete after '-d': -i {'a' * 117}..."),
         ("-s 10.0.0.256", "'10.0.0.256' is not an address: -s 10.0.0.256"),
         ("-d 10.0.0.0/33", "'10.0.0.0/33' is not an address: -d 10.0.0.0/33"),
@@ -473,30 +410,25 @@ FOREIGN = [
     "! -p tcp -j ACCEPT",
     "-p icmp -m icmp --icmp-type 8 -j ACCEPT",
     "-o eth0 -j MASQUERADE --to-ports 1024-65535",
-    '-s 10.0.0.0/8 -m comment --comment "it\'s \\"quoted\\" \\\\ here" -j RETURN',
-    "-p tcp -m tcp --dport 8000:9000 -j ACCEPT",
     "-p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j TCPMSS --clamp-mss-to-pmtu",
-    "-m statistic --mode nth --every 3 --packet 0 -j ACCEPT",
     "-m mark --mark 0x1 -j CONNMARK --save-mark --nfmask 0xffffffff --ctmask 0xffffffff",
     "-f -j DROP",
     "-g OTHER",
+    "-m tcp ! --dport 80 -j A",
+    "-m mark --mark 0x1/0xff -j A",
+    "-m addrtype ! --dst-type LOCAL -j A",
+    "-m statistic --mode random --probability 0.4 -j A",
+    "-m recent --set --mask 255.255.0.0 -j A",
+    "[unsupported revision] -s ::1 -j A",
+    "-j MASQUERADE --random",
+    "-j MARK --set-xmark 0x10/0xff",
+    "-j REJECT --reject-with tcp-reset",
 ]
 
 
 @pytest.mark.parametrize("text", FOREIGN)
-def test_foreign_rules_survive_parsing_and_rendering(text: str) -> None:
-    parsed = parse_rule(text)
-
-    assert parse_rule(parsed.text()) == parsed
-    assert sorted(parsed.text().split()) == sorted(text.split()) or equal([text], [parsed.text()])
-
-
-def test_foreign_rules_differ_from_generated_rules_and_from_each_other() -> None:
-    ours = {canonical(parse_rule(text)) for text in generated_rules()}
-    theirs = {canonical(parse_rule(text)) for text in FOREIGN}
-
-    assert len(theirs) == len(FOREIGN)
-    assert ours.isdisjoint(theirs)
+def test_rule_that_onenth_could_not_have_written_has_no_canonical_form(text: str) -> None:
+    assert parse_canonical(text) is None
 
 
 @pytest.mark.parametrize(

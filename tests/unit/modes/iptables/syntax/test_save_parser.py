@@ -1,31 +1,24 @@
-"""Tests for parsing a *dump*: the output of ``iptables-save``.
-
-``parse_save`` returns only the text of each chain's rules. ``read_save`` also keeps policies,
-counters, line numbers and *remarks* (``#`` lines other than the standard header and footer).
-"""
+"""Tests for parsing a *dump*: the output of ``iptables-save``."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import contextlib
+import re
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.errors import ParseError
-from agent.modes.iptables.syntax import rule as r
-from agent.modes.iptables.syntax.rule_parser import canonical
-from agent.modes.iptables.syntax.save_parser import parse_save, read_save
+from agent.modes.iptables.syntax.save_parser import parse_save
 from tests.support.paths import DATA
 
-if TYPE_CHECKING:
-    from agent.modes.iptables.syntax.save_parser import Entry, SaveOutput
-
 DUMPS = DATA / "dumps"
-FILES = sorted(path.name for path in DUMPS.glob("*.txt"))
 
 
-VALID_DUMP = "*nat\n:PREROUTING ACCEPT [1:60]\n:X - [0:0]\n-A PREROUTING -j X\nCOMMIT\n"
+def read_dump(name: str) -> str:
+    """Return a real dump, with rules from Docker, firewalld and fail2ban but no packet counters."""
+    return re.sub(r"(?m)^\[\d+:\d+\] ", "", (DUMPS / name).read_text("utf-8"))
 
 
 @pytest.mark.parametrize(
@@ -56,274 +49,60 @@ VALID_DUMP = "*nat\n:PREROUTING ACCEPT [1:60]\n:X - [0:0]\n-A PREROUTING -j X\nC
 )
 def test_malformed_dump_is_an_error_with_its_line_number(text: str, why: str) -> None:
     with pytest.raises(ParseError, match=why):
-        read_save(text)
-    with pytest.raises(ParseError, match=why):
         parse_save(text)
-
-
-def test_malformed_rule_is_an_error_with_its_line_number() -> None:
-    """The error gives the rule's line number in the whole dump, not its position in the chain."""
-    (entry,) = read_save(VALID_DUMP.replace("-j X", "-j")).tables["nat"]["PREROUTING"].entries
-
-    with pytest.raises(ParseError, match="line 4: the rule is incomplete after '-j'"):
-        _ = entry.rule
 
 
 @pytest.mark.parametrize("cut", range(0, 5000, 97))
 def test_truncated_dump_is_an_error(cut: int) -> None:
     """A dump that ends mid-table is an error, but one that ends between tables looks complete."""
-    whole = (DUMPS / "iptables-nft.txt").read_text("utf-8")
+    whole = read_dump("iptables-nft.txt")
     part = whole[: len(whole) - len(whole) * cut // 5000 - 80]
-    ends_between_tables = part.rstrip().endswith("COMMIT") or "*" not in part
+    ends_between_tables = "*" not in part.rpartition("COMMIT")[2]
 
-    if ends_between_tables:
-        read_save(part)
-    else:
-        with pytest.raises(ParseError, match="line "):
-            read_save(part)
+    with contextlib.nullcontext() if ends_between_tables else pytest.raises(ParseError):
+        parse_save(part)
 
 
 @given(st.text(st.sampled_from("*:-[]AICOMTnat X\n\"'0:#\\"), max_size=80))
 def test_arbitrary_text_parses_or_raises_parse_error(text: str) -> None:
-    """If the text does parse, ``read_save`` and ``parse_save`` must also find the same rules."""
-    try:
-        dump = read_save(text)
-    except ParseError:
-        return
-    plain = {
-        t: {c: [e.text for e in chain.entries] for c, chain in chains.items()}
-        for t, chains in dump.tables.items()
-    }
-    if "-I" not in text:
-        assert parse_save(text) == plain
+    with contextlib.suppress(ParseError):
+        assert isinstance(parse_save(text), dict)
 
 
-@pytest.mark.parametrize("name", FILES)
-def test_real_dumps_of_both_backends_are_read(name: str) -> None:
-    """Every rule in dumps from iptables-legacy and iptables-nft is found, with its line number.
-
-    The dumps have counters, and include rules from Docker, firewalld and fail2ban.
-    """
-    text = (DUMPS / name).read_text("utf-8")
-    dump = read_save(text)
-    lines = text.splitlines()
-
-    rules = sum(len(chain.entries) for chains in dump.tables.values() for chain in chains.values())
-    assert rules == sum("] -A " in line for line in lines)
-    for chains in dump.tables.values():
-        for chain in chains.values():
-            for entry in chain.entries:
-                assert lines[entry.line - 1].endswith(f"-A {chain.name} {entry.text}".rstrip())
-
-
+@pytest.mark.parametrize("backend", ["legacy", "nft"])
 @pytest.mark.parametrize("tool", ["iptables", "ip6tables"])
-def test_dumps_of_both_backends_give_the_same_rules(tool: str) -> None:
-    legacy, nft = (
-        read_save((DUMPS / f"{tool}-{backend}.txt").read_text("utf-8"))
-        for backend in ("legacy", "nft")
-    )
+def test_every_rule_of_a_real_dump_is_read(tool: str, backend: str) -> None:
+    text = read_dump(f"{tool}-{backend}.txt")
 
-    assert {t: {c: len(x.entries) for c, x in cs.items()} for t, cs in legacy.tables.items()} == {
-        t: {c: len(x.entries) for c, x in cs.items()} for t, cs in nft.tables.items()
-    }
-    for table, chains in legacy.tables.items():
-        for name, chain in chains.items():
-            ours = [canonical(entry.rule) for entry in chain.entries]
-            theirs = [canonical(entry.rule) for entry in nft.tables[table][name].entries]
-            assert ours == theirs, name
-
-
-def test_comment_may_contain_quotes_backslashes_and_newlines() -> None:
-    text = (
-        "*mangle\n:INPUT ACCEPT [0:0]\n"
-        '[0:0] -A INPUT -m comment --comment "a\nb \\"q\\" it\\\'s" -j ACCEPT\nCOMMIT\n'
-    )
-    (entry,) = read_save(text).tables["mangle"]["INPUT"].entries
-
-    assert entry.rule.matches == (r.Comment('a\nb "q" it\'s'),)
-    assert parse_save(text)["mangle"]["INPUT"] == [entry.text]
-
-
-def test_second_quoted_string_of_a_rule_may_contain_a_newline() -> None:
-    """The parser must keep tracking quotes after the first quoted string is closed."""
-    rule = '-m comment --comment "a" -j LOG --log-prefix "b\nc"'
-    text = f"*nat\n:X - [0:0]\n-A X {rule}\nCOMMIT\n"
-
-    assert parse_save(text) == {"nat": {"X": [rule]}}
-    assert _entry_tuples(read_save(text).tables["nat"]["X"].entries) == [(rule, 3, 0)]
-
-
-def test_comment_that_looks_like_a_rule_is_not_a_second_rule() -> None:
-    rule = '-m comment --comment "one\n-A X two" -j C'
-    before = ["-j A", "-s 10.0.0.1/32 -j B", '-m comment --comment "even" -j B']
-    text = "".join(f"-A X {entry}\n" for entry in (*before, rule, "-j D"))
-    chain = read_save(f"*nat\n:X - [0:0]\n{text}COMMIT\n").tables["nat"]["X"]
-
-    assert [entry.text for entry in chain.entries] == [*before, rule, "-j D"]
-    assert [entry.line for entry in chain.entries] == [3, 4, 5, 6, 8]
-
-
-def test_inserted_rules_are_read_in_kernel_order() -> None:
-    """``-I`` prepends, so the rule that was inserted last comes first."""
-    text = "*nat\n:X - [0:0]\n-I OUTPUT -j X\n-I OUTPUT -j RETURN\n-A X -j DROP\nCOMMIT\n"
-    dump = read_save(text)
-
-    assert [entry.text for entry in dump.tables["nat"]["OUTPUT"].entries] == ["-j RETURN", "-j X"]
-
-
-def test_insert_creates_an_undeclared_built_in_chain() -> None:
-    """The built-in chain gets the policy ACCEPT. User-defined chains must be declared first."""
-    text = "*nat\n:X - [0:0]\n-I OUTPUT -j X\n-I OUTPUT -j RETURN\n-I X -j DROP\nCOMMIT\n"
-    dump = read_save(text).tables["nat"]
-
-    assert [(chain.name, chain.policy) for chain in dump.values()] == [
-        ("X", ""),
-        ("OUTPUT", "ACCEPT"),
+    lines = [
+        f"-A {chain} {rule}".rstrip()
+        for chains in parse_save(text).values()
+        for chain, rules in chains.items()
+        for rule in rules
     ]
-    assert _entry_tuples(dump["OUTPUT"].entries) == [("-j RETURN", 4, 0), ("-j X", 3, 0)]
-    for text, why in (
-        ("*nat\n-I y -j DROP\nCOMMIT\n", "line 2: unexpected '-I y"),
-        ("*nat\n-I Y-Z -j DROP\nCOMMIT\n", "line 2: unexpected '-I Y-Z"),
-        ("*nat\nCOMMIT\n-I OUTPUT -j X\n", "line 3: unexpected '-I OUTPUT"),
-    ):
-        with pytest.raises(ParseError, match=why):
-            read_save(text)
+    assert sorted(lines) == sorted(line for line in text.splitlines() if line.startswith("-A "))
 
 
-DETAILED_DUMP = """\
-# Generated by iptables-save v1.8.9 (nf_tables) on Sun Nov 29 20:50:00 2026 on x
-*filter
-:X - [0:0]
-:INPUT DROP [10:600]
+@pytest.mark.parametrize(
+    "rule",
+    [
+        '-m comment --comment "a\nb \\"q\\" it\\\'s" -j ACCEPT',
+        '-m comment --comment "a" -j LOG --log-prefix "b\nc"',
+        '-m comment --comment "one\n-A X two" -j C',
+    ],
+)
+def test_newline_in_a_quoted_argument_does_not_end_the_rule(rule: str) -> None:
+    text = f"*nat\n:X - [0:0]\n-A X {rule}\n-A X -j D\nCOMMIT\n"
 
-# Warning: "odd
-#note
--A X -j A
--A X
-[5:300] -A INPUT -m comment --comment "a
-b" -j X
-[6:400] -I OUTPUT
--I X -j C
-COMMIT
-# Completed on Sun Nov 29 20:50:00 2026
-*raw
-:X -
--A X -j B
-COMMIT
-# Generated by another tool on Monday
-"""
-
-
-def _entry_tuples(entries: list[Entry]) -> list[tuple[str, int, int]]:
-    """Return each rule's ``(text, line, packets)``.
-
-    Also assert that the rule numbers run 1, 2, 3 and so on.
-    """
-    assert [entry.number for entry in entries] == [*range(1, len(entries) + 1)]
-    return [(entry.text, entry.line, entry.packets) for entry in entries]
-
-
-def _policies_and_rules(
-    dump: SaveOutput,
-) -> dict[str, dict[str, tuple[str, list[tuple[str, int, int]]]]]:
-    """Convert a dump to ``{table: {chain: (policy, rule tuples)}}`` for easy comparison."""
-    return {
-        table: {
-            name: (chain.policy, _entry_tuples(chain.entries)) for name, chain in chains.items()
-        }
-        for table, chains in dump.tables.items()
-    }
+    assert parse_save(text) == {"nat": {"X": [rule, "-j D"]}}
 
 
 def test_non_adjacent_rules_of_a_chain_are_collected_in_order() -> None:
-    text = '*nat\n:X - [0:0]\n:Y -\n-A X -j A\n-A X\n-A Y -j B\n-A X -j C\n-A X --c "\n"\nCOMMIT\n'
+    text = '*nat\n:X - [0:0]\n:Y -\n# An "odd\n-A X -j A\n-A X\n-A Y -j B\n-A X -j C\nCOMMIT\n'
 
-    assert _policies_and_rules(read_save(text)) == {
-        "nat": {
-            "X": (
-                "",
-                [
-                    ("-j A", 4, 0),
-                    ("", 5, 0),
-                    ("-j C", 7, 0),
-                    ('--c "\n"', 8, 0),
-                ],
-            ),
-            "Y": ("", [("-j B", 6, 0)]),
-        }
-    }
+    assert parse_save(text) == {"nat": {"X": ["-j A", "", "-j C"], "Y": ["-j B"]}}
 
 
-def test_policies_counters_lines_remarks_and_generator_are_parsed() -> None:
-    dump = read_save(DETAILED_DUMP)
-
-    assert _policies_and_rules(dump) == {
-        "filter": {
-            "X": ("", [("-j C", 13, 0), ("-j A", 8, 0), ("", 9, 0)]),
-            "INPUT": ("DROP", [('-m comment --comment "a\nb" -j X', 10, 5)]),
-            "OUTPUT": ("ACCEPT", [("", 12, 6)]),
-        },
-        "raw": {"X": ("", [("-j B", 18, 0)])},
-    }
-    assert dump.remarks == ['Warning: "odd', "note"]
-    assert dump.generator == "iptables-save v1.8.9 (nf_tables)"
-    assert parse_save(DETAILED_DUMP.replace("-I OUTPUT", "-A INPUT").replace("-I", "-A")) == {
-        "filter": {
-            "X": ["-j A", "", "-j C"],
-            "INPUT": ['-m comment --comment "a\nb" -j X', ""],
-        },
-        "raw": {"X": ["-j B"]},
-    }
-
-
-@pytest.mark.parametrize(
-    ("text", "message"),
-    [
-        ("x" * 120, f"line 1: unexpected '{'x' * 120}';"),
-        (f"\n{'x' * 121}", f"line 2: unexpected '{'x' * 120}...';"),
-        (":X - [0:0]", "line 1: unexpected ':X - [0:0]'"),
-        ("[0:0] -A X", "line 1: unexpected '[0:0] -A X'"),
-        ("-A X", "line 1: unexpected '-A X'"),
-        ("-A  -j A", "line 1: unexpected '-A  -j A'"),
-        ("*nat", "line 1: the input ends without COMMIT, so it is probably truncated"),
-        ("*nat ;", "line 1: unexpected '*nat ;'"),
-        ("*nat\n:X - [0:0]\n[0:0] -D X", "line 3: unexpected '[0:0] -D X'"),
-        ("*nat\n:X z [0:0]", "line 2: unexpected ':X z [0:0]'"),
-        ("*nat\n:X Y - [0:0]", "line 2: unexpected ':X Y - [0:0]'"),
-        (
-            '*nat\n:X - [0:0]\n-A X --comment "a\nb\nCOMMIT\n',
-            "line 3: unpaired quotation mark: -A X",
-        ),
-        ('*nat\n:X -\n-A X --comment "', "line 3: unpaired quotation mark: -A X"),
-        (
-            "*nat\nCOMMIT\n*nat\nCOMMIT",
-            "line 3: unexpected '*nat'; iptables-save prints each table",
-        ),
-        ("*nat\n-A  -j A\nCOMMIT", "line 2: unexpected '-A  -j A'"),
-        ("*nat\n:X -\nCOMMIT\n*raw\n-A X", "line 5: unexpected '-A X'"),
-        ("*nat\n:X -\nCOMMIT\n[0:0] -A X", "line 4: unexpected '[0:0] -A X'"),
-    ],
-)
-def test_dump_error_shows_the_line_and_the_reason(text: str, message: str) -> None:
-    """At most 120 characters of the line are shown."""
-    with pytest.raises(ParseError) as caught:
-        read_save(text)
-    assert str(caught.value).startswith(message)
-
-
-@pytest.mark.parametrize(
-    ("text", "good"),
-    [
-        ("", True),
-        (" \n\n", False),
-        ("\n\n", True),
-        ("# a remark", True),
-        ("# Generated by ", False),
-    ],
-)
-def test_text_without_a_table_is_valid_only_if_empty_or_a_remark(text: str, *, good: bool) -> None:
-    if good:
-        assert read_save(text).tables == {}
-    else:
-        with pytest.raises(ParseError, match=r"^line 1: "):
-            read_save(text)
+def test_error_shows_at_most_120_characters_of_the_line() -> None:
+    with pytest.raises(ParseError, match=r"^line 2: unexpected 'x{120}\.\.\.';"):
+        parse_save(f"\n{'x' * 121}")

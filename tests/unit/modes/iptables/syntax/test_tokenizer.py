@@ -11,7 +11,6 @@ from agent.modes.iptables.syntax.tokenizer import (
     MAX_QUOTED,
     integer,
     is_number,
-    join,
     quote,
     tokens,
 )
@@ -75,7 +74,7 @@ def test_unpaired_quotation_mark_is_an_error(text: str, rest: str) -> None:
 def test_token_is_quoted_only_if_necessary(word: str, quoted: str) -> None:
     """A token needs quotes if it is empty or contains whitespace, quotes or backslashes."""
     assert quote(word) == quoted
-    assert tokens(join([word, "-j"])) == [word, "-j"]
+    assert tokens(f"{quote(word)} -j") == [word, "-j"]
 
 
 @pytest.mark.parametrize(
@@ -110,4 +109,4 @@ def test_text_quoted_in_an_error_is_truncated_to_120_characters() -> None:
 
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"]), max_size=8), max_size=6))
 def test_arbitrary_tokens_round_trip_through_quoting(words: list[str]) -> None:
-    assert tokens(join(words)) == words
+    assert tokens(" ".join(map(quote, words))) == words
