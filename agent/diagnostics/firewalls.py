@@ -57,7 +57,8 @@ def add_probes(report: Verification, config: Config, runner: Runner) -> None:
 
         report.probed += unique(path.destination.label for path in paths)
         report.not_checked += traffic.skipped
-        failures = (each for each in traffic.probes if each.has_failed and not each.fate.is_policy)
+        failures = [each for each in traffic.probes if each.has_failed]
+        failures = [each for each in failures if not (each.fate.is_policy or each.fate.is_intended)]
         for text, probes in group_by(failures, lambda each: each.fate.text).items():
             if faults := [
                 each for each in probes if each in traffic.faults and each.fate.has_cause

@@ -103,6 +103,7 @@ class Fate(msgspec.Struct, frozen=True, omit_defaults=True):
         source_ip: The probe's source IP when it was last seen, which masquerading changes.
         is_policy: Whether that rule belongs to a known NetworkPolicy implementation.
         met_policy: Whether the probe passed through such an implementation's rules at all.
+        is_intended: Whether the Service asks for that rule, as with a Local traffic policy.
         depends_on_source: Whether a probe from another made-up address got past that rule.
     """
 
@@ -113,6 +114,7 @@ class Fate(msgspec.Struct, frozen=True, omit_defaults=True):
     source_ip: str = ""
     is_policy: bool = False
     met_policy: bool = False
+    is_intended: bool = False
     depends_on_source: bool = False
 
     @property

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 #: Name prefixes of the chains and tables that NetworkPolicy implementations own.
 _POLICY_CHAINS = ("KUBE-POD-FW", "KUBE-NWPLCY", "cali-", "ANTREA-", "WEAVE-NPC", "AZURE-NPM")
 _POLICY_TABLES = ("calico", "kube-network-policies", "kindnet-network-policies")
+#: The nftables table and the iptables chains in which onenth drops what a Service doesn't allow.
+_OWN_FILTERS = {"onenth", "KUBE-EXTERNAL-SERVICES", "KUBE-PROXY-FIREWALL"}
 _IPTABLES = {"ip": "iptables", "ip6": "ip6tables"}
 _LIST_TIMEOUT_SECONDS = 10.0
 #: Splits a rule into words, keeping a quoted comment together.
@@ -152,7 +154,9 @@ class Judge:
         if event.rule and not (rule.position or event.is_legacy):
             place = f"a rule in {chain}"  # it has been deleted or replaced since
         text = f"{action} {place}"
-        return Fate(Outcome.STOPPED, text, rule=truncate(rule.text), is_policy=_is_policy(event))
+        fate = Fate(Outcome.STOPPED, text, rule=truncate(rule.text), is_policy=_is_policy(event))
+        is_intended = not _OWN_FILTERS.isdisjoint((event.table, event.chain))
+        return replace(fate, is_intended=is_intended)
 
     def _nftables_rule(self, event: Event) -> _Rule:
         if not event.rule:

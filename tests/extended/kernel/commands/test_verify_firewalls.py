@@ -37,6 +37,15 @@ OBJECTS = (
         ingress=["198.51.100.80"],
     ),
     objects.endpoint_slice("shop", *PODS),
+    # onenth's own rules drop the probes for this Service, which is never a finding.
+    objects.service(
+        "vpn",
+        "10.96.0.12",
+        type="LoadBalancer",
+        ingress=["198.51.100.81"],
+        loadBalancerSourceRanges=["172.16.0.0/12"],
+    ),
+    objects.endpoint_slice("vpn", *PODS),
 )
 NODE_PORT = "node port 30080/tcp"
 
