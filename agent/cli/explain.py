@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections import Counter
 from typing import TYPE_CHECKING
@@ -20,7 +21,7 @@ from agent.cli.common import (
 )
 from agent.config.click_options import default_config
 from agent.config.loader import settings_options
-from agent.diagnostics.explain import NoRulesError, destination_of, explain_target, service_ports
+from agent.diagnostics.explain import NoRulesError, destination_of, explain_target
 from agent.diagnostics.probe.model import MAX_ENDPOINTS
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
@@ -28,6 +29,7 @@ from agent.diagnostics.top.reader import detect_reader
 from agent.errors import KernelError, ReadError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.state.addresses import parse_ip
+from agent.state.model import Family
 from agent.text import group_by, pluralize, wrap_paragraph
 
 if TYPE_CHECKING:
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
     from agent.config.loader import LoadedConfig
     from agent.diagnostics.explain import Explanation, PortRules, Traffic
     from agent.diagnostics.probe.model import Fate
+    from agent.diagnostics.programmed import ProgrammedDestination
 
 _ONLY_RULES = "Nothing was sent. Add --connect to see what happens to real packets."
 _MAY_BE_POLICY = (
@@ -121,12 +124,18 @@ def _fate_lines(fate: Fate, count: int) -> Iterator[str]:
 
 def complete_target(_: click.Context, __: click.Parameter, incomplete: str) -> list[str]:
     """Tab-complete TARGET from the Service port names in the rules, if those can be read."""
-    try:
+    names: set[str] = set()
+
+    def record(rule: ProgrammedDestination) -> bool:
+        names.add(rule.service)
+        return False  # don't read its chains
+
+    with contextlib.suppress(KernelError, ReadError):
         reader = detect_reader(default_config(), SubprocessRunner())
-        known = [] if isinstance(reader, Absence) else service_ports(reader)
-    except (KernelError, ReadError):
-        return []
-    return [name for name in known if name.startswith(incomplete) and name.isprintable()]
+        for family in Family:
+            if not isinstance(reader, Absence):
+                reader.destinations(family, record)
+    return sorted(name for name in names if name.startswith(incomplete) and name.isprintable())
 
 
 def _client(_: click.Context, __: click.Parameter, text: str) -> str:

@@ -6,7 +6,6 @@ have, or whether a NetworkPolicy is why another node's pod doesn't reply. The ku
 
 from __future__ import annotations
 
-import difflib
 import secrets
 from typing import TYPE_CHECKING
 
@@ -35,7 +34,7 @@ from agent.nft.chain import MAX_COMMENT
 from agent.node.findings import Finding
 from agent.state.addresses import split_endpoint
 from agent.state.model import Family
-from agent.text import MAX_NAMES, group_by, unique
+from agent.text import group_by, unique
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -47,7 +46,7 @@ if TYPE_CHECKING:
 
 
 class NoRulesError(Exception):
-    """The node's rules have nothing for the target. The message suggests similar Services."""
+    """The node's rules have nothing for the target."""
 
 
 class Traffic(msgspec.Struct, frozen=True):
@@ -300,19 +299,6 @@ def _endpoints(ports: Iterable[PortRules]) -> list[ConnectTarget]:
     return plan.sample_endpoints(groups, sum(map(len, groups)))
 
 
-def service_ports(reader: RuleReader) -> list[str]:
-    """Return the sorted names of all Service ports in the rules, without reading their chains."""
-    names: set[str] = set()
-
-    def record(rule: ProgrammedDestination) -> bool:
-        names.add(rule.service)
-        return False
-
-    for family in Family:
-        reader.destinations(family, record)
-    return sorted(names)
-
-
 def _no_rules(target: ExplainTarget, reader: RuleReader | Absence) -> Exception:
     if reader is Absence.KUBE_PROXY:
         return InspectionError(
@@ -322,7 +308,5 @@ def _no_rules(target: ExplainTarget, reader: RuleReader | Absence) -> Exception:
     if isinstance(reader, Absence):
         return NoRulesError(f"no rules found for {target.text}: {reader}")
 
-    similar = difflib.get_close_matches(target.text, service_ports(reader), MAX_NAMES)
-    hint = f"Did you mean {' or '.join(similar)}?" if similar else ""
-    hint = hint or "'kubectl onenth explain' checks whether it should have any."
-    return NoRulesError(f"no rules found for {target.text}. {hint}")
+    hint = "'kubectl onenth explain' checks whether it should have any"
+    return NoRulesError(f"no rules found for {target.text}. {hint}.")

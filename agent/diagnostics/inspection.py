@@ -19,7 +19,6 @@ from agent.diagnostics.top.failover import ejected_endpoints
 from agent.diagnostics.top.reader import detect_reader
 from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface, list_node_addresses
 from agent.kernel.routes import source_ip_for
-from agent.nft.chain import MAX_COMMENT
 from agent.node.findings import Finding, FindingKind
 from agent.node.kernel_queries import LIVE_KERNEL
 from agent.node.kernel_settings import BRIDGE_SETTINGS, check_bridges, check_kernel_settings
@@ -46,7 +45,7 @@ def inspect_node(request: NodeRequest, config: Config, runner: Runner) -> NodeRe
         ReadError, KernelError: The rules or routes can't be read.
     """
     report = send_traffic(request, config, runner)
-    if not (request.service or request.destinations):
+    if not request.destinations:
         return report
     return add_rules(report, request, config, detect_reader(config, runner))
 
@@ -121,7 +120,7 @@ def add_rules(
     Raises:
         ReadError, KernelError: The rules or routes can't be read.
     """
-    families = {destination.family for destination in request.destinations} or set(Family)
+    families = {destination.family for destination in request.destinations}
     rules = {}
     ejected: dict[str, list[str]] = {}
     findings: list[Finding] = []
@@ -148,8 +147,6 @@ def _selector(request: NodeRequest, family: Family) -> Callable[[ProgrammedDesti
     keys = {destination.key for destination in request.destinations}
 
     def is_requested(rule: ProgrammedDestination) -> bool:
-        if request.service and rule.service.partition(":")[0] == request.service[:MAX_COMMENT]:
-            return True
         matches = itertools.product((rule.port, 0), (rule.protocol, ""))
         return any((family, rule.address, *match) in keys for match in matches)
 

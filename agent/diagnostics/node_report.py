@@ -24,8 +24,7 @@ class NodeRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """The work for one node. It waits for ``delay`` seconds, sends everything, and reads its rules.
 
     Attributes:
-        service: The ``namespace/name`` of a Service whose rules to report.
-        destinations: Other destinations whose rules to report, and whose routes and sysctls to
+        destinations: The destinations whose rules to report, and whose routes and sysctls to
             check. A port of 0 or an empty protocol matches any.
         clients: Who connects to them, with one entry per IP. Empty means any client.
         node_ips: The node's addresses according to its Node object, for probing node ports.
@@ -36,7 +35,6 @@ class NodeRequest(msgspec.Struct, frozen=True, omit_defaults=True):
         dns_servers: The servers to query for ``dns_name``.
     """
 
-    service: str = ""
     destinations: tuple[Destination, ...] = ()
     clients: tuple[Source, ...] = ()
     node_ips: tuple[str, ...] = ()

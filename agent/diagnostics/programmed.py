@@ -1,12 +1,21 @@
-"""What a node's rules say about its Services. Nodes report these types to the kubectl plugin."""
+"""What a node's rules say about its Services. Nodes report these types to the kubectl plugin.
+
+Both proxy modes can pick an endpoint with a *cascade* of rules: with n endpoints, rule i (counting
+from 0) matches 1/(n-i) of the connections that reach it.
+"""
 
 from __future__ import annotations
 
 import enum
+from fractions import Fraction
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from agent.state.model import Algorithm
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
 
 
 class Absence(enum.StrEnum):
@@ -54,3 +63,37 @@ class ProgrammedDestination(msgspec.Struct, frozen=True):
     algorithm: Algorithm = Algorithm.RANDOM
     endpoints: dict[str, str] = {}
     local_endpoints: dict[str, str] = {}
+
+
+class EndpointRule(NamedTuple):
+    """A rule that sends connections to an endpoint.
+
+    Attributes:
+        endpoint: ``ip:port``.
+        probability: The fraction of arriving connections that the rule matches. None for a session
+            affinity rule, which matches returning clients.
+        packets: The rule's counter.
+    """
+
+    endpoint: str
+    probability: Fraction | None
+    packets: int
+
+
+def shares(rules: Iterable[EndpointRule]) -> dict[str, str]:
+    """Map each endpoint that a new client can reach to its share, such as ``1/3``."""
+    totals: dict[str, Fraction] = {}
+    remaining = Fraction(1)
+    for endpoint, probability, _ in rules:
+        if probability and remaining:
+            share = remaining * probability
+            remaining -= share
+            totals[endpoint] = totals.get(endpoint, 0) + share
+    return {name: f"{share.numerator}/{share.denominator}" for name, share in totals.items()}
+
+
+def counts(rules: Sequence[EndpointRule]) -> tuple[tuple[str, ...], tuple[int, ...]]:
+    """Return the ``endpoints`` and ``counters`` of a ``ChainCounters``."""
+    balanced = {rule.endpoint: rule.packets for rule in rules if rule.probability is not None}
+    pinned = {rule.endpoint: rule.packets for rule in rules if rule.probability is None}
+    return tuple(balanced), (*balanced.values(), *(pinned.get(name, 0) for name in balanced))

@@ -91,6 +91,7 @@ class ClusterClient(Client):
         self._timeout = timeout
         self._warn = functools.cache(warn)  # Warn only once, even if a list is fetched again.
         self._has_authenticated = False
+        self.kubelet_dns = functools.cache(self._kubelet_dns)
 
     def connect(self) -> socket.socket:
         """Open a new socket to the API server, for use as a WebSocket. The caller must close it."""
@@ -171,7 +172,7 @@ class ClusterClient(Client):
         selector = f"type=Warning,involvedObject.kind=Pod,involvedObject.name={pod.name}"
         return self._list(_EVENTS, pod.namespace, EventObject, field_selector=selector)
 
-    def kubelet_dns(self, node: str) -> KubeletDns:
+    def _kubelet_dns(self, node: str) -> KubeletDns:
         """Return the DNS settings of a node's kubelet, or empty settings if they can't be read.
 
         Failure is not an error, because the user may not have access to ``nodes/proxy``.

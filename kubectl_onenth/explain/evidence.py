@@ -153,16 +153,12 @@ def candidate_ports(
 
     - Each of the pod's IPs, since a dual-stack pod may listen in only one IP family.
     - UDP instead of TCP, or vice versa.
-    - The targetPort, a container port, a readiness probe's port or the Service port.
+    - The targetPort, a container port or the Service port.
     """
     candidates = [endpoint._replace(ip=ip) for ip in pod.ips.values()]
     candidates.append(endpoint._replace(protocol=_OTHER_PROTOCOL[endpoint.protocol]))
     candidates.append(endpoint._replace(port=pod.port_number(spec.target, endpoint.protocol)))
     declared = [port for port in pod.ports if port.protocol == endpoint.protocol.upper()]
     candidates += [endpoint._replace(port=port.container_port) for port in declared]
-    for container in pod.containers:
-        if container.readiness_probe:
-            number = pod.port_number(container.readiness_probe.port, "tcp")
-            candidates.append(endpoint._replace(port=number, protocol="tcp"))
     candidates.append(endpoint._replace(port=spec.port))
     return unique(candidate for candidate in candidates if 0 < candidate.port < 2**16)

@@ -17,7 +17,6 @@ from agent.state.addresses import contains
 from agent.text import unique
 from kubectl_onenth.explain.evidence import Evidence
 from kubectl_onenth.objects.network_policies import Direction
-from kubectl_onenth.objects.readiness import why_not_ready
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -29,10 +28,14 @@ if TYPE_CHECKING:
     from kubectl_onenth.objects.dns import KubeletDns
     from kubectl_onenth.objects.network_policies import NetworkPolicy
     from kubectl_onenth.objects.nodes import ClusterNode
-    from kubectl_onenth.objects.pod_index import PodIndex
     from kubectl_onenth.objects.pod_object import PodObject
     from kubectl_onenth.objects.readiness import EventObject
-    from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
+    from kubectl_onenth.objects.service_facts import (
+        PodIndex,
+        PortSpec,
+        ServiceEndpoint,
+        ServiceFacts,
+    )
 
 #: Maximum number of distinct label sets to match against NetworkPolicies.
 _MAX_WORKLOADS = 100
@@ -56,7 +59,6 @@ class DnsFacts(NamedTuple):
     """What decides whether a client can resolve a Service's name.
 
     Attributes:
-        target, service: What the user asked about, before any ExternalName was followed.
         kubelet: The DNS settings of a client node's kubelet. Empty if unreadable or not needed.
         port: UDP port 53 of the cluster's DNS Service, or None if that wasn't found.
         server: The IP of the client's first DNS server, or empty if unknown.
@@ -66,8 +68,6 @@ class DnsFacts(NamedTuple):
         name: The name to look up with ``--connect``, or empty for none.
     """
 
-    target: ExplainTarget
-    service: ServiceFacts
     kubelet: KubeletDns
     port: CheckedPort | None
     server: str
@@ -86,7 +86,6 @@ class Facts:
     """Everything known about the path from one client to one target.
 
     Attributes:
-        target: The user's target, or the Service that it leads to if it is an ExternalName.
         connect: Whether ``--connect`` was given.
         nodes: All nodes in the cluster, keyed by name.
         service: The Service that the target names. None if it doesn't exist, or the target is an IP
@@ -208,17 +207,6 @@ class Facts:
         if any(report.has_cilium for report in self.evidence.reports.values()):
             return "The CNI plugin may have its own policies that deny nodes but allow pods."
         return ""
-
-    def published_unready_pods(self, endpoints: Iterable[ServiceEndpoint]) -> list[PodObject]:
-        """Return the pods that are among ``endpoints`` only due to ``publishNotReadyAddresses``."""
-        published = set(endpoints).intersection(
-            endpoint
-            for port in self.ports
-            if port.service.publishes_unready_pods
-            for endpoint in port.endpoints
-        )
-        pods = map(self.pods.of_endpoint, sorted(published))
-        return [pod for pod in pods if pod and why_not_ready(pod)]
 
     def _isolating(self, pods: Sequence[PodObject], direction: Direction) -> list[str]:
         subject = [pod for pod in pods if not pod.spec.host_network]

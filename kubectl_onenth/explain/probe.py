@@ -181,8 +181,7 @@ def _should_work(facts: Facts, destination: Destination, node: ClusterNode) -> b
 def _rule_requests(facts: Facts) -> dict[str, NodeRequest]:
     """Return a request for the rules of each node that should translate a destination."""
     destinations = facts.all_destinations
-    is_missing = bool(facts.target.service) and facts.service is None
-    if not (destinations or is_missing):
+    if not destinations:
         return {}
     owners = (
         node for each in destinations if each.is_on_node for node in facts.translating_nodes(each)
@@ -190,7 +189,6 @@ def _rule_requests(facts: Facts) -> dict[str, NodeRequest]:
     outside = (Source(Origin.OUTSIDE),)
     return {
         node.name: NodeRequest(
-            service=facts.target.service if is_missing else "",
             destinations=tuple(destinations),
             clients=facts.client.sources if node in facts.client_nodes else outside,
             node_ips=node.ips,

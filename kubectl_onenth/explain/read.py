@@ -7,7 +7,6 @@ the result says so in a caveat, so that a user with limited permissions still ge
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 from typing import TYPE_CHECKING
 
@@ -23,12 +22,11 @@ from agent.state.model import Family
 from agent.state.store import Store
 from agent.text import abbreviate_list, unique
 from kubectl_onenth.explain.facts import CheckedPort, Client, DnsFacts, Facts
-from kubectl_onenth.explain.read_dns import DnsReader
+from kubectl_onenth.explain.read_dns import read_dns
 from kubectl_onenth.objects.nodes import ClusterNode, nodes_to_check
-from kubectl_onenth.objects.pod_index import PodIndex
 from kubectl_onenth.objects.pod_object import ips_by_family, labels_text
 from kubectl_onenth.objects.readiness import pods_by_state
-from kubectl_onenth.objects.service_facts import port_destinations
+from kubectl_onenth.objects.service_facts import PodIndex, port_destinations
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -66,7 +64,6 @@ class ObjectReader:
         has_filter = request.node_names or request.node_selector
         nodes = agent_runner.nodes() if has_filter else ()
         self._nodes = {node.name: node for node in (*self._selected, *nodes)}
-        self._kubelet = functools.cache(self._api.kubelet_dns)
 
     def read(self, addresses: Sequence[str] = ()) -> Facts:
         """Read the objects. ``addresses`` are the IPs that an ExternalName resolves to."""
@@ -78,10 +75,8 @@ class ObjectReader:
         service = self._api.service_facts(target.service)
         dns = None
         if service:
-            reader = DnsReader(self._api, lambda: self._kubelet(client_nodes[0].name), caveats)
-            asked = target, service
-            target, service = reader.follow_external_names(target, service)
-            dns = reader.read(*asked, client, final=service)
+            node = client_nodes[0].name
+            dns = read_dns(self._api, service, target, client, node=node, caveats=caveats)
 
         ports: list[CheckedPort] = []
         destinations: list[Destination] = []
@@ -312,12 +307,10 @@ def _ports_of(
     For a headless or ExternalName Service, ``addresses`` holds the IPs that its name resolves to,
     which serve as the endpoints. It is ignored for other Services.
     """
+    families = service.families
     if service.is_dns_only:
-        families = _client_families(client, unique(map(Family.of, addresses)), target) or [
-            Family.V4
-        ]
-    else:
-        families = _client_families(client, service.families, target)
+        families = unique(map(Family.of, addresses)) or list(client.ips)[:1] or [Family.V4]
+    families = _client_families(client, families, target)
 
     ports = []
     for family, spec in itertools.product(families, service.matching_specs(target)):

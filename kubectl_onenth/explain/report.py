@@ -133,8 +133,6 @@ def explain_report(facts: Facts, conclusions: list[Conclusion]) -> ExplainReport
 
 def _verdict(facts: Facts, conclusions: Sequence[Conclusion]) -> str:
     target = facts.target.text
-    if facts.dns and facts.dns.target != facts.target:
-        target = f"{facts.dns.target.text}: an alias for {target}"
     if has_fault(conclusions):
         return f"{target}: {_first_fault(facts, conclusions)}"
 
@@ -331,12 +329,6 @@ def _not_checked(facts: Facts) -> str:
 def _cluster_caveats(facts: Facts) -> Iterator[str]:
     if any(report.has_cilium for report in facts.evidence.reports.values()):
         yield "Cilium bypasses these rules for pods, whose connections get no failover."
-
-    for destination in facts.destinations:
-        port = facts.port_of(destination)
-        lacking = (facts.lacks_local_endpoint(destination, node) for node in facts.client_nodes)
-        if port and destination.is_external and not port.service.has_health_check and any(lacking):
-            yield "Only the nodes with an endpoint serve external clients."
 
     serving = {endpoint.pod for endpoint in facts.endpoints()}
     for service in unique(port.service for port in facts.ports if port.endpoints):

@@ -41,36 +41,12 @@ class ContainerPort(Struct, frozen=True):
         return f"{text} ({self.name})" if self.name else text
 
 
-class _ProbeAction(Struct, frozen=True):
-    port: int | str = 0
-    path: str = ""
-
-
-class ReadinessProbe(Struct, frozen=True):
-    """A container's readiness probe. If all fields are None, it is an exec probe."""
-
-    http_get: _ProbeAction | None = None
-    tcp_socket: _ProbeAction | None = None
-    grpc: _ProbeAction | None = None
-
-    @property
-    def port(self) -> int | str:
-        """The name or number of the probed port, or 0 for an exec probe."""
-        return (self.http_get or self.tcp_socket or self.grpc or _ProbeAction()).port
-
-    def __str__(self) -> str:
-        if self.http_get:
-            return f"GET {self.http_get.path or '/'} on port {self.port}"
-        return f"port {self.port}" if self.port else "a command"
-
-
 class _Container(Struct, frozen=True):
     name: str = ""
     image: str = ""
     args: list[str] | None = None
     ports: list[ContainerPort] | None = None
     restart_policy: str = ""
-    readiness_probe: ReadinessProbe | None = None
 
 
 class _DnsConfig(Struct, frozen=True):

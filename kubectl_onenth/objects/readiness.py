@@ -51,7 +51,7 @@ def why_not_ready(pod: PodObject) -> str:
     if scheduled := unmet.get("PodScheduled"):
         return f"not scheduled: {scheduled.message or scheduled.reason}"
     if status := unready_container(pod):
-        return _describe_container_state(pod, status)
+        return _describe_container_state(status, is_init=pod.container(status.name) is None)
     if ready := unmet.get("Ready"):
         return f"the Ready condition is {ready.status}. {ready.message or ready.reason}".strip(". ")
     return "" if pod.ips else "no IP address yet"
@@ -95,7 +95,7 @@ def quoted_cause(pod: PodObject, events: Iterable[EventObject]) -> str:
     return max(warnings, key=lambda event: event.time, default=EventObject()).message
 
 
-def _describe_container_state(pod: PodObject, status: ContainerStatus) -> str:
+def _describe_container_state(status: ContainerStatus, *, is_init: bool) -> str:
     states = status.state or {}
     exited = states.get("terminated") or (status.last_state or {}).get("terminated")
     waiting = states.get("waiting")
@@ -106,8 +106,6 @@ def _describe_container_state(pod: PodObject, status: ContainerStatus) -> str:
         )
     if waiting:
         return f"container {status.name} is waiting: {waiting.reason}"
-    container = pod.container(status.name)
-    probe = container.readiness_probe if container else None
-    if probe and status.started is not False:
-        return f"the readiness probe of container {status.name} ({probe}) is failing"
+    if status.started is not False and not is_init:
+        return f"the readiness probe of container {status.name} is failing"
     return f"container {status.name} is running but has not finished starting"

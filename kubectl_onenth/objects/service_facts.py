@@ -1,4 +1,4 @@
-"""The kubectl plugin's view of a Service and its EndpointSlices.
+"""The kubectl plugin's view of a Service, its EndpointSlices and the pods behind them.
 
 The plugin reuses the node agent's logic to work out which endpoints each node should use. It also
 reads fields that the agent ignores, such as the selector and the pod behind each endpoint.
@@ -60,7 +60,6 @@ class _FullSpec(Struct, frozen=True):
     selector: dict[str, str] | None = None
     ports: list[PortSpec] | None = None
     external_name: str = ""
-    publish_not_ready_addresses: bool = False
 
 
 class ServiceWithSelector(Struct, frozen=True):
@@ -159,7 +158,6 @@ class ServiceFacts:
         self.external_name = selecting.spec.external_name.rstrip(".") if is_alias else ""
         self.selector = {} if is_alias else selecting.spec.selector or {}
         self.port_specs = selecting.spec.ports or []
-        self.publishes_unready_pods = selecting.spec.publish_not_ready_addresses
         self.is_headless = service.spec.cluster_ip == "None" and not is_alias
         self.other_proxy = (service.metadata.labels or {}).get(LABEL_PROXY_NAME)
         self._service = service
@@ -371,7 +369,7 @@ def explain_no_endpoints(record: ServiceRecord, port: ServicePort, family: Famil
             f" {_format_ports(slice_ports)}"
         )
     else:
-        yield from _describe_conditions(endpoints)
+        yield f"{pluralize(len(endpoints), 'endpoint is', 'endpoints are')} unready or terminating"
 
 
 def _format_ports(ports: Iterable[tuple[str, str]]) -> str:
@@ -380,11 +378,51 @@ def _format_ports(ports: Iterable[tuple[str, str]]) -> str:
     return ", ".join(sorted(texts)) or "none"
 
 
-def _describe_conditions(endpoints: Sequence[Endpoint]) -> Iterator[str]:
-    """Yield a message for each kind of unusable endpoint, like ``2 endpoints are not ready``."""
-    not_ready = sum(not e.ready and not e.terminating for e in endpoints)
-    stopped = sum(e.terminating and not e.serving for e in endpoints)
-    if not_ready:
-        yield f"{pluralize(not_ready, 'endpoint is', 'endpoints are')} not ready"
-    if stopped:
-        yield f"{pluralize(stopped, 'endpoint is', 'endpoints are')} terminating and not serving"
+class PodIndex:
+    """The pods that ``kubectl onenth explain`` has fetched, not necessarily from all namespaces.
+
+    A *terminated* pod is in the Succeeded or Failed phase, and its IP may have been reused.
+    """
+
+    def __init__(self) -> None:
+        self._by_namespace: dict[str, dict[str, PodObject]] = {}
+        self._by_name_and_ip: dict[tuple[str, str], PodObject] = {}
+        self._by_ip: dict[str, PodObject] = {}
+        self._by_service: dict[str, list[PodObject]] = {}
+
+    def add(self, pods: Iterable[PodObject], namespace: str) -> None:
+        """Add the pods that were listed from a namespace."""
+        self._by_namespace.setdefault(namespace, {})
+        for pod in pods:
+            self._by_namespace.setdefault(pod.namespace, {})[pod.name] = pod
+            if pod.has_terminated:
+                continue
+            for ip in pod.ips.values():
+                self._by_name_and_ip[pod.name, ip] = pod
+                if not pod.spec.host_network:
+                    self._by_ip[ip] = pod
+
+    def in_namespace(self, namespace: str) -> list[PodObject]:
+        """Return all known pods in a namespace, including terminated ones."""
+        return list(self._by_namespace.get(namespace, {}).values())
+
+    def selected_by(self, service: ServiceFacts) -> list[PodObject] | None:
+        """Return the non-terminated pods that match the Service's selector.
+
+        Returns None if the Service has no selector, or if its namespace's pods were never listed.
+        """
+        if not service.selector or service.namespace not in self._by_namespace:
+            return None
+        if service.name not in self._by_service:
+            matching = filter(service.selects, self.in_namespace(service.namespace))
+            self._by_service[service.name] = [pod for pod in matching if not pod.has_terminated]
+        return self._by_service[service.name]
+
+    def of_endpoint(self, endpoint: ServiceEndpoint) -> PodObject | None:
+        """Return the pod behind an endpoint, or None if it is unknown.
+
+        A hostNetwork pod shares its node's IP, so it is found only if the endpoint names it.
+        """
+        if endpoint.pod:
+            return self._by_name_and_ip.get((endpoint.pod, endpoint.ip))
+        return self._by_ip.get(endpoint.ip)

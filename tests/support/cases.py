@@ -307,7 +307,7 @@ def ipv6_service_ipv4_server(scene: Scene) -> None:
     BLIND,
     "refused",
     WEB,
-    "(port 8081) is failing: Readiness probe failed: dial tcp 10.244.2.11:8081: connect: connection",
+    "is failing: Readiness probe failed: dial tcp 10.244.2.11:8081: connect: connection",
 )
 def readiness_probe_failing(scene: Scene) -> None:
     """The readiness probe checks the wrong port, so the pods never become ready."""
@@ -830,7 +830,7 @@ def mesh_redirect_without_sidecar(scene: Scene) -> None:
     FURTHER,
     "refused",
     CONNECT,
-    "nothing listens on 8080/TCP in pods web-a, web-b; publishNotReadyAddresses",
+    "nothing listens on 8080/TCP in pods web-a, web-b",
     shows="is not ready",
 )
 def starting_pods_are_published(scene: Scene) -> None:
@@ -840,7 +840,7 @@ def starting_pods_are_published(scene: Scene) -> None:
     scene.change_pods(is_ready=False, ports=ports, listens=[(ANY, 9090, "tcp")])
 
 
-@fault(FURTHER, "works timeout", CONNECT, "publishNotReadyAddresses sends connections to")
+@fault(FURTHER, "works timeout", CONNECT, "(pod web-b) fail even from", shows="is not ready")
 def unresponsive_pod_is_published(scene: Scene) -> None:
     """Pod web-b drops connections until it is ready, but is an endpoint anyway."""
     set_service_spec(scene, publishNotReadyAddresses=True)
@@ -898,8 +898,9 @@ def external_name_typo(scene: Scene) -> None:
 @fault(
     FURTHER,
     "refused",
-    "svc/db",
-    "shop/db: an alias for shop/web: no pod matches",
+    "svc/db:80 --connect",
+    "rejected by filter KUBE-SERVICES",
+    shows="shop/web:http has no endpoints",
     client="client db:80",
 )
 def external_name_of_broken_service(scene: Scene) -> None:

@@ -21,16 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.diagnostics.probe.packets import Headers, decode
 from agent.errors import KernelError, error_from_errno
-from agent.kernel.netlink import (
-    ATTRIBUTES_OFFSET,
-    FAMILIES,
-    HEADER,
-    HEADER_SIZE,
-    NETLINK_NETFILTER,
-    attribute,
-    messages,
-    values,
-)
+from agent.kernel import netlink
 from agent.kernel.nftables_netlink import decode_string
 from agent.kernel.sysctl import read_int
 from agent.state.model import Family
@@ -63,7 +54,7 @@ _LOG_MARK, _LOG_IIF, _LOG_OIF, _LOG_PAYLOAD, _LOG_PREFIX = 2, 4, 5, 9, 10
 _CFG_COMMAND, _CFG_MODE, _CFG_THRESHOLD = 1, 2, 5
 _BIND, _PF_BIND, _PF_UNBIND = b"\1", b"\3", b"\4"
 #: Copy the first 128 bytes of each packet (NFULNL_COPY_PACKET), and send each message at once.
-_LOG_SETTINGS = attribute(_CFG_MODE, struct.pack("!IBx", 128, 2)) + attribute(
+_LOG_SETTINGS = netlink.attribute(_CFG_MODE, struct.pack("!IBx", 128, 2)) + netlink.attribute(
     _CFG_THRESHOLD, struct.pack("!I", 1)
 )
 #: Only one process can read an NFLOG group, so wait this long for a concurrent run to finish.
@@ -112,12 +103,12 @@ class TraceSocket(contextlib.ExitStack):
         """Start receiving the events of nftables. Raises KernelError on failure."""
         try:
             self._socket = self.enter_context(
-                socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER)
+                socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, netlink.NETLINK_NETFILTER)
             )
             with contextlib.suppress(PermissionError):  # in a user namespace
                 self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
             self._socket.bind((0, 1 << (_NFNLGRP_NFTRACE - 1)))
-            self._socket.connect((0, 0))  # accept messages only from the kernel
+            self._socket.connect((0, 0))  # accept netlink.messages only from the kernel
         except OSError as error:
             raise error_from_errno("subscribing to traces", error.errno or errno.EIO) from error
 
@@ -132,7 +123,7 @@ class TraceSocket(contextlib.ExitStack):
                 return
             timeout = 0
             message = self._unread.popleft() if self._unread else self._receive()
-            kind = HEADER.unpack_from(message)[1]
+            kind = netlink.HEADER.unpack_from(message)[1]
             decoders = {_NFT_MSG_TRACE: self._nftables_event, _NFULNL_MSG_PACKET: _legacy_event}
             if kind in decoders and (event := decoders[kind](message)):
                 yield event
@@ -140,14 +131,14 @@ class TraceSocket(contextlib.ExitStack):
     def _receive(self) -> bytes:
         """Return the next datagram's first message, and add any others to ``_unread``."""
         try:
-            first, *others = messages(self._socket.recv(_MAX_DATAGRAM_BYTES))
+            first, *others = netlink.messages(self._socket.recv(_MAX_DATAGRAM_BYTES))
         except OSError as error:
             raise KernelError(f"trace events were lost: {error.strerror}") from error
         self._unread.extend(others)
         return first
 
     def _nftables_event(self, message: bytes) -> Event | None:
-        attributes = values(message)
+        attributes = netlink.values(message)
 
         def number(kind: int) -> int:
             return int.from_bytes(attributes.get(kind, b""))
@@ -162,9 +153,9 @@ class TraceSocket(contextlib.ExitStack):
         if trace_id not in self._packets:
             return None
 
-        code = attributes.get(_POLICY) or values(attributes[_VERDICT], 0)[_VERDICT_CODE]
+        code = attributes.get(_POLICY) or netlink.values(attributes[_VERDICT], 0)[_VERDICT_CODE]
         return Event(
-            _TABLE_FAMILIES.get(message[HEADER_SIZE], "unknown"),
+            _TABLE_FAMILIES.get(message[netlink.HEADER_SIZE], "unknown"),
             decode_string(attributes[_TABLE]),
             decode_string(attributes[_CHAIN]),
             number(_RULE_HANDLE),
@@ -185,17 +176,19 @@ class TraceSocket(contextlib.ExitStack):
             return "that would replace the logger that nf_conntrack_log_invalid uses"
 
         deadline = time.monotonic() + _BIND_SECONDS
-        while error := self._configure_log(0, attribute(_CFG_COMMAND, _BIND) + _LOG_SETTINGS):
+        while error := self._configure_log(
+            0, netlink.attribute(_CFG_COMMAND, _BIND) + _LOG_SETTINGS
+        ):
             if error not in {errno.EPERM, errno.EBUSY}:
                 return "this kernel has no nfnetlink_log"
             if time.monotonic() > deadline:
                 return "another program is reading NFLOG group 0"
             time.sleep(0.1)
 
-        for number in (FAMILIES[family].value for family in families):
+        for number in (netlink.FAMILIES[family].value for family in families):
             setting = Path(f"/proc/sys/net/netfilter/nf_log/{number}")
             if (logger := setting.read_text("ascii")).strip() != "nfnetlink_log":
-                self._configure_log(number, attribute(_CFG_COMMAND, _PF_BIND))
+                self._configure_log(number, netlink.attribute(_CFG_COMMAND, _PF_BIND))
                 self.callback(self._restore_logger, number, setting, logger)
         return ""
 
@@ -203,25 +196,25 @@ class TraceSocket(contextlib.ExitStack):
         try:
             setting.write_text(logger, "ascii")
         except OSError:
-            self._send_log_config(family, attribute(_CFG_COMMAND, _PF_UNBIND))
+            self._send_log_config(family, netlink.attribute(_CFG_COMMAND, _PF_UNBIND))
 
     def _configure_log(self, family: int, body: bytes) -> int:
         """Send a request about NFLOG group 0, and return the errno in the reply, or 0."""
         self._send_log_config(family, body)
-        while HEADER.unpack_from(message := self._receive())[1] != _NLMSG_ERROR:
+        while netlink.HEADER.unpack_from(message := self._receive())[1] != _NLMSG_ERROR:
             self._unread.clear()  # these events belong to other runs
-        (error,) = struct.unpack_from("=i", message, HEADER_SIZE)
+        (error,) = struct.unpack_from("=i", message, netlink.HEADER_SIZE)
         return -int(error)
 
     def _send_log_config(self, family: int, body: bytes) -> None:
-        length = ATTRIBUTES_OFFSET + len(body)
-        header = HEADER.pack(length, _NFULNL_MSG_CONFIG, _REQUEST_WITH_ACK, 0, 0)
+        length = netlink.ATTRIBUTES_OFFSET + len(body)
+        header = netlink.HEADER.pack(length, _NFULNL_MSG_CONFIG, _REQUEST_WITH_ACK, 0, 0)
         self._socket.send(header + struct.pack("=B3x", family) + body)
 
 
 def _legacy_event(message: bytes) -> Event | None:
     """Decode an NFLOG message with a prefix such as ``TRACE: filter:FORWARD:rule:1``."""
-    attributes = values(message)
+    attributes = netlink.values(message)
     prefix = decode_string(attributes.get(_LOG_PREFIX, b""))
     headers = decode(attributes.get(_LOG_PAYLOAD, b""))
     if not prefix.startswith("TRACE: ") or headers is None:
@@ -231,7 +224,7 @@ def _legacy_event(message: bytes) -> Event | None:
     iif, oif, mark = (
         int.from_bytes(attributes.get(kind, b"")) for kind in (_LOG_IIF, _LOG_OIF, _LOG_MARK)
     )
-    family = _TABLE_FAMILIES[message[HEADER_SIZE]]
+    family = _TABLE_FAMILIES[message[netlink.HEADER_SIZE]]
     return Event(family, table, chain, int(position), None, headers, iif, oif, mark)
 
 

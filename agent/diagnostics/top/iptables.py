@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.diagnostics.programmed import ProgrammedDestination
-from agent.diagnostics.top.cascade import EndpointRule, counts, shares
+from agent.diagnostics.programmed import EndpointRule, ProgrammedDestination, counts, shares
 from agent.diagnostics.top.statistics import ChainCounters, TableCounters
 from agent.kernel import nftables_netlink
 from agent.modes.iptables.kernel import backend_choice
@@ -117,18 +116,14 @@ class Table:
         chains = self.reachable(chain, (FW, EXT, SVC, SVL))
         return [name for name in chains if name.startswith((SVC, SVL))]
 
-    def cascade(self, chain: str, *, count_at_dnat: bool = False) -> list[EndpointRule]:
-        """Return the rules of a KUBE-SVC or KUBE-SVL chain that lead to a DNAT rule.
-
-        With ``count_at_dnat``, the counters are those of the DNAT rules.
-        """
+    def cascade(self, chain: str) -> list[EndpointRule]:
+        """Return the rules of a KUBE-SVC or KUBE-SVL chain that lead to a DNAT rule."""
         cascade = []
         for rule in self.rules(chain):
             dnat = next((each for each in self.rules(rule.target) if each.target == "DNAT"), None)
             if dnat:
                 endpoint = dnat.line.partition("--to-destination ")[2].partition(" ")[0]
-                packets = dnat.packets if count_at_dnat else rule.packets
-                cascade.append(EndpointRule(endpoint, _probability(rule.line), packets))
+                cascade.append(EndpointRule(endpoint, _probability(rule.line), rule.packets))
         return cascade
 
     def algorithm(self, chain: str) -> Algorithm:
@@ -160,7 +155,7 @@ def _statistic(probability: str, every: str) -> Fraction:
     return Fraction(1, one_in) if one_in else Fraction(probability).limit_denominator(1000)
 
 
-def read_counters(nat: Table, *, is_legacy: bool = False) -> TableCounters:
+def read_counters(nat: Table) -> TableCounters:
     """Extract each Service port's connection counts from the nat table."""
     counters = TableCounters(chains={}, services={})
     for service, destination, rule in nat.dispatch_rules(SERVICES):
@@ -168,8 +163,7 @@ def read_counters(nat: Table, *, is_legacy: bool = False) -> TableCounters:
         for chain in nat.balancing_chains(rule.target):
             if chain in counters.chains:
                 continue
-            at_dnat = is_legacy and _counts_at_dnat(nat, chain)
-            endpoints, packets = counts(nat.cascade(chain, count_at_dnat=at_dnat))
+            endpoints, packets = counts(nat.cascade(chain))
             if endpoints:
                 counters.chains[chain] = ChainCounters(
                     service=service,
@@ -177,29 +171,13 @@ def read_counters(nat: Table, *, is_legacy: bool = False) -> TableCounters:
                     local=chain.startswith(SVL),
                     endpoints=endpoints,
                     counters=packets,
-                    untested=() if at_dnat else None,
                     algorithm=nat.algorithm(chain),
                 )
     return counters
 
 
-def _counts_at_dnat(nat: Table, chain: str) -> bool:
-    """Return whether to count a chain's connections in its KUBE-SEP chains, on iptables-legacy.
-
-    There, every write restarts all round robins. The agent therefore rewrites even unchanged
-    round-robin chains to vary their first endpoint, which resets their packet counters (see
-    ``agent.modes.iptables.sync.starting_points``).
-
-    The KUBE-SEP counters survive, but don't show which rule sent a connection to the endpoint. So
-    they are of no use if the port has session affinity, or both a KUBE-SVC and a KUBE-SVL chain.
-    """
-    has_both = nat.rules(_sibling(chain, SVC)) and nat.rules(_sibling(chain, SVL))
-    has_affinity = any("-m recent " in rule.line for rule in nat.rules(chain))
-    return nat.algorithm(chain) is Algorithm.ROUND_ROBIN and not (has_both or has_affinity)
-
-
 class IptablesReader:
-    """Implements ``RuleReader`` for one iptables backend."""
+    """The ``RuleReader`` for one iptables backend."""
 
     def __init__(self, tool: Tool, runner: Runner) -> None:
         self.where = f"iptables-{tool.backend.value}"
@@ -263,8 +241,7 @@ class IptablesReader:
 
     def counters(self, family: Family) -> TableCounters:
         """Read each endpoint's connection count with ``iptables-save -c``."""
-        nat = self._dump(family, "nat")
-        return read_counters(nat, is_legacy=self._tool.backend is Backend.LEGACY)
+        return read_counters(self._dump(family, "nat"))
 
 
 def _rules_of(service: str, table: Table, roots: Iterable[str]) -> list[_Rule]:

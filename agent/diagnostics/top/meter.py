@@ -17,15 +17,7 @@ import msgspec
 from agent.diagnostics.top.failover import ejected_endpoints, read_refusals, retryable_connections
 from agent.diagnostics.top.statistics import ConnectionStats, Row
 from agent.errors import KernelError
-from agent.kernel import sysctl
-from agent.kernel.conntrack import (
-    client_of,
-    dnat_entries,
-    established_dnat,
-    identity,
-    seconds_left,
-    tcp_state,
-)
+from agent.kernel import conntrack, sysctl
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -110,7 +102,7 @@ class ConnectionMeter:
         error = ""
         for family, stats in self._stats.items():
             try:
-                stats.count_established(established_dnat(family))
+                stats.count_established(conntrack.established_dnat(family))
                 stats.count_unanswered(_unanswered(family))
             except KernelError as failure:
                 error = str(failure)
@@ -126,7 +118,9 @@ def _unanswered(family: Family) -> Iterator[tuple[SocketAddress, SocketAddress, 
     False if the connection has been idle for over ``_RECENT_SECONDS``. It is also False if the
     endpoint recently replied to other clients but not to this one, which suggests a NetworkPolicy.
     """
-    before = {identity(family, entry) for entry in dnat_entries(family, replied=False)}
+    before = {
+        conntrack.identity(family, entry) for entry in conntrack.dnat_entries(family, replied=False)
+    }
     if not before:
         return
 
@@ -135,19 +129,21 @@ def _unanswered(family: Family) -> Iterator[tuple[SocketAddress, SocketAddress, 
     time.sleep(_REPLY_WAIT_SECONDS)
     entries = [
         entry
-        for entry in dnat_entries(family, replied=False)
+        for entry in conntrack.dnat_entries(family, replied=False)
         # For TCP, require SYN_SENT. If conntrack first sees a connection after its handshake, it
         # also marks the entry as unreplied, even though the endpoint accepted the connection.
-        if identity(family, entry) in before
-        and (entry.protocol != "tcp" or tcp_state(entry) == "syn_sent")
+        if conntrack.identity(family, entry) in before
+        and (entry.protocol != "tcp" or conntrack.tcp_state(entry) == "syn_sent")
     ]
 
     served = _served_clients(family, {entry.endpoint for entry in entries}, timeouts)
     for entry in entries:
-        client = client_of(family, entry)
+        client = conntrack.client_of(family, entry)
         # Count a connection that failover may still retry as recent. ``_is_recent`` would mistake
         # it for an old one, because failover shortens the timeout of its conntrack entry.
-        awaits_retry = seconds_left(entry) <= 1 and (*client, *entry.destination) in retryable
+        awaits_retry = (
+            conntrack.seconds_left(entry) <= 1 and (*client, *entry.destination) in retryable
+        )
         is_denied = entry.endpoint in served and client[0] not in served[entry.endpoint]
         is_unresponsive = (awaits_retry or _is_recent(entry, timeouts)) and not is_denied
         yield (
@@ -162,9 +158,9 @@ def _served_clients(
 ) -> dict[tuple[str, int], set[str]]:
     """Map each of the endpoints that has replied recently to the client IPs it replied to."""
     served: dict[tuple[str, int], set[str]] = {}
-    for entry in dnat_entries(family, replied=True) if endpoints else ():
+    for entry in conntrack.dnat_entries(family, replied=True) if endpoints else ():
         if entry.endpoint in endpoints and _is_recent(entry, timeouts):
-            served.setdefault(entry.endpoint, set()).add(client_of(family, entry)[0])
+            served.setdefault(entry.endpoint, set()).add(conntrack.client_of(family, entry)[0])
     return served
 
 
@@ -174,5 +170,5 @@ def _is_recent(entry: ConntrackEntry, timeouts: Mapping[str, int]) -> bool:
     Each packet resets the entry's timer to the value in ``timeouts`` for its TCP state or protocol.
     The idle time is therefore that value minus the time left on the timer.
     """
-    state = tcp_state(entry) if entry.protocol == "tcp" else entry.protocol
-    return timeouts.get(state, 0) - seconds_left(entry) <= _RECENT_SECONDS
+    state = conntrack.tcp_state(entry) if entry.protocol == "tcp" else entry.protocol
+    return timeouts.get(state, 0) - conntrack.seconds_left(entry) <= _RECENT_SECONDS

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.diagnostics.programmed import ProgrammedDestination
-from agent.diagnostics.top.cascade import EndpointRule, counts, shares
+from agent.diagnostics.programmed import EndpointRule, ProgrammedDestination, counts, shares
 from agent.diagnostics.top.statistics import ChainCounters, TableCounters
 from agent.kernel import nftables_netlink
 from agent.modes.nftables.rules import chains
@@ -73,10 +72,6 @@ class _Row(NamedTuple):
     service: str
     protocol: str
     local: bool
-
-
-#: The count of each slot, by row, endpoint and the slot's key.
-_SlotCounts = dict[tuple[_Row, str], dict[str, int]]
 
 
 class Table(Listing):
@@ -143,37 +138,12 @@ def _is_local(dedicated_chain: str) -> bool:
     return dedicated_chain.startswith("here-")
 
 
-class MovedSlots:
-    """Keeps an endpoint's total from decreasing when its slots are reassigned.
-
-    With round robin, a sync can move endpoints between slots, which resets the slots' counters.
-    """
-
-    def __init__(self) -> None:
-        self._slots: _SlotCounts = {}
-        self._lost: Counter[tuple[_Row, str]] = Counter()
-
-    def update(self, slots: _SlotCounts) -> Counter[tuple[_Row, str]]:
-        """Record the counters, and return what each endpoint has lost since the first call."""
-        lost: Counter[tuple[_Row, str]] = Counter()
-        for endpoint, now in slots.items():
-            before = self._slots.get(endpoint, {})
-            gone = (count for slot, count in before.items() if now.get(slot, 0) < count)
-            lost[endpoint] = self._lost[endpoint] + sum(gone)
-        self._slots = slots
-        self._lost = lost
-        return lost
-
-
-def read_counters(table: Table, moved: MovedSlots | None = None) -> TableCounters:
-    """Extract each Service port's connection counts, summed over its destinations.
-
-    When polling, pass the same ``moved`` each time so that totals survive slot reassignments.
-    """
+def read_counters(table: Table) -> TableCounters:
+    """Extract each Service port's connection counts, summed over its destinations."""
     services = {}
     algorithms: dict[str, Algorithm] = {}
     dedicated: dict[_Row, str] = {}
-    slots: _SlotCounts = defaultdict(dict)
+    slots: Counter[tuple[_Row, str]] = Counter()
     for element in table.destinations(_SERVED):
         service, protocol = element.service, element.protocol
         services[protocol, element.address, element.port] = service
@@ -182,18 +152,11 @@ def read_counters(table: Table, moved: MovedSlots | None = None) -> TableCounter
             dedicated[_Row(service, protocol, _is_local(chain))] = chain
         for slot in table.slots(element):
             row = _Row(service, protocol, slot.local)
-            slots[row, slot.endpoint][slot.key] = table.packets[slot.map][slot.key]
+            slots[row, slot.endpoint] += table.packets[slot.map][slot.key]
 
-    rotating = {
-        (row, endpoint): packets
-        for (row, endpoint), packets in slots.items()
-        if algorithms[row.service] is Algorithm.ROUND_ROBIN
-    }
-    lost = (moved or MovedSlots()).update(rotating)
     rules = defaultdict(list, {row: table.cascade(chain) for row, chain in dedicated.items()})
     for (row, endpoint), packets in slots.items():
-        total = sum(packets.values()) + lost[row, endpoint]
-        rules[row].append(EndpointRule(endpoint, Fraction(1), total))
+        rules[row].append(EndpointRule(endpoint, Fraction(1), packets))
 
     counters = {
         " ".join(map(str, row)): ChainCounters(
@@ -209,14 +172,13 @@ def read_counters(table: Table, moved: MovedSlots | None = None) -> TableCounter
 
 
 class NftablesReader:
-    """Implements ``RuleReader`` for nftables mode."""
+    """The ``RuleReader`` for nftables mode."""
 
     where = "nftables"
 
     def __init__(self, runner: Runner) -> None:
         self._runner = runner
         self._table = functools.cache(self._dump)
-        self._moved: dict[Family, MovedSlots] = defaultdict(MovedSlots)
 
     def _dump(self, family: Family) -> Table:
         if not _is_active(family):
@@ -270,7 +232,7 @@ class NftablesReader:
 
     def counters(self, family: Family) -> TableCounters:
         """Read each endpoint's connection count with ``nft list table``."""
-        return read_counters(self._dump(family), self._moved[family])
+        return read_counters(self._dump(family))
 
 
 def _is_active(family: Family) -> bool:

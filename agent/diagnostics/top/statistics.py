@@ -110,14 +110,6 @@ class ChainCounters(msgspec.Struct, frozen=True):
             counts = zip(before.counters, before.total, strict=True)
             earlier = dict(zip(before.endpoints, counts, strict=False))
             untested = before.untested if before.endpoints == self.endpoints else None
-        elif before and self.algorithm is Algorithm.ROUND_ROBIN:
-            # With iptables-legacy, round-robin connections are counted in the endpoints' KUBE-SEP
-            # chains, whose counters are independent too. The previous reading used this chain's own
-            # rules (before a switch to round robin, say), so it isn't comparable. The KUBE-SEP
-            # counters may have been running for a long time, so use their current values as the
-            # baseline.
-            present = zip(self.endpoints, self.counters, strict=False)
-            earlier = {name: (counter, 0) for name, counter in present if name in before.endpoints}
 
         new = list(self.counters)
         total = list(self.counters)

@@ -13,15 +13,13 @@ import msgspec
 
 from agent.state.model import Family
 from agent.text import MAX_NAMES, abbreviate_list
-from kubectl_onenth.objects.readiness import why_not_ready
-from kubectl_onenth.reports.lines import format_node_count, pod_list
+from kubectl_onenth.reports.lines import format_node_count
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from agent.diagnostics.target import Destination
     from kubectl_onenth.explain.facts import Facts
-    from kubectl_onenth.objects.pod_object import PodObject
 
 
 class Severity(enum.Enum):
@@ -70,18 +68,6 @@ class Conclusion(msgspec.Struct, frozen=True):
         text = f"DNS lookups from pod {pod.name} {verb} at {server}: {self.text}"
         conclusion = msgspec.structs.replace(self, text=text, family=None)
         return conclusion.downgraded() if dns.is_server_assumed else conclusion
-
-    def with_unready_pods(self, pods: Sequence[PodObject]) -> Conclusion:
-        """Add that these failing pods, if any, are endpoints even though they aren't ready.
-
-        Such a pod may be misconfigured or merely starting, so neither is given as the cause.
-        """
-        if not pods:
-            return self
-        names = pod_list(pod.name for pod in pods)
-        text = f"{self.text}; publishNotReadyAddresses sends connections to the unready {names}"
-        note = f"Pod {pods[0].name} is not ready: {why_not_ready(pods[0])}."
-        return msgspec.structs.replace(self, text=text, notes=(*self.notes, note))
 
 
 def failure_text(facts: Facts, destination: Destination, verb: str, nodes: Sequence[str]) -> str:

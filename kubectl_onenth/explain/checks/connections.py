@@ -16,6 +16,7 @@ from agent.diagnostics.probe.model import Origin
 from agent.state.model import Family
 from agent.text import abbreviate_list, group_by, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
+from kubectl_onenth.objects.readiness import why_not_ready
 from kubectl_onenth.reports.lines import endpoint_list
 
 if TYPE_CHECKING:
@@ -46,8 +47,9 @@ def _fails_on_own_node(facts: Facts, failures: Sequence[Attempt], family: Family
     labels = abbreviate_list([endpoint.label for endpoint in endpoints])
     place = "its own node" if len(failures) == 1 else "their own nodes"
     text = f"connections to {labels} fail even from {place}: {_results(failures)}"
-    unready = facts.published_unready_pods(endpoints)
-    return Conclusion(text, family=family).with_unready_pods(unready)
+    pods = filter(None, map(facts.pods.of_endpoint, endpoints))
+    notes = (f"Pod {pod.name} is not ready: {why}." for pod in pods if (why := why_not_ready(pod)))
+    return Conclusion(text, tuple(notes), family=family)
 
 
 def _fails_from_other_nodes(

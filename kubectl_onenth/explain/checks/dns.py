@@ -11,8 +11,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.target import parse_service_name
-from agent.state.addresses import parse_ip
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
 from kubectl_onenth.explain.checks.pods import why_no_endpoints
@@ -21,6 +19,7 @@ from kubectl_onenth.objects.dns import full_name, is_dns_name, uses_node_resolve
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
+    from agent.diagnostics.target import ExplainTarget
     from kubectl_onenth.explain.facts import DnsFacts, Facts
     from kubectl_onenth.objects.pod_object import PodObject
     from kubectl_onenth.objects.service_facts import ServiceFacts
@@ -31,28 +30,31 @@ def check(facts: Facts) -> Iterator[Conclusion]:
 
     The path to that server is checked along with the target's, by ``rules.py`` and ``probes.py``.
     """
-    dns, pod = facts.dns, facts.client.pod
-    if dns is None:
+    dns, service, pod = facts.dns, facts.service, facts.client.pod
+    if not (dns and service):
         return
-    yield from _check_domain(dns)
-    if facts.service and facts.service.external_name:
-        yield from _check_external_name(dns, facts.service)
+    yield from _check_domain(facts.target, dns)
+    if service.external_name and not is_dns_name(service.external_name):
+        # Kubernetes doesn't support an IP here, but a DNS server may resolve it anyway.
+        text = f"externalName is {service.external_name}, which is not a valid DNS name"
+        remedy = "To point to an IP, use a Service without a selector and an EndpointSlice."
+        yield Conclusion(text, (remedy,), Severity.NOTE)
 
     if pod and uses_node_resolver(pod):
         yield _node_resolver_note(pod)
     elif pod or facts.client.origin is None:
         yield from _check_outage(facts, dns)
-    yield from _check_answers(facts, dns)
+    yield from _check_answers(facts, dns, service)
     if pod and dns.destination and not dns.uses_dns_service and not _was_answered(facts):
         yield _other_server_note(dns, pod)
 
 
-def _check_domain(dns: DnsFacts) -> Iterator[Conclusion]:
+def _check_domain(target: ExplainTarget, dns: DnsFacts) -> Iterator[Conclusion]:
     """Report a target such as ``web.shop.svc.example`` whose suffix isn't the cluster domain."""
     domain = dns.kubelet.domain
-    if dns.kubelet.cluster_domain and dns.target.domain not in {"", domain}:
-        text = f"the cluster's domain is {domain}, not {dns.target.domain}"
-        yield Conclusion(text, (f"Use the name {full_name(dns.target.service, domain)}.",))
+    if dns.kubelet.cluster_domain and target.domain not in {"", domain}:
+        text = f"the cluster's domain is {domain}, not {target.domain}"
+        yield Conclusion(text, (f"Use the name {full_name(target.service, domain)}.",))
 
 
 def _node_resolver_note(pod: PodObject) -> Conclusion:
@@ -73,23 +75,10 @@ def _other_server_note(dns: DnsFacts, pod: PodObject) -> Conclusion:
     return Conclusion(text, (f"The address is from {origin}.",), Severity.NOTE)
 
 
-def _check_external_name(dns: DnsFacts, service: ServiceFacts) -> Iterator[Conclusion]:
-    name = service.external_name
-    _, domain = parse_service_name(name, service.namespace)
-    if not is_dns_name(name):
-        # Kubernetes doesn't support an IP here, but a DNS server may resolve it anyway.
-        text = f"externalName is {name}, which is not a valid DNS name"
-        remedy = "To point to an IP, use a Service without a selector and an EndpointSlice."
-        yield Conclusion(text, (remedy,) if parse_ip(name) else (), Severity.NOTE)
-    elif domain == dns.kubelet.domain:
-        # Aliases for other Services in this cluster have been followed, up to a hop limit.
-        yield Conclusion(f"its externalName {name} leads to a loop or too many aliases")
-
-
 def _check_outage(facts: Facts, dns: DnsFacts) -> Iterator[Conclusion]:
     """Report why the DNS Service has no endpoints. It's a failure if pods are known to use it."""
     port = dns.port
-    if port is None or port.endpoints or port.service.name == dns.service.name:
+    if port is None or port.endpoints or port.service.name == facts.target.service:
         return
     if not dns.uses_dns_service and (
         _was_answered(facts) or not facts.pods.selected_by(port.service)
@@ -110,7 +99,7 @@ def _was_answered(facts: Facts) -> bool:
     return bool(answers) and all(query.dns and query.dns.addresses for query in answers)
 
 
-def _check_answers(facts: Facts, dns: DnsFacts) -> Iterator[Conclusion]:
+def _check_answers(facts: Facts, dns: DnsFacts, service: ServiceFacts) -> Iterator[Conclusion]:
     """Report missing or wrong responses to the test queries, which come from a node."""
     if silent := [query.target.endpoint for query in facts.evidence.answers if not query.dns]:
         notes = (f"Queried {abbreviate_list(silent)}.",)
@@ -121,10 +110,8 @@ def _check_answers(facts: Facts, dns: DnsFacts) -> Iterator[Conclusion]:
         else:
             yield Conclusion(f"DNS does not respond to queries for {dns.name}", notes)
 
-    is_external = facts.service is not None and dns.name == facts.service.external_name
-    for conclusion in _wrong_answers(
-        facts, dns.name, () if is_external else dns.service.cluster_ips
-    ):
+    is_external = bool(service.external_name)
+    for conclusion in _wrong_answers(facts, dns.name, service.cluster_ips):
         # If the cluster domain had to be guessed, we may have queried the wrong name.
         yield conclusion if is_external or dns.kubelet.cluster_domain else conclusion.downgraded()
 

@@ -21,7 +21,7 @@ from kubectl_onenth.explain.checks.conclusion import Conclusion
 from kubectl_onenth.explain.evidence import Attempt, candidate_ports
 from kubectl_onenth.objects.pod_object import labels_text
 from kubectl_onenth.objects.readiness import why_not_ready
-from kubectl_onenth.reports.lines import endpoint_list, pod_list
+from kubectl_onenth.reports.lines import endpoint_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -31,6 +31,10 @@ if TYPE_CHECKING:
     from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
 
 _RULES_IN_POD = "rules inside the pod, such as a service mesh's redirect to a missing sidecar"
+_NO_PORT_FORWARD = (
+    "Could not port-forward to check whether the server listens only on localhost, or rules inside"
+    " the pod refuse connections."
+)
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:
@@ -65,24 +69,16 @@ class _RefusedPort:
 
     def conclusion(self) -> Conclusion:
         """Return the first explanation that fits, along with any others that remain possible."""
-        unready = self._facts.published_unready_pods(self._refusing)
         cause = self.wrong_family() or self.only_localhost()
         # While a pod is starting, its open ports and its labels are no evidence of a mistake.
-        if cause is None and self._pod not in unready:
+        if cause is None and self._pod and not why_not_ready(self._pod):
             cause = self.wrong_pods() or self.wrong_port()
+        cause = cause or self.observation()
 
-        conclusion = cause or self.observation()
-        notes = (*conclusion.notes, *self._unchecked_causes())
-        return replace(conclusion, notes=notes).with_unready_pods(unready)
-
-    def _unchecked_causes(self) -> Iterator[str]:
-        endpoint = self._endpoint
-        is_checked = (self._pod_name, endpoint.port) in self._facts.evidence.at_localhost
-        if self._pod_name and endpoint.protocol == "tcp" and not is_checked:
-            yield (
-                "Could not port-forward to check whether the server listens only on localhost, or"
-                " rules inside the pod refuse connections."
-            )
+        is_checked = (self._pod_name, self._endpoint.port) in self._facts.evidence.at_localhost
+        if self._pod_name and self._endpoint.protocol == "tcp" and not is_checked:
+            return replace(cause, notes=(*cause.notes, _NO_PORT_FORWARD))
+        return cause
 
     def wrong_family(self) -> Conclusion | None:
         """Detect a dual-stack pod that refuses on IPv6 but accepts on IPv4, or vice versa."""
@@ -129,21 +125,14 @@ class _RefusedPort:
         if not (accepting_pods and refusing_pods and self._port.service.selector):
             return None
 
-        accepting_labels = _exclusive_labels(accepting_pods, refusing_pods)
-        refusing_labels = _exclusive_labels(refusing_pods, accepting_pods)
-        notes = []
-        if accepting_labels:
-            names = pod_list(pod.name for pod in accepting_pods)
-            notes.append(f"The label {accepting_labels} is only on the pods that accept: {names}.")
-        if refusing_labels:
-            names = pod_list(pod.name for pod in refusing_pods)
-            notes.append(f"The label {refusing_labels} is only on the pods that refuse: {names}.")
-        if not notes:
+        labels = _exclusive_labels(accepting_pods, refusing_pods)
+        if not (labels or _exclusive_labels(refusing_pods, accepting_pods)):
             return None
 
+        notes = [f"The same port is open in {endpoint_list(self._accepting)}."]
         # A pod that declares the port is probably meant to serve it, so don't suggest excluding it.
-        if accepting_labels and not any(map(self._declares_port, refusing_pods)):
-            notes.append(f"To exclude the others, add {accepting_labels} to the selector.")
+        if labels and not any(map(self._declares_port, refusing_pods)):
+            notes.append(f"To exclude the others, add {labels} to the selector.")
         text = (
             f"the selector also matches {endpoint_list(self._refusing)}, where nothing listens on"
             f" {self._endpoint.port_text}"

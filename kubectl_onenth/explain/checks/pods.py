@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import difflib
-import operator
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from agent.text import MAX_NAMES, abbreviate_list, pluralize, truncate, unique
+from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize, truncate, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
 from kubectl_onenth.objects.pod_object import labels_text
 from kubectl_onenth.objects.readiness import (
@@ -24,14 +23,13 @@ if TYPE_CHECKING:
 
     from kubectl_onenth.explain.facts import CheckedPort, Facts
     from kubectl_onenth.objects.pod_object import PodObject
-    from kubectl_onenth.objects.service_facts import PortSpec, ServiceEndpoint, ServiceFacts
+    from kubectl_onenth.objects.service_facts import PortSpec, ServiceFacts
 
-#: Two label values with at least this difflib similarity ratio are treated as a likely typo.
+#: Labels with at least this difflib similarity to the selector are shown as a likely typo.
 _TYPO_SIMILARITY = 0.8
-#: Limits on the cost of the typo search: how many distinct label sets are compared with the
-#: selector, and how many characters of each value (63 is the maximum that Kubernetes allows).
+#: Limits on the cost of that search: the number of label sets, and the characters in each.
 _MAX_LABEL_SETS = 2000
-_MAX_VALUE_LENGTH = 63
+_MAX_LABELS_LENGTH = 200
 #: About how much of a pod's error message goes on the first line.
 _MAX_CAUSE_LENGTH = 120
 #: The termination reasons with which containerd and CRI-O say that there is no log.
@@ -126,10 +124,7 @@ def _unmatched_selector(facts: Facts, service: ServiceFacts) -> Conclusion:
     if terminated_pods:
         subject = "no running pod"
         notes.append(f"Matching, but completed or failed: {pod_list(terminated_pods)}.")
-    for labels, names in _similar_labels(service.selector, pods):
-        notes.append(
-            f"{pluralize(len(names), 'pod has', 'pods have')} {labels}: {abbreviate_list(names)}"
-        )
+    notes += _similar_labels(service.selector, pods)
     if facts.other_namespaces:
         notes.append(
             f"Pods in {abbreviate_list(facts.other_namespaces)} match, but a Service selects"
@@ -142,89 +137,42 @@ def _unmatched_selector(facts: Facts, service: ServiceFacts) -> Conclusion:
     return Conclusion(text, tuple(notes))
 
 
-def _similar_labels(
-    selector: Mapping[str, str], pods: Iterable[PodObject]
-) -> list[tuple[str, list[str]]]:
-    """Find pod labels that nearly match the selector, which suggests a typo.
-
-    Returns up to ``MAX_NAMES`` pairs of formatted labels and the names of the pods that have them.
-    Label sets with the most exact matches come first.
-    """
+def _similar_labels(selector: Mapping[str, str], pods: Iterable[PodObject]) -> Iterator[str]:
+    """Yield a note about each group of pods whose labels nearly match, which suggests a typo."""
     values = set(selector.values())
-    names_by_labels: dict[frozenset[tuple[str, str]], list[str]] = {}
-    for pod in pods:
-        # Keep the labels that share a key or a value with the selector. A label is unlikely to have
-        # a typo in both its key and its value.
-        related = [
-            (key, value) for key, value in pod.labels.items() if key in selector or value in values
-        ]
-        if related and not pod.has_terminated:
-            names_by_labels.setdefault(frozenset(related), []).append(pod.name)
 
-    wanted = set(selector.items())
-    best_first = sorted(names_by_labels, key=lambda labels: -len(labels & wanted))
-    similar = []
-    for labels in best_first[:_MAX_LABEL_SETS]:
-        can_be_typo = all(_is_similar(selector.get(key, value), value) for key, value in labels)
-        if can_be_typo:
-            similar.append((labels_text(dict(labels)), names_by_labels[labels]))
-    return similar[:MAX_NAMES]
+    def related_labels(pod: PodObject) -> str:
+        # A label is unlikely to have a typo in both its key and its value.
+        labels = {k: v for k, v in pod.labels.items() if k in selector or v in values}
+        return labels_text(labels)[:_MAX_LABELS_LENGTH]
 
-
-def _is_similar(wanted: str, actual: str) -> bool:
-    """Return whether two label values are equal, or close enough for one to be a typo."""
-    wanted, actual = wanted.lower()[:_MAX_VALUE_LENGTH], actual.lower()[:_MAX_VALUE_LENGTH]
-    if sorted(wanted) == sorted(actual) or wanted.startswith(actual) or actual.startswith(wanted):
-        return True
-    if len(wanted) == len(actual) and sum(map(operator.ne, wanted, actual)) == 1:
-        return True
-    return difflib.SequenceMatcher(None, wanted, actual).ratio() >= _TYPO_SIMILARITY
-
-
-def _untried_pods(facts: Facts, port: CheckedPort) -> Iterator[tuple[ServiceEndpoint, PodObject]]:
-    """Yield a limited number of the port's endpoints, each with its pod.
-
-    Yields nothing if any endpoint accepted or refused a test connection (``--connect``). A real
-    connection is better evidence than the ports declared in a pod's spec.
-    """
-    if facts.evidence.accepting(port.endpoints) or facts.evidence.refusals(port.endpoints):
-        return
-    for endpoint in port.endpoints[:_MAX_ENDPOINTS_PER_PORT]:
-        if pod := facts.pods.of_endpoint(endpoint):
-            yield endpoint, pod
+    groups = group_by((pod for pod in pods if not pod.has_terminated), related_labels)
+    wanted, candidates = labels_text(selector)[:_MAX_LABELS_LENGTH], [*groups][:_MAX_LABEL_SETS]
+    similar = difflib.get_close_matches(wanted, candidates, MAX_NAMES, _TYPO_SIMILARITY)
+    partial = [labels for labels in candidates if {*labels.split(",")} < {*wanted.split(",")}]
+    for labels in unique([*similar, *partial])[:MAX_NAMES]:
+        names = [pod.name for pod in groups[labels]]
+        yield f"{pluralize(len(names), 'pod has', 'pods have')} {labels}: {abbreviate_list(names)}"
 
 
 def _undeclared_port(facts: Facts, port: CheckedPort) -> Iterator[Conclusion]:
-    """Report pods that don't declare the targetPort, if the omission looks like a mistake."""
-    pods_without_port = []
-    workloads_with_port = set()
-    untried_pods = list(_untried_pods(facts, port))
-    # A terminating pod may predate a port change, so ignore it unless all pods are terminating.
-    has_successor = any(not pod.metadata.deletion_timestamp for _, pod in untried_pods)
-    for endpoint, pod in untried_pods:
-        if not endpoint.port or pod.declared_port(endpoint.port, endpoint.protocol):
-            workloads_with_port.add(labels_text(pod.template_labels))
-        elif not (pod.metadata.deletion_timestamp and has_successor):
-            pods_without_port.append(pod)
+    """Report pods that declare other ports, but not the one that connections go to.
 
-    # Declaring ports is optional, so a missing one is only suspicious in two cases: another
-    # workload behind the Service does declare it, or every container in the pod declares some other
-    # port.
-    names = []
-    declared_ports: list[str] = []
-    for pod in pods_without_port:
-        other_workloads = workloads_with_port - {labels_text(pod.template_labels)}
-        if other_workloads or (pod.ports and pod.declares_ports):
-            names.append(pod.name)
-            declared_ports += (declared.describe(port.spec.protocol) for declared in pod.ports)
-    if not names:
+    Declaring ports is optional, so a test connection is better evidence, if there was one.
+    """
+    if facts.evidence.accepting(port.endpoints) or facts.evidence.refusals(port.endpoints):
         return
-
-    kind, number = (
-        ("port", port.spec.port) if port.service.is_dns_only else ("targetPort", port.spec.target)
-    )
-    wanted = f"{number}/{port.spec.protocol}".removesuffix("/TCP")
-    text = f"{kind} {wanted} is not declared in {pod_list(names)}"
-    if declared_ports:
-        text += f", only {', '.join(unique(declared_ports))}"
-    yield Conclusion(text, (_UNDECLARED_PORT_NOTE,), severity=Severity.NOTE)
+    pods = [
+        pod
+        for endpoint in port.endpoints[:_MAX_ENDPOINTS_PER_PORT]
+        if endpoint.port and (pod := facts.pods.of_endpoint(endpoint)) and pod.declares_ports
+        if not (pod.declared_port(endpoint.port, endpoint.protocol) or why_not_ready(pod))
+    ]
+    if declared := unique(each.describe(port.spec.protocol) for pod in pods for each in pod.ports):
+        wanted = f"targetPort {port.spec.target}"
+        if port.service.is_dns_only:
+            wanted = f"port {port.spec.port}"
+        wanted = f"{wanted}/{port.spec.protocol}".removesuffix("/TCP")
+        names = pod_list(pod.name for pod in pods)
+        text = f"{wanted} is not declared in {names}, only {', '.join(declared)}"
+        yield Conclusion(text, (_UNDECLARED_PORT_NOTE,), severity=Severity.NOTE)

@@ -32,11 +32,6 @@ def check(facts: Facts) -> Iterator[Conclusion]:
             yield conclusion.about_dns(facts) if facts.is_for_dns(destination) else conclusion
 
     reports = facts.evidence.reports
-    nodes = [name for name, report in reports.items() if any(report.rules.values())]
-    if nodes and facts.target.service and facts.service is None:
-        text = f"the rules of a deleted Service remain on {nodes_text(facts, nodes)}"
-        yield Conclusion(text, (_OUT_OF_DATE,))
-
     pairs = ((name, finding) for name, report in reports.items() for finding in report.findings)
     for finding, nodes in group_nodes(pairs).items():
         yield from _check_finding(facts, finding, nodes)

@@ -176,14 +176,13 @@ def test_unanswered_query_to_a_deleted_dns_pod_is_not_reported(shop: Shop) -> No
     assert shop.explain(CONNECTING, *service()) == CONNECTIONS_PASS
 
 
-@pytest.mark.parametrize("before", [[], service()[:1]], ids=["service", "pods"])
-def test_problem_fixed_during_the_run_is_not_reported(shop: Shop, before: list[Object]) -> None:
+def test_problem_fixed_during_the_run_is_not_reported(shop: Shop) -> None:
     def correct(*_: object) -> None:
         shop.change(*service())
         shop.sync(*service())
 
     shop.before_request = correct
-    assert shop.explain("svc/web", *before) == UP_TO_DATE
+    assert shop.explain("svc/web", *service()[:1]) == UP_TO_DATE
 
 
 def test_node_that_gains_a_local_endpoint_is_checked_again(shop: Shop) -> None:

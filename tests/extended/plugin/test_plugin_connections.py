@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from kubectl_onenth.api.kubeconfig import load_context
 from agent.errors import InspectionError
 from kubectl_onenth.api.cluster_client import ClusterClient
+from kubectl_onenth.api.kubeconfig import load_context
 from tests.support import programs
 from tests.support.fakes.exec_cluster import TOKEN
 from tests.support.fakes.proxies import FakeProxy

@@ -10,7 +10,6 @@ The default rules (the *sample rules*) include the Service shop/web. Of its thre
 from __future__ import annotations
 
 import json
-import re
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -262,7 +261,7 @@ def test_external_traffic_policy_applies_only_to_external_clients(
     assert (f": {shares}" in shop.output, status) == (True, 0)
 
 
-@pytest.mark.parametrize("target", ["shop/web", "10.96.0.1:80", "30080"])
+@pytest.mark.parametrize("target", ["10.96.0.1:80", "30080"])
 def test_a_deleted_service_whose_rules_remain_does_not_pass(
     cluster: ExecCluster, target: str
 ) -> None:
@@ -271,7 +270,7 @@ def test_a_deleted_service_whose_rules_remain_does_not_pass(
 
     result = kubectl_onenth(cluster, "explain", target)
 
-    assert re.search("node-1: the rules of a deleted|Service remain on node-1", result.stdout)
+    assert "node-1: the rules of a deleted" in result.stdout
     assert result.exit_code == 1
 
 

@@ -41,18 +41,15 @@ def test_untested_dns_settings_of_a_pod_get_at_most_a_note(
 
 
 @pytest.mark.parametrize(
-    ("name", "verdict", "status"),
+    ("name", "verdict"),
     [
-        ("db.example.com.", "an alias for db.example.com (not resolved); no connection was", 0),
-        ("web.shop.svc.cluster.local", "an alias for shop/web: the rules are up to date", 0),
-        ("wbe.shop.svc.cluster.local", "an alias for shop/wbe: there is no Service wbe", 1),
-        ("db.shop.svc.cluster.local", "leads to a loop or too many aliases", 1),
-        ("web.shop", "an alias for web.shop (not resolved)", 0),
-        ("192.0.2.7", "externalName is 192.0.2.7, which is not a valid DNS name", 0),
+        ("db.example.com.", "an alias for db.example.com (not resolved); no connection was"),
+        ("web.shop", "an alias for web.shop (not resolved)"),
+        ("192.0.2.7", "externalName is 192.0.2.7, which is not a valid DNS name"),
     ],
 )
-def test_an_external_name_service_fails_only_if_its_target_cannot_resolve(
-    cluster: ExecCluster, name: str, verdict: str, status: int
+def test_an_external_name_service_is_not_resolved_without_connect(
+    cluster: ExecCluster, name: str, verdict: str
 ) -> None:
     alias = objects.service("db", "10.96.0.9", namespace="shop")
     alias["spec"] = {"type": "ExternalName", "externalName": name}
@@ -60,4 +57,4 @@ def test_an_external_name_service_fails_only_if_its_target_cannot_resolve(
 
     result = kubectl_onenth(cluster, "explain", "svc/db")
 
-    assert (verdict in result.stdout.splitlines()[0], result.exit_code) == (True, status)
+    assert (verdict in result.stdout.splitlines()[0], result.exit_code) == (True, 0)

@@ -68,11 +68,6 @@ def test_name_that_resolves_to_the_wrong_ip_fails(shop: Shop) -> None:
     assert shop.explain(CONNECTING, *service()) == (verdict, 1)
 
 
-def test_following_an_alias_says_if_the_cluster_domain_is_assumed(shop: Shop) -> None:
-    shop.explain("svc/db", *service(), alias("web.shop.svc.cluster.local"))
-    assert "The result assumes that the cluster domain is cluster.local." in shop.lines
-
-
 def test_services_in_other_namespaces_need_not_be_readable(shop: Shop) -> None:
     shop.forbidden = {"kube-system/services"}
     assert shop.explain(f"svc/web {FROM_CLIENT}", *service())[1] == 0

@@ -123,7 +123,7 @@ def _read(rules: str) -> list[ProgrammedDestination]:
 
 def _is_requested(rule: ProgrammedDestination, request: NodeRequest) -> bool:
     keys = (destination.key for destination in request.destinations)
-    return rule.service.partition(":")[0] == request.service or any(
+    return any(
         address == rule.address and port in {0, rule.port} and protocol in {"", rule.protocol}
         for _, address, port, protocol in keys
     )

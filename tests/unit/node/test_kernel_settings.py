@@ -43,9 +43,7 @@ def _route_via_bridge(addresses: Iterable[str]) -> dict[str, str | None]:
 def test_full_conntrack_table_is_a_finding(count: int, limit: int, findings: int) -> None:
     name = "net/netfilter/nf_conntrack_"
     queries = fake_kernel({f"{name}count": count, f"{name}max": limit})
-    reported = check_kernel_settings(
-        queries, Family.V4, {"10.64.0.11"}, "203.0.113.7"
-    )
+    reported = check_kernel_settings(queries, Family.V4, {"10.64.0.11"}, "203.0.113.7")
     fix = "200, set with 'sysctl -w net/netfilter/nf_conntrack_max=200'"
     assert [finding.expected for finding in reported] == [fix] * findings
 

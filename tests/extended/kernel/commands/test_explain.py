@@ -79,7 +79,7 @@ def test_a_target_is_a_name_an_address_or_a_node_port(
 def test_an_unknown_target_fails_with_a_suggestion(node: Node, target: str) -> None:
     error = node.onenth("explain", target, status=1).stderr
 
-    assert "Did you mean default/web:http?" in " ".join(error.split())
+    assert f"no rules found for {target}. 'kubectl onenth explain'" in " ".join(error.split())
 
 
 def test_a_service_without_endpoints_fails(node: Node) -> None:

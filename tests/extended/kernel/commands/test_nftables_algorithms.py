@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.top.nftables import MovedSlots, Table, read_counters
+from agent.diagnostics.top.nftables import Table, read_counters
 from agent.modes.nftables.rules.map_numbers import PORTS_PER_MAP
 from agent.state.model import Algorithm
 from tests.support.netns.first_packets import Packet, Router
@@ -42,25 +42,6 @@ def listing(namespace: Namespace) -> Table:
 def connect(namespace: Namespace, count: int) -> None:
     with Router(namespace) as router:
         router.send([Packet("10.64.1.100", "10.96.0.1")] * count)
-
-
-def test_connection_counts_survive_slot_reassignment(namespace: Namespace) -> None:
-    """Connection counts are carried over when the Service scales from three to nine endpoints.
-
-    Scaling recreates the map elements, which resets their counters in the kernel.
-    """
-    updates = build_table(*web_objects(Algorithm.ROUND_ROBIN))
-    replace_ruleset(namespace, updates.rules.full_sync_commands())
-    connect(namespace, 30)
-    moved = MovedSlots()
-    read_counters(listing(namespace), moved)
-    commands = updates.put(*web_objects(Algorithm.ROUND_ROBIN, pods=9))
-    namespace.run(["nft", "-f", "-"], stdin="\n".join(commands))
-
-    (after,) = read_counters(listing(namespace), moved).chains.values()
-
-    assert "delete element ip onenth map-0-tcp-endpoints" in "".join(commands)
-    assert after.counters[:9] == (10, 10, 10, 0, 0, 0, 0, 0, 0)
 
 
 def table_using_second_map() -> TableUpdates:

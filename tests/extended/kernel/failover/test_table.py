@@ -21,8 +21,7 @@ import pytest
 import yaml
 from scapy.layers.inet import IP, TCP
 
-from agent.diagnostics.top.failover import read_refusals
-from agent.diagnostics.top.failover import Refusals
+from agent.diagnostics.top.failover import Refusals, read_refusals
 from agent.failover import elements, rules, sets
 from agent.failover.kernel.table import FailoverTable
 from agent.failover.kernel.writer import TableWriter
