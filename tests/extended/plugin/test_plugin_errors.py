@@ -15,12 +15,14 @@ import pytest
 from msgspec.structs import replace
 
 from agent import __version__
+from agent.node.findings import Finding, FindingKind
 from kubectl_onenth.api import agent_runner, pod_exec
 from kubectl_onenth.api.kubeconfig import load_context
 from kubectl_onenth.objects.nodes import NodeCommand
 from kubectl_onenth.reports.responses import CommandOutput
+from tests.support.fakes.dumps import rules_for, sample_store, saved
 from tests.support.fakes.exec_cluster import FakeNode, pod
-from tests.support.fakes.inspected_node import DROPPED
+from tests.support.fakes.inspected_node import DROPPED, InspectedNode
 from tests.support.objects import endpoint_slice
 from tests.support.plugin import (
     healthy_nodes,
@@ -309,6 +311,20 @@ def test_a_node_cannot_flood_the_screen(cluster: ExecCluster) -> None:
     cluster.reset([FakeNode("a", printing({"findings": [], "warnings": warnings}))])
 
     assert len(kubectl_onenth(cluster, "verify").stdout.splitlines()) <= 4 + 5 * 10
+
+
+def test_a_node_cannot_flood_the_output_of_explain(cluster: ExecCluster) -> None:
+    """The node reports hundreds of findings and stale endpoints, and very long texts."""
+    text = "word " * 1000
+    findings = [Finding(kind=FindingKind.ROUTE_MISSING, text=f"{n} {text}") for n in range(200)]
+    rules = saved(rules_for(sample_store(endpoints=[f"10.64.9.{n}" for n in range(1, 200)])))
+    fate = replace(DROPPED, text=text, rule=text)
+    hostile = InspectedNode(rules, firewall=lambda *_: fate, fields={"findings": findings})
+    cluster.reset([FakeNode("a", hostile)], *web_objects())
+
+    result = kubectl_onenth(cluster, "explain", "svc/web", "--connect")
+
+    assert (result.exit_code, len(result.stdout) < 10_000) == (1, True)
 
 
 @pytest.mark.parametrize(

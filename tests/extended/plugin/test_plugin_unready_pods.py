@@ -54,7 +54,7 @@ def test_the_first_line_says_why_no_pod_is_ready(shop: Shop, status: Object, sta
 
 def test_start_error_is_quoted_instead_of_pointing_to_an_empty_log(shop: Shop) -> None:
     """The first line has the end of containerd's long message, and a note has all of it."""
-    cause = 'exec: "ngnix": executable file not found in $PATH'
+    cause = 'exec: "webserver": executable file not found in $PATH'
     message = (
         "failed to create containerd task: failed to create shim task: OCI runtime create failed:"
         f" runc create failed: unable to start container process: {cause}: unknown"

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import json
 import socket
 import ssl
@@ -323,9 +322,15 @@ def _is_selected(obj: Object, request: web.Request) -> bool:
     return (
         obj["kind"] == _KINDS[request.match_info["resource"]]
         and request.match_info.get("namespace") in {None, metadata.get("namespace")}
-        and all(functools.reduce(dict.get, key.split("."), obj) == fields[key] for key in fields)
+        and all(_field(obj, path) == value for path, value in fields.items())
         and set(request.query.get("labelSelector", "").split(",")) <= {"", *labels}
     )
+
+
+def _field(value: Any, path: str) -> object:
+    for key in path.split("."):
+        value = value.get(key)
+    return value
 
 
 def _messages(output: CommandOutput, *, with_status: bool) -> list[bytes]:
