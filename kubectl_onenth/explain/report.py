@@ -169,10 +169,9 @@ def _result_without_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> st
         return f"{conclusions[0].text}; otherwise {success}"
     if not (facts.connect or facts.is_dns_only):  # kube-proxy's nodes weren't compared
         nodes = [name for name in nodes if evidence.reports[name].absence is None] or nodes
-    total = len(evidence.responses)
-    if facts.client.pod and len(nodes) == total < len(facts.nodes):
-        return f"{success} on {abbreviate_list(nodes)}"
-    return f"{success} on {format_node_count(nodes, total)}"
+    if facts.client.node in nodes:
+        return f"{success} on {facts.client.node}"
+    return f"{success} on {format_node_count(nodes, len(evidence.responses))}"
 
 
 def _success(facts: Facts) -> str:
@@ -186,7 +185,9 @@ def _success(facts: Facts) -> str:
     if any(each.fate.outcome in {Outcome.FORWARDED, Outcome.ACCEPTED} for each in probes):
         return "the rules let connections pass"
     has_rules = any(report.absence is None for report in evidence.reports.values())
-    return "the rules are up to date" if has_rules and not facts.is_dns_only else "nothing is wrong"
+    if has_rules and not facts.is_dns_only:
+        return "the rules are up to date"
+    return "the objects look right, but no rules were compared"
 
 
 def _groups(results: Iterable[tuple[str, tuple[str, bool]]]) -> list[NodeGroup]:

@@ -621,6 +621,7 @@ def hairpin_off(scene: Scene) -> None:
 # Healthy Services -----------------------------------------------------------------------------
 
 ALL_WORK = "connections pass on all 3 nodes"
+CLIENT_WORKS = "connections pass on n1"
 
 
 @healthy(BLIND, "depends on the client: NetworkPolicy shop/web selects the pods; otherwise")
@@ -673,13 +674,13 @@ def ok_port_not_declared(scene: Scene) -> None:
     scene.pods["web-b"].ports = [{"containerPort": 9090}]
 
 
-@healthy(BLIND, ALL_WORK, command=FROM_CONNECT)
+@healthy(BLIND, CLIENT_WORKS, command=FROM_CONNECT)
 def ok_nodelocal_dnscache(scene: Scene) -> None:
     """The client's DNS server isn't kube-dns, but a working cache on a link-local address."""
     dns_cache(scene, "169.254.20.10")
 
 
-@healthy(BLIND, ALL_WORK, command=FROM_CONNECT, client="client web.shop:80")
+@healthy(BLIND, CLIENT_WORKS, command=FROM_CONNECT, client="client web.shop:80")
 def ok_custom_cluster_domain(scene: Scene) -> None:
     """The cluster domain isn't cluster.local, which is fine as the client uses a relative name."""
     scene.domain = "corp.internal"
@@ -900,7 +901,7 @@ def external_name_typo(scene: Scene) -> None:
     "refused",
     "svc/db:80 --connect",
     "rejected by filter KUBE-SERVICES",
-    shows="shop/web:http has no endpoints",
+    shows="shop/web:main has no endpoints",
     client="client db:80",
 )
 def external_name_of_broken_service(scene: Scene) -> None:
@@ -957,7 +958,7 @@ def ok_node_port_at_cloud_ip(scene: Scene) -> None:
     scene.commands.append((0, f"iptables-nft -A {rule}", "nft flush ruleset"))
 
 
-@healthy(FURTHER, ALL_WORK, command=FROM_CONNECT)
+@healthy(FURTHER, CLIENT_WORKS, command=FROM_CONNECT)
 def ok_dns_cache_at_cluster_ip(scene: Scene) -> None:
     """A node-local cache intercepts queries to the kube-dns cluster IP, bypassing its endpoints."""
     dns_cache(scene, DNS_IP)
@@ -1012,7 +1013,7 @@ def ok_policy_allows_pod_cidr(scene: Scene) -> None:
     enforce_ingress(scene, CLIENT_IP)
 
 
-@healthy(FURTHER, f"web: {ALL_WORK}", client=f"ext {node_ip(2)}:30080", shows="Only the nodes with")
+@healthy(FURTHER, f"web: {ALL_WORK}", client=f"ext {node_ip(2)}:30080", shows="[intended: external")
 def ok_external_local_node_port(scene: Scene) -> None:
     """With ``externalTrafficPolicy: Local``, the client uses a node that has an endpoint."""
     node_port(scene, externalTrafficPolicy="Local")

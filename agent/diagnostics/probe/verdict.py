@@ -200,7 +200,7 @@ class Judge:
         place = f"after the {passed[-1].chain} hook" if passed else "in its first hook"
         if self._legacy_problem:
             return f"lost {place}, perhaps to a rule of iptables-legacy"
-        return f"lost {place}, although no rule dropped it"
+        return f"lost {place}, although no rule dropped it; check the routes"
 
     def _routing_problem(self, event: Event) -> str:
         """Ask the kernel why it wouldn't route an incoming packet. Returns "" if it would."""

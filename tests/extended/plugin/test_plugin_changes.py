@@ -173,7 +173,7 @@ def test_unanswered_query_to_a_deleted_dns_pod_is_not_reported(shop: Shop) -> No
 
     shop.answer = None
     shop.before_request = replace_server
-    assert shop.explain(CONNECTING, *service()) == CONNECTIONS_PASS
+    assert shop.explain(CONNECTING, *service()) == ("connections pass on node-1", 0)
 
 
 def test_problem_fixed_during_the_run_is_not_reported(shop: Shop) -> None:

@@ -319,9 +319,7 @@ def test_an_endpoint_node_without_an_agent_leaves_the_check_incomplete(
 
     result = kubectl_onenth(cluster, "explain", "svc/web", "--from=pod/client", "--connect")
 
-    assert result.stdout.startswith(
-        "shop/web: connections pass on 1 of 2 nodes; 1 node not checked"
-    )
+    assert result.stdout.startswith("shop/web: connections pass on node-1; 1 node not checked")
     assert result.exit_code == 2
 
 

@@ -14,7 +14,6 @@ from agent.diagnostics.probe.model import Fate, Origin, Outcome
 from tests.support.fakes.inspected_node import DENIED
 from tests.support.shop import (
     CONNECTING,
-    CONNECTIONS_PASS,
     FROM_CLIENT,
     Shop,
     accepts_only_from_own_node,
@@ -91,7 +90,7 @@ def test_a_pod_that_gets_through_passes_although_nodes_are_denied(shop: Shop) ->
     shop.connect = accepts_only_from_own_node
     shop.firewall = lambda probe, _: accepted if probe.source.origin is Origin.POD else DENIED
 
-    assert shop.explain(CONNECTING, *service(), policy({})) == CONNECTIONS_PASS
+    assert shop.explain(CONNECTING, *service(), policy({})) == ("connections pass on node-1", 0)
 
 
 def test_the_output_says_if_policies_are_forbidden(shop: Shop) -> None:

@@ -95,7 +95,7 @@ def test_explain_names_the_cause_first_and_suggests_only_the_right_fix(
 @pytest.mark.parametrize(
     ("client", "gets", "status", "verdict"),
     [
-        ("client", "works", 0, "connections pass on all 3 nodes"),
+        ("client", "works", 0, "connections pass on n1"),
         ("batch", "refused", 1, "denied by a NetworkPolicy, rejected by filter KUBE-POD-FW-WEB-"),
         ("", "", 0, "a network policy denies nodes, but may allow pods; otherwise"),
     ],

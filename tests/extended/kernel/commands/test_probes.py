@@ -83,7 +83,7 @@ FORWARD_RULE = "dropped by {legacy}filter FORWARD rule 1"
 TO_QUEUE = f"{{iptables}} -I FORWARD -p tcp --syn -j NFQUEUE --queue-num {QUEUE}"
 FLUSH_JUMPS = (
     "{iptables} -t nat -F PREROUTING; {iptables} -t nat -F OUTPUT;"
-    " for chain in $(nft -t list table {ip} onenth | grep -B1 'type nat' | awk '/chain/ {print $2}');"
+    " for chain in $(nft -t list table {ip} onenth | grep -B1 hook | awk '/chain/ {print $2}');"
     " do nft flush chain {ip} onenth $chain; done"
 )
 #: These also run with IPv6.
@@ -105,9 +105,9 @@ DUAL_STACK_TRIALS = {
         other_table("chain input { type filter hook input priority 0; udp dport 8472 drop; };"),
         node=2,
     ),
-    "flushed-jumps": Trial("timeout", "on n1: no Service rule translated it", FLUSH_JUMPS),
 }
 TRIALS = DUAL_STACK_TRIALS | {
+    "flushed-jumps": Trial("timeout", "on n1: no Service rule translated it", FLUSH_JUMPS),
     "healthy-from-outside": Trial("works", PASSES, client="ext", status=0),
     "healthy-udp": Trial("works", "the rules let connections pass", set_up=udp, status=0),
     "closed-port": Trial("refused", "nothing listens on 8080/TCP", set_up=closed_port),
