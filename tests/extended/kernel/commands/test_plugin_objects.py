@@ -123,3 +123,22 @@ def test_rules_for_a_port_that_the_service_no_longer_has_are_stale(
         output, status = explain(cluster, scene, target)
 
     assert ("the rules of a deleted Service or port remain" in output, status) == (True, 1), output
+
+
+@pytest.mark.parametrize(
+    ("mode", "algorithm"),
+    [("iptables", "round-robin"), ("nftables", "round-robin"), ("nftables", "source-hash")],
+)
+def test_healthy_nodes_form_a_single_group(
+    cluster: OverlayCluster, scene: Scene, mode: str, algorithm: str
+) -> None:
+    """Round-robin starts at a different endpoint on each node, which must not split the group."""
+    scene.mode = mode
+    scene.service["metadata"]["annotations"] = {"onenth.dev/algorithm": algorithm}
+
+    with cluster.running(scene):
+        result = kubectl_onenth(cluster.api, "explain", "svc/web")
+
+    (group,) = (line for line in result.stdout.splitlines() if "to each of" in line)
+    assert group.endswith(f"1/2 to each of 2 endpoints ({algorithm})")
+    assert result.exit_code == 0
