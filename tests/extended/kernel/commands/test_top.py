@@ -200,7 +200,7 @@ def test_top_ignores_old_unanswered_entries(node: Node) -> None:
         for port, ip in enumerate((first, second, third), 1):
             node.namespace.run(["conntrack", *entry.format(port, ip, 60).split()])
         with mock.patch(
-            "agent.diagnostics.top.meter.seconds_left",
+            "agent.kernel.conntrack.seconds_left",
             side_effect=_fake_seconds_left,
         ):
             shown = node.namespace.call(lambda: onenth("top", "--once", "--interval=0", "-4"))
