@@ -27,8 +27,7 @@ from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind, matching_ports
 from agent.diagnostics.top.reader import detect_reader
 from agent.errors import InspectionError
-from agent.kernel.interface_addresses import list_node_addresses
-from agent.kernel.route_table import list_routes
+from agent.kernel.interface_addresses import list_node_addresses, pod_interfaces
 from agent.kernel.routes import egress_interfaces
 from agent.nft.chain import MAX_COMMENT
 from agent.node.findings import Finding
@@ -163,12 +162,9 @@ def destination_of(family: Family, rule: ProgrammedDestination) -> Destination:
 
 
 def local_pods(family: Family, ips: Iterable[str]) -> set[str]:
-    """Return the IPs that belong to this node's pods, judging by the routes to them.
-
-    A pod is reached through an interface that leads to no gateway.
-    """
-    uplinks = {route.interface for route in list_routes(family) if route.gateway}
-    return {ip for ip, name in egress_interfaces(ips).items() if name not in {*uplinks, "lo", None}}
+    """Return the IPs that belong to this node's pods, judging by the routes to them."""
+    interfaces = pod_interfaces(family)
+    return {ip for ip, name in egress_interfaces(ips).items() if name in interfaces}
 
 
 def check_paths(
@@ -196,7 +192,7 @@ def check_paths(
 
     run = plan.Run(secrets.randbits(32))
     report, results = send(run, run.first(paths), None)
-    connections = list(report.connections)
+    connections, skipped = list(report.connections), report.probes.skipped
     failed = [connection.target for connection in connections if connection.has_failed]
     if failed or any(result.has_failed for result in results):
         run = plan.Run(secrets.randbits(32))
@@ -217,14 +213,15 @@ def check_paths(
         connections=connections,
         endpoints=len(endpoints),
         broken=[target for target in failed if is_from_node or target.endpoint in local],
-        skipped=[*report.probes.skipped, *plan.unprobed(paths)],
+        skipped=unique([*skipped, *report.probes.skipped, *plan.unprobed(paths)]),
     )
 
 
 def _is_fault(result: ProbeResult, client: Source | None, local: Collection[str]) -> bool:
     """Return whether a probe shows that clients fail. ``local`` has this node's endpoints."""
     fate, origin = result.fate, result.probe.source.origin
-    if not result.has_failed or fate.depends_on_source:
+    is_meant_for_others = fate.is_intended and result.probe.source.is_made_up
+    if not result.has_failed or fate.depends_on_source or is_meant_for_others:
         return False
     if client and client.origin is origin:
         return True

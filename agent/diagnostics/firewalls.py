@@ -6,7 +6,7 @@ import ipaddress
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.explain import check_paths, destination_of, local_pods
-from agent.diagnostics.probe.model import MAX_ENDPOINTS, Origin, Source
+from agent.diagnostics.probe.model import MAX_ENDPOINTS, Origin, Outcome, Source
 from agent.diagnostics.probe.plan import Path, sample_endpoints
 from agent.diagnostics.programmed import Absence
 from agent.diagnostics.target import ConnectTarget, Destination
@@ -34,7 +34,7 @@ _MAX_ROUTE_LOOKUPS = 5000
 
 
 def add_probes(report: Verification, config: Config, runner: Runner) -> None:
-    """Add a finding for each rule or route on this node that stops probes.
+    """Add a finding for each rule on this node that stops probes.
 
     Other failures only become warnings. They may be due to a policy or to one broken Service.
 
@@ -60,9 +60,9 @@ def add_probes(report: Verification, config: Config, runner: Runner) -> None:
         failures = [each for each in traffic.probes if each.has_failed]
         failures = [each for each in failures if not (each.fate.is_policy or each.fate.is_intended)]
         for text, probes in group_by(failures, lambda each: each.fate.text).items():
-            if faults := [
-                each for each in probes if each in traffic.faults and each.fate.has_cause
-            ]:
+            # A loss may be due to one endpoint, such as a stale one behind a blackhole route.
+            is_rule = probes[0].fate.outcome in {Outcome.STOPPED, Outcome.UNTRANSLATED}
+            if is_rule and (faults := [each for each in probes if each in traffic.faults]):
                 report.findings.append(_finding(family, faults))
             else:
                 hint = "'kubectl onenth explain --connect' can tell why"

@@ -23,9 +23,16 @@ from pyroute2.netlink.rtnl import RTM_GETLINK, RTM_NEWLINK
 from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
 from agent.errors import KernelError, error_from_errno
-from agent.kernel.netlink import HEADER_SIZE, NetlinkSocket, attribute, messages, values
+from agent.kernel.netlink import (
+    ATTRIBUTES_OFFSET,
+    HEADER_SIZE,
+    NetlinkSocket,
+    attribute,
+    messages,
+    values,
+)
 from agent.kernel.pyroute2_query import as_text, query
-from agent.kernel.route_table import read_routes
+from agent.kernel.route_table import list_routes, read_routes
 from agent.state.addresses import canonical_addresses
 from agent.state.model import Family, Route
 
@@ -45,6 +52,11 @@ _ANY_INTERFACE = bytes(4)
 _IFA_ADDRESS = 1
 _IFA_LOCAL = 2
 _IFA_TARGET_NETNSID = 10
+#: The rest of ``struct ifinfomsg`` in a request for all links (``linux/rtnetlink.h``).
+_ANY_LINK = bytes(12)
+_IFLA_IFNAME, _IFLA_LINKINFO, _IFLA_INFO_KIND = 3, 18, 1
+#: The link types that CNI plugins use to connect pods.
+_POD_KINDS = {b"veth\0", b"bridge\0", b"netkit\0", b"openvswitch\0"}
 
 
 class InterfaceAddress(NamedTuple):
@@ -114,6 +126,23 @@ def list_node_addresses() -> list[InterfaceAddress]:
 def node_cidrs() -> tuple[str, ...]:
     """Return the result of ``list_node_addresses`` as sorted CIDRs, such as ``192.0.2.7/24``."""
     return tuple(sorted({address.cidr for address in list_node_addresses()}))
+
+
+def pod_interfaces(family: Family) -> set[str]:
+    """Return the names of the veths and bridges that lead to no gateway, and so to local pods.
+
+    Raises:
+        KernelError: The netlink request failed.
+    """
+    with NetlinkSocket(socket.NETLINK_ROUTE) as channel:
+        dump = channel.dump_despite_changes("listing links", 0, RTM_GETLINK, _ANY_LINK)
+    links = (values(message, ATTRIBUTES_OFFSET + len(_ANY_LINK)) for message in messages(dump))
+    names = {
+        as_text(link[_IFLA_IFNAME].rstrip(b"\0"))
+        for link in links
+        if values(link.get(_IFLA_LINKINFO, b""), 0).get(_IFLA_INFO_KIND) in _POD_KINDS
+    }
+    return names - {route.interface for route in list_routes(family) if route.gateway}
 
 
 def pod_networks(bridge: str) -> set[str]:

@@ -176,7 +176,8 @@ def repeated(
         was_lost = result.fate.outcome is Outcome.STOPPED and result.place in lossy
         if result.has_failed and (was_lost or not earlier.isdisjoint(subjects)):
             control = controls.get((result.node, result.probe.destination), result.fate)
-            depends = result.probe.source.is_made_up and control.outcome is Outcome.ACCEPTED
+            has_passed = control.outcome in {Outcome.ACCEPTED, Outcome.FORWARDED}
+            depends = result.probe.source.is_made_up and has_passed
             results.append(replace(result, fate=replace(result.fate, depends_on_source=depends)))
     return results
 

@@ -21,8 +21,7 @@ from agent.diagnostics.probe.trace import DROP, TraceSocket
 from agent.diagnostics.probe.verdict import Judge
 from agent.errors import KernelError, LeftoverError, RestoreError
 from agent.failover.packets import SYN
-from agent.kernel.interface_addresses import list_node_addresses
-from agent.kernel.route_table import list_routes
+from agent.kernel.interface_addresses import list_node_addresses, pod_interfaces
 from agent.kernel.routes import egress_interfaces, source_ip_for
 from agent.nft.runner import NftRunner
 from agent.node.probe_leftovers import list_scratch_interfaces
@@ -50,6 +49,7 @@ _SOURCE_PORTS = range(61000, 65536)
 #: Limits on what is kept of the trace. Anyone who guesses a run's number can add to it.
 _MAX_JOURNEYS = 2000
 _MAX_EVENTS = 500
+_LOOPBACK = 1  # its interface index
 
 
 class _Packet(NamedTuple):
@@ -75,7 +75,7 @@ class _Journeys:
         self.replies: dict[int, list[Event]] = defaultdict(list)
         self.tunnels: dict[packets.Headers, list[Event]] = defaultdict(list)
         #: The sequence numbers of the probes that nothing more can happen to.
-        self.finished: set[int] = set()
+        self.finished: set[int | None] = set()
 
     def add(self, event: Event) -> None:
         headers = event.headers
@@ -83,16 +83,19 @@ class _Journeys:
             return
         if headers.sequence is None:
             journey = self.tunnels[headers]
-        elif headers.sequence & RUN_MASK != self._run:
-            return
-        else:
+        elif headers.sequence & RUN_MASK == self._run:
             journey = (self.replies if headers.is_reply else self.requests)[headers.sequence]
-            has_passed = event.table == TRACE_TABLE and event.chain in {"input", "postrouting"}
-            expects_reply = headers.flags and not headers.is_reply
-            if event.verdict == DROP or (has_passed and not expects_reply):
-                self.finished.add(headers.sequence)
-        journey.append(event)
-        del journey[:-_MAX_EVENTS]
+        else:
+            return
+        # Bridge and egress chains come after the last checkpoint, and only matter if they drop.
+        is_late_drop = event.family in {"bridge", "netdev"} and event.verdict == DROP
+        if is_late_drop or not (journey and _is_final(journey[-1])):
+            journey.append(event)
+            del journey[:-_MAX_EVENTS]
+
+        expects_reply = headers.flags and not headers.is_reply
+        if event.verdict == DROP or (_is_final(event) and not expects_reply):
+            self.finished.add(headers.sequence)
 
     def collect(self, trace: TraceSocket, seconds: float, until: set[int] | None = None) -> None:
         """Add events for ``seconds``, or only until the probes in ``until`` have finished."""
@@ -102,6 +105,12 @@ class _Journeys:
                 self.add(event)
             if time.monotonic() >= deadline or (until is not None and until <= self.finished):
                 return
+
+
+def _is_final(event: Event) -> bool:
+    """Return whether a packet's journey ends here. Later events belong to another packet."""
+    has_left = event.chain == "input" or (event.chain == "postrouting" and event.oif != _LOOPBACK)
+    return event.verdict == DROP or (event.table == TRACE_TABLE and has_left)
 
 
 def send_probes(
@@ -120,10 +129,9 @@ def send_probes(
     try:
         list_scratch_interfaces().remove()
         with contextlib.ExitStack() as stack:
-            report = _Prober(runner, run, stack).probe(probes, delay, listen=listen)
+            return _Prober(runner, run, stack).probe(probes, delay, listen=listen)
     except (KernelError, LeftoverError, OSError, RestoreError) as error:
         return ProbeReport(skipped=(f"No probes were traced: {error}.",))
-    return report
 
 
 class _Prober:
@@ -230,8 +238,8 @@ class _Prober:
                 for probe, ip, port, _ in prepared
                 if probe.source.origin is Origin.OUTSIDE and probe.destination.family is family
             ]
-            exits = _exits(family, {forgery.ip for forgery in forgeries}) if forgeries else ()
-            script += trace_script(family, self._run, seconds, forgeries, exits)
+            inside = _inside(family, {forgery.ip for forgery in forgeries}) if forgeries else ()
+            script += trace_script(family, self._run, seconds, forgeries, inside)
         NftRunner(self._runner).write(script, table=TRACE_TABLE)
 
     def _exchange(self, trace: TraceSocket, prepared: Sequence[_Packet]) -> None:
@@ -252,8 +260,7 @@ class _Prober:
                 packet.transmit(packets.RST, offset=1)
 
 
-def _exits(family: Family, outside_ips: Iterable[str]) -> list[int]:
-    """Return the indexes of the interfaces that lead to a gateway or to one of the IPs."""
-    names = {route.interface for route in list_routes(family) if route.gateway}
-    names.update(filter(None, egress_interfaces(outside_ips).values()))
+def _inside(family: Family, outside_ips: Iterable[str]) -> list[int]:
+    """Return the indexes of the interfaces that lead only to this node and its pods."""
+    names = {"lo", *pod_interfaces(family)} - set(egress_interfaces(outside_ips).values())
     return [index for index, name in socket.if_nameindex() if name in names]

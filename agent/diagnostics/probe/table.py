@@ -45,7 +45,7 @@ class Forgery(NamedTuple):
 
 
 def trace_script(
-    family: Family, run: int, seconds: int, forgeries: Collection[Forgery], exits: Iterable[int]
+    family: Family, run: int, seconds: int, forgeries: Collection[Forgery], inside: Iterable[int]
 ) -> str:
     """Return an nft script that creates the table if needed, and traces a run for ``seconds``.
 
@@ -54,8 +54,8 @@ def trace_script(
         run: The bits that the run's sequence numbers have in common.
         seconds: How long to trace.
         forgeries: The probes in this IP family whose replies must be dropped.
-        exits: The indexes of the interfaces that lead to other hosts. A probe that still has a
-            forged source is dropped there, because another host would reply to that address.
+        inside: The indexes of the interfaces that lead to local pods. A probe that still has a
+            forged source is dropped on any other, because another host would reply to that address.
     """
     table = f"{family.nft_name} {TRACE_TABLE}"
     ip = family.nft_name
@@ -64,7 +64,7 @@ def trace_script(
         f"add set {table} runs {{ typeof tcp sequence; flags timeout; }}",
         f"add set {table} forged {{ typeof {ip} saddr . tcp sequence; flags timeout; }}",
         f"add set {table} forged-udp {{ typeof {ip} saddr . udp sport; flags timeout; }}",
-        f"add set {table} exits {{ typeof meta oif; }}",
+        f"add set {table} inside {{ typeof meta oif; }}",
     ]
     chains = _chains(family)
     lines += [f"add chain {table} {name} {{ {hook} }}" for name, (hook, _) in chains.items()]
@@ -79,8 +79,8 @@ def trace_script(
         if protocol == "udp":
             elements.append(("forged-udp", f"{address} . {port} timeout {_FORGED_UDP_SECONDS}s"))
     if forgeries:
-        lines.append(f"flush set {table} exits")
-        elements += [("exits", str(index)) for index in exits]
+        lines.append(f"flush set {table} inside")
+        elements += [("inside", str(index)) for index in inside]
     lines += [f"add element {table} {name} {{ {element} }}" for name, element in elements]
     return "\n".join(lines) + "\n"
 
@@ -121,6 +121,6 @@ def _forgery_rules(family: Family) -> list[str]:
         f"{ip} daddr . udp dport @forged-udp drop",
         f"meta l4proto {icmp} {ip} daddr . @th,{8 * (quoted + 4)},32 @forged drop",
         f"meta l4proto {icmp} {ip} daddr . @th,{8 * (quoted + 8)},32 @forged drop",
-        f"tcp flags & (syn | rst) != 0 {ip} saddr . tcp sequence @forged meta oif @exits drop",
-        f"{ip} saddr . udp sport @forged-udp meta oif @exits drop",
+        f"tcp flags & (syn | rst) != 0 {ip} saddr . tcp sequence @forged meta oif != @inside drop",
+        f"{ip} saddr . udp sport @forged-udp meta oif != @inside drop",
     ]

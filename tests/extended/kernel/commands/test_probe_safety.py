@@ -137,6 +137,33 @@ def test_nothing_from_or_to_a_forged_address_leaves_the_node(
     assert packets == []
 
 
+def test_a_forged_probe_does_not_leave_through_a_tunnel_without_a_gateway(node: Node) -> None:
+    """Some overlays, such as flannel's WireGuard backend, route to remote pods by device only."""
+    script = (
+        "ip link add tun type vxlan id 1 remote 192.168.0.3 dstport 8472; ip link set tun up;"
+        " ip route add 10.64.1.0/24 dev tun"
+    )
+    node.namespace.run(["sh", "-ec", script])
+
+    output, _ = run_with(node, (), "explain", "10.64.1.11:8080", "--connect", "--from=outside")
+
+    assert "not followed further" in output
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "bridge other { chain out { type filter hook output priority 0; }; }",
+        "netdev other { chain out { type filter hook egress device cbr0 priority 0; }; }",
+    ],
+    ids=["bridge", "egress"],
+)
+def test_a_chain_after_postrouting_is_not_a_loss(node: Node, table: str) -> None:
+    node.namespace.run(["nft", f"table {table}"])
+
+    assert run_with(node, (), *EXPLAIN)[1] == 0
+
+
 def test_a_udp_reply_to_a_forged_address_stays_on_the_node(node: Node) -> None:
     """The pod's echo server answers the probe."""
     iptables(node, f"-I FORWARD -d {FORGED} -p udp")
