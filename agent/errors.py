@@ -104,14 +104,6 @@ class ReadError(Exception):
     """The kernel's rules could not be read."""
 
 
-class DumpTimeoutError(ReadError):
-    """A table's dump timed out, and won't be tried again before the monotonic time ``retry_at``."""
-
-    def __init__(self, message: str, retry_at: float) -> None:
-        super().__init__(message)
-        self.retry_at = retry_at
-
-
 class UnsupportedFamilyError(ReadError):
     """There are no rules to read: the node doesn't support this IP family or iptables backend."""
 

@@ -143,6 +143,8 @@ def _family_lines(family: FamilyStatus) -> Iterator[str]:
     if family.failures:
         yield from _field("  failing", f"{pluralize(family.failures, 'sync')} in a row")
         yield from _field("  error", family.sync_error)
+    if family.check_error:
+        yield from _field("  cannot check", family.check_error)
     if family.ignored:
         yield from _field("  remedy", family_remedy(family.family))
     if family.contested:

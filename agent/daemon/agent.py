@@ -16,7 +16,6 @@ import gc
 import os
 import platform
 import queue
-import random
 import threading
 import time
 from typing import TYPE_CHECKING
@@ -366,9 +365,7 @@ class _Agent:
         return FamilySync(
             name=family,
             syncer=syncer,
-            scheduler=SyncScheduler(
-                periods, time.monotonic, random.random, cpu_seconds_with_children
-            ),
+            scheduler=SyncScheduler(periods, time.monotonic, cpu_seconds_with_children),
             triggers=PendingTriggerTimes(time.time()),
             takeover=Takeover(list_leftovers(config, family, runner)),
             failover=config.failover_level,

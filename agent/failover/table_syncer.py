@@ -10,8 +10,8 @@ it. A *Service sync* is an update of the Services' own rules, which are in anoth
 
 **Service syncs never wait for the table to be rewritten.** nft writes the rules in the background.
 The main loop only writes set elements, and splits long tasks into short steps. If a write
-fails, we report the error and rewrite the whole table, with backoff. The backoff also grows while
-another program keeps modifying the table, but only in proportion to the time that a rewrite takes.
+fails, we report the error and rewrite the whole table, after the same ``RecoveryBackoff`` as for
+Service syncs. Only if nft itself keeps failing, as on an unsuitable kernel, does the delay grow.
 
 **An alternate is always an endpoint that the Service's own rules could select.** It is deleted
 before the sync that removes the endpoint, and added only after a sync has succeeded. If the table's
@@ -34,8 +34,7 @@ from agent.nft.chain import comment_of
 from agent.state.model import FailoverLevel
 from agent.sync.events import AuditFailed, FailoverChecked, FailoverSetsChecked
 from agent.sync.family_syncer import Drift
-from agent.sync.foreign_changes import LossRecovery
-from agent.sync.scheduler import max_repair_delay
+from agent.sync.scheduler import RecoveryBackoff
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -50,11 +49,9 @@ _POLL_SECONDS = 0.25
 #: How often to check for set overflows, and how long a set is reported as full after one.
 _OVERFLOW_CHECK_SECONDS = 5.0
 _FULL_SECONDS = 60.0
-#: Bounds of the delay between table rewrites, which doubles with each consecutive rewrite.
+#: Bounds of the delay after a failed rewrite, which doubles each time that nft fails.
 _MIN_BACKOFF_SECONDS = 0.5
 _MAX_BACKOFF_SECONDS = 60.0
-#: The backoff is reset if the table stays intact for this long.
-_BACKOFF_RESET_SECONDS = 10.0
 
 
 class TableKernel(ElementKernel, Protocol):
@@ -136,14 +133,15 @@ class TableSyncer:
         self._missing = (
             {Feature.RAW_SOCKETS} if needs_raw_sockets and not has_raw_sockets else set()
         )
-        self._recovery = LossRecovery()
+        self._needs_comparison = False  # notifications were lost
         self._drift: str | None = None
         self._overflows: Mapping[str, int] = {}
         self._full_until: dict[str, float] = {}  # set name -> when to stop reporting it as full
         self._check_overflows_at = -math.inf
-        self._writes = 0  # consecutive table rewrites; drives the backoff
+        self._backoff = RecoveryBackoff(clock)
+        self._failures = 0  # since nft last succeeded
         self._started_at = -math.inf  # when the last rewrite began
-        self._written_at = self._write_at = self._check_at = self._audit_at = -math.inf
+        self._write_at = self._check_at = self._audit_at = -math.inf
 
     @property
     def can_reset(self) -> bool:
@@ -249,7 +247,7 @@ class TableSyncer:
         self._check_at = now + _POLL_SECONDS
 
         changes = self._kernel.take_changes()
-        self._recovery.is_needed |= changes.is_incomplete
+        self._needs_comparison |= changes.is_incomplete
         if changes.tables or (changes.is_incomplete and self._rule_drift()):
             self.invalidate("table changed")
         elif now >= self._audit_at:
@@ -257,10 +255,10 @@ class TableSyncer:
             # The node's conntrack timeouts are copied into the table, and send no notifications.
             if self._kernel.timeouts() != self._timeouts:
                 self.invalidate("conntrack timeouts changed")
-            elif self._recovery.take_due():
+            elif self._needs_comparison:
                 if self.find_drift():
                     self.invalidate("table changed")
-                self._recovery.is_needed = False
+                self._needs_comparison = False
 
     def _rule_drift(self) -> list[Drift]:
         """Compare the rules by their comments, as the rest of a rule varies with nft's version."""
@@ -280,9 +278,8 @@ class TableSyncer:
         """Schedule a rewrite of the whole table. ``drift`` is the reason to log."""
         self._forget_table()
         self._drift = drift
-        if self._clock() - self._written_at >= _BACKOFF_RESET_SECONDS:
-            self._writes = 0
-            self._write_at = self._clock()
+        if not self._failures:
+            self._write_at = self._backoff.next_at()
 
     def _forget_table(self) -> None:
         self.is_intact = self._is_writing = False
@@ -321,15 +318,14 @@ class TableSyncer:
         self._report(FailoverChecked(self._kernel.family, error, self._drift, limitation or None))
         self._drift = None
 
-        self._written_at = self._clock()
-        self._audit_at = self._written_at + self._audit_period
-        delay = backoff_delay(
-            self._writes, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
-        )
-        if error is None:
-            delay = min(delay, max_repair_delay(self._written_at - self._started_at))
-        self._write_at = self._written_at + delay
-        self._writes += 1
+        now = self._clock()
+        self._audit_at = now + self._audit_period
+        self._backoff.record(now - self._started_at)
+        if error:
+            self._write_at = now + backoff_delay(
+                self._failures, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
+            )
+            self._failures += 1
 
     def _continue_writing(self) -> bool:
         """Do the next step of writing the whole table. Return whether the table is complete."""
@@ -350,12 +346,14 @@ class TableSyncer:
             if not self._is_replaced():
                 return False
             self.is_intact = True
+            self._has_unknown_alternates = False
+            self._failures = 0
             self._elements.fill_new_table()
         self._elements.write_pending()
         return not self._elements.has_pending
 
     def _start_replace(self) -> None:
-        self._recovery.is_needed = False
+        self._needs_comparison = False
         self._timeouts = self._kernel.timeouts()
         commands = rules.replace_table(
             self._kernel.family,

@@ -116,6 +116,7 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     overdue: bool = False  # a change has been pending long enough to fail the health checks
     failures: int = 0  # failed syncs since the last successful one
     sync_error: str = ""  # why the last sync failed; empty if it succeeded
+    check_error: str = ""  # why the rules couldn't be checked for drift in the last audit period
     ignored: bool = False  # syncs are failing, but harmlessly: the family has no Services
     contested: bool = False  # another program keeps changing onenth's rules
     quarantined: tuple[QuarantinedService, ...] = ()
@@ -337,6 +338,8 @@ def _family_problem(families: Sequence[FamilyStatus]) -> str:
         problem = "Kernel settings or missing routes affect connections"
     elif any(family.quarantined for family in families):
         problem = "The kernel rejected the rules of some Services"
+    elif any(family.check_error for family in families):
+        problem = "Some rules cannot be checked: changes by other programs may go unnoticed"
     elif any(family.oversized for family in families):
         problem = "Some Services are too large and only partially served"
     else:

@@ -1,9 +1,9 @@
 """The agent's own health endpoints, and the health check node ports of Services.
 
 Health is tracked separately for IPv4 and IPv6. An IP family is healthy unless a change has been
-waiting too long for a *sync*, an update of the kernel's rules. An idle cluster therefore stays
-healthy, while failing or stuck syncs eventually fail the check. Sync failures in a family with no
-Services are ignored, as they affect no traffic.
+waiting too long for a *sync*, an update of the kernel's rules, or a sync has failed to undo another
+program's changes to them. An idle cluster therefore stays healthy. Sync failures in a family with
+no Services are ignored, as they affect no traffic.
 
 - ``/healthz`` tells load balancers whether to send traffic to this node, so it fails if an IP
   family is unhealthy, if the node has no Service rules, and while the Node is being deleted.
@@ -66,6 +66,7 @@ class FamilyHealth:
     is_contested: bool = False  # another proxy writes rules on this node
     has_services: bool = True
     is_failing: bool = False  # the last sync failed
+    has_drift: bool = False  # another program has changed the rules since the last successful sync
     has_quarantined: bool = False  # the kernel rejected the rules of at least one Service
 
     @property
@@ -136,6 +137,8 @@ class HealthState:
                 self._sync_requested(event)
             case events.Synced():
                 self._synced(event)
+            case events.Audited(family, differences) if differences:
+                self.families[family].has_drift = True
             case events.SyncFailed(family):
                 self.families[family].is_failing = True
             case events.ConflictChanged(family, ongoing):
@@ -185,7 +188,7 @@ class HealthState:
                 self.step()  # or the agent would be ready while other Services' health checks fail
         health.updated_at = self.wall()
         health.is_synced = True
-        health.is_failing = False
+        health.is_failing = health.has_drift = False
         health.pending_since = None
 
     @property
@@ -207,12 +210,14 @@ class HealthState:
         return self.has_rules and not self.overdue_families() and not self._is_hung()
 
     def overdue_families(self) -> set[Family]:
-        """Return the families in which a change has been pending for too long."""
+        """Return the families in which a change has been pending too long, or a repair failed."""
         limit = self.monotonic() - self._timeout
-        pending = {
-            family: health.pending_since for family, health in self._relevant_families().items()
+        return {
+            family
+            for family, health in self._relevant_families().items()
+            if ((since := health.pending_since) is not None and since <= limit)
+            or (health.has_drift and health.is_failing)
         }
-        return {family for family, since in pending.items() if since is not None and since <= limit}
 
     def last_queued(self, family: Family) -> float:
         """Return the Unix time of a family's last sync request, or now if it is waiting for a sync.

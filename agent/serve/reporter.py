@@ -54,6 +54,9 @@ log = logs.get()
 _MAX_DIFFERENCES = 10
 #: Number of recent log entries kept for the status.
 _MAX_EVENTS = 30
+#: Failed syncs are retried every second or so. After the first few, only every Nth one is logged.
+_FIRST_FAILURES_LOGGED = 5
+_FAILURES_PER_LOG_LINE = 30
 
 
 @dataclass
@@ -63,6 +66,7 @@ class _FamilyState:
     status: FamilyStatus
     reasons: Counter[str] = field(default_factory=Counter)  # why the next sync is needed
     takeover_error: str = ""  # the last error logged about removing kube-proxy's leftover rules
+    has_failed_check: bool = False  # since the last audit that succeeded
     size_limit_logged: bool = False  # the "transaction too large" warning has been logged
 
 
@@ -315,7 +319,7 @@ class Reporter:
         """Report what the kernel rejected in an otherwise successful sync.
 
         It may have rejected some Services' rules, a repair, the tree layout, or the deletion of
-        unused chains, or a dump may have timed out.
+        unused chains, or a dump may have failed.
         """
         for key, entry in outcome.quarantined.items():
             if entry.rejections > 1:
@@ -336,40 +340,48 @@ class Reporter:
     def _sync_failed(self, event: events.SyncFailed) -> None:
         error = event.error
         family = event.family
+        self.metrics.measure_duration(family, event.seconds, full=event.full)
+        self.metrics.measure_failure(event)
+        state = self._families[family]
+        why = self._sync_reasons(family)
+        state.reasons["last sync failed"] += 1
+        state.status.sync_error = str(error)[:MAX_ERROR_CHARS]
+        state.status.failures = failures = state.status.failures + 1
+        has_services = self.health.families[family].has_services
+        if has_services and family in self.health.overdue_families():
+            note = f"{family.value} rules have been out of date for too long: {error}"
+            self.create_event(NodeEvent("RulesOutOfDate", "Sync", note))
+        if failures > _FIRST_FAILURES_LOGGED and failures % _FAILURES_PER_LOG_LINE:
+            return
+
         details = {"error_kind": "unreadable"}
         if isinstance(error, RestoreError):
             details = {"error_kind": error.kind.value, "table": error.table, "rule": error.rule}
             details["service"] = str(error.service or "")
-        has_services = self.health.families[family].has_services
         if not has_services:
             details["effect"] = f"none while no Service has an {family.value} address"
             details["remedy"] = family_remedy(family.value)
 
-        self.metrics.measure_duration(family, event.seconds, full=event.full)
         self._record(
             log.error if has_services else log.warning,
             "sync failed",
             family=family.value,
             full=event.full,
-            why=self._sync_reasons(family),
-            error=str(error)[:MAX_ERROR_CHARS],
+            why=why,
+            error=state.status.sync_error,
             seconds=round(event.seconds, 4),
             retry_seconds=round(event.retry_seconds, 2),
             **{name: value for name, value in details.items() if value},
         )
 
-        self.metrics.measure_failure(event)
-        self._families[family].status.failures += 1
-        self._families[family].status.sync_error = str(error)[:MAX_ERROR_CHARS]
-        self._families[family].reasons["last sync failed"] += 1
-        if has_services and family in self.health.overdue_families():
-            note = f"{family.value} rules have been out of date for too long: {error}"
-            self.create_event(NodeEvent("RulesOutOfDate", "Sync", note))
-
     def _sync_reasons(self, family: Family) -> list[str]:
         """List what triggered a sync, most frequent first, such as ``Service changed (3)``."""
-        is_retry = bool(self._families[family].status.quarantined)
-        default = "retry of quarantined Services" if is_retry else "retry of an incomplete sync"
+        status = self._families[family].status
+        default = "retry of an incomplete sync"
+        if status.quarantined:
+            default = "retry of quarantined Services"
+        elif status.check_error:
+            default = "rules could not be checked"
         reasons = self._families[family].reasons.most_common() or [(default, 1)]
         return [f"{reason} ({count})" if count > 1 else reason for reason, count in reasons]
 
@@ -420,14 +432,19 @@ class Reporter:
     def _audited(self, event: events.Audited) -> None:
         family = event.family.value
         count = len(event.differences)
-        self._families[event.family].status.last_audit = rfc3339(self.health.wall())
+        state = self._families[event.family]
+        state.status.last_audit = rfc3339(self.health.wall())
+        # One success doesn't clear the error, which may be about other chains or about failover.
+        if not state.has_failed_check:
+            state.status.check_error = ""
+        state.has_failed_check = False
         result = "different" if count else "same"
         self.metrics.audit_rounds.labels(family, result).inc()
         self.metrics.audit_differences.labels(family).inc(count)
         if not count:
             return
 
-        self._families[event.family].reasons["rules were modified externally"] += 1
+        state.reasons["rules were modified externally"] += 1
         first = []
         for drift in event.differences[:_MAX_DIFFERENCES]:
             place = f"{drift.table} {drift.chain}" if drift.chain else drift.table
@@ -449,7 +466,11 @@ class Reporter:
         family = event.family.value
         error = str(event.error)[:MAX_ERROR_CHARS]
         self.metrics.audit_rounds.labels(family, "failed").inc()
-        self._record(log.warning, "cannot read rules", family=family, error=error)
+        state = self._families[event.family]
+        if not state.has_failed_check:
+            self._record(log.warning, "cannot read rules", family=family, error=error)
+        state.has_failed_check = True
+        state.status.check_error = error
 
     @_report.register
     def _conflict_changed(self, event: events.ConflictChanged) -> None:

@@ -24,7 +24,6 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from agent.backoff import backoff_delay
 from agent.cluster.objects import (
     REQUIRED_KINDS,
     EndpointSlice,
@@ -77,8 +76,6 @@ if TYPE_CHECKING:
 STEP_PERIOD = 0.5
 #: Minimum interval between polls for such changes, in seconds, however often ``step`` is called.
 _MIN_POLL_INTERVAL_SECONDS = 0.25
-#: The longest backoff after failed polls. It is short, because a flush goes unnoticed that long.
-_MAX_POLL_BACKOFF_SECONDS = 4.0
 
 
 class SourceFailedError(Exception):
@@ -112,7 +109,8 @@ class FamilySync:
     reported_ips: Sequence[str] | None = None
     #: When to next poll for rule changes made by other programs, in monotonic time.
     next_poll_at: float = 0.0
-    failed_polls: int = 0  # since the last successful one
+    #: Whether a check has failed, and no periodic audit or full sync has made up for it yet.
+    has_failed_check: bool = False
     #: Whether at least one sync has succeeded.
     is_synced: bool = False
     #: Whether ``NodeConfigChanged`` has been reported at least once.
@@ -423,7 +421,7 @@ class Controller:
             if family.scheduler.audit_at <= self.clock():
                 self._audit(family)
             if family.next_poll_at <= self.clock() and family.can_poll:
-                self._audit_changes(family)
+                self._check(family, is_periodic=False)
             if family.scheduler.sync_at() <= self.clock():
                 self._sync(family)
 
@@ -432,64 +430,53 @@ class Controller:
     def _audit(self, family: FamilySync) -> None:
         """Run the periodic audit: refresh the node config, and look for drift and other proxies."""
         family.scheduler.audited()
-        is_repair_pending = family.scheduler.is_repair_pending
-        if family.syncer.needs_full and not is_repair_pending:
-            return  # The next sync is a full sync, which repairs any drift anyway.
-        self._update_node_configs()
+        self._update_node_configs()  # an outdated config can be why syncs are failing
+        if family.can_poll:
+            self._check(family, is_periodic=True)
+        if family.is_synced:
+            self._update_conflict(family)
 
-        # While a repair is pending, comparing the rules would only find the same drift again.
-        drift: list[Drift] = []
-        if not is_repair_pending:
-            started = self.clock()
-            try:
-                drift = family.syncer.audit()
-            except ReadError as error:
-                self.report(events.AuditFailed(family.name, error))
-                return
-            self.report(events.Audited(family.name, drift, self.clock() - started))
+    def _check(self, family: FamilySync, *, is_periodic: bool) -> None:
+        """Look for drift and have it repaired. A poll only covers what others have touched.
 
-        self._update_conflict(family, has_drift=bool(drift))
-        if drift:
-            self._request_repair(family, drift)
-        elif family.syncer.needs_full and not is_repair_pending:
-            self._request_sync({family.name})
-
-    def _audit_changes(self, family: FamilySync) -> None:
-        """Check for drift in any rules that other programs have touched since the last poll."""
+        If checks are still failing at a periodic audit, a full sync takes their place. Either that
+        restores whatever they missed, or it fails too, and so do the health checks.
+        """
+        syncer = family.syncer
         started = self.clock()
+        drift: list[Drift] = []
         try:
-            drift = family.syncer.audit_changes()
+            drift = syncer.audit(is_periodic=is_periodic)
         except ReadError as error:
             self.report(events.AuditFailed(family.name, error))
-            family.next_poll_at = self.clock() + backoff_delay(
-                family.failed_polls, initial=STEP_PERIOD, maximum=_MAX_POLL_BACKOFF_SECONDS
-            )
-            family.failed_polls += 1
-            return
+            syncer.needs_full |= is_periodic and family.has_failed_check
+            family.has_failed_check = not syncer.needs_full
+        else:
+            if is_periodic and not drift:
+                self.report(events.Audited(family.name, drift, self.clock() - started))
+                family.has_failed_check = False
 
-        family.failed_polls = 0
-        if not family.syncer.has_audit_backlog:
-            family.next_poll_at = self.clock() + _MIN_POLL_INTERVAL_SECONDS
         if drift:
             self.repair(family, drift, self.clock() - started)
+        elif syncer.needs_full:  # nothing is checked until that sync has run
+            self._request_sync({family.name})
+        if not is_periodic and not syncer.has_audit_backlog:
+            family.next_poll_at = self.clock() + _MIN_POLL_INTERVAL_SECONDS
 
     def repair(self, family: FamilySync, drift: Sequence[Drift], seconds: float) -> None:
-        """Report drift that took ``seconds`` to find between periodic audits, and undo it."""
+        """Report drift that took ``seconds`` to find, and undo it."""
         self.report(events.Audited(family.name, drift, seconds))
         family.conflict.record_drift()
-        self._request_repair(family, drift)
-
-    def _request_repair(self, family: FamilySync, drift: Sequence[Drift]) -> None:
         family.syncer.request_repair(drift)
         family.scheduler.request_repair(full=family.syncer.needs_full)
         self._report_request(family)
 
-    def _update_conflict(self, family: FamilySync, *, has_drift: bool) -> None:
+    def _update_conflict(self, family: FamilySync) -> None:
         """Report when a conflict with another proxy starts or ends. Runs once per audit period."""
         self._take_over(family)
         conflict = family.conflict
         returned = family.takeover.returned
-        if conflict.update(drift=has_drift, returned=bool(returned)):
+        if conflict.update(returned=bool(returned)):
             self.report(
                 events.ConflictChanged(family.name, ongoing=conflict.ongoing, returned=returned)
             )
@@ -533,7 +520,7 @@ class Controller:
         try:
             outcome = syncer.sync(self.store, full=full)
         except (RestoreError, ReadError) as error:
-            retry = scheduler.failed()
+            retry = scheduler.failed(has_services=self.store.has_services(family.name))
             seconds = self.clock() - started
             self.report(
                 events.SyncFailed(

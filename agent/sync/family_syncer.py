@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.cluster.objects import Key
-from agent.errors import DumpTimeoutError, RestoreError
+from agent.errors import ReadError, RestoreError
 from agent.sync.quarantine import Quarantine, QuarantineEntry
 from agent.sync.size_limit import SizeLimit
 
@@ -39,8 +39,8 @@ class SyncResult(msgspec.Struct):
     deleted: int = 0  # number of deleted chains
     #: The error from deleting unused chains, if that failed. The deletion is retried later.
     deletion_error: RestoreError | None = None
-    #: Why a table was rewritten without being read, which leaves its unused chains for later.
-    dump_error: DumpTimeoutError | None = None
+    #: Why a table was rewritten without being read.
+    dump_error: ReadError | None = None
     #: The error that made this sync fall back from the tree layout to the flat one.
     tree_error: RestoreError | None = None
     #: The error that made this sync fall back from rewriting the drifted chains to a full sync.
@@ -135,24 +135,15 @@ class FamilySyncer(ABC):
         """
 
     @abstractmethod
-    def audit(self) -> list[Drift]:
-        """Run the periodic check of the kernel's rules, and return any differences found.
+    def audit(self, *, is_periodic: bool = True) -> list[Drift]:
+        """Check the rules that other programs have touched, and return any differences found.
 
-        An implementation may check only some of the rules, choosing different ones on each call.
-
-        Raises:
-            ReadError: The kernel's rules could not be read.
-        """
-
-    @abstractmethod
-    def audit_changes(self) -> list[Drift]:
-        """Check the rules that other programs have touched since the last call or full sync.
-
-        This takes microseconds if nothing was touched, so it can be polled. It can miss changes,
-        which ``audit`` finds eventually. After an error, the next call repeats the check.
+        Unless ``is_periodic``, this takes microseconds if nothing was touched, so it can be polled.
+        The periodic audit also looks for changes that polls can miss, maybe only in some rules.
 
         Raises:
-            ReadError: The kernel's rules could not be read.
+            ReadError: Some rules couldn't be read, and the others have no drift. A later call, at
+                the latest the next periodic one, tries them again.
         """
 
     @abstractmethod
@@ -167,7 +158,7 @@ class FamilySyncer(ABC):
 
     @property
     def has_audit_backlog(self) -> bool:
-        """Whether ``audit_changes`` stopped early to let syncs run, and should be called again."""
+        """Whether ``audit`` stopped early to let syncs run, and should be called again."""
         return False
 
     def request_repair(self, drift: Sequence[Drift]) -> None:

@@ -1,16 +1,20 @@
-"""What is known about other programs' changes to our tables, and what to do if that is too little.
+"""What is known about other programs' changes to our tables, and the budget for finding out more.
 
 "Drift" in ARCHITECTURE.md describes the policy that the proxy modes and failover share.
 """
 
 from __future__ import annotations
 
+import contextlib
+from typing import TYPE_CHECKING
+
 import msgspec
 
-from agent.backoff import backoff_delay
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
 
-#: The longest backoff between two recoveries, in audit periods.
-_MAX_BACKOFF_PERIODS = 16
+#: The share of a core for each kind of check whose cost grows with the number of Services.
+_CPU_SHARE = 0.025
 
 
 class ForeignChanges(msgspec.Struct):
@@ -31,27 +35,34 @@ class ForeignChanges(msgspec.Struct):
         self.is_loss_unexplained |= other.is_loss_unexplained
 
 
-class LossRecovery:
-    """Decides when to check or rewrite a table that may have changed while notifications were lost.
+class CpuBudget:
+    """Spaces out the runs of a task according to the CPU time of the last one.
 
-    The first recovery is due at the next audit. If losses continue, the recoveries back off.
+    Both clocks return seconds. Without ``cpu_clock``, elapsed time counts as CPU time.
     """
 
-    def __init__(self) -> None:
-        self.is_needed = False  # set this after a loss, and clear it after the recovery
-        self._recoveries = 0
-        self._audits_to_wait = 0.0
+    def __init__(
+        self, clock: Callable[[], float], cpu_clock: Callable[[], float] | None = None
+    ) -> None:
+        self._clock = clock
+        self._cpu_clock = cpu_clock or clock
+        self.reset()
 
-    def take_due(self) -> bool:
-        """Return whether to recover now. Call this once per audit period."""
-        self._audits_to_wait -= 1
-        if self._audits_to_wait > 0:
-            return False
-        if not self.is_needed:
-            self._recoveries = 0
-            return False
-        self._audits_to_wait = backoff_delay(
-            self._recoveries, initial=2, maximum=_MAX_BACKOFF_PERIODS
-        )
-        self._recoveries += 1
-        return True
+    def is_available(self, share: float = _CPU_SHARE, min_interval: float = 0.0) -> bool:
+        """Return whether another run keeps the task within ``share`` of a core."""
+        return self._clock() >= self._started_at + max(self._cost / share, min_interval)
+
+    @contextlib.contextmanager
+    def spending(self) -> Iterator[None]:
+        """Wrap a run of the task."""
+        self._started_at, cpu_at_start = self._clock(), self._cpu_clock()
+        try:
+            yield
+        finally:
+            # The CPU clock overcounts if another thread's child process exits in the meantime.
+            self._cost = min(self._cpu_clock() - cpu_at_start, self._clock() - self._started_at)
+
+    def reset(self) -> None:
+        """Forget the cost of the last run."""
+        self._started_at = self._clock()
+        self._cost = 0.0

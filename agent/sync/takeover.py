@@ -157,19 +157,18 @@ class ConflictDetector:
         self._has_returned = False
 
     def record_drift(self) -> None:
-        """Record drift found between periodic audits, to be counted by the next ``update``."""
+        """Record drift, to be counted by the next ``update``."""
         self._has_drift = True
 
-    def update(self, *, drift: bool, returned: bool) -> bool:
-        """Record the result of a periodic audit, and return whether to report it.
+    def update(self, *, returned: bool) -> bool:
+        """End an audit period, and return whether to report its result.
 
         It should be reported if ``ongoing`` changed, or if another proxy has just been identified.
 
         Args:
-            drift: Whether the audit found drift.
             returned: Whether another proxy's leftovers have reappeared, which proves a conflict.
         """
-        self._audits.append(drift or self._has_drift)
+        self._audits.append(self._has_drift)
         self._has_drift = False
         before = self.ongoing
         is_new_proxy = returned and not self._has_returned

@@ -33,7 +33,7 @@ from bench.harness import objects
 from tests.support.fakes.kernel_wrapper import KernelWrapper
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from agent.modes.iptables.sync.kernel_interface import Kernel
 
@@ -188,7 +188,7 @@ class NoKernel:
     def restore(self, text: str) -> None:
         """Discard the input."""
 
-    def check_extensions(self) -> None:
+    def check_rules(self, rules: Sequence[str]) -> None:
         """Report that every match and target works."""
 
     def save(self, table: str) -> str:

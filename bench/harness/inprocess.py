@@ -119,7 +119,7 @@ class InProcessController:
         # Disable audits (periodic drift checks), which would delay the change being measured.
         # bench.cases.audit measures audits separately.
         periods = SyncPeriods(min_period=0.0, audit_period=_NEVER)
-        scheduler = SyncScheduler(periods, time.monotonic, lambda: 0.0)
+        scheduler = SyncScheduler(periods, time.monotonic)
         triggers, takeover = PendingTriggerTimes(time.time()), Takeover(FakeLeftovers())
         family = FamilySync(Family.V4, writer, scheduler, triggers, takeover)
         self.store = Store(objects.NODE, algorithms=AlgorithmPolicy(algorithm))

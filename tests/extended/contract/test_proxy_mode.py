@@ -184,7 +184,7 @@ def make_table_dormant(node: Node) -> None:
 def test_dormant_table_is_detected_immediately_and_reactivated_by_a_full_sync(node: Node) -> None:
     make_table_dormant(node)
 
-    assert node.call(node.syncer.audit_changes) != []
+    assert node.call(lambda: node.syncer.audit(is_periodic=False)) != []
     assert {drift.what for drift in node.audit_all()} == {"dormant"}
     node.call(lambda: node.syncer.sync(node.store, full=True))
     assert len(node.outcomes("10.96.0.1")) == 3

@@ -142,7 +142,7 @@ class ControllerHarness:
 
         view = node_config(family, self.settings, NodeInfo(), self.facts)
         syncer = IptablesSyncer(RuleSet(view, self._layout), self.kernels[family], clock)
-        scheduler = SyncScheduler(self.periods, clock, lambda: 0.0)
+        scheduler = SyncScheduler(self.periods, clock)
         triggers, takeover = PendingTriggerTimes(EPOCH), Takeover(self.leftovers[family])
         return FamilySync(family, syncer, scheduler, triggers, takeover)
 

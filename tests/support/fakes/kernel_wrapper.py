@@ -19,7 +19,7 @@ class KernelWrapper:
         self.take_changes = kernel.take_changes
         self.has_notifications = kernel.has_notifications
         self.is_dormant = kernel.is_dormant
-        self.check_extensions = kernel.check_extensions
+        self.check_rules = kernel.check_rules
         self.wake = kernel.wake
 
     def restore(self, text: str) -> None:

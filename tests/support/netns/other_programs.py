@@ -17,7 +17,7 @@ REPAIRED = "rules were modified externally, restoring them"
 
 
 class InterferingRunner(SubprocessRunner):
-    """Runs another program's ``command`` right after each of onenth's, in the same namespace."""
+    """Runs another program's ``command`` right after each of onenth's, except for dry runs."""
 
     def __init__(self, *command: str) -> None:
         super().__init__()
@@ -25,7 +25,8 @@ class InterferingRunner(SubprocessRunner):
 
     def run(self, argv: Sequence[str], *, stdin: str = "", timeout: float) -> ToolResult:
         result = super().run(argv, stdin=stdin, timeout=timeout)
-        assert super().run(self._command, timeout=timeout).status == 0
+        if "--check" not in argv:
+            assert super().run(self._command, timeout=timeout).status == 0
         return result
 
 

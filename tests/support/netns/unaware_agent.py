@@ -42,8 +42,6 @@ def _pausable(audit_all: AuditAll, pause: Path) -> AuditAll:
 if __name__ == "__main__":
     for kind in (IptablesSyncer, NftablesSyncer):
         audit_all = _pausable(kind.audit_all, Path(os.environ.get("PAUSE_AUDIT", "")))
-        mock.patch.multiple(
-            kind, audit=lambda _: [], audit_changes=lambda _: [], audit_all=audit_all
-        ).start()
+        mock.patch.multiple(kind, audit=lambda _self, **_: [], audit_all=audit_all).start()
     mock.patch.object(TableSyncer, "_check_for_drift", return_value=None).start()
     main()

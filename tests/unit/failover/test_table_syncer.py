@@ -277,6 +277,24 @@ def test_cheap_repairs_of_constant_changes_run_once_per_second(harness: Harness)
     assert harness.table.writes[-1] - harness.table.writes[-2] == 1
 
 
+def test_rewrites_that_keep_being_interrupted_do_not_back_off(harness: Harness) -> None:
+    """Each time, nft succeeds, but the table is gone again before its sets are filled."""
+    with mock.patch.object(harness.table, "change", side_effect=KernelError("no such table")):
+        harness.table.tamper()
+        harness.advance(40)
+    harness.advance(2)
+    assert harness.is_complete()
+
+
+def test_failed_deletion_of_alternates_is_not_repeated_on_the_new_table(harness: Harness) -> None:
+    failure = mock.Mock(side_effect=KernelError("out of memory"))
+    with mock.patch.multiple(harness.table, delete_alternates=failure, delete=failure):
+        harness.table.tamper()
+        harness.advance(2)
+    harness.sync()
+    assert harness.alternates() == {A, B}
+
+
 def test_level_none_deletes_the_table() -> None:
     harness = Harness(FailoverLevel.NONE)
     harness.table.text = "of an earlier agent"

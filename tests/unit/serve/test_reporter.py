@@ -185,6 +185,51 @@ def test_a_service_that_is_rejected_again_is_logged_once(harness: ReportingHarne
     assert len(harness.events("Service quarantined, the kernel rejected its rules")) == 1
 
 
+def test_failing_check_degrades_the_status_but_not_the_health(harness: ReportingHarness) -> None:
+    harness.kernels[V4].unreadable = {("filter", "KUBE-FORWARD")}
+    for _ in range(10):
+        harness.later(30.0)
+
+    assert harness.status.summary.startswith("Some rules cannot be checked")
+    assert harness.status.families[0].check_error == "cannot read KUBE-FORWARD"
+    assert harness.reporter.health.healthz().code == 200
+
+
+def test_status_recovers_after_an_audit_period_without_a_failed_check(
+    harness: ReportingHarness,
+) -> None:
+    harness.kernels[V4].unreadable = {("filter", "KUBE-FORWARD")}
+    harness.later(30.0)
+    harness.kernels[V4].heal()
+    harness.later(30.0)
+    harness.later(30.0)
+
+    assert harness.status.state is AgentState.HEALTHY
+
+
+def test_failed_repair_fails_the_health_check_at_once(harness: ReportingHarness) -> None:
+    harness.has_rules = True  # in the other IP family
+    harness.reporter.health.step()
+    harness.kernels[V4].flush("nat")
+    harness.kernels[V4].fail_next(1)
+    harness.later(30.0)
+    during = harness.reporter.health.healthz().code
+    harness.later(1.0)
+
+    assert (during, harness.reporter.health.healthz().code) == (503, 200)
+
+
+def test_only_some_of_many_failed_syncs_are_logged(harness: ReportingHarness) -> None:
+    """Those are the first five, and every thirtieth."""
+    harness.kernels[V4].fail_next(70)
+    harness.handle(upsert(dual("other", 7)), upsert(cluster.endpoint_slice(service="other")))
+    for _ in range(70):
+        harness.later(1.0)
+
+    assert harness.status.families[0].failures == 70
+    assert len(harness.events("sync failed")) == 7
+
+
 def test_drift_found_by_an_audit_is_reported(harness: ReportingHarness) -> None:
     """Another program flushes the nat table, and the next audit triggers a sync to restore it."""
     harness.kernels[V4].flush("nat")

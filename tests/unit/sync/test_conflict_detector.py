@@ -21,7 +21,9 @@ def conflict_timeline(audits: str) -> str:
     result = ""
     for audit in audits:
         before = detector.ongoing
-        changed = detector.update(drift=audit == "!", returned=False)
+        if audit == "!":
+            detector.record_drift()
+        changed = detector.update(returned=False)
         assert changed is (detector.ongoing is not before)
         result += "!" if detector.ongoing else "."
     return result
@@ -44,9 +46,9 @@ def test_a_conflict_ends_after_ten_audits_without_drift() -> None:
 def test_reappearing_leftovers_are_an_immediate_conflict() -> None:
     """If another proxy's rules come back after the agent removed them, that proxy is running."""
     detector = ConflictDetector()
-    assert detector.update(drift=False, returned=True)
+    assert detector.update(returned=True)
     assert detector.ongoing
-    assert detector.update(drift=False, returned=False)
+    assert detector.update(returned=False)
     assert not detector.ongoing
 
 
@@ -70,6 +72,7 @@ def test_controller_reports_the_start_and_end_of_a_conflict() -> None:
 def test_a_proxy_that_appears_during_a_conflict_is_reported_once() -> None:
     conflict = ConflictDetector()
     for _ in range(3):
-        conflict.update(drift=True, returned=False)
+        conflict.record_drift()
+        conflict.update(returned=False)
 
-    assert [conflict.update(drift=False, returned=True) for _ in range(2)] == [True, False]
+    assert [conflict.update(returned=True) for _ in range(2)] == [True, False]

@@ -22,7 +22,7 @@ from agent.cluster.objects import (
     Kind,
 )
 from agent.cluster.source import Deleted
-from agent.errors import RestoreErrorKind
+from agent.errors import ReadError, RestoreErrorKind
 from agent.state.node import KernelFacts
 from agent.sync.events import (
     Audited,
@@ -49,8 +49,8 @@ from tests.support.fakes.controller_harness import (
 # Failures ---------------------------------------------------------------------------------
 
 
-def test_failed_sync_is_retried_in_full_with_backoff() -> None:
-    """The retries run after 1, 2 and 4 seconds, without needing another event to trigger them."""
+def test_failed_sync_is_retried_in_full_every_second() -> None:
+    """The retries don't need another event to trigger them."""
     harness = ControllerHarness()
     harness.list_all(cluster.service(), cluster.endpoint_slice("10.0.0.1"))
     harness.now += 5
@@ -58,15 +58,15 @@ def test_failed_sync_is_retried_in_full_with_backoff() -> None:
     harness.handle(upsert(cluster.endpoint_slice("10.0.0.2")))
     waits = [harness.wait() for _ in range(3)]
 
-    assert waits == [1.0, 2.0, 4.0]
+    assert waits == [1.0, 1.0, 1.0]
     assert [(args[0], args[3], args[4]) for args in harness.notes.of(SyncFailed)] == [
         (V4, 1.0, False),
-        (V4, 2.0, True),
-        (V4, 4.0, True),
+        (V4, 1.0, True),
+        (V4, 1.0, True),
     ]
     assert harness.notes.of(Synced)[-1][1].full
     assert "10.0.0.2:8080" in harness.nat()
-    assert harness.wait() == pytest.approx(18.0)  # from 112 s to the next audit at 130 s
+    assert harness.wait() == pytest.approx(22.0)  # from 108 s to the next audit at 130 s
 
 
 def test_failing_family_does_not_block_the_other() -> None:
@@ -121,15 +121,72 @@ def test_failed_audit_is_reported_and_repeated() -> None:
     """Failing to read the rules causes no sync, and the next audit runs on the normal schedule."""
     harness = ControllerHarness()
     harness.list_all()
-    harness.kernels[V4].tamper("nat", ":FOREIGN - [0:0]")
     before = harness.restores()
-    harness.kernels[V4].fail_reads(1)
+    harness.kernels[V4].unreadable = {("filter", "KUBE-FORWARD")}
     harness.later(31)
+    harness.kernels[V4].heal()
     harness.later(31)
 
     assert harness.notes.families(AuditFailed) == [V4]
     assert harness.notes.families(Audited) == [V6, V4, V6]
     assert harness.restores() == before
+
+
+def test_check_that_keeps_failing_is_replaced_by_a_full_sync() -> None:
+    """Nothing else could restore the chain, as its drift can't be seen."""
+    harness = ControllerHarness()
+    harness.list_all(cluster.service(), cluster.endpoint_slice("10.0.0.1"))
+    kernel = harness.kernels[V4]
+    intact = kernel.texts("nat")
+    kernel.tamper("nat", "-F KUBE-SERVICES")
+    kernel.unreadable = {("nat", "KUBE-SERVICES")}
+    harness.later(30)
+    harness.later(30)
+
+    assert kernel.texts("nat") == intact
+
+
+def test_service_changes_are_applied_while_a_chain_cannot_be_read() -> None:
+    harness = ControllerHarness()
+    harness.list_all(cluster.service())
+    harness.kernels[V4].unreadable = {("filter", "KUBE-FORWARD")}
+    for _ in range(5):
+        harness.later(30)
+    harness.now += 5
+    harness.handle(upsert(cluster.endpoint_slice("10.0.0.1")))
+
+    assert "10.0.0.1:8080" in harness.nat()
+    assert harness.notes.of(SyncFailed) == []
+
+
+def test_audit_that_asks_for_a_full_sync_gets_one_even_if_it_then_fails(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Nothing is checked while a full sync is needed, so the agent would do neither."""
+    harness = ControllerHarness()
+    harness.list_all()
+    syncer = harness.families[V4].syncer
+
+    def audit(**_: bool) -> None:
+        syncer.needs_full = True
+        raise ReadError("injected")
+
+    monkeypatch.setattr(syncer, "audit", audit)
+    harness.later(30)
+
+    assert harness.notes.families(Synced) == [V4, V6, V4]
+
+
+def test_syncs_that_fail_because_of_an_outdated_node_config_recover() -> None:
+    """For example, the rules refer to an nfacct counter that has been deleted."""
+    harness = ControllerHarness()
+    harness.facts = KernelFacts(count_invalid=True)
+    harness.list_all(cluster.service(), cluster.endpoint_slice("10.0.0.1"))
+    assert harness.notes.of(Synced) == []
+    harness.facts = KernelFacts()
+    harness.later(30)
+
+    assert "10.0.0.1:8080" in harness.nat()
 
 
 def test_audit_is_skipped_while_a_retry_is_pending() -> None:

@@ -110,7 +110,7 @@ def test_a_failed_check_is_retried_instead_of_causing_a_sync() -> None:
         harness.later(0.5)
         syncs.append(len(harness.notes.of(Synced)))
 
-    assert syncs == [0, 0, 0, 1]  # the checks are at 0.5, 1 and 2 s
+    assert syncs == [0, 0, 1, 1]  # the checks are at 0.5 and 1.5 s
 
 
 def test_the_main_loop_does_not_sleep_during_an_urgent_round() -> None:

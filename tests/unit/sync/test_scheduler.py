@@ -18,16 +18,13 @@ from tests.support.clock import Clock
 
 
 class ManualScheduler:
-    """Drives a scheduler with fixed jitter and a manual clock that starts at 1000 s."""
+    """Drives a scheduler with a manual clock that starts at 1000 s."""
 
-    def __init__(
-        self, *, jitter: float = 0.0, min_period: float | None = 1.0, **settings: float
-    ) -> None:
+    def __init__(self, *, min_period: float | None = 1.0, **settings: float) -> None:
         self.clock = Clock(1000.0)
-        self.jitter = jitter
         self.cpu_clock = Clock(0.0)
         periods = SyncPeriods(min_period, **settings)
-        self.scheduler = SyncScheduler(periods, self.clock, lambda: self.jitter, self.cpu_clock)
+        self.scheduler = SyncScheduler(periods, self.clock, self.cpu_clock)
 
     def interval_after(self, *, seconds: float, cpu_seconds: float) -> float:
         """Simulate a sync of this duration and CPU time, and advance the clock to the next sync.
@@ -52,10 +49,12 @@ class ManualScheduler:
         self.scheduler.started()
         self.scheduler.succeeded(full=full)
 
-    def fail(self) -> float:
-        """Simulate a failed sync, and return the retry backoff in seconds."""
+    def fail(self, cost: float = 0.0, *, has_services: bool = True) -> float:
+        """Simulate a failed sync, and return the delay until the retry in seconds."""
         self.scheduler.started()
-        return self.scheduler.failed()
+        self.clock.now += cost
+        self.cpu_clock.now += cost
+        return self.scheduler.failed(has_services=has_services)
 
 
 def test_idle_scheduler_plans_only_an_audit() -> None:
@@ -161,17 +160,6 @@ def test_configured_minimum_period_ignores_the_cost(period: float, cost: float) 
     assert manual.interval_after(seconds=cost, cpu_seconds=cost) == pytest.approx(period)
 
 
-def test_failed_sync_is_followed_by_the_maximum_interval() -> None:
-    """A retry must wait until both its backoff and the interval have passed.
-
-    Jitter cuts the backoff to 0.5 s here, so the 1 s interval determines when the retry runs.
-    """
-    manual = ManualScheduler(min_period=None, jitter=1.0)
-    manual.fail()
-
-    assert manual.scheduler.sync_at() == 1001.0
-
-
 def test_change_during_a_sync_schedules_another_sync() -> None:
     manual = ManualScheduler()
     manual.scheduler.request()
@@ -182,55 +170,35 @@ def test_change_during_a_sync_schedules_another_sync() -> None:
     assert manual.scheduler.sync_at() == 1001.0
 
 
-def test_failed_sync_is_retried_with_exponential_backoff() -> None:
-    """Retries need no new request. The audit period caps the backoff, and a success resets it."""
-    manual = ManualScheduler(min_period=0.0)
-    delays = []
-    for _ in range(8):
-        delays.append(manual.fail())
-        assert manual.scheduler.sync_at() == manual.clock.now + delays[-1]
-        manual.clock.now += delays[-1]
+@pytest.mark.parametrize(("cost", "delays"), [(0.1, [1, 1, 1, 1, 1]), (2, [1, 1, 4, 4, 4])])
+def test_retry_delay_depends_on_the_cost_and_does_not_grow(
+    cost: float, delays: list[float]
+) -> None:
+    manual = ManualScheduler()
 
-    assert delays == [1, 2, 4, 8, 16, 30, 30, 30]
-    assert manual.scheduler.failures == 8
-    manual.sync()
-    assert (manual.scheduler.failures, manual.scheduler.sync_at()) == (0, math.inf)
-    assert manual.fail() == 1
+    assert [manual.fail(cost) for _ in range(5)] == pytest.approx(delays)
 
 
-@pytest.mark.parametrize(("jitter", "delay"), [(0.0, 4.0), (0.5, 3.0), (1.0, 2.0)])
-def test_jitter_shortens_the_retry_delay_by_up_to_half(jitter: float, delay: float) -> None:
-    manual = ManualScheduler(jitter=jitter)
-    manual.fail()
-    manual.fail()
+def test_retries_of_a_family_without_services_slow_down_to_the_audit_period() -> None:
+    manual = ManualScheduler(audit_period=4.0)
 
-    assert manual.fail() == delay
+    assert [manual.fail(has_services=False) for _ in range(6)] == [1, 2, 3, 4, 4, 4]
 
 
-def test_retry_respects_the_minimum_period() -> None:
+def test_retry_ignores_the_minimum_period() -> None:
+    """The sync may have failed because the rules were flushed."""
     manual = ManualScheduler(min_period=10.0)
     manual.fail()
 
-    assert manual.scheduler.sync_at() == 1010.0
+    assert manual.scheduler.sync_at() == 1001.0
 
 
 def test_change_does_not_shorten_the_retry_delay() -> None:
     manual = ManualScheduler(min_period=0.0)
-    for _ in range(4):
-        delay = manual.fail()
-        manual.clock.now += delay
     manual.fail()
     manual.scheduler.request()
 
-    assert manual.scheduler.sync_at() == manual.clock.now + 16
-
-
-def test_retry_delay_does_not_overflow_after_many_failures() -> None:
-    manual = ManualScheduler(min_period=0.0)
-    for _ in range(5000):
-        delay = manual.fail()
-
-    assert delay == 30
+    assert manual.scheduler.sync_at() == 1001.0
 
 
 def repair_delays(manual: ManualScheduler, repairs: int, *, cost: float, full: bool) -> list[float]:
@@ -247,20 +215,31 @@ def repair_delays(manual: ManualScheduler, repairs: int, *, cost: float, full: b
     return delays
 
 
-@pytest.mark.parametrize(
-    ("cost", "delays"),
-    [(0.125, [1, 1, 1, 1, 1, 1]), (1.5, [1, 2, 4, 6, 6, 6]), (20, [1, 2, 4, 8, 16, 30])],
-)
-def test_repair_backoff_stops_at_four_times_the_cost(cost: float, delays: list[float]) -> None:
-    assert repair_delays(ManualScheduler(), 9, cost=cost, full=True) == [0, 0, 0, *delays]
+@pytest.mark.parametrize(("cost", "delay"), [(0.125, 1), (1.5, 3), (20, 10)])
+def test_repairs_that_keep_being_undone_wait_twice_their_cost(cost: float, delay: float) -> None:
+    assert repair_delays(ManualScheduler(), 6, cost=cost, full=True) == [0, 0, 0, *[delay] * 3]
 
 
-@pytest.mark.parametrize("full", [False, True])
-def test_partial_and_full_repairs_back_off_separately(*, full: bool) -> None:
+def test_partial_repair_does_not_pay_for_earlier_full_ones() -> None:
     manual = ManualScheduler()
-    repair_delays(manual, 9, cost=2, full=not full)
+    repair_delays(manual, 9, cost=4, full=True)
 
-    assert repair_delays(manual, 4, cost=2, full=full) == [0, 0, 0, 1]
+    assert repair_delays(manual, 1, cost=0.125, full=False) == [1]
+
+
+def test_one_expensive_repair_does_not_delay_the_next() -> None:
+    manual = ManualScheduler()
+    repair_delays(manual, 9, cost=0.125, full=False)
+
+    assert repair_delays(manual, 3, cost=4, full=True) == [1, 1, 1]
+
+
+def test_repair_is_immediate_again_after_ten_quiet_seconds() -> None:
+    manual = ManualScheduler()
+    repair_delays(manual, 9, cost=4, full=True)
+    manual.clock.now += 10
+
+    assert repair_delays(manual, 1, cost=4, full=True) == [0]
 
 
 def test_full_sync_can_be_scheduled() -> None:

@@ -14,12 +14,9 @@ import contextlib
 import dataclasses
 import functools
 import math
-import time
-from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from agent.errors import (
-    DumpTimeoutError,
     HostError,
     ReadError,
     RestoreError,
@@ -29,22 +26,22 @@ from agent.errors import (
 )
 from agent.kernel import nftables_netlink
 from agent.kernel.nftables_netlink import HOOKS
-from agent.kernel.subprocess_runner import is_timeout, is_transient, stderr_excerpt
+from agent.kernel.subprocess_runner import is_transient, stderr_excerpt
 from agent.kernel.table_monitor import TableWatch
 from agent.modes.iptables.kernel import restore_errors
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool, declared_chains
 from agent.modes.iptables.kernel.legacy_monitor import LegacyMonitor, read_size
 from agent.modes.iptables.kernel.save_by_chain import (
+    UNREADABLE,
     is_incompatible,
     read_incompatible_chain,
     save_chains,
 )
-from agent.modes.iptables.rules.base_chains import CANARY_TABLES
+from agent.modes.iptables.rules.base_chains import CANARY_TABLES, JUMPS, KUBELET_JUMPS
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.modes.iptables.sync.kernel_interface import TableUpdate
 from agent.state.model import Family
 from agent.sync.foreign_changes import ForeignChanges
-from agent.sync.quarantine import RetryTimer
 from agent.sync.size_limit import BATCH_CHARS
 
 if TYPE_CHECKING:
@@ -56,7 +53,7 @@ if TYPE_CHECKING:
 #: Timeout for one iptables command in seconds, including the wait for the xtables lock. A
 #: transaction normally takes about two seconds.
 TIMEOUT = 120.0
-#: A dump gets a shorter timeout, because a sync can do without it and a repair may be waiting. On
+#: A read gets a shorter timeout, because a sync can do without it and a repair may be waiting. On
 #: nft, it applies to each batch of chains.
 _DUMP_TIMEOUTS = {Backend.NFT: 10.0, Backend.LEGACY: 30.0}
 #: Characters per transaction. On nft, iptables-restore searches a list of all the chains in its
@@ -66,14 +63,12 @@ _DUMP_TIMEOUTS = {Backend.NFT: 10.0, Backend.LEGACY: 30.0}
 BATCH_SIZES = {Backend.NFT: BATCH_CHARS, Backend.LEGACY: math.inf}
 #: Without this match, most Services would be quarantined on a node that looks healthy.
 _LOAD_BALANCING_RULE = "-m statistic --mode random --probability 0.5 -j RETURN"
-#: These nat rules use all the other matches and targets that ordinary Services need.
-_ESSENTIAL_RULES = (
-    "-m addrtype --dst-type LOCAL -m conntrack --ctstate NEW -j MARK --or-mark 0x1",
-    "-p tcp -m tcp --dport 1 -m comment --comment probe -j DNAT --to-destination :1",
-    "-p udp -m udp --dport 1 -m mark --mark 0x1 -j MASQUERADE",
-)
+#: How the names of the chains that we write to begin. The others belong to other programs.
+_CHAIN_PREFIXES = ("KUBE-", *HOOKS)
 #: A legacy table of more than this many bytes is too slow to rewrite just for a probe.
 _LARGE_LEGACY_TABLE_BYTES = 1 << 20
+#: What iptables-legacy prints for a rule whose extension isn't installed, such as geoip.
+_NO_LIBRARY = "Can't find library for"
 _NO_CHAIN = "No chain/target/match by that name"
 #: What iptables prints when it fails with errno 0. The message can be misleading: iptables-nft
 #: 1.8.10 sometimes prints it when the requested chain simply doesn't exist.
@@ -114,11 +109,9 @@ class Iptables:
         self._wait_args = ("-w", str(lock_wait))
         self._timeout = timeout
         self._dump_timeout = min(timeout, _DUMP_TIMEOUTS[tool.backend])
-        self._dump_retries = defaultdict[str, RetryTimer](lambda: RetryTimer(time.monotonic))
         self._watch: TableWatch | LegacyMonitor | None = None
         if monitor and tool.backend is Backend.NFT:
-            prefixes = ("KUBE-", *HOOKS)
-            self._watch = TableWatch(monitor, family, CANARY_TABLES, chain_prefixes=prefixes)
+            self._watch = TableWatch(monitor, family, CANARY_TABLES, chain_prefixes=_CHAIN_PREFIXES)
         elif monitor:
             self._watch = LegacyMonitor(functools.partial(read_size, family))
 
@@ -141,16 +134,16 @@ class Iptables:
         with self._writing(text):
             self._restore_or_raise(text, action="restoring a transaction")
 
-    def check_extensions(self) -> None:
-        """Raise RestoreError unless the matches and targets that ordinary Services need all work.
+    def check_rules(self, rules: Sequence[str]) -> None:
+        """Raise RestoreError unless the nat table would accept a chain with these rules.
 
         A large legacy table only gets ``iptables-restore --test``. That reveals a broken iptables
         installation, but doesn't consult the kernel.
         """
         legacy = read_size(self.family, "nat") if self.tool.backend is Backend.LEGACY else None
         options = ["--test"] if legacy and legacy.size > _LARGE_LEGACY_TABLE_BYTES else []
-        action = "testing the matches and targets that all Services need"
-        self._restore_or_raise(_probe_input("nat", _ESSENTIAL_RULES), *options, action=action)
+        action = "testing the rules of a sample Service"
+        self._restore_or_raise(_probe_input("nat", rules), *options, action=action)
 
     def _writing(self, text: str) -> contextlib.AbstractContextManager[None]:
         """Return a context in which writing ``text`` isn't reported as another program's change."""
@@ -172,37 +165,17 @@ class Iptables:
         message = self._failure_message(action, result)
         raise RestoreError(message, kind, line=line, stderr=stderr_excerpt(result.err))
 
-    def save(self, table: str) -> str:
-        """Return a dump of ``table`` in ``iptables-save`` format.
-
-        Waiting for a dump blocks all syncs, so timeouts are followed by a backoff.
-
-        Raises:
-            DumpTimeoutError: This dump timed out, or the backoff after an earlier one isn't over.
-        """
-        retry = self._dump_retries[table]
-        if retry.is_waiting:
-            raise DumpTimeoutError(f"the last dump of table {table} timed out", retry.due_at)
-
-        try:
-            text = self._dump(table)
-        except ReadError as error:
-            if not is_timeout(error):
-                raise
-            retry.record_failure()
-            raise DumpTimeoutError(str(error), retry.due_at) from error
-        retry.reset()
-        return text
-
     @as_read_error()
-    def _dump(self, table: str) -> str:
-        """Run iptables-save on legacy, and list the chains in batches on nft.
+    def save(self, table: str) -> str:
+        """Return at least the built-in and ``KUBE-*`` chains, in ``iptables-save`` format.
 
-        iptables-nft-save starts over whenever another program commits a change, so on a busy node
-        it may never finish. A batch only needs a fraction of a second between two commits.
+        On nft, the chains are listed in batches. iptables-nft-save starts over whenever another
+        program commits a change, so on a busy node it may never finish. A batch only needs a
+        fraction of a second between two commits.
         """
         if self.tool.backend is Backend.NFT:
-            return self._list(table, nftables_netlink.chain_names(self.family, table))
+            names = nftables_netlink.chain_names(self.family, table)
+            return self._list(table, [name for name in names if name.startswith(_CHAIN_PREFIXES)])
         return self.tool.save(self.family, self._runner, table=table, timeout=self._dump_timeout)
 
     @as_read_error()
@@ -250,11 +223,22 @@ class Iptables:
     def chain(self, table: str, chain: str) -> list[str] | None:
         """Return the chain's rules as ``-A CHAIN ...`` lines, or None if it doesn't exist.
 
-        If the chain contains a native nftables rule that iptables can't print, only its jumps are
-        recovered, and the other rules are replaced with placeholders.
+        If iptables can't print a rule, such as a native nftables rule or one whose extension isn't
+        installed, the chain is approximated. So is a built-in chain that fails to list for another
+        reason, because we only need to know whether it has our jumps.
         """
+        try:
+            return self.list_chain(table, chain)
+        except ReadError as error:
+            if chain not in HOOKS or (self.tool.backend is Backend.LEGACY and is_transient(error)):
+                raise
+        return self._approximate(table, chain)
+
+    @as_read_error()
+    def list_chain(self, table: str, chain: str) -> list[str] | None:
+        """Like ``chain``, but raise ReadError if iptables fails for a reason other than a rule."""
         argv = [*self.tool.command(self.family), *self._wait_args, "-t", table, "-S", chain]
-        result = self._runner.run(argv, timeout=self._timeout)
+        result = self._runner.run(argv, timeout=self._dump_timeout)
         if result.status == 0:
             # The output starts with a comment if the built-in chain was created by the nft command
             # with a nonstandard priority.
@@ -269,9 +253,28 @@ class Iptables:
         if _NO_CHAIN in result.err:
             return None
         may_be_missing = self.tool.backend is Backend.NFT and _ERRNO_ZERO_MESSAGE in result.err
-        if is_incompatible(result) or may_be_missing:
-            return read_incompatible_chain(self.family, table, chain)
+        if is_incompatible(result) or may_be_missing or _NO_LIBRARY in result.err:
+            return self._approximate(table, chain)
         raise ReadError(self._failure_message(f"listing chain {chain} of table {table}", result))
+
+    def _approximate(self, table: str, chain: str) -> list[str] | None:
+        """Return a placeholder and those of our jumps that a chain has, without listing it."""
+        if self.tool.backend is Backend.NFT:
+            return read_incompatible_chain(self.family, table, chain)
+
+        # ``-C`` doesn't decode the other rules. It can't show the order, so assume the right one.
+        rules = [UNREADABLE]
+        for jump in reversed(JUMPS + KUBELET_JUMPS):
+            if (jump.table, jump.source) == (table, chain):
+                text = TableUpdate(table, lines=[f"-C {chain} {jump.rule.text()}"]).text()
+                try:
+                    self._restore_or_raise(text, action=f"checking chain {chain} of table {table}")
+                except RestoreError as error:
+                    if (error.kind, error.line) != (RestoreErrorKind.INPUT, 2):
+                        raise ReadError(str(error)) from error
+                else:
+                    rules.append(jump.rule.text())
+        return [f"-A {chain} {rule}" for rule in rules]
 
     def _can_write(self, table: str) -> bool:
         """Return whether the kernel accepts a no-op update of the table.
@@ -317,7 +320,7 @@ def probe(tool: Tool, *, runner: Runner, counters: Iterable[str] = ()) -> Iptabl
     for family in Family:
         iptables = Iptables(tool, family, runner=runner)
         try:
-            iptables.chain("nat", "POSTROUTING")
+            iptables.list_chain("nat", "POSTROUTING")
         except ReadError as error:
             if is_transient(error):
                 raise

@@ -9,9 +9,12 @@ a flat list or as a search tree.
 from __future__ import annotations
 
 import itertools
+import re
 from typing import TYPE_CHECKING, Literal
 
+from agent.cluster.objects import Key
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS, node_port_jumps, static_chains
+from agent.modes.iptables.rules.chain_names import POSTROUTING
 from agent.modes.iptables.rules.dispatch import ChainId, Dispatch, OwnedRules, Owner
 from agent.modes.iptables.rules.service_chains import (
     CompiledServicePort,
@@ -19,13 +22,13 @@ from agent.modes.iptables.rules.service_chains import (
     NamedRules,
     compile_port,
 )
+from agent.state.model import Endpoint, Family, ServicePort
 from agent.state.topology import select
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from collections.abc import Set as AbstractSet
 
-    from agent.cluster.objects import Key
     from agent.state.endpoint_slices import Endpoints
     from agent.state.model import NodeConfig
     from agent.state.store import ServiceRecord
@@ -213,3 +216,19 @@ class RuleSet:
 def iter_chains(compiled: Mapping[Owner, CompiledServicePort]) -> Iterator[NamedRules]:
     """Iterate over ``(chain name, rules)`` for the nat chains of all of a Service's ports."""
     return itertools.chain.from_iterable(port.chains for port in compiled.values())
+
+
+def sample_rules(node: NodeConfig) -> list[str]:
+    """Return the nat rules that ``node`` needs for an ordinary NodePort Service, for a probe.
+
+    The rules can all go in one chain, because each jump is replaced with ``RETURN``.
+    """
+    ip = "192.0.2.1" if node.family is Family.V4 else "2001:db8::1"
+    endpoints = [Endpoint(ip, 1, local=True), Endpoint(ip, 2)]
+    rules: list[str] = []
+    for protocol in ("tcp", "udp"):
+        port = ServicePort(Key("probe", "probe"), "", protocol, ip, 1, 1, external_local=True)
+        compiled = compile_port(port, select(port, endpoints, node.name, ""), node, comments=True)
+        rules += [text for _, texts in compiled.chains for text in texts]
+    rules += [rule.text() for rule in static_chains(node)["nat", POSTROUTING]]
+    return [re.sub(r"-j KUBE-\S+$", "-j RETURN", text) for text in rules]

@@ -1,8 +1,8 @@
 """Detect *drift*: differences between the iptables rules last applied and those in the kernel.
 
-Chains that another program is known to have touched are checked at once, and stay queued until a
-check succeeds. If it isn't known which chains were touched, we check our jumps in the built-in
-chains and the *root* chains that all Services share, such as KUBE-SERVICES.
+Chains that another program is known to have touched are checked at once. If it isn't known which
+chains were touched, we check our jumps in the built-in chains and the *root* chains that all
+Services share, such as KUBE-SERVICES.
 
 The safety net is the *audit*. It covers the same chains and a sample of the rest: per-Service
 chains, and the *branch* chains that split a long root chain into a search tree. A *round* is a
@@ -11,13 +11,14 @@ notifications, so it is audited every sync period. With iptables-nft, a round ta
 If notifications were lost or couldn't be attributed to a chain, an *urgent* round runs its audits
 back to back.
 
-Rules are compared semantically rather than as text. Failed reads raise ``ReadError``.
+Rules are compared semantically rather than as text. If reading several chains at once fails, they
+are read one by one, so that a bad chain can't hide drift in the others. What remains unread is
+tried again later.
 """
 
 from __future__ import annotations
 
-import contextlib
-from itertools import islice, starmap, zip_longest
+from itertools import islice, starmap
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.errors import ReadError
@@ -34,6 +35,7 @@ from agent.modes.iptables.sync.kernel_view import (
 from agent.modes.iptables.sync.planner import Planner, is_deletable
 from agent.modes.iptables.syntax.rule_parser import equal
 from agent.sync.family_syncer import Drift
+from agent.sync.foreign_changes import CpuBudget
 from agent.sync.rate_limit import RateLimit
 
 if TYPE_CHECKING:
@@ -54,8 +56,10 @@ _MIN_SAMPLE_CHAINS = 100
 _TABLES = ("filter", "nat", "mangle")
 #: A node is *large* if its Services have more chains than this, so that reading them all is slow.
 _LARGE_NODE_CHAINS = 1000
-#: The share of a core for continuous audits, and for checks of each table, per IP family.
-_CPU_SHARE = 0.025
+#: How long to read a table's chains one by one between two syncs, after a failed read.
+_MAX_FALLBACK_SECONDS = 1.0
+#: Unread chains are tried again after this multiple of the failed check's duration, plus a second.
+_RETRY_FACTOR = 10
 #: On nft, a routine round takes this long, or longer if it would exceed its share of a core.
 _ROUND_SECONDS = 3600.0
 _ROUTINE_CPU_SHARE = 0.004
@@ -80,41 +84,9 @@ def sample_size(chains: int) -> int:
     return min(chains, max(_MIN_SAMPLE_CHAINS, chains * percent // 100))
 
 
-def interleave_namespaces(keys: Iterable[Key]) -> list[Key]:
-    """Order Services round-robin by namespace, so that a large namespace can't delay the rest."""
-    by_namespace: dict[str, list[Key]] = {}
-    for key in sorted(keys):
-        by_namespace.setdefault(key.namespace, []).append(key)
-    rounds = zip_longest(*by_namespace.values())
-    return [key for turn in rounds for key in turn if key is not None]
-
-
 def is_nat_flushed(drift: Iterable[Drift]) -> bool:
     """Return whether ``drift`` suggests that the whole nat table was flushed or deleted."""
     return NEVER_EMPTY.issubset((item.table, item.chain) for item in drift)
-
-
-class _CpuBudget:
-    """Spaces out the runs of a task according to the CPU time of the last one."""
-
-    def __init__(self, clock: Callable[[], float], cpu_clock: Callable[[], float]) -> None:
-        self._clock = clock
-        self._cpu_clock = cpu_clock
-        self.reset()
-
-    def is_available(self, share: float = _CPU_SHARE, min_interval: float = 0.0) -> bool:
-        return self._clock() >= self._started_at + max(self._cost / share, min_interval)
-
-    @contextlib.contextmanager
-    def spending(self) -> Iterator[None]:
-        self._started_at, cpu_at_start = self._clock(), self._cpu_clock()
-        yield
-        # The CPU clock overcounts if another thread's child process exits in the meantime.
-        self._cost = min(self._cpu_clock() - cpu_at_start, self._clock() - self._started_at)
-
-    def reset(self) -> None:
-        self._started_at = self._clock()
-        self._cost = 0.0
 
 
 class Audit:
@@ -129,18 +101,22 @@ class Audit:
     ) -> None:
         self._kernel = kernel
         self._planner = planner
+        self._clock = clock
         self._touched_chains: set[ChainId] = set()
         self._touched_tables: set[str] = set()
+        self._unread: set[ChainId] = set()
+        self._retry_at = 0.0  # when to try the unread chains again
+        self._error: ReadError | None = None  # the last failed read, until ``check`` raises it
         self._round = self._non_roots()  # the chains that this round has yet to check
         self._urgent_rounds = 0  # how many rounds must end, including this one, to cover a loss
         self._burst = RateLimit(_URGENT_AUDITS_PER_HOUR / 3600, _URGENT_AUDITS_PER_HOUR, clock)
-        self._table_budgets = {table: _CpuBudget(clock, cpu_clock) for table in _TABLES}
-        self._sample_budget = _CpuBudget(clock, cpu_clock)
+        self._table_budgets = {table: CpuBudget(clock, cpu_clock) for table in _TABLES}
+        self._sample_budget = CpuBudget(clock, cpu_clock)
 
     @property
     def is_caught_up(self) -> bool:
         """Whether, on nft, every chain that may have been touched has been checked."""
-        return not self._touched_chains and not self._urgent_rounds
+        return not (self._touched_chains or self._unread or self._urgent_rounds)
 
     @property
     def has_backlog(self) -> bool:
@@ -152,11 +128,32 @@ class Audit:
         self._kernel.take_changes()
         self._touched_chains.clear()
         self._touched_tables.clear()
+        self._unread.clear()
         self._urgent_rounds = 0
         for budget in self._table_budgets.values():
             budget.reset()
 
-    def check_changes(self) -> list[Drift]:
+    def check(self, *, is_periodic: bool) -> list[Drift]:
+        """Check what has been touched, and then a sample if one is due. Return any drift.
+
+        Raises:
+            ReadError: Some chains couldn't be read, and the others have no drift.
+        """
+        started = self._clock()
+        if is_periodic or started >= self._retry_at:
+            self._touched_chains |= self._unread
+            self._unread.clear()
+
+        drift = self._check_changes()
+        if not drift and (is_periodic or self._kernel.has_notifications):
+            drift = self._check_sample()
+        error, self._error = self._error, None
+        if error and not drift:
+            self._retry_at = self._clock() + 1 + _RETRY_FACTOR * (self._clock() - started)
+            raise error
+        return drift
+
+    def _check_changes(self) -> list[Drift]:
         """Check what other programs have touched, or a slice of it, and return any drift.
 
         Checks of whole tables are spaced out, because a program such as Calico can trigger them
@@ -172,39 +169,31 @@ class Audit:
         self._touched_tables |= changes.tables
 
         drift = self._check_touched_chains() if self._touched_chains else []
-        if changes.is_loss_unexplained and not drift:
-            drift = self._find_stray_chains()  # the quickest sign that stale rules were restored
         for table in sorted(self._touched_tables):
             if not drift and self._table_budgets[table].is_available():
+                self._touched_tables.remove(table)
                 with self._table_budgets[table].spending():
                     drift = self._check_table(table)
-                self._touched_tables.remove(table)
         return drift
 
-    def check_sample(self) -> list[Drift]:
+    def _check_sample(self) -> list[Drift]:
         """Check the next sample of chains, if one is due, and return any drift.
 
-        On nft, the last audit of a round also looks for stray chains, which no Service needs
-        anymore. On legacy, every audit sees them, because it dumps whole tables.
+        The last audit of a round also looks for stray chains.
         """
         total = max(self._planner.rules.own_count, _MIN_SAMPLE_CHAINS)
         size = sample_size(total)
         if not self._take_turn(share_of_round=size / total):
             return []
 
-        sample = set(islice(self._round, size))
+        sample = dict(islice(self._round, size)).keys()
         is_last = len(sample) < size
         if is_last:
             self._round = self._non_roots()
-        try:
-            with self._sample_budget.spending():
-                drift = self._compare(self._roots() | sample)
-                if is_last and self._kernel.has_notifications:
-                    drift += self._find_stray_chains()
-        except ReadError:
-            if self._urgent_rounds:
-                self._request_urgent_round()  # to come back to this sample
-            raise
+        with self._sample_budget.spending():
+            drift = self._compare(self._roots() | sample)
+            if is_last and not drift:
+                drift = self._find_stray_chains(*BASE_CHAINS)
 
         if drift and self._kernel.has_notifications:
             self._request_urgent_round()  # we weren't notified of this, so there may be more
@@ -213,12 +202,19 @@ class Audit:
         return drift
 
     def check_all(self) -> Iterator[list[Drift]]:
-        """Check every chain regardless of the budgets, and yield the drift in each slice."""
-        if self._kernel.has_notifications:
-            yield self._compare(self._roots()) + self._find_stray_chains()
-            yield from starmap(self._compare, self._slices())
-            return
+        """Check every chain regardless of the budgets, and yield the drift in each slice.
 
+        Raises ReadError if some chains couldn't be read.
+        """
+        if self._kernel.has_notifications:
+            yield self._compare(self._roots()) + self._find_stray_chains(*BASE_CHAINS)
+            yield from starmap(self._compare, self._slices())
+        else:
+            yield from self._compare_with_dump()
+        if self._unread:
+            raise self._error or ReadError("some chains could not be read")
+
+    def _compare_with_dump(self) -> Iterator[list[Drift]]:
         # Legacy can only read whole tables, so all slices share one dump. Syncs make it outdated,
         # which is why the chains that differ from it are compared again at the end.
         dump = parse_table(self._kernel.save("nat"), "nat", {})
@@ -266,43 +262,33 @@ class Audit:
             return drift
 
         others = set(islice(self._touched_chains, _MAX_CHAINS_PER_CHECK))
-        try:
-            drift += self._compare(others)
-        except ReadError:
-            if not drift:  # otherwise, the repair's full sync reads these chains again
-                raise
-        else:
-            self._touched_chains -= others
-        return drift
+        self._touched_chains -= others
+        return drift + self._compare(others)
 
     def _check_table(self, table: str) -> list[Drift]:
         """Check a table's root chains, or all of our chains in it on a small node."""
-        chains = self._roots() if self._is_large else self._roots().union(self._non_roots())
-        return self._compare({chain for chain in chains if chain[0] == table})
+        chains = self._roots() if self._is_large else self._roots().union(dict(self._non_roots()))
+        drift = self._compare({chain for chain in chains if chain[0] == table})
+        # Stray chains are the quickest sign that another program has restored stale rules.
+        return self._find_stray_chains(table) if table == "nat" and not drift else drift
 
     def _roots(self) -> set[ChainId]:
         """Return the root chains, and the built-in chains that jump to them."""
         chains = [*jumps_by_chain(self._planner.rules.node), *self._planner.accepted.shared]
         return {chain for chain in chains if not chain_names.is_tree_chain(chain[1])}
 
-    def _non_roots(self) -> Iterator[ChainId]:
-        """Yield the branch and per-Service chains. Syncs may run between two items."""
+    def _non_roots(self) -> Iterator[tuple[ChainId, Key | None]]:
+        """Yield each branch or per-Service chain with its owner. Syncs may run between items."""
         accepted = self._planner.accepted
-        yield from sorted(accepted.shared.keys() - self._roots())
-        for key in interleave_namespaces(accepted.services):
-            yield from (("nat", name) for name, _ in iter_chains(accepted.services.get(key, {})))
+        yield from ((chain, None) for chain in sorted(accepted.shared.keys() - self._roots()))
+        for key in sorted(accepted.services):
+            for name, _ in iter_chains(accepted.services.get(key, {})):
+                yield ("nat", name), key
 
     def _slices(self) -> Iterator[tuple[set[ChainId], set[Key]]]:
         """Yield the non-root chains in batches, each with the Services that own any of them."""
-        accepted = self._planner.accepted
-        owned: list[tuple[ChainId, Key | None]] = [
-            (("nat", name), key)
-            for key, ports in accepted.services.items()
-            for name, _ in iter_chains(ports)
-        ]
-        owned += [(chain, None) for chain in accepted.shared.keys() - self._roots()]
-        for start in range(0, len(owned), _CHAINS_PER_SLICE):
-            batch = dict(owned[start : start + _CHAINS_PER_SLICE])
+        chains = self._non_roots()
+        while batch := dict(islice(chains, _CHAINS_PER_SLICE)):
             yield set(batch), set(filter(None, batch.values()))
 
     def _expected(
@@ -333,7 +319,25 @@ class Audit:
         drift: list[Drift] = []
         for table in _TABLES:
             if names := {name for owner, name in chains if owner == table}:
-                drift += self._compare_table(table, names, owners)
+                try:
+                    drift += list(self._compare_table(table, names, owners))
+                except ReadError as error:
+                    drift += self._compare_one_by_one(table, names, error)
+        return drift
+
+    def _compare_one_by_one(self, table: str, names: Iterable[str], error: ReadError) -> set[Drift]:
+        """Compare as many chains as time allows, roots first, after ``error`` from reading all."""
+        drift: set[Drift] = set()
+        deadline = self._clock() + _MAX_FALLBACK_SECONDS
+        for name in sorted(names, key=lambda name: (is_deletable(name), name)):
+            if self._clock() < deadline:
+                try:
+                    drift.update(self._compare_table(table, {name}, ()))
+                    continue
+                except ReadError as failure:
+                    error = failure
+            self._unread.add((table, name))
+            self._error = error
         return drift
 
     def _compare_table(
@@ -370,10 +374,12 @@ class Audit:
         listed = {chain: read_chain(kernel, table, chain) for chain in chains}
         return {chain: rules for chain, rules in listed.items() if rules is not None}
 
-    def _find_stray_chains(self) -> list[Drift]:
+    def _find_stray_chains(self, *tables: str) -> list[Drift]:
+        """List the chains on nft. On legacy, other checks see the strays, as they dump tables."""
         return [
             drift
-            for table in BASE_CHAINS
+            for table in tables
+            if self._kernel.has_notifications
             for drift in self._stray_chains(table, self._kernel.chains(table))
         ]
 

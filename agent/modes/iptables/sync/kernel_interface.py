@@ -84,15 +84,11 @@ class Kernel(Protocol):
             RestoreError: The input was rejected, or iptables-restore could not be run.
         """
 
-    def check_extensions(self) -> None:
-        """Raise RestoreError if a match or target that ordinary Services need doesn't work."""
+    def check_rules(self, rules: Sequence[str]) -> None:
+        """Raise RestoreError unless the nat table would accept a chain with these rules."""
 
     def save(self, table: str) -> str:
-        """Return the table's chains and rules as ``iptables-save -t TABLE`` prints them.
-
-        Raises:
-            DumpTimeoutError: This dump or a recent one timed out.
-        """
+        """Return at least the built-in and ``KUBE-*`` chains, in ``iptables-save`` format."""
 
     def save_chains(self, table: str, chains: Collection[str]) -> str:
         """Like ``save``, but chains other than ``chains`` may be left out."""

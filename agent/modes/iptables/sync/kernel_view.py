@@ -12,12 +12,13 @@ Functions that take a ``Kernel`` raise ``ReadError`` if the rules can't be read.
 
 from __future__ import annotations
 
+import contextlib
 import re
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.errors import DumpTimeoutError, ParseError, ReadError
+from agent.errors import ParseError, ReadError
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import base_jumps, misplaced_jumps
 from agent.modes.iptables.rules.dispatch import ChainId
@@ -61,8 +62,8 @@ class KernelView(msgspec.Struct):
     #: deleted. If a destination is removed, its conntrack entries become stale. The IP is "" for a
     #: node port.
     udp_destinations: set[tuple[str, int]] = set()
-    #: Set if a table couldn't be dumped. All of our chains in that table then count as missing.
-    dump_error: DumpTimeoutError | None = None
+    #: Set if a table couldn't be dumped. All of our chains in that table then count as outdated.
+    dump_error: ReadError | None = None
 
 
 def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
@@ -70,19 +71,16 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
     desired = rules.tables()
     view = KernelView({}, {}, {})
     tables: dict[str, dict[str, tuple[str, ...]]] = {}
-    # On nft, listing thousands of empty chains would only delay the repair.
-    is_flushed = _is_nft_nat_flushed(kernel)
-    for table in ("filter",) if is_flushed else ("filter", "nat"):
+    for table in ("filter", "nat"):
         try:
-            tables[table] = parse_table(kernel.save(table), table, desired[table])
-        except DumpTimeoutError as error:
+            chains = _read_table(kernel, table, desired[table])
+        except ReadError as error:
             view.dump_error = error
-            tables[table] = _read_built_in_chains(kernel, table, rules.node)
-
-    # An nft table is read in batches, and a flush in the meantime invalidates the earlier ones.
-    if is_flushed or _is_nft_nat_flushed(kernel):
-        view.chains = {("nat", name): None for name in kernel.chains("nat")}
-        tables["nat"] = _read_built_in_chains(kernel, "nat", rules.node)
+            chains = None
+        if chains is None:
+            view.chains |= {(table, name): None for name in kernel.chains(table)}
+            chains = _read_built_in_chains(kernel, table, rules.node)
+        tables[table] = chains
 
     for table, chains in tables.items():
         desired[table][chain_names.CANARY] = ()
@@ -98,16 +96,29 @@ def read_view(kernel: Kernel, rules: RuleSet) -> KernelView:
 
     # Don't dump the whole mangle table. Our only chain there is the canary, an empty chain whose
     # disappearance reveals that another program has flushed the table.
-    if read_chain(kernel, "mangle", chain_names.CANARY) == []:
-        view.chains["mangle", chain_names.CANARY] = ()
+    with contextlib.suppress(ReadError):  # the sync then rewrites it
+        if read_chain(kernel, "mangle", chain_names.CANARY) == []:
+            view.chains["mangle", chain_names.CANARY] = ()
 
     view.rejects = _rejects(tables["filter"], desired["filter"])
     view.jumps = _outdated_jumps(tables, rules.node)
     return view
 
 
-def _is_nft_nat_flushed(kernel: Kernel) -> bool:
-    return kernel.has_notifications and not any(read_chain(kernel, *chain) for chain in NEVER_EMPTY)
+def _read_table(
+    kernel: Kernel, table: str, desired: Mapping[str, Sequence[str]]
+) -> dict[str, tuple[str, ...]] | None:
+    """Return the result of ``parse_table``, or None if this is a flushed nat table on nft."""
+
+    def is_flushed() -> bool:
+        is_nft_nat = table == "nat" and kernel.has_notifications
+        return is_nft_nat and not any(read_chain(kernel, *chain) for chain in NEVER_EMPTY)
+
+    if is_flushed():  # listing thousands of empty chains would only delay the repair
+        return None
+    chains = parse_table(kernel.save(table), table, desired)
+    # The table is read in batches, and a flush in the meantime invalidates the earlier ones.
+    return None if is_flushed() else chains
 
 
 def _rejects(

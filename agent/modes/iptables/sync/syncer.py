@@ -14,7 +14,7 @@ because the rejected rule may be valid: another program may have deleted the cha
 A Service is also quarantined if its rules alone make iptables-restore time out on the CPU.
 
 If the rejected rule belongs to no Service, such as a jump within the dispatch tree, the sync falls
-back to the flat layout. If a table can't be dumped in time, all of our chains in it are rewritten.
+back to the flat layout. If a table can't be dumped, all of our chains in it are rewritten.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.modes.iptables.rules.dispatch import port_name
+from agent.modes.iptables.rules.ruleset import sample_rules
 from agent.modes.iptables.sync.audit import Audit, is_nat_flushed
 from agent.modes.iptables.sync.kernel_interface import TableUpdate
 from agent.modes.iptables.sync.kernel_view import (
@@ -91,7 +92,6 @@ class IptablesSyncer(FamilySyncer):
         self._drift: list[Drift] = []  # for the next sync to repair
         self._deletion_retry = RetryTimer(clock)
         self._tree_retry = RetryTimer(clock)
-        self._retry_dump_at = math.inf
         self._starting_points = StartingPoints(rules, restarts_all=math.isinf(batch_characters))
         self._audit = Audit(kernel, self.planner, clock, cpu_clock or clock)
 
@@ -159,16 +159,9 @@ class IptablesSyncer(FamilySyncer):
         self.needs_full = False
         return outcome
 
-    def audit(self) -> list[Drift]:
-        """Check a different sample of chains for drift each time. Raises ReadError on failure."""
-        return self._audit.check_changes() or self._audit.check_sample()
-
-    def audit_changes(self) -> list[Drift]:
-        """Check the chains that other programs have modified. Raises ReadError if a read fails.
-
-        With notifications, samples follow a schedule of their own, so one may be checked too.
-        """
-        return self.audit() if self.kernel.has_notifications else self._audit.check_changes()
+    def audit(self, *, is_periodic: bool = True) -> list[Drift]:
+        """Check the touched chains, and the next sample if one is due. May raise ReadError."""
+        return self._audit.check(is_periodic=is_periodic)
 
     def audit_all(self) -> Iterator[list[Drift]]:
         """Check every chain, a few hundred at a time. Raises ReadError if a read fails."""
@@ -176,7 +169,7 @@ class IptablesSyncer(FamilySyncer):
 
     @property
     def has_audit_backlog(self) -> bool:
-        """Whether ``audit_changes`` has more chains to check right away."""
+        """Whether ``audit`` has more chains to check right away."""
         return self._audit.has_backlog
 
     def request_repair(self, drift: Sequence[Drift]) -> None:
@@ -193,8 +186,7 @@ class IptablesSyncer(FamilySyncer):
 
         Returns infinity if there is nothing to retry.
         """
-        timers = self._deletion_retry.due_at, self._tree_retry.due_at, self._retry_dump_at
-        return min(self.quarantine.next_due(), *timers)
+        return min(self.quarantine.next_due(), self._deletion_retry.due_at, self._tree_retry.due_at)
 
     def prepare(self, store: Store) -> None:
         """Compile the Services that changed, without writing them. ``sync`` also calls this."""
@@ -232,8 +224,9 @@ class IptablesSyncer(FamilySyncer):
         """Read the kernel's rules, write the outdated chains, and delete the unused ones."""
         is_first = not self.planner.accepted.shared  # no sync has succeeded yet
         if is_first:
-            # A broken image would otherwise quarantine every Service, and so delete working rules.
-            self.kernel.check_extensions()
+            # A broken image or a bad setting would otherwise quarantine every Service, and so
+            # delete working rules.
+            self.kernel.check_rules(sample_rules(self.node))
 
         self._audit.reset()
         self.rules.allow_tree(allowed=not self._tree_retry.is_waiting)
@@ -265,7 +258,6 @@ class IptablesSyncer(FamilySyncer):
         if self.rules.is_tree_allowed:
             self._tree_retry.reset()
         outcome.dump_error = view.dump_error
-        self._retry_dump_at = view.dump_error.retry_at if view.dump_error else math.inf
 
     def _update_view(self, view: KernelView, writer: UpdateWriter) -> None:
         """Bring ``view`` up to date after a failed write, which is much faster than another dump.

@@ -119,6 +119,10 @@ class Nft:
         """Have the kernel validate a script without applying it. Raises RestoreError on failure."""
         self._nft.write(commands, table=self._table, check=True)
 
+    def check_config(self, node: NodeConfig) -> None:
+        """Dry-run the rules that ``node`` needs for an ordinary Service, or raise RestoreError."""
+        self.check(_probe_commands(node))
+
     def existing(self) -> ExistingTable:
         """Return the names of the table's chains, sets and maps, read over netlink."""
         with as_read_error():

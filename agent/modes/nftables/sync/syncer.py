@@ -24,7 +24,7 @@ from agent.modes.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE, T
 from agent.modes.nftables.sync.audit import find_drift
 from agent.modes.nftables.sync.steps import Step, StepPlanner, listed_content, skeleton
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, RuleStatistics, SyncResult
-from agent.sync.foreign_changes import LossRecovery
+from agent.sync.foreign_changes import CpuBudget
 from agent.sync.quarantine import rejected_items
 from agent.sync.size_limit import MIN_TRANSACTION_CHARS
 
@@ -69,7 +69,8 @@ class NftablesSyncer(FamilySyncer):
         self._is_modified = False  # by another program, since the last full sync began
         self._needs_flush_check = False
         self._needs_size_check = False
-        self._rewrite = LossRecovery()
+        self._needs_rewrite = False
+        self._rewrite_budget = CpuBudget(clock)
 
     @property
     def node(self) -> NodeConfig:
@@ -115,27 +116,13 @@ class NftablesSyncer(FamilySyncer):
         self.needs_full = False
         return outcome
 
-    def audit(self) -> list[Drift]:
-        """Like ``audit_changes``, but also make up for lost notifications.
-
-        A loss normally calls for a full sync. But one also occurs whenever another program commits
-        during a large write of ours, so on a busy node, the IP families' full syncs would trigger
-        each other forever. After such a loss, we only count the rules and elements.
-        """
-        self._poll()
-        self.needs_full |= self._rewrite.take_due()
-        if self._needs_size_check and not (self.needs_full or self._rewrite.is_needed):
-            content = self.rules.content()
-            rules = Counter({name: len(chain.rules) for name, chain in content.chains.items()})
-            elements = Counter({name: len(keys) for name, keys in content.elements.items()})
-            self._is_modified |= self._kernel.sizes(elements.keys()) != (rules, elements)
-            self._needs_size_check = False
-        return self.audit_changes()
-
-    def audit_changes(self) -> list[Drift]:
+    def audit(self, *, is_periodic: bool = True) -> list[Drift]:
         """Report drift if another program has modified the table since the last full sync.
 
-        After notifications were lost, this only checks that the table wasn't flushed.
+        After notifications were lost, a poll checks that the table wasn't flushed. The periodic
+        audit asks for a full sync, within a CPU budget, or else counts the rules and elements.
+        Counting is all it does if another program merely committed during a large write of ours,
+        or on a busy node, the IP families' full syncs would trigger each other forever.
         """
         self._poll()
         if self._is_modified:
@@ -143,6 +130,16 @@ class NftablesSyncer(FamilySyncer):
         if self._needs_flush_check and not self._kernel.has_rules():
             return [Drift(self._qualified_name(TABLE), None, "missing")]
         self._needs_flush_check = False
+
+        if is_periodic and self._needs_rewrite and self._rewrite_budget.is_available():
+            self.needs_full = True
+        elif is_periodic and self._needs_size_check:
+            content = self.rules.content()
+            rules = Counter({name: len(chain.rules) for name, chain in content.chains.items()})
+            elements = Counter({name: len(keys) for name, keys in content.elements.items()})
+            if self._kernel.sizes(elements.keys()) != (rules, elements):
+                return [Drift(self._qualified_name(TABLE), None, "changed")]
+            self._needs_size_check = False
         return []
 
     def audit_all(self) -> Iterator[list[Drift]]:
@@ -153,7 +150,7 @@ class NftablesSyncer(FamilySyncer):
     def _poll(self) -> None:
         changes = self._kernel.take_changes()
         self._is_modified |= bool(changes.tables)
-        self._rewrite.is_needed |= changes.is_loss_unexplained
+        self._needs_rewrite |= changes.is_loss_unexplained
         if changes.is_incomplete:
             self._needs_flush_check = self._needs_size_check = True
 
@@ -163,15 +160,18 @@ class NftablesSyncer(FamilySyncer):
         # A full sync resets the round-robin counters, so pick new starting endpoints to avoid
         # always favoring the same ones. The first sync skips this, because starting endpoints were
         # just picked when the Services were compiled.
-        if not self._is_first_sync:
+        if self._is_first_sync:
+            # A bad setting would otherwise quarantine every Service, and so delete working rules.
+            self._kernel.check_config(self.node)
+        else:
             self.rules.restart_round_robins(store)
 
         self._kernel.take_changes()  # they are about to be overwritten
         self._is_modified = self._needs_size_check = False
-        self._replace(store, outcome)
-        self._is_first_sync = False
-        outcome.follows_loss = self._rewrite.is_needed
-        self._rewrite.is_needed = False
+        with self._rewrite_budget.spending() if self._needs_rewrite else contextlib.nullcontext():
+            self._replace(store, outcome)
+        outcome.follows_loss = self._needs_rewrite
+        self._is_first_sync = self._needs_rewrite = False
 
     def _apply(self, commands: str, outcome: SyncResult) -> None:
         outcome.transactions += 1

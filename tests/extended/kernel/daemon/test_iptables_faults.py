@@ -92,7 +92,7 @@ def test_partial_sync_falls_back_to_a_full_sync_if_a_chain_is_missing(
 def test_a_failed_sync_loses_no_changes(
     host: Host, tmp_path: Path, backend: str, period: int
 ) -> None:
-    """A failed sync is retried as a full sync, with backoff, without needing another API event.
+    """A failed sync is retried as a full sync, without needing another API event.
 
     /healthz returns 503 once the change has been pending too long, and 200 after a successful sync.
     The failures are in IPv4, and don't affect IPv6.
@@ -120,10 +120,7 @@ def test_a_failed_sync_loses_no_changes(
     assert f"{POD}:8080" not in str(agent.tables()["nat"])
     assert {line["family"] for line in failed} == {"IPv4"}
     assert [line["full"] for line in failed] == [False] + [True] * (len(failed) - 1)
-    retries = [line["retry_seconds"] for line in failed]
-    # The backoff starts at 1 s and doubles up to the sync period. Jitter takes off up to half.
-    assert 0.5 <= retries[0] <= 1
-    assert all(period / 2 <= retry <= period for retry in retries[1:])
+    assert failed[0]["retry_seconds"] == 1
     failures = agent.metric(FAILURES, ip_family="IPv4")
     assert failures is not None
     assert failures >= 3

@@ -322,5 +322,5 @@ def test_agent_with_a_broken_iptables_keeps_the_old_rules_and_stays_unready(
     new = host.agent(backend=backend, environment={"XTABLES_LIBDIR": str(libraries)}).launch()
     error = new.wait_logged("sync failed", family="IPv4")["error"]
 
-    assert "matches and targets that all Services need" in error
+    assert "rules of a sample Service" in error
     assert (new.tables(), new.get("/readyz").status) == (rules, 503)

@@ -12,7 +12,6 @@ from unittest import mock
 import pytest
 
 from agent.errors import (
-    DumpTimeoutError,
     HostError,
     ReadError,
     RestoreError,
@@ -58,7 +57,7 @@ def restore_error(iptables: Iptables, *lines: str) -> tuple[RestoreErrorKind, in
 def test_restored_rules_are_read_back(iptables: Iptables, namespace: Namespace) -> None:
     rule = f"-A ONE -s {LOCALHOST[iptables.family]} -p tcp -j TWO"
     iptables.restore(f"*nat\n:ONE - [0:0]\n:TWO - [0:0]\n{rule}\nCOMMIT\n")
-    saved = namespace.call(iptables.save, "nat").splitlines()
+    saved = namespace.call(iptables.save_all).splitlines()
 
     assert iptables.chain("nat", "ONE") == [rule]
     assert iptables.chain("nat", "TWO") == []
@@ -88,7 +87,7 @@ def test_native_nft_rule_does_not_hide_other_chains(namespace: Namespace, rule: 
     namespace.run(["nft", "-f", "-"], stdin=f"table ip filter {{ chain own {chain}; }}")
 
     expected = [f"-A ONE {UNREADABLE}", "-A ONE -j TWO", f"-A ONE {UNREADABLE}"]
-    saved = namespace.call(iptables.save, "filter").splitlines()
+    saved = namespace.call(iptables.save_all).splitlines()
     lines = [line for line in saved if line.startswith("-A")]
     assert sorted(lines, key=lambda line: line.split()[1]) == [
         *expected,
@@ -264,7 +263,7 @@ def test_concurrent_restores_all_succeed(iptables: Iptables, namespace: Namespac
         thread.join()
 
     assert failures == []
-    assert namespace.call(iptables.save, "nat").count("-j RETURN") == 20
+    assert namespace.call(iptables.save_all).count("-j RETURN") == 20
 
 
 def test_probe_finds_usable_families_and_counters(tool: Tool, namespace: Namespace) -> None:
@@ -299,7 +298,7 @@ def iptables_that_times_out(namespace: Namespace, *commands: str) -> Iptables:
                 raise ToolTimeoutError(f"{argv[1]} was killed")
             return super().run(argv, stdin=stdin, timeout=timeout)
 
-    restore(namespace, "nft", "nat", ":ONE - [0:0]", "-A ONE -j RETURN")
+    restore(namespace, "nft", "nat", ":KUBE-A - [0:0]", "-A KUBE-A -j RETURN")
     return Iptables(installed_tool(Backend.NFT), Family.V4, runner=BusyRunner(namespace))
 
 
@@ -307,13 +306,20 @@ def test_nft_table_is_read_without_iptables_save(namespace: Namespace) -> None:
     """It starts over after each commit by another program, so it may never finish."""
     iptables = iptables_that_times_out(namespace, "iptables-save")
 
-    assert "\n:ONE - [0:0]\n-A ONE -j RETURN\n" in namespace.call(iptables.save, "nat")
+    assert "\n:KUBE-A - [0:0]\n-A KUBE-A -j RETURN\n" in namespace.call(iptables.save, "nat")
+
+
+def test_nft_table_is_read_without_other_programs_chains(namespace: Namespace) -> None:
+    iptables = iptables_that_times_out(namespace)
+    restore(namespace, "nft", "nat", ":DOCKER - [0:0]")
+
+    assert "DOCKER" not in namespace.call(iptables.save, "nat")
 
 
 def test_timeout_of_a_batch_is_a_timeout_of_the_dump(namespace: Namespace) -> None:
     iptables = iptables_that_times_out(namespace, "iptables-restore")
 
-    with pytest.raises(DumpTimeoutError, match="iptables-restore"):
+    with pytest.raises(ReadError, match="iptables-restore"):
         namespace.call(iptables.save, "nat")
 
 
@@ -340,13 +346,13 @@ def test_large_legacy_table_passes_the_extension_check_unchanged(namespace: Name
         installed_tool(Backend.LEGACY), Family.V4, runner=NamespaceRunner(namespace)
     )
 
-    namespace.call(iptables.check_extensions)
+    namespace.call(iptables.check_rules, ["-j MASQUERADE"])
 
     assert iptables.chain("nat", PROBE_CHAIN) is None
 
 
 def test_table_deleted_during_a_dump_costs_only_one_more_process(namespace: Namespace) -> None:
-    restore(namespace, "nft", "nat", *(f":C{number} - [0:0]" for number in range(500)))
+    restore(namespace, "nft", "nat", *(f":KUBE-{number} - [0:0]" for number in range(500)))
     runner = mock.Mock(wraps=InterferingRunner("nft", "flush ruleset"))
 
     namespace.call(Iptables(installed_tool(Backend.NFT), Family.V4, runner=runner).save, "nat")

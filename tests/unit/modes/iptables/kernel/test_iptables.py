@@ -7,13 +7,11 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING
-from unittest.mock import Mock
 
 import pytest
 
 from agent.errors import (
     CpuTimeoutError,
-    DumpTimeoutError,
     HostError,
     KernelError,
     ReadError,
@@ -29,7 +27,6 @@ from agent.modes.iptables.kernel.backend_choice import Backend, BackendChoice, T
 from agent.modes.iptables.kernel.iptables import Iptables, probe
 from agent.modes.iptables.kernel.restore_errors import parse, rejected_table
 from agent.state.model import Family
-from tests.support.clock import Clock
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -401,22 +398,6 @@ def test_only_a_timeout_on_the_cpu_blames_the_transaction(
     timeout: type[Exception], kind: RestoreErrorKind
 ) -> None:
     assert restore_error(NFT, RESTORE_INPUT, timeout("killed")).kind is kind
-
-
-def test_a_dump_that_timed_out_is_not_retried_until_its_backoff_ends(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    clock = Clock()
-    monkeypatch.setattr("agent.modes.iptables.kernel.iptables.time", Mock(monotonic=clock))
-    runner = FakeRunner(ToolTimeoutError("hung"), ToolResult(0, "*nat\nCOMMIT\n", ""))
-    iptables = Iptables(LEGACY, Family.V4, runner=runner)
-    for _ in range(2):
-        with pytest.raises(DumpTimeoutError) as caught:
-            iptables.save("nat")
-    assert caught.value.retry_at == clock.now + 30
-
-    clock.now += 30
-    assert iptables.save("nat") == "*nat\nCOMMIT\n"
 
 
 def test_missing_backend_is_an_error_with_advice() -> None:

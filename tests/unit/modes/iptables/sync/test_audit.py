@@ -16,7 +16,7 @@ import pytest
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync import audit
-from agent.modes.iptables.sync.audit import interleave_namespaces, sample_size
+from agent.modes.iptables.sync.audit import sample_size
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.state.model import Family, NodeConfig
 from agent.state.store import Store
@@ -56,23 +56,6 @@ def test_sample_size_depends_on_the_number_of_chains(chains: int, expected: int)
     assert sample_size(chains) == expected
 
 
-def test_services_are_interleaved_by_namespace() -> None:
-    keys = [key(name, namespace) for namespace in ("a", "b", "c") for name in "12"]
-    keys += [key("3", "a"), key("4", "a")]
-
-    assert [str(service_key) for service_key in interleave_namespaces(reversed(keys))] == [
-        "a/1",
-        "b/1",
-        "c/1",
-        "a/2",
-        "b/2",
-        "c/2",
-        "a/3",
-        "a/4",
-    ]
-    assert interleave_namespaces([]) == []
-
-
 class AuditedNode:
     """A syncer that has already written its rules to a fake kernel.
 
@@ -80,16 +63,15 @@ class AuditedNode:
     ``shop/web``.
     """
 
-    def __init__(self, backend: str, services: int = 1, namespaces: int = 1) -> None:
+    def __init__(self, backend: str, services: int = 1) -> None:
         self.now = 0.0
         self.kernel = FakeKernel(backend=backend)
         self.store = Store(NODE)
         for number in range(services):
             name = "web" if services == 1 else f"s{number:04}"
-            namespace = "shop" if namespaces == 1 else f"n{number % namespaces}"
             ip = f"10.96.{number // 250}.{number % 250 + 1}"
-            self.store.put_service(service(name, ip, namespace=namespace))
-            self.store.put_slice(endpoint_slice("10.0.0.1", service=name, namespace=namespace))
+            self.store.put_service(service(name, ip))
+            self.store.put_slice(endpoint_slice("10.0.0.1", service=name))
         rules = RuleSet(NodeConfig(Family.V4, NODE))
         self.syncer = IptablesSyncer(rules, self.kernel, lambda: self.now)
         self.syncer.sync(self.store)
@@ -103,7 +85,7 @@ class AuditedNode:
         self.kernel.changes.chains |= {(table, name) for name in changed}
 
     def repair(self) -> SyncResult:
-        self.syncer.request_repair(self.syncer.audit_changes())
+        self.syncer.request_repair(self.syncer.audit(is_periodic=False))
         return self.syncer.sync(self.store)
 
     def drift_after_full_sync(self) -> list[Drift]:
@@ -254,29 +236,46 @@ def test_successive_samples_cover_all_services() -> None:
     assert len(first | second | third) == 150
 
 
-def test_sample_advances_after_a_failed_read() -> None:
-    """An unreadable chain must not block the audit of the other chains."""
-    node = AuditedNode("legacy", services=150)
-    control = AuditedNode("legacy", services=150)
-    for each in (node, control):
-        flush_endpoint_chains(each)
-    first = drifted_services(control)
-    second = drifted_services(control)
-    node.kernel.fail_reads(1)
-    with pytest.raises(ReadError):
+def test_unreadable_chain_does_not_hide_drift_in_its_neighbors(node: AuditedNode) -> None:
+    node.kernel.unreadable = {("nat", SVC), ("filter", "KUBE-FORWARD")}
+    node.kernel.tamper("nat", f"-F {SEP}")
+
+    assert node.syncer.audit() == [Drift("nat", SEP, "changed", key())]
+
+
+def test_unreadable_chain_fails_a_check_that_finds_no_drift(node: AuditedNode) -> None:
+    node.kernel.unreadable = {("nat", SVC)}
+
+    with pytest.raises(ReadError, match=SVC):
         node.syncer.audit()
 
-    assert drifted_services(node) == second
-    assert first.isdisjoint(second)
+
+def test_unreadable_chain_fails_the_full_audit(node: AuditedNode) -> None:
+    node.kernel.unreadable = {("filter", "KUBE-FORWARD")}
+
+    with pytest.raises(ReadError, match="KUBE-FORWARD"):
+        list(node.syncer.audit_all())
 
 
-def test_each_sample_covers_all_namespaces_equally() -> None:
-    node = AuditedNode("legacy", services=150, namespaces=3)
-    flush_endpoint_chains(node)
+def test_unreadable_chain_of_another_program_does_not_fail_a_check(node: AuditedNode) -> None:
+    node.kernel.tamper("nat", ":FOREIGN - [0:0]")
+    node.kernel.unreadable = {("nat", "FOREIGN")}
 
-    for _ in range(2):
-        by_namespace = [name.partition("/")[0] for name in drifted_services(node)]
-        assert [by_namespace.count(namespace) for namespace in ("n0", "n1", "n2")] == [24, 24, 24]
+    assert node.syncer.audit() == []
+
+
+def test_touched_chain_that_could_not_be_read_is_checked_again_after_a_second() -> None:
+    node = notified_node(services=1)
+    node.kernel.unreadable = {("nat", SEP)}
+    node.tamper("nat", f"-F {SEP}")
+    with pytest.raises(ReadError):
+        node.syncer.audit(is_periodic=False)
+    node.kernel.heal()
+    too_early = node.syncer.audit(is_periodic=False)
+    node.now = 1
+
+    assert too_early == []
+    assert node.syncer.audit(is_periodic=False) == [Drift("nat", SEP, "changed", key())]
 
 
 def test_deleting_a_service_does_not_restart_the_sampling() -> None:
@@ -358,7 +357,7 @@ def test_touched_chain_of_no_service_is_a_stray() -> None:
     node.kernel.tamper("nat", f":{stray} - [0:0]")
     node.kernel.changes.chains.add(("nat", stray))
 
-    assert node.syncer.audit_changes() == [Drift("nat", stray, "stray")]
+    assert node.syncer.audit(is_periodic=False) == [Drift("nat", stray, "stray")]
 
 
 def test_stray_is_found_right_after_a_loss(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -368,9 +367,9 @@ def test_stray_is_found_right_after_a_loss(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(node.kernel, "save_chains", lambda table, _chains: dumps[table])
     stray = "KUBE-SEP-AAAAAAAAAAAAAAAA"
     node.kernel.tamper("nat", f":{stray} - [0:0]")
-    node.kernel.changes.is_incomplete = node.kernel.changes.is_loss_unexplained = True
+    node.kernel.changes.is_incomplete = True
 
-    assert node.syncer.audit_changes() == [Drift("nat", stray, "stray")]
+    assert node.syncer.audit(is_periodic=False) == [Drift("nat", stray, "stray")]
 
 
 @EACH_KIND_OF_DRIFT
@@ -491,7 +490,7 @@ def audits_by_second(node: AuditedNode, seconds: range, *, losses: int = 0) -> d
         for number, second in enumerate(seconds):
             node.now = second
             node.kernel.changes.is_incomplete = number < losses
-            assert node.syncer.audit_changes() == []
+            assert node.syncer.audit(is_periodic=False) == []
     return read
 
 
@@ -516,6 +515,26 @@ def test_urgent_audits_back_off_if_losses_keep_coming(monkeypatch: pytest.Monkey
     read = audits_by_second(notified_node(services=2), range(30), losses=30)
 
     assert list(read) == [0, 1, 2, 12, 22]
+
+
+def test_constant_losses_list_the_chains_sparingly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """At 2.5% of a core, a listing that takes a second can run every 40 seconds."""
+    node = notified_node(services=1)
+    monkeypatch.setattr(audit.Audit, "_check_sample", lambda _: [])
+    listed_at = []
+
+    def slow_chains(_table: str) -> set[str]:
+        listed_at.append(node.now)
+        node.now += 1
+        return set()
+
+    monkeypatch.setattr(node.kernel, "chains", slow_chains)
+    for now in range(0, 100, 2):
+        node.now = now
+        node.kernel.changes.is_incomplete = node.kernel.changes.is_loss_unexplained = True
+        node.syncer.audit(is_periodic=False)
+
+    assert listed_at == [0, 40, 80]
 
 
 def slow_down_dumps(node: AuditedNode, monkeypatch: pytest.MonkeyPatch) -> list[str]:
@@ -550,7 +569,7 @@ def resize_nat_for_a_minute(node: AuditedNode) -> None:
     for now in range(0, 60, 2):
         node.now = now
         node.kernel.changes.tables.add("nat")
-        node.syncer.audit_changes()
+        node.syncer.audit(is_periodic=False)
 
 
 def test_constant_resizing_is_checked_sparingly(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -568,7 +587,7 @@ def test_each_table_has_its_own_cpu_budget(monkeypatch: pytest.MonkeyPatch) -> N
     node.kernel.tamper("filter", "-A KUBE-SERVICES -j DROP")
     node.kernel.changes.tables.add("filter")
 
-    assert node.syncer.audit_changes() == [Drift("filter", "KUBE-SERVICES", "changed")]
+    assert node.syncer.audit(is_periodic=False) == [Drift("filter", "KUBE-SERVICES", "changed")]
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -583,7 +602,10 @@ def test_flush_does_not_wait_for_the_cpu_budget(
     (node.kernel if is_lost else node).tamper("nat", "-F PREROUTING")
     node.kernel.changes.is_incomplete = is_lost
 
-    assert (node.syncer.audit_changes(), dumped) == ([Drift("nat", "PREROUTING", "no jump")], [])
+    assert (node.syncer.audit(is_periodic=False), dumped) == (
+        [Drift("nat", "PREROUTING", "no jump")],
+        [],
+    )
 
 
 def test_empty_chain_deleted_during_a_repair_does_not_cost_the_tree() -> None:

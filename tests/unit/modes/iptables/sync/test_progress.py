@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.errors import DumpTimeoutError, ReadError, RestoreError, RestoreErrorKind
+from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules.chain_names import TREE
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync import syncer
@@ -45,7 +45,7 @@ class TroubledKernel(FakeKernel):
 
     def save(self, table: str) -> str:
         if self.dumps_time_out:
-            raise DumpTimeoutError("timed out", retry_at=30.0)
+            raise ReadError("timed out")
         return super().save(table)
 
     def time_out_if(
@@ -268,14 +268,10 @@ def test_a_flush_is_repaired_without_a_dump() -> None:
     assert [node.kernel.texts(table) for table in ("nat", "filter")] == before
 
 
-def test_stray_chains_are_deleted_after_the_next_successful_dump() -> None:
+def test_stray_chains_are_deleted_without_a_dump() -> None:
     node = Node()
     node.sync()
     node.store.delete_service(key("s7"))
     node.kernel.dumps_time_out = True
-    node.sync(full=True)
-    assert node.syncer.due_at() == 30.0
 
-    node.kernel.dumps_time_out = False
     assert node.sync(full=True).deleted == 2
-    assert node.syncer.due_at() == math.inf

@@ -386,7 +386,7 @@ def test_externally_deleted_chains_cause_a_full_sync_and_no_quarantine(
 def test_failed_read_fails_the_sync_before_any_write() -> None:
     node = IptablesNode()
     node.put("web", 1, "10.0.0.1")
-    node.kernel.fail_reads(1)
+    node.kernel.fail_reads(2)  # the dump, and then the listing of the chains
     with pytest.raises(ReadError):
         node.sync()
     assert node.kernel.inputs == []
@@ -697,9 +697,9 @@ def test_foreign_comment_with_a_newline_is_not_written_back() -> None:
 
 
 @pytest.mark.parametrize(
-    ("end", "error"), [("COMMIT", "cannot parse table filter"), ("#", "printed no table filter")]
+    ("end", "error"), [("COMMIT", "cannot parse table nat"), ("#", "printed no table nat")]
 )
-def test_truncated_save_output_is_a_read_error(node: IptablesNode, end: str, error: str) -> None:
+def test_truncated_save_output_is_not_trusted(node: IptablesNode, end: str, error: str) -> None:
 
     class TruncatingKernel(KernelWrapper):
         """A kernel whose iptables-save output is cut off at the first occurrence of ``end``."""
@@ -709,8 +709,8 @@ def test_truncated_save_output_is_a_read_error(node: IptablesNode, end: str, err
 
     node.put("web", 1)
     node.syncer.kernel = TruncatingKernel(node.kernel)
-    with pytest.raises(ReadError, match=error):
-        node.sync(full=True)
+    outcome = node.sync(full=True)
     node.syncer.kernel = node.kernel
-    node.sync()
+
+    assert error in str(outcome.dump_error)
     assert node.matches_full_sync()

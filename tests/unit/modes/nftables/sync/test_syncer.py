@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import re
-from typing import TYPE_CHECKING, NoReturn
+from collections import Counter
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -65,6 +66,9 @@ class FakeNft:
         if self.rejected and self.rejected in commands:
             raise RestoreError("rejected", self.kind, line=None, stderr="Error: Numerical result")
 
+    def check_config(self, node: NodeConfig) -> None:
+        """Succeed. Bad settings are only tested with the real nft."""
+
     def existing(self) -> ExistingTable:
         return ExistingTable({"translate", "old-chain"}, {"services", "old-set"})
 
@@ -80,8 +84,9 @@ class FakeNft:
     def has_rules(self) -> bool:
         return not self.is_flushed
 
-    def sizes(self, sets: object) -> NoReturn:
-        raise AssertionError(f"only tests with a real kernel can count the elements of {sets}")
+    def sizes(self, _sets: object) -> tuple[Counter[str], Counter[str]]:
+        """Report an empty table."""
+        return Counter(), Counter()
 
     def take_changes(self) -> ForeignChanges:
         changes, self.changes = self.changes, ForeignChanges()
@@ -225,18 +230,40 @@ def test_audit_reports_foreign_changes_until_the_next_full_sync() -> None:
     assert node.syncer.audit() == []
 
 
-def test_rewrites_back_off_while_notifications_keep_getting_lost() -> None:
-    node = NftablesNode()
-    node.syncer.sync(node.store)
-    audits_that_rewrite = []
-    for number in range(50):
-        node.kernel.changes = ForeignChanges(is_incomplete=True, is_loss_unexplained=True)
-        assert node.syncer.audit() == []
-        if node.syncer.needs_full:
-            audits_that_rewrite.append(number)
-            node.syncer.sync(node.store)
+def lose_notifications(node: NftablesNode) -> None:
+    node.kernel.changes = ForeignChanges(is_incomplete=True, is_loss_unexplained=True)
 
-    assert audits_that_rewrite == [0, 2, 6, 14, 30, 46]
+
+def recover_from_a_loss(node: NftablesNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have a loss cause a rewrite that begins at time 0 and takes two seconds."""
+    node.syncer.sync(node.store)
+    lose_notifications(node)
+    node.syncer.audit()
+    monkeypatch.setattr(node.kernel, "apply", lambda _: setattr(node, "now", 2.0))
+    assert node.syncer.sync(node.store).follows_loss
+
+
+@pytest.mark.parametrize(("now", "rewrites"), [(79, False), (80, True)])
+def test_rewrites_after_losses_get_a_fortieth_of_a_core(
+    monkeypatch: pytest.MonkeyPatch, now: float, *, rewrites: bool
+) -> None:
+    node = NftablesNode()
+    recover_from_a_loss(node, monkeypatch)
+    node.now = now
+    lose_notifications(node)
+    node.syncer.audit()
+
+    assert node.syncer.needs_full is rewrites
+
+
+def test_missing_elements_are_found_while_a_rewrite_waits_for_its_budget(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = NftablesNode()
+    recover_from_a_loss(node, monkeypatch)
+    lose_notifications(node)
+
+    assert [drift.what for drift in node.syncer.audit()] == ["changed"]
 
 
 def test_flush_whose_notifications_were_lost_is_found_without_an_audit() -> None:
@@ -244,7 +271,7 @@ def test_flush_whose_notifications_were_lost_is_found_without_an_audit() -> None
     node.syncer.sync(node.store)
     node.kernel.is_flushed = node.kernel.changes.is_incomplete = True
 
-    assert [drift.what for drift in node.syncer.audit_changes()] == ["missing"]
+    assert [drift.what for drift in node.syncer.audit(is_periodic=False)] == ["missing"]
 
 
 def test_quarantining_a_service_does_not_delete_the_table() -> None:

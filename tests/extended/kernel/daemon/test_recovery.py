@@ -1,0 +1,105 @@
+"""Test that rules which iptables can't print, and settings that it rejects, cause no outage."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from tests.support.netns.other_programs import restore
+from tests.support.netns.running import BACKENDS, NFTABLES
+from tests.support.objects import endpoint, endpoint_slice, service
+from tests.support.wait import stays, until
+
+if TYPE_CHECKING:
+    from tests.support.netns.running import Host, RunningAgent
+
+#: The agent's iptables lacks this match, as it would lack one from xtables-addons, such as geoip.
+UNKNOWN_MATCH = "-m length --length 1 -j RETURN"
+EVERY_BACKEND = pytest.mark.parametrize("backend", BACKENDS)
+
+
+@pytest.fixture(autouse=True)
+def _web(host: Host) -> None:
+    host.api.put(service("web", "10.96.0.1"), endpoint_slice("web", endpoint("10.0.0.1")))
+
+
+@pytest.fixture(name="agent")
+def _agent(host: Host, tmp_path: Path, backend: str) -> RunningAgent:
+    """Return a running agent that can't print ``UNKNOWN_MATCH``."""
+    libraries = tmp_path / "xtables"
+    libraries.mkdir()
+    for library in Path("/usr/lib").glob("*/xtables/*.so"):
+        if library.name != "libxt_length.so":
+            (libraries / library.name).symlink_to(library)
+    environment = {"XTABLES_LIBDIR": str(libraries)}
+    flags = ("--iptables-sync-period", "1s")
+    return host.agent(*flags, backend=backend, environment=environment).start()
+
+
+@EVERY_BACKEND
+@pytest.mark.parametrize(("table", "chain"), [("filter", "INPUT"), ("nat", "PREROUTING")])
+def test_flush_is_repaired_despite_an_unknown_match(
+    host: Host, agent: RunningAgent, backend: str, table: str, chain: str
+) -> None:
+    expected = agent.tables()
+    expected[table][chain].append(UNKNOWN_MATCH)
+    rule = f"-A {chain} {UNKNOWN_MATCH}\n"
+    reload = "".join(f"*{name}\n{rule * (name == table)}COMMIT\n" for name in ("filter", "nat"))
+    host.namespace.run([f"xtables-{backend}-multi", "iptables-restore", "-w"], stdin=reload)
+
+    until(lambda: agent.tables() == expected, what=agent.recent_log)
+
+
+@EVERY_BACKEND
+@pytest.mark.parametrize(("table", "chain"), [("filter", "INPUT"), ("nat", "POSTROUTING")])
+def test_unknown_match_leaves_a_node_in_service_even_after_a_restart(
+    host: Host, agent: RunningAgent, backend: str, table: str, chain: str
+) -> None:
+    restore(host.namespace, backend, table, f"-I {chain} {UNKNOWN_MATCH}")
+    rules = agent.tables()[table][chain]
+    agent.stop()
+    agent.start()
+    host.api.put(endpoint_slice("web", endpoint("10.0.0.2")))
+    agent.wait_rules("10.0.0.2:8080")
+
+    assert stays(lambda: agent.get("/healthz").status == 200, 3), agent.recent_log()
+    assert agent.tables()[table][chain] == rules
+    assert not agent.logged("cannot read rules")
+
+
+@EVERY_BACKEND
+def test_unknown_match_is_removed_from_our_own_chain(
+    host: Host, agent: RunningAgent, backend: str
+) -> None:
+    intact = agent.tables()
+    restore(host.namespace, backend, "nat", f"-I KUBE-SERVICES {UNKNOWN_MATCH}")
+
+    until(lambda: agent.tables() == intact, what=agent.recent_log)
+
+
+@pytest.mark.parametrize("chain", ["other", "KUBE-ROUTER-INPUT", "INPUT"])
+def test_comment_that_looks_like_a_chain_does_not_block_the_first_sync(
+    host: Host, chain: str
+) -> None:
+    iptables = ["xtables-nft-multi", "iptables"]
+    if chain != "INPUT":
+        host.namespace.run([*iptables, "-N", chain])
+    host.namespace.run([*iptables, "-A", chain, "-m", "comment", "--comment", "made by\n-N other"])
+
+    assert host.agent(backend="nft").start().logged("sync failed") == []
+
+
+@pytest.mark.parametrize("backend", [*BACKENDS, NFTABLES])
+def test_setting_that_breaks_every_service_keeps_the_old_rules(host: Host, backend: str) -> None:
+    """With the wildcard, the prefix is too long for an interface name. A rollout stops here."""
+    old = host.agent(backend=backend).start()
+    old.stop()
+    rules = old.tables()
+
+    flags = ("--detect-local-mode", "InterfaceNamePrefix", "--pod-interface-name-prefix", "a" * 15)
+    new = host.agent(*flags, backend=backend).launch()
+    new.wait_logged("sync failed", family="IPv4")
+
+    assert (new.tables(), new.get("/readyz").status) == (rules, 503)
