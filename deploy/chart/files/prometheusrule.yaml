@@ -89,6 +89,14 @@ spec:
             summary: Another program is modifying onenth's rules on {{ $labels.instance }} ({{ $labels.ip_family }}).
             description: The agent found {{ $value | humanize }} unexpected changes in the last 15 minutes. It repairs the rules, but connections may fail until it does. Look for a second Service proxy or a firewall manager.
             runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthrulestampered
+        - alert: OnenthChecksFailing
+          expr: increase(onenth_audit_rounds_total{job="onenth",result="failed"}[5m]) > 0
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: The agent at {{ $labels.instance }} cannot check its rules ({{ $labels.ip_family }}).
+            description: If another program changes the rules, the repair may be late. Run `onenth status` on the node to see why.
+            runbook_url: https://github.com/example/onenth/blob/main/docs/operate/runbooks.md#onenthchecksfailing
         - alert: OnenthConnectionsRetried
           # The threshold is one connection per minute. Only connections that succeed on a retry are
           # counted, so clients that a NetworkPolicy denies can't trigger the alert.

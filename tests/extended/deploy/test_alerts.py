@@ -108,6 +108,12 @@ CASES = (
         {f"onenth_audit_differences_total{{{V4}}}": "0x5 3x20"},
         ("3x40",), 5, 7, f"{V4}, {WARNING}",
     ),
+    # Checks fail twice a minute. Quiet: they stop failing after five minutes.
+    Case(
+        "OnenthChecksFailing",
+        {f'onenth_audit_rounds_total{{{V4}, result="failed"}}': "0+2x40"},
+        ("0+2x5 10x35",), 14, 17, f'{V4}, result="failed", {WARNING}',
+    ),
     # Every second, one connection needs a retry to succeed. Quiet: that rate lasts for a ten-minute
     # rollout, and then drops to one connection every two minutes.
     Case(
