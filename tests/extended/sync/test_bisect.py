@@ -150,7 +150,7 @@ class RejectingKernel(Kernel):
     def is_dormant(self, table: str) -> bool:  # noqa: ARG002
         return False
 
-    def check_extensions(self) -> None:
+    def check_rules(self, rules: Sequence[str]) -> None:
         pass
 
     def wake(self, table: str) -> None:

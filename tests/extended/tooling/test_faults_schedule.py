@@ -18,12 +18,12 @@ def test_the_seed_determines_the_schedule() -> None:
     assert draw(7, FAULTS) != draw(8, FAULTS)
 
 
-def test_fifty_seeds_cover_all_faults_backends_and_families() -> None:
+def test_a_hundred_seeds_cover_all_faults_backends_and_families() -> None:
     """A run of moderate length must be enough to exercise every feature.
 
     That includes both proxy modes, every ``--failover`` value and every load-balancing algorithm.
     """
-    schedules = [draw(seed, FAULTS) for seed in range(179, 229)]
+    schedules = [draw(seed, FAULTS) for seed in range(143, 243)]
     drawn = {name for schedule in schedules for step in schedule.steps for name in step.faults}
 
     assert drawn == FAULTS.keys()
@@ -39,8 +39,8 @@ def test_fifty_seeds_cover_all_faults_backends_and_families() -> None:
     } == {FailoverLevel.RETRY, FailoverLevel.EJECT, FailoverLevel.FULL}
 
 
-def test_fifty_seeds_run_each_backend_on_both_quiet_and_busy_nodes() -> None:
-    schedules = [draw(seed, FAULTS) for seed in range(179, 229)]
+def test_a_hundred_seeds_run_each_backend_on_both_quiet_and_busy_nodes() -> None:
+    schedules = [draw(seed, FAULTS) for seed in range(143, 243)]
 
     for backend in ("nft", "legacy", "nftables"):
         tables = {schedule.busy_table for schedule in schedules if schedule.backend == backend}

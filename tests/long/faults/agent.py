@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+from pathlib import Path
 
 import agent.daemon.agent
 import agent.modes.iptables.mode
@@ -18,7 +19,7 @@ from agent.failover.kernel import writer as failover_writer
 from agent.modes.iptables.kernel import backend_choice, iptables, legacy_chains
 from agent.nft import runner as nft_runner
 from agent.sync import quarantine
-from tests.long.faults import broken
+from tests.long.faults import broken, netlink
 
 READ_TIMEOUT = 2.0
 TOOL_TIMEOUT = 3.0
@@ -67,5 +68,6 @@ def shorten_timeouts() -> None:
 
 if __name__ == "__main__":
     shorten_timeouts()
+    netlink.install(Path(os.environ["FAULTS_CONTROL"]))
     broken.break_it(os.environ.get("FAULTS_BREAK", ""))
     main()

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from agent.cluster import api_source, client
 from agent.cluster.source import ListReplaced, Upserted
-from agent.errors import RestoreError
+from agent.errors import ReadError, RestoreError
 from agent.failover import node_detector
 from agent.failover.table_syncer import TableSyncer
+from agent.modes.iptables.kernel.iptables import Iptables
 from agent.modes.iptables.sync import audit
 from agent.modes.iptables.sync import syncer as iptables_syncer
 from agent.modes.nftables.sync.syncer import NftablesSyncer
@@ -32,8 +33,24 @@ def _replace(owner: object, name: str, function: Callable[..., Any]) -> None:
 
 def _forgets_to_repair() -> None:
     """Disable drift detection in iptables mode, so outside changes to the rules go undetected."""
-    _replace(audit.Audit, "check_changes", lambda _: [])
-    _replace(audit.Audit, "check_sample", lambda _: [])
+    _replace(audit.Audit, "check", lambda _self, **_: [])
+
+
+def _only_retries_failed_checks() -> None:
+    """Let one unreadable chain fail the whole check, and never do more about it than to retry."""
+
+    def fail(*_: Any) -> None:
+        raise ReadError("cannot list the chain")
+
+    check = controller.Controller._check
+
+    def forgetful(self: controller.Controller, family: Any, **options: Any) -> None:
+        family.has_failed_check = False
+        check(self, family, **options)
+
+    _replace(Iptables, "_approximate", fail)
+    _replace(audit.Audit, "_compare_one_by_one", fail)
+    _replace(controller.Controller, "_check", forgetful)
 
 
 def _loses_failed_changes() -> None:
@@ -55,7 +72,7 @@ def _loses_failed_changes() -> None:
 
 def _forgets_to_repair_nftables() -> None:
     """Disable drift detection in nftables mode."""
-    _replace(NftablesSyncer, "audit_changes", lambda _: [])
+    _replace(NftablesSyncer, "audit", lambda _self, **_: [])
 
 
 def _loses_failed_changes_nftables() -> None:
@@ -137,6 +154,9 @@ class Bug:
 
 BUGS = {
     "forgets-to-repair": Bug(_forgets_to_repair, "tables: flushed"),
+    "only-retries-failed-checks": Bug(
+        _only_retries_failed_checks, "recovery: reload with an unknown match", backend="legacy"
+    ),
     "loses-what-failed": Bug(_loses_failed_changes, "tools: missing"),
     "forgets-to-repair-nftables": Bug(
         _forgets_to_repair_nftables, "tables: nftables elements added", backend="nftables"

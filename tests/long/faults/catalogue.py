@@ -10,6 +10,7 @@ from tests.long.faults import (
     faults_host,
     faults_nftables,
     faults_others,
+    faults_recovery,
     faults_tables,
     faults_tools,
 )
@@ -27,6 +28,7 @@ FAULTS: dict[str, Fault] = {
         faults_host,
         faults_others,
         faults_failover,
+        faults_recovery,
     )
     for fault in module.FAULTS
 }

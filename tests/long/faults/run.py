@@ -68,7 +68,7 @@ _FAMILIES = (Family.V4, Family.V6)
 #: modified rules don't count.
 FULL_SYNC = "synced in full"
 #: The ``/statusz`` fields that must be empty once failover has recovered.
-_FAILOVER_PROBLEMS = ("failoverError", "ejected")
+_FAILOVER_PROBLEMS = ("failoverError", "checkError", "ejected")
 
 
 class GuaranteeError(Exception):
@@ -206,6 +206,7 @@ class Run:
         ]
         environment = {
             "FAULTS_BREAK": self._bug,
+            "FAULTS_CONTROL": str(self.stage.tools.mark(".")),
             "TMPDIR": str(self.directory),
             "XTABLES_LOCKFILE": os.environ["XTABLES_LOCKFILE"],
             **(self.stage.clock.environment() if self._uses_fake_clock else {}),
@@ -310,7 +311,8 @@ class Run:
         with contextlib.ExitStack() as stack:
             for fault in faults:
                 stack.enter_context(fault.during(self, random.Random(rng.random())))
-            self.churn(rng)
+            if all(fault.changes_services for fault in faults):
+                self.churn(rng)
             time.sleep(step.seconds)
             if len(main) == 1 and main[0].log_events:
                 self._wait_for_event(main[0].log_events, lines)
@@ -342,8 +344,25 @@ class Run:
             lambda: self._differences(wanted, left_over=bool(self.afterwards))
         )
 
-    def settle_failover(self) -> None:
+    def wait_until_restored_or_unhealthy(self) -> None:
+        """Wait until the kernel has the expected rules, or ``/healthz`` admits that it hasn't.
+
+        Raises:
+            GuaranteeError: The timeout expired or the agent exited.
+        """
+        wanted = self.stage.oracle.expected(self.settings, self.api, counters=self.counters)
+
+        def find_differences() -> list[str]:
+            lines = self._differences(wanted, left_over=True)
+            is_hidden = lines and self.agent.get("/healthz").status == 200
+            return ["/healthz returns 200 regardless", *lines] if is_hidden else []
+
+        self._wait_for_convergence(find_differences)
+
+    def settle_failover(self, *, or_degraded: bool = False) -> None:
         """Wait until the failover table is as expected, and no endpoint is ejected.
+
+        With ``or_degraded``, a family's table may be wrong if the status shows an error for it.
 
         Raises:
             GuaranteeError: The timeout expired or the agent exited.
@@ -354,6 +373,8 @@ class Run:
             lines = []
             for family, expected in wanted.items():
                 status = self.status(family)
+                if or_degraded and (status["failoverError"] or status["checkError"]):
+                    continue
                 lines += [
                     f"{family.value} {line}"
                     for line in (

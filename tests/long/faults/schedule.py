@@ -75,6 +75,7 @@ class Fault:
         alone: Whether the fault needs a step to itself.
         weight: The relative probability of being selected.
         touches: If not empty, new connections may fail only for the Service with this name.
+        changes_services: Whether some Services are changed during the fault.
     """
 
     name: str
@@ -86,6 +87,7 @@ class Fault:
     alone: bool = False
     weight: float = 1.0
     touches: str = ""
+    changes_services: bool = True
 
     @property
     def domain(self) -> str:

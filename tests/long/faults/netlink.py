@@ -1,0 +1,78 @@
+"""Make the agent's nftables requests over netlink fail, and make it lose change notifications.
+
+No wrapper script can intercept these, so ``install`` patches the agent's process. The patches look
+for control files, which the test's process creates with ``switched_on``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import threading
+from typing import TYPE_CHECKING, Any
+
+from agent.errors import NetlinkError
+from agent.kernel import netlink, nftables_netlink, table_monitor
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+#: The names of the control files.
+READS, WRITES, LOSS = "netlink-reads", "netlink-writes", "netlink-loss"
+_ONCE = "once"
+_NFTABLES_SUBSYSTEM = 10
+
+
+@contextlib.contextmanager
+def switched_on(control: Path, *, once: bool = False) -> Iterator[None]:
+    """Create a control file for the duration of the block, or with ``once``, until it is used."""
+    new = control.with_suffix(".new")
+    new.write_text(_ONCE if once else "", "ascii")
+    new.replace(control)
+    try:
+        yield
+    finally:
+        control.unlink(missing_ok=True)
+
+
+def _fail_if_asked(control: Path, action: str) -> None:
+    if threading.current_thread() is threading.main_thread():
+        with contextlib.suppress(FileNotFoundError):
+            if control.read_text("ascii") == _ONCE:
+                control.unlink()
+            raise NetlinkError(f"{action}: {os.strerror(errno.EIO)}", errno.EIO)
+
+
+def install(directory: Path) -> None:
+    """Patch this process to obey the control files in ``directory``, on its main thread."""
+    send = netlink.NetlinkSocket._send
+    query = vars(nftables_netlink)["query"]
+    receive = table_monitor.TableMonitor.receive
+
+    def failing_send(self: netlink.NetlinkSocket, action: str, data: bytes) -> None:
+        kind = netlink.HEADER.unpack_from(data)[1]
+        if self._socket.proto == netlink.NETLINK_NETFILTER:
+            if kind == netlink._NFNL_MSG_BATCH_BEGIN:
+                _fail_if_asked(directory / WRITES, action)
+            elif kind >> 8 == _NFTABLES_SUBSYSTEM:
+                _fail_if_asked(directory / READS, action)
+        send(self, action, data)
+
+    def failing_query(action: str, *args: Any) -> Any:
+        _fail_if_asked(directory / READS, action)
+        return query(action, *args)
+
+    def lossy_receive(self: table_monitor.TableMonitor) -> table_monitor._Received:
+        received = receive(self)
+        if received.datagrams and (directory / LOSS).exists():
+            return table_monitor._Received([], is_complete=False)  # as after an overflow
+        return received
+
+    for owner, name, function in (
+        (netlink.NetlinkSocket, "_send", failing_send),
+        (nftables_netlink, "query", failing_query),
+        (table_monitor.TableMonitor, "receive", lossy_receive),
+    ):
+        setattr(owner, name, function)
