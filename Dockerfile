@@ -21,19 +21,22 @@ COPY agent agent
 COPY kubectl_onenth kubectl_onenth
 RUN hack/uv.sh pip install --python /opt/onenth --no-deps . \
  && rm /opt/onenth/.lock
-# Precompile the bytecode, because the root filesystem is read-only at runtime. Skip the Kubernetes
-# client's asyncio variant, which the agent never imports and which would add 35 MB.
-RUN /opt/onenth/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash \
-      -x /kubernetes/aio/ /opt/onenth/lib
+# Precompile every module, because the root filesystem is read-only at runtime. First remove the
+# Kubernetes client's asyncio variant, which nothing imports and whose bytecode would add 35 MB.
+RUN rm -r /opt/onenth/lib/python3.*/site-packages/kubernetes/aio \
+ && /opt/onenth/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash /opt/onenth/lib
 
 
 FROM debian:trixie-slim
 # Of the packages' documentation, keep the copyright notices, which their licenses require.
+# python3-minimal has bytecode for only part of the standard library. Every command would have to
+# compile the rest again.
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends iptables libpython3-stdlib nftables python3-minimal \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/cache/debconf/*-old /var/log/* \
       /usr/share/man/* /usr/share/locale/* \
  && find /usr/share/doc -type f ! -name copyright -delete \
+ && python3 -m compileall -q -f -j 0 --invalidation-mode unchecked-hash /usr/lib/python3.* \
  && groupadd --gid 65532 onenth \
  && useradd --uid 65532 --gid 65532 --home-dir / --no-create-home onenth
 COPY --from=build /opt/onenth /opt/onenth

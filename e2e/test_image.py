@@ -40,6 +40,19 @@ endpoints: [{addresses: [10.244.0.5], conditions: {ready: true}}]
 _LEGACY_CERTIFICATES = (
     "no key identifiers", "authority without key usage", "only an intermediate is trusted",
 )  # fmt: skip
+#: Loads the code of every module on Python's path without running it, and prints those that have to
+#: be compiled for that. An empty entry in the path is the working directory.
+_FIND_UNCOMPILED = """
+import importlib.machinery, pathlib, sys
+
+class Loader(importlib.machinery.SourceFileLoader):
+    def source_to_code(self, data, path):
+        print(path)
+
+for directory in filter(None, sys.path):
+    for file in pathlib.Path(directory).rglob("*.py"):
+        Loader(file.stem, str(file)).get_code(file.stem)
+"""
 #: The privileges of the agent's container in deploy/.
 _PRIVILEGES = (
     "--read-only", "--cap-drop", "ALL", "--cap-add", "NET_ADMIN", "--cap-add", "NET_RAW",
@@ -98,6 +111,14 @@ def test_image_leaves_out_the_plugins_extra(docker: Docker) -> None:
     code = "import importlib.util; print(importlib.util.find_spec('rich'))"
 
     assert run_in_image(docker, "python", "-c", code).strip() == "None"
+
+
+def test_no_command_has_to_compile_a_module(docker: Docker) -> None:
+    """The root filesystem is read-only, so a module without bytecode is compiled at every start.
+
+    Checking all modules also covers those that a command imports only in rare cases.
+    """
+    assert run_in_image(docker, "python", "-c", _FIND_UNCOMPILED).split() == []
 
 
 def test_image_has_no_build_or_install_tools(docker: Docker) -> None:
