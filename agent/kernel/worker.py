@@ -58,10 +58,6 @@ class Worker(ABC):
     def step(self) -> float | None:
         """Run the task once. Return the seconds until the next step, or None to await ``wake``."""
 
-    def cpu_time(self) -> float:
-        """Return the cumulative CPU seconds that count toward ``cpu_share``."""
-        return time.thread_time()
-
     @property
     def is_stopping(self) -> bool:
         """Whether ``stop`` has been called, in which case a step should return early."""
@@ -75,15 +71,14 @@ class Worker(ABC):
         return not self._stopping.wait(seconds)
 
     def _run(self) -> None:
-        delay: float | None = None
         retries = 0
+        self._woken.wait()
         while True:
-            self._woken.wait(delay)
             self._woken.clear()
             if self.is_stopping:
                 return
 
-            started = self.cpu_time()
+            started = time.thread_time()
             min_delay = self.min_delay_seconds
             try:
                 delay = self.step()
@@ -94,7 +89,7 @@ class Worker(ABC):
                 logs.get().warning(self._failure_event, error=str(error), retry_seconds=delay)
 
             # Stay within ``cpu_share``: at 5%, for example, sleep for 19 times the step's CPU time.
-            cooldown = max(min_delay, (self.cpu_time() - started) * (1 / self.cpu_share - 1))
-            self.sleep_unless_stopped(cooldown)
-            if delay is not None:
-                delay = max(delay - cooldown, 0.0)
+            cooldown = max(min_delay, (time.thread_time() - started) * (1 / self.cpu_share - 1))
+            cooldown_end = time.monotonic() + cooldown
+            self._woken.wait(delay)  # usually outlasts the cooldown, so a poll sleeps only once
+            self.sleep_unless_stopped(cooldown_end - time.monotonic())

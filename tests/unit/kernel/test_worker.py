@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from unittest.mock import patch
+
 from agent.errors import KernelError
 from agent.kernel.worker import Worker
 from tests.support.wait import until
 
 
 class ScriptedWorker(Worker):
-    """A worker that records the delay after each step instead of sleeping.
+    """A worker that is woken during each step, and records the next delay instead of sleeping.
 
     Each of ``costs`` is the CPU time that one step pretends to use, in seconds, or None to make
     that step fail.
@@ -21,17 +24,16 @@ class ScriptedWorker(Worker):
         super().__init__("scripted", "step failed")
         self.costs = list(costs)
         self.delays: list[float] = []
-        self._used = 0.0
+        self.cpu_seconds = 0.0
 
-    def step(self) -> float | None:
+    def step(self) -> None:
+        if not self.costs:
+            return
+        self.wake()
         cost = self.costs.pop(0)
         if cost is None:
             raise KernelError("no answer")
-        self._used += cost
-        return 0.0 if self.costs else None
-
-    def cpu_time(self) -> float:
-        return self._used
+        self.cpu_seconds += cost
 
     def sleep_unless_stopped(self, seconds: float) -> bool:
         self.delays.append(seconds)
@@ -41,13 +43,15 @@ class ScriptedWorker(Worker):
 def delays_after(*costs: float | None) -> list[float]:
     """Run one step per cost, and return the delay that followed each step, in seconds."""
     worker = ScriptedWorker(*costs)
-    worker.wake()
-    worker.start()
-    try:
-        until(lambda: len(worker.delays) == len(costs))
-    finally:
-        worker.stop()
-    return worker.delays
+    clocks = SimpleNamespace(monotonic=lambda: 0.0, thread_time=lambda: worker.cpu_seconds)
+    with patch("agent.kernel.worker.time", clocks):
+        worker.wake()
+        worker.start()
+        try:
+            until(lambda: len(worker.delays) == len(costs))
+        finally:
+            worker.stop()
+    return worker.delays[: len(costs)]
 
 
 def test_delay_keeps_the_worker_within_its_cpu_share() -> None:
