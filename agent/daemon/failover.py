@@ -133,17 +133,16 @@ class Failover:
 
         if not isinstance(event, DestinationsChanged):
             return
-        is_first = event.family not in self._synced
+        self._cleaner.update(event, is_first=event.family not in self._synced)
         self._synced.add(event.family)
-        self._cleaner.update(event, is_first=is_first)
         self.syncers[event.family].update(event)
-        if self._is_full and (removed_ips := self._removed.record(event.changes)):
-            self._detector.check(removed_ips)
         if self._ejects:
+            removed_ips = self._removed.record(event.changes) if self._is_full else ()
             self._peers.endpoints.update(event.family, event.changes)
+            self._detector.update(removed_ips)
             self._resetters[event.family].destinations = event.destinations
-        if self._ejects and is_first:
-            self._resetters[event.family].wake()
+            if any(change.after and not change.before for change in event.changes):
+                self._resetters[event.family].wake()
 
     def step(self) -> None:
         """Do the next batch of work on the failover tables: updating or repairing them.

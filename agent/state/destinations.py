@@ -19,7 +19,7 @@ from agent.state.model import Endpoint, ServicePort
 from agent.state.topology import select
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
     from agent.cluster.objects import Key
     from agent.state.model import NodeConfig, SocketAddress
@@ -131,8 +131,8 @@ class Destinations:
         for destinations in self._by_service.values():
             yield from destinations
 
-    def services(self) -> Iterable[Key]:
-        """Return the Services that have ports. Only the sync thread may do this."""
+    def services(self) -> Collection[Key]:
+        """Return the Services that have ports. Only the sync thread may iterate over them."""
         return self._by_service.keys()
 
     def at(self, protocol: str, address: tuple[str, int]) -> Destination | None:

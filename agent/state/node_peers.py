@@ -101,6 +101,12 @@ class NodePeers:
         self._recently_unknown: set[str] = set()
         self._second_lookup_at = math.inf
 
+    def is_alone(self) -> bool:
+        """Return whether there are no peers, and no endpoint could turn out to be on one."""
+        if self.addresses or self.unknown_names or self.endpoints.names():
+            return False
+        return self.endpoints.ips_on(UNNAMED) <= self._local_ips
+
     def nodes_of(self, ips: Iterable[str]) -> set[str]:
         """Return the names of the peers that have any of ``ips`` as an endpoint IP or node IP."""
         names: set[str] = set()

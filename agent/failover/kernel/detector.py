@@ -92,10 +92,15 @@ class DetectorThread(Worker):
         self._families |= {family}
         self.wake()
 
-    def check(self, ips: Collection[str]) -> None:
-        """Probe the nodes of the given endpoint IPs once. Any thread may call this."""
-        if self._families:  # until then, the thread doesn't run
-            self._to_check.put(ips)
+    def update(self, removed_ips: Collection[str]) -> None:
+        """Call this after a sync has updated the peers. ``removed_ips`` get their nodes probed."""
+        if not self._families:  # until then, the thread doesn't run
+            return
+        if removed_ips:
+            self._to_check.put(removed_ips)
+        # With peers, the thread is polling, and ``NodeDetector`` relies on evenly spaced steps.
+        if not self._peers.addresses:
+            self.wake()
 
     def stop(self) -> None:
         """Stop the thread, and close its sockets."""
@@ -103,10 +108,10 @@ class DetectorThread(Worker):
         self._prober.close()
         self._socket.close()
 
-    def step(self) -> float:
+    def step(self) -> float | None:
         """Update the node states, start any probes that are due, and report changes.
 
-        Returns the number of seconds until the next step.
+        Returns the number of seconds until the next step, or None if there is nobody to probe.
         """
         while not self._to_check.empty():
             self._detector.check(self._to_check.get())
@@ -121,6 +126,9 @@ class DetectorThread(Worker):
                 "no other node replies, pausing ejections",
                 remedy="check this node's network link and firewall",
             )
+        if self._peers.is_alone():
+            self._prober.close()
+            return None
         return _BUSY_POLL_SECONDS if self._detector.is_busy else _IDLE_POLL_SECONDS
 
     def _ejection_of(self, nodes: Collection[str]) -> Ejection:

@@ -80,7 +80,7 @@ def _is_resettable(entry: ConntrackEntry) -> bool:
 
 
 class Resetter(Worker):
-    """Resets one IP family's connections. Call ``wake`` to start it, and when a node dies.
+    """Resets one IP family's connections. Call ``wake`` when a Service appears or a node dies.
 
     Args:
         family: The IP family.
@@ -114,8 +114,10 @@ class Resetter(Worker):
         self._timer = StallTimer(self._is_abandoned)
         self._scanned_nodes = frozenset[str]()
 
-    def step(self) -> float:
-        """Reset the connections that are due, and return the seconds until the next step."""
+    def step(self) -> float | None:
+        """Reset the connections that are due. Keep polling only if the family has Services."""
+        if not self.destinations.services() and not self._timer.is_active:
+            return None
         if not self._can_reset():
             return _POLL_SECONDS
 
@@ -141,6 +143,8 @@ class Resetter(Worker):
             if self._timer.is_active:
                 self._timer.confirm(replies.connections(self._family, RESET_ANSWERED))
             sent_at = replies.connections(self._family, STALLED)
+            if not sent_at and not self._timer.is_active:
+                return []
             entries = {
                 connection: entry
                 for connection, entry in conntrack.unacknowledged(self._family, list(sent_at))
