@@ -304,7 +304,7 @@ class Controller:
 
         # If the Nodes haven't been listed yet, ``_set_node`` builds the configs once they are.
         if Kind.NODE in self._listed:
-            self._update_node_configs()
+            self._update_node_configs(self.families)
 
     # Ejection ----------------------------------------------------------------------------
 
@@ -352,12 +352,12 @@ class Controller:
         if Kind.NODE not in self._listed or info != self._node:
             self._node = info
             self.report(events.NodeChanged(info))
-            self._update_node_configs()
+            self._update_node_configs(self.families)
         return node_problems(self.settings.name, node, info)
 
-    def _update_node_configs(self) -> None:
-        """Rebuild each IP family's ``NodeConfig``, and request a sync if it has changed."""
-        for family in self.families:
+    def _update_node_configs(self, families: Sequence[FamilySync]) -> None:
+        """Rebuild each given IP family's ``NodeConfig``, and request a sync if it has changed."""
+        for family in families:
             facts = self.facts(family.name)
             ips = [cidr.partition("/")[0] for cidr in facts.addresses]
             family.node_ips = [ip for ip in ips if Family.of(ip) is family.name]
@@ -430,7 +430,7 @@ class Controller:
     def _audit(self, family: FamilySync) -> None:
         """Run the periodic audit: refresh the node config, and look for drift and other proxies."""
         family.scheduler.audited()
-        self._update_node_configs()  # an outdated config can be why syncs are failing
+        self._update_node_configs([family])  # an outdated config can be why syncs are failing
         if family.can_poll:
             self._check(family, is_periodic=True)
         if family.is_synced:
