@@ -153,10 +153,10 @@ class Metrics(MetricSet):
         """Set the Service and endpoint totals across families. Dual-stack Services count once."""
         services = [statistics.services for statistics in families]
 
-        # Count the distinct Services without building a union, which would copy every key. With
-        # only one IP family, this takes constant time.
+        # Avoid a union or a difference of dictionary views, which both visit every key. If only one
+        # IP family has Services, this takes constant time.
         largest = max(services, key=len)
-        additional = sum(len(keys - largest) for keys in services if keys is not largest)
+        additional = sum(k not in largest for keys in services if keys is not largest for k in keys)
         self.services.set(len(largest) + additional)
         self.endpoints.set(sum(statistics.endpoints for statistics in families))
 
