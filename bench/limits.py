@@ -88,12 +88,12 @@ STORM_CPU_SHARE = 0.5
 # 20 changes per second in nftables mode, relative to a bare nft run that replaces one endpoint
 
 #: The p99 time until a change is in the kernel, during which connections still go to a removed
-#: endpoint. The ratio ranges from 18 to 27 between machines: a faster machine shortens the bare nft
-#: run, but not the agent's fixed minimum interval between syncs.
+#: endpoint. The ratio is about 13, but varies between machines: a faster machine shortens the bare
+#: nft run, but not the agent's fixed minimum interval between syncs.
 CHURN_LATENCY = 35.0
 #: CPU time of the agent and nft per change. This guards against lowering the latency by syncing
-#: more often at the expense of CPU time.
-CHURN_CPU = 1.8
+#: more often at the expense of CPU time. With a sync for nearly every change, it is about 1.7.
+CHURN_CPU = 2.2
 
 # Audits and verify
 

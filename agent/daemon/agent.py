@@ -357,11 +357,11 @@ class _Agent:
         node = node_config(
             family=family, settings=self._settings, info=NodeInfo(), facts=self._facts(family)
         )
-        config = self._config
+        config, mode = self._config, self._mode
         runner = CancellableRunner(self._signals, self._watchdog.record_progress)
         measure = functools.partial(self._metrics.measure_transaction, family)
-        syncer = self._mode.syncer(node, runner, measure, self._monitor)
-        periods = SyncPeriods(config.min_sync_period, config.sync_period)
+        syncer = mode.syncer(node, runner, measure, self._monitor)
+        periods = SyncPeriods(config.min_sync_period, config.sync_period, mode.sync_cpu_factor)
         return FamilySync(
             name=family,
             syncer=syncer,

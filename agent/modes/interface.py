@@ -60,6 +60,10 @@ class ProxyMode(Protocol):
         """
 
     @property
+    def sync_cpu_factor(self) -> float:
+        """The interval between syncs under constant change, as a multiple of a sync's CPU time."""
+
+    @property
     def uses_service_cidrs(self) -> bool:
         """Whether the rules depend on ServiceCIDR objects. If not, the agent doesn't watch them."""
 

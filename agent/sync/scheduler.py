@@ -34,8 +34,6 @@ _MIN_BACKOFF_SECONDS = 1.0
 _MAX_BACKOFF_SECONDS = 10.0
 #: The backoff is reset once the rules have stayed intact for this long.
 _BACKOFF_RESET_SECONDS = 10.0
-#: A sync's CPU time is multiplied by this to get the interval from its start to the next sync.
-_INTERVAL_CPU_FACTOR = 12
 #: Bounds on the sync interval. The minimum limits logging and other per-sync overhead.
 _MIN_INTERVAL_SECONDS = 0.05
 _MAX_INTERVAL_SECONDS = 1.0
@@ -49,6 +47,7 @@ class SyncPeriods(msgspec.Struct, frozen=True):
     #: Minimum time from the start of one sync to the next, or None to derive it from CPU time.
     min_period: float | None = None
     audit_period: float = 30.0  # time between audits
+    cpu_factor: float = 12  # without ``min_period``, the interval is this times a sync's CPU time
 
 
 class RecoveryBackoff:
@@ -149,7 +148,7 @@ class SyncScheduler:
 
     def _sync_interval(self, cpu_seconds: float) -> float:
         """Return the start-to-start interval that follows a sync with this CPU time, in seconds."""
-        interval = max(_INTERVAL_CPU_FACTOR * cpu_seconds, _MIN_INTERVAL_SECONDS)
+        interval = max(self._periods.cpu_factor * cpu_seconds, _MIN_INTERVAL_SECONDS)
         return min(interval, _MAX_INTERVAL_SECONDS, self._periods.audit_period)
 
     def succeeded(self, *, full: bool, full_at: float = math.inf) -> None:

@@ -56,6 +56,7 @@ class IptablesMode:
         "kubeproxy_sync_proxy_rules_iptables_restore_failures_total",
         "kubeproxy_sync_proxy_rules_iptables_partial_restore_failures_total",
     )
+    sync_cpu_factor = 12
     uses_service_cidrs = False
 
     def __init__(self, config: Config, runner: Runner) -> None:

@@ -62,6 +62,7 @@ class NftablesMode:
         "kubeproxy_sync_proxy_rules_nftables_sync_failures_total",
         "kubeproxy_sync_proxy_rules_nftables_cleanup_failures_total",
     )
+    sync_cpu_factor = 5  # a sync is cheap in a cluster of any size, so favor latency
     uses_service_cidrs = True
 
     def __init__(self, _config: Config, runner: Runner) -> None:

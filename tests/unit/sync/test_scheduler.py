@@ -1,8 +1,8 @@
 """Tests for scheduling *syncs* (writing the rules) and *audits* (checking that they are intact).
 
 The *interval* runs from the start of one sync to the start of the next. With ``min_period=None``,
-it is 12 times the last sync's *cost* (CPU time), clamped to between 0.05 and 1 s. An idle node also
-builds up one second of *burst credit*, which is spent to shorten the next intervals.
+it is by default 12 times the last sync's *cost* (CPU time), clamped to between 0.05 and 1 s. An
+idle node also builds up one second of *burst credit*, which is spent to shorten the next intervals.
 
 By default, an audit is due every 30 s, and a *full sync*, which covers every Service, every hour.
 """
@@ -106,6 +106,14 @@ def test_interval_grows_with_the_cost_of_the_last_sync(cost: float, interval: fl
     manual.exhaust_burst_credit()
 
     assert manual.interval_after(seconds=cost, cpu_seconds=cost) == pytest.approx(interval)
+
+
+def test_a_lower_cpu_factor_shortens_the_interval() -> None:
+    manual = ManualScheduler(min_period=None, cpu_factor=5)
+    for _ in range(30):  # use up the burst credit
+        interval = manual.interval_after(seconds=0.02, cpu_seconds=0.02)
+
+    assert interval == pytest.approx(0.1)
 
 
 def test_expensive_sync_lengthens_only_one_interval() -> None:
