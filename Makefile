@@ -18,7 +18,6 @@ KIND_CLUSTER ?= onenth
 KIND_NODE_IMAGE ?=
 DOCKER_BUILD_ARGS ?=
 REPOSITORY ?= example/onenth
-CHILDREN ?= $(shell nproc)
 VM_TESTS ?= $(addprefix tests/extended/kernel/,failover/test_refusals.py takeover/test_takeover.py \
   linux/test_conntrack.py linux/test_testbed.py packets/test_services.py) \
   -k 'ipvs_mode or virtual_servers or nft-ipvs or sctp or all_protocols or flowtable \
@@ -37,7 +36,7 @@ VERSION := $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' agent/__init__.py)
 KIND_SCRIPT = KIND_CLUSTER="$(KIND_CLUSTER)" KIND_NODE_IMAGE="$(KIND_NODE_IMAGE)" \
   IMAGE=onenth:$(VERSION) MAKE="$(MAKE)" hack/kind.sh
 
-.PHONY: help kind kind-delete plugin docs setup demo test test-all coverage fresh fresh-user kill fuzz mutants faults faults-check soak flood vm e2e e2e-all conformance failover-report bench bench-quick image release install-yaml pictures lock lint audit format clean
+.PHONY: help kind kind-delete plugin docs setup demo test test-all coverage fresh fresh-user kill fuzz faults faults-check soak flood vm e2e e2e-all conformance failover-report bench bench-quick image release install-yaml pictures lock lint audit format clean
 
 help:
 	@sed -nE -e 's/^##@ (.*)/\n\1/p' -e 's/^([a-z0-9-]+):[^#]*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -160,12 +159,6 @@ fuzz: ## fuzz the decoders, load generated Services into the kernel, then send e
 	@$(BIN)/python -m tests.long.isolation --seconds $(TIME) $(SEED:%=--seed %) $(BACKEND:%=--backend %)
 	@ALL_EXTREMES=1 $(BIN)/python -m pytest tests/extended/kernel/daemon/test_hostile_tenant.py $(PYTEST_ARGS)
 
-mutants: ## run mutation tests on the state, rule generation and rule parsing code (MUTANTS="agent.modes.nftables.*")
-	@hack/setup.sh mutants
-	@$(BIN)/mutmut run --max-children $(CHILDREN) \
-	  $(if $(AGAIN),$$($(BIN)/python -m tests.long.mutants --names $(MUTANTS)),$(MUTANTS))
-	@$(BIN)/python -m tests.long.mutants $(MUTANTS)
-
 bench: ## benchmark CPU time, memory and latency with up to 10,000 Services (needs root)
 	@hack/setup.sh test-all
 	@$(BIN)/python -m bench $(BENCH_ARGS)
@@ -208,5 +201,4 @@ setup: ## install the development and test dependencies
 	@hack/setup.sh test-all
 
 clean: ## remove .venv, .tools, caches and build output
-	@rm -rf .venv .tools .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist mutants \
-	  e2e-artifacts
+	@rm -rf .venv .tools .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist e2e-artifacts

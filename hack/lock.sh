@@ -10,5 +10,5 @@ cd "$(dirname "$0")/.."
 hack/uv.sh pip compile --quiet --generate-hashes --universal --python-version 3.11 \
   --no-emit-index-url --no-annotate --custom-compile-command hack/lock.sh \
   --extra plugin --group install --group build --group test-all --group lint --group docs \
-  --group fuzz --group mutants --group vm --group audit \
+  --group fuzz --group vm --group audit \
   --output-file requirements.lock "$@" pyproject.toml

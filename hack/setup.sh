@@ -2,7 +2,7 @@
 # Installs any missing dependencies for the given task: system packages with apt, pinned Python
 # packages in .venv, and binaries for tests and linting in .tools.
 #
-# Usage: hack/setup.sh run|plugin|lint|docs|test|test-all|e2e|failover-report|fuzz|mutants|vm|fresh|audit
+# Usage: hack/setup.sh run|plugin|lint|docs|test|test-all|e2e|failover-report|fuzz|vm|fresh|audit
 set -euo pipefail
 trap 'exit 130' INT TERM # don't mistake an interrupted check for a missing dependency
 cd "$(dirname "$0")/.."
@@ -325,8 +325,8 @@ case "$purpose" in
     install_docker
     install_conda_packages k6=1
     ;;
-  fuzz | mutants)
-    install_for_all_tests --group "$purpose"
+  fuzz)
+    install_for_all_tests --group fuzz
     ;;
   vm)
     install_for_all_tests --group vm
@@ -342,7 +342,7 @@ case "$purpose" in
     install_for_checks --group audit
     ;;
   *)
-    echo "usage: hack/setup.sh run|plugin|lint|docs|test|test-all|e2e|failover-report|fuzz|mutants|vm|fresh|audit" >&2
+    echo "usage: hack/setup.sh run|plugin|lint|docs|test|test-all|e2e|failover-report|fuzz|vm|fresh|audit" >&2
     exit 2
     ;;
 esac

@@ -1,4 +1,4 @@
-"""Setup shared by all tests: Hypothesis profiles, a clean environment and common fixtures."""
+"""Setup shared by all tests: the Hypothesis profile, a clean environment and common fixtures."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING
 
 import pytest
-from hypothesis import HealthCheck, Phase, settings
+from hypothesis import HealthCheck, settings
 
 from agent import logs
 from tests.support import user_env
@@ -24,20 +24,8 @@ DETACHED_THREADS = ("watch-", "manifests", "nodes", "event", "failover-table")
 THREAD_EXIT_SECONDS = 2.0
 
 # Disable Hypothesis's timing checks, so that property tests don't fail on a slow machine.
-SUPPRESSED_CHECKS = [HealthCheck.too_slow]
 settings.register_profile(
-    "onenth", deadline=None, max_examples=100, suppress_health_check=SUPPRESSED_CHECKS
-)
-# A fast, deterministic profile for mutation testing (``make mutants``). It skips shrinking, since
-# all that matters there is whether a test fails.
-settings.register_profile(
-    "mutants",
-    deadline=None,
-    max_examples=10,
-    derandomize=True,
-    database=None,
-    phases=[Phase.explicit, Phase.generate],
-    suppress_health_check=SUPPRESSED_CHECKS,
+    "onenth", deadline=None, max_examples=100, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("onenth")
 
