@@ -6,8 +6,6 @@ a KubeProxyConfiguration they are only reported, because kube-proxy tolerates th
 
 from __future__ import annotations
 
-import contextlib
-import json
 import re
 from typing import TYPE_CHECKING, Any
 
@@ -42,8 +40,10 @@ _LOCALHOST = "iptables.localhostNodePorts"
 _PER_MODE_SETTINGS = ("masqueradeAll", "masqueradeBit", "minSyncPeriod", "syncPeriod")
 
 
-class _StringLoader(yaml.SafeLoader):
+class _StringLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
     """A YAML loader that leaves non-null scalars as strings, to be parsed like flag values.
+
+    kube-proxy's parser is a port of libyaml, which accepts tabs where PyYAML's own parser doesn't.
 
     Attributes:
         skipped: Descriptions of the input that was ignored, such as duplicate keys.
@@ -100,9 +100,6 @@ def read_file(file: Path) -> tuple[dict[str, str], list[str]]:
 
 def _first_document(text: str) -> tuple[Any, list[str]]:
     """Return the first YAML or JSON document, and descriptions of any input that was ignored."""
-    with contextlib.suppress(json.JSONDecodeError):
-        json.loads(text)
-        text = text.replace("\t", " ")  # JSON may be indented with tabs, which PyYAML rejects
     loader = _StringLoader(text)
     content = loader.get_data()
     if not loader.check_event(yaml.StreamEndEvent):

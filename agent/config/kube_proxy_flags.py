@@ -59,7 +59,7 @@ IPVS_FLAGS = {
 #: Deprecated flags that supply the port when the matching ``--*-bind-address`` is a bare IP.
 #: ``is_eager`` makes click parse them first, so that the port is known when it parses the address.
 DEPRECATED_PORT_FLAGS = tuple(
-    click.Option([flag], type=GoInteger(0, 65535), default=0, hidden=True, is_eager=True)
+    click.Option([flag], type=GoInteger(0, 65535), default=None, hidden=True, is_eager=True)
     for flag in ("--healthz-port", "--metrics-port")
 )
 

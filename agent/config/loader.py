@@ -212,6 +212,10 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
     }
     if Family.of(values["bindAddress"]) is Family.V6:
         values |= {key: ip for key, ip in _IPV6_DEFAULTS.items() if sources[key] == "default"}
+    for server in ("healthz", "metrics"):
+        if context.params[f"{server}_port"] == 0:  # as in kube-proxy, this turns the server off
+            values[f"{server}BindAddress"] = ""
+            sources[f"{server}BindAddress"] = "flag"
 
     file_values, ignored_in_file = context.meta[_FILE_CONTENT_KEY]
     ignored = [
@@ -405,6 +409,12 @@ def _check_conflicts(values: dict[str, Any]) -> None:
     parameter = f"detectLocal.{mode[:1].lower()}{mode[1:]}"
     if parameter in values and not values[parameter]:
         raise click.UsageError(f"detectLocalMode {mode} requires {parameter}")
+    pod_cidrs = values["clusterCIDR"]
+    if mode == "ClusterCIDR" and len(set(map(Family.of, pod_cidrs))) < len(pod_cidrs):
+        raise click.UsageError(
+            f"clusterCIDR {as_text(pod_cidrs)} has more than one CIDR for an IP family: use a"
+            " single CIDR that covers them, or another detectLocalMode"
+        )
 
     # The health and metrics servers can't share a port on overlapping addresses.
     servers = [split_endpoint(values[key]) for key in _IPV6_DEFAULTS if values[key]]

@@ -287,8 +287,8 @@ class Config:
     )
     cluster_cidr: tuple[str, ...] = setting(
         "--cluster-cidr",
-        "The cluster's pod CIDRs, at most one per IP family.",
-        type=cidrs(one_per_family=True),
+        "The cluster's pod CIDRs, at most one per IP family if detectLocalMode is ClusterCIDR.",
+        type=cidrs(),
         key="clusterCIDR",
     )
     detect_local_mode: Literal[

@@ -191,24 +191,17 @@ def host_port(default_port: int, port_option: str) -> ValueType:
     return _HostPort(read, port_option)
 
 
-def cidrs(*, keyword: str = "", one_per_family: bool = False) -> ValueType:
+def cidrs(*, keyword: str = "") -> ValueType:
     """Return a parameter type that parses comma-separated CIDRs into a tuple.
 
-    Args:
-        keyword: A value, such as ``none``, that is accepted in place of the whole list.
-        one_per_family: Whether to reject multiple CIDRs of the same IP family.
+    ``keyword`` is a value, such as ``none``, that is accepted in place of the whole list.
     """
 
     def read(text: str) -> tuple[str, ...]:
         if keyword and text == keyword:
             return (keyword,)
-        ranges = [
-            _parse(parse_cidr, word, 'a CIDR such as "10.244.0.0/16"')
-            for word in _split_commas(text)
-        ]
-        return (
-            _require_one_per_family(ranges) if one_per_family else tuple(cidr for _, cidr in ranges)
-        )
+        expected = 'a CIDR such as "10.244.0.0/16"'
+        return tuple(_parse(parse_cidr, word, expected)[1] for word in _split_commas(text))
 
     return ValueType("CIDRs", read, is_list=True)
 
@@ -234,20 +227,15 @@ def _parse(parse: Callable[[str], _T | None], text: str, expected: str) -> _T:
     return value
 
 
-def _require_one_per_family(parsed: list[tuple[Family, str]]) -> tuple[str, ...]:
-    if len(dict(parsed)) < len(parsed):
-        raise ValueError("more than one value for an IP family")
-    return tuple(text for _, text in parsed)
-
-
 def _parse_address(text: str) -> str:
     return _parse(parse_ip, text, "an IP address")[1]
 
 
 def _parse_addresses(text: str) -> tuple[str, ...]:
-    return _require_one_per_family(
-        [_parse(parse_ip, word, "an IP address") for word in _split_commas(text)]
-    )
+    parsed = [_parse(parse_ip, word, "an IP address") for word in _split_commas(text)]
+    if len(dict(parsed)) < len(parsed):
+        raise ValueError("more than one value for an IP family")
+    return tuple(ip for _, ip in parsed)
 
 
 def _parse_families(text: str) -> tuple[Family, ...]:

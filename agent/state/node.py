@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.cluster.objects import LABEL_ZONE, Key, Node
-from agent.state.addresses import contains, parse_cidr, parse_ip, prefix_length
+from agent.state.addresses import contains, is_loopback, parse_cidr, parse_ip, prefix_length
 from agent.state.model import DetectLocal, Family, NodeConfig
 from agent.state.services import Problem, make_problems
 
@@ -252,13 +252,13 @@ def _node_port_ranges(family: Family, settings: NodeSettings, ip: str) -> tuple[
     """Resolve ``nodePortAddresses`` to one IP family's CIDRs, or None if it allows every IP.
 
     The keyword ``primary`` stands for ``ip``, the node's primary IP, and matches nothing if ``ip``
-    is empty. If the setting lists neither that keyword nor a CIDR of this family, every IP is
-    allowed, as in kube-proxy.
+    is empty. As in kube-proxy, the keyword is ignored if ``ip`` is a loopback address, and every IP
+    is allowed if the setting lists neither that keyword nor a CIDR of this family.
     """
     cidrs = _parse_for_family(family, _expand_keywords(settings.node_port_addresses), parse_cidr)
     if not all(map(prefix_length, cidrs)):
         return None
-    if PRIMARY not in settings.node_port_addresses:
+    if PRIMARY not in settings.node_port_addresses or is_loopback(ip):
         return tuple(cidrs) or None
     return (f"{ip}/{family.host_bits}", *cidrs) if ip else tuple(cidrs)
 

@@ -47,6 +47,12 @@ def test_onenth_run_accepts_every_kube_proxy_flag() -> None:
     ("text", "key", "value"),
     [
         (JSON, "mode", "nftables"),
+        (HEADER + "mode:\tnftables\t# a comment\nclusterCIDR: ''\t\n", "mode", "nftables"),
+        (
+            HEADER + "detectLocalMode: NodeCIDR\nclusterCIDR: 10.8.0.0/16,10.9.0.0/16",
+            "clusterCIDR",
+            ("10.8.0.0/16", "10.9.0.0/16"),
+        ),
         (HEADER + "mode: iptables\nmode: nftables", "mode", "nftables"),
         (HEADER + "mode: nftables\n---\n{{{", "mode", "nftables"),
         (HEADER + "Mode: nftables\nother: !tag a", "mode", "iptables"),
@@ -78,6 +84,8 @@ def test_unusual_kube_proxy_files_are_accepted(
         ("--conntrack_min=0x10", "conntrack.min", 16),
         ("--masquerade-all=T --cleanup=false", "iptables.masqueradeAll", True),
         ("--healthz-bind-address=::1 --healthz-port=7", "healthzBindAddress", "[::1]:7"),
+        ("--healthz-port=0", "healthzBindAddress", ""),
+        ("--bind-address=:: --metrics-port=0", "metricsBindAddress", ""),
         ("--metrics-port=7", "metricsBindAddress", "127.0.0.1:10249"),
     ],
 )

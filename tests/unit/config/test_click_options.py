@@ -122,7 +122,6 @@ def test_values_are_normalized(key: str, text: str, value: object) -> None:
         ("nodeIP", "192.0.2.256", "'192.0.2.256' is not an IP address"),
         ("nodePortAddresses", "192.0.2.0", "is not a CIDR"),
         ("nodePortAddresses", "primary,local", "or one of primary, localhost, all"),
-        ("clusterCIDR", "10.0.0.0/8,192.0.2.0/24", "more than one value for an IP family"),
         ("ipFamilies", "IPv5", "'ipv5' is not auto, IPv4 or IPv6"),
     ],
 )

@@ -203,7 +203,8 @@ def test_zero_in_an_onenth_file_means_zero(write: Callable[[str], str]) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("a: [", "expected the node content"),
+        ("a: [", "expected node content"),
+        ("clusterCIDR: 10.8.0.0/16,10.9.0.0/16\n", "more than one CIDR for an IP family"),
         ("- a\n- b\n", "expected a mapping"),
         ("a: 1\n---\nb: 2\n", "remove the documents after the first one"),
         ("apiVersion: v1\nkind: ConfigMap\n", "expected kind OnenthConfiguration"),

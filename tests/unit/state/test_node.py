@@ -199,6 +199,11 @@ def test_primary_without_an_address_of_the_family_serves_no_node_ports() -> None
     assert make_config(V6, info=alone, node_port_addresses=("primary",)).node_port_ips == ()
 
 
+def test_a_loopback_node_ip_does_not_restrict_node_ports() -> None:
+    """kube-proxy serves node ports on all IPs with ``bindAddress: 127.0.0.1``."""
+    assert make_config(ips=("127.0.0.1",), node_port_addresses=("primary",)).node_port_ips is None
+
+
 def test_an_address_on_two_interfaces_counts_once() -> None:
     facts = KernelFacts(addresses=("192.0.2.3/24", "192.0.2.2", "192.0.2.3/32", "junk"))
 
