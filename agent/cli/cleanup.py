@@ -8,7 +8,7 @@ import click
 
 from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure, Seconds, print_notes
 from agent.errors import HostError, KernelError
-from agent.kernel.agent_socket import agent_is_running
+from agent.kernel.agent_socket import agent_is_running, kube_proxy_is_running
 from agent.kernel.kube_proxy_status import DEFAULT_METRICS_PORT
 from agent.node import rollback
 from agent.node.cleanup import clean
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 @click.option(
     "--force",
     is_flag=True,
-    help="Remove the rules even if an agent is running, and don't wait for kube-proxy.",
+    help="Remove the rules even if a proxy is running, and don't wait for kube-proxy.",
 )
 def cleanup(
     *,
@@ -76,6 +76,8 @@ def cleanup(
     onenth-failover and onenth-trace tables. Other programs' rules are left alone, including the
     kubelet's KUBE-FIREWALL chain. Established connections survive only if another NAT chain, such
     as the CNI plugin's, remains on the node.
+
+    If kube-proxy is running, --keep-kube-proxy is implied, unless you use --backend or --force.
 
     The exit status is 1 if something could not be removed, and 3 if a required privilege is
     missing.
@@ -99,6 +101,9 @@ def cleanup(
         if not dry_run:
             raise Failure(problem, EXIT_RUNTIME_ERROR)
         print_notes(f"Note: {problem}")
+    if may_remove_active_rules and not (force or backend) and kube_proxy_is_running():
+        print_notes("kube-proxy seems to be running, so its rules are kept unless you use --force")
+        keep_kube_proxy = True
 
     try:
         if keep_kube_proxy:

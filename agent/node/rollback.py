@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from agent.config.click_options import default_config
 from agent.errors import InspectionError, KernelError, ReadError
-from agent.kernel import conntrack
+from agent.kernel import conntrack, sysctl
 from agent.kernel.agent_socket import agent_is_running
 from agent.kernel.kube_proxy_status import KubeProxyMode, read_kube_proxy_status
 from agent.kernel.local_http import LocalHttpError
@@ -86,6 +86,9 @@ def _require_kube_proxy(metrics_port: int) -> str:
     for family in Family:
         owners = {owner for mode in modes for owner in mode.proxies([family])}
         if family in status.synced and expected_owner in owners:
+            continue
+        # kube-proxy skips IPv6 on a node that has it turned off, even in a dual-stack cluster.
+        if family is Family.V6 and sysctl.read_int("net/ipv6/conf/all/disable_ipv6"):
             continue
         # Only wait for a family that has Services. In a single-stack cluster, kube-proxy may never
         # sync the unused family.

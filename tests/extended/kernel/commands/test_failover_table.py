@@ -81,7 +81,8 @@ def test_cleanup_removes_only_an_unused_table(host: Host) -> None:
     assert output(node, "cleanup", "--leftovers") == "nothing to remove\n"
 
     with node.call(lambda: socket.create_server(("", 10256))):  # pretend that kube-proxy runs
-        assert f"would remove nftables table {TABLE}" in output(node, "cleanup", "--dry-run")
+        preview = output(node, "cleanup", "--force", "--dry-run")
+        assert f"would remove nftables table {TABLE}" in preview
         assert f"removed nftables table {TABLE}" in output(node, "cleanup", "--leftovers")
     assert "onenth-failover" not in node.run(["nft", "list tables"]).stdout
 

@@ -99,6 +99,28 @@ def test_kube_proxy_must_sync_both_families_of_a_dual_stack_cluster(host: Host) 
         assert_refused(host, "kube-proxy has not written its IPv6 rules")
 
 
+def test_ipv6_is_not_waited_for_on_a_node_that_has_it_turned_off(host: Host) -> None:
+    host.api.put(service("web", "fd00:97::1"), endpoint_slice("web", endpoint("fd00:64::21")))
+    host.agent(backend=NFTABLES).start().stop()
+    host.namespace.run(["sh", "-c", "echo 1 >/proc/sys/net/ipv6/conf/all/disable_ipv6"])
+    # kube-proxy 1.36 reads that sysctl. This keeps older versions from writing IPv6 rules too.
+    with kube_proxy(host, broken="ip6tables-restore") as proxy:
+        proxy.launch()
+        roll_back(host)
+    assert onenth_tables(host) == []
+
+
+@pytest.mark.parametrize("mode", ["nftables", "iptables"])
+def test_a_plain_cleanup_keeps_the_rules_of_a_running_kube_proxy(host: Host, mode: str) -> None:
+    host.agent(backend=NFTABLES).start().stop()
+    with kube_proxy(host, mode=mode) as proxy:
+        proxy.start()
+        run_onenth(host.namespace, "cleanup", check=True)
+        rules = host.namespace.run(["sh", "-c", "nft list ruleset; iptables-nft-save"]).stdout
+    assert DNS in rules
+    assert onenth_tables(host) == []
+
+
 @pytest.mark.parametrize("backend", [NFTABLES, "nft"])
 def test_a_family_without_services_is_not_waited_for(host: Host, backend: str) -> None:
     host.agent(backend=backend).start().stop()
