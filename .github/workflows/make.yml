@@ -32,6 +32,8 @@ jobs:
           generate-run-shell: false
       - name: Load the iptables kernel modules
         run: sudo modprobe -a ip_tables ip6_tables iptable_nat ip6table_nat iptable_filter ip6table_filter
+      - name: Let the tests that drop root's capabilities read the checkout
+        run: chmod o+x "$HOME" # the runner's home directory has mode 0750
       - name: Install Python
         if: inputs.python
         env:
