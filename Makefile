@@ -169,7 +169,7 @@ bench-quick: ## benchmark with 1,000 Services, in a few minutes (needs root)
 
 ##@ Generated files, releases and maintenance
 
-install-yaml: ## regenerate deploy/install.yaml, the dashboard and deploy/chart/files after changing deploy/, a setting or the version
+install-yaml: ## regenerate the plain manifests and the dashboard after changing the chart, a setting or the version
 	@hack/setup.sh test-all
 	@$(BIN)/python hack/dashboard.py
 	@hack/install-yaml.sh

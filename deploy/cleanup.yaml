@@ -1,41 +1,59 @@
-# Removes onenth's rules from every node (see docs/install/upgrade-and-uninstall.md). Delete the
-# onenth DaemonSet first: on a node where the agent is still running, the cleanup is retried until
-# the agent is gone. Each pod becomes ready once its node is clean.
+# Generated from deploy/chart by make install-yaml.
+---
+# Removes onenth's rules from the nodes that its agent has left. Each pod becomes ready once its node
+# is clean. The cleanup uses neither the agent's settings nor the API server, so it works even if a
+# problem with either keeps the agent from starting. It has no resource requests or limits, so it
+# never has to preempt a pod and can't inherit a memory limit that is too low.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: onenth-cleanup
-  namespace: kube-system
+  namespace: "kube-system"
   labels:
+    app.kubernetes.io/instance: onenth
     app.kubernetes.io/name: onenth-cleanup
+    app.kubernetes.io/version: 0.1.0
 spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: onenth-cleanup
+  updateStrategy:
+    # These pods serve no traffic, so a node that is down needn't hold up the others.
+    rollingUpdate: {maxUnavailable: 100%}
   template:
     metadata:
       labels:
         app.kubernetes.io/name: onenth-cleanup
     spec:
+      serviceAccountName: "default"
       automountServiceAccountToken: false
       hostNetwork: true
       dnsPolicy: Default
       enableServiceLinks: false
-      priorityClassName: system-node-critical
+      priorityClassName: "system-node-critical"
       terminationGracePeriodSeconds: 1
       nodeSelector:
         kubernetes.io/os: linux
-      # Skip virtual nodes, where the pod would stay Pending and block rollouts, and EKS Auto Mode
-      # nodes, which have a built-in Service proxy.
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
-              - matchExpressions:
-                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate, auto]}
-                  - {key: type, operator: NotIn, values: [virtual-kubelet]}
-                  - {key: liqo.io/type, operator: NotIn, values: [virtual-node]}
-                  - {key: node-role.kubernetes.io/virtual-node, operator: DoesNotExist}
+            - matchExpressions:
+              - key: eks.amazonaws.com/compute-type
+                operator: NotIn
+                values:
+                - fargate
+                - auto
+              - key: type
+                operator: NotIn
+                values:
+                - virtual-kubelet
+              - key: liqo.io/type
+                operator: NotIn
+                values:
+                - virtual-node
+              - key: node-role.kubernetes.io/virtual-node
+                operator: DoesNotExist
       tolerations:
         - operator: Exists
       securityContext:
@@ -43,28 +61,30 @@ spec:
           type: RuntimeDefault
       initContainers:
         - name: cleanup
-          image: onenth:0.1.0
+          image: "onenth:0.1.0"
           imagePullPolicy: IfNotPresent
-          args: [cleanup]
+          args:
+            - cleanup
+            - --kube-proxy-metrics-port=10249
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
-            runAsUser: 0
-            privileged: false
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
             capabilities:
-              drop: [ALL]
-              add: [NET_ADMIN, NET_RAW]
+              add:
+              - NET_ADMIN
+              - NET_RAW
+              drop:
+              - ALL
+            privileged: false
+            readOnlyRootFilesystem: true
+            runAsUser: 0
           volumeMounts:
             - name: xtables-lock
               mountPath: /run/xtables.lock
-            - name: lib-modules
-              mountPath: /lib/modules
-              readOnly: true
       containers:
         # DaemonSet pods can't complete, so the pod reports success by becoming ready.
         - name: done
-          image: onenth:0.1.0
+          image: "onenth:0.1.0"
           imagePullPolicy: IfNotPresent
           command: [sleep, infinity]
           securityContext:
@@ -79,7 +99,3 @@ spec:
           hostPath:
             path: /run/xtables.lock
             type: FileOrCreate
-        - name: lib-modules
-          hostPath:
-            path: /lib/modules
-            type: ""

@@ -5,90 +5,138 @@
 #
 #   migrate NODE... | --all     switch nodes from kube-proxy to onenth, one at a time
 #   roll_back NODE... | --all   switch them back
-#   finish_rollout DAEMONSET    like "kubectl rollout status", but not blocked by nodes that are down
+#   remove_kube_proxy FILE      save kube-proxy's objects to a file, and delete them
 #   wait_for_agent NODE         wait until a node's agent is ready, and its only proxy
 #   pod_on NODE [DAEMONSET]     print the name of a node's pod, by default the agent's
 #
-# A node is "down" if its Ready condition isn't True. All functions are safe to repeat. migrate and
-# roll_back succeed only if every node has finished, so they can guard a later command with &&.
+# If a node's new proxy doesn't start, the node gets its previous one back. A node is "down" if its
+# Ready condition isn't True. All functions are safe to repeat. migrate and roll_back succeed only if
+# every node has finished, so they can guard a later command with &&.
 
-# How many seconds to wait for progress on a node that is up.
+# How many seconds to wait for a node's pods to become ready.
 MIGRATION_TIMEOUT=${MIGRATION_TIMEOUT:-300}
+# How many seconds to wait for the control plane to accept a label or to schedule a pod.
+MIGRATION_CONTROL_PLANE_TIMEOUT=${MIGRATION_CONTROL_PLANE_TIMEOUT:-30}
 
 # The nodes that onenth's DaemonSets can run on (docs/reference/compatibility.md).
 _SUPPORTED_NODES='kubernetes.io/os=linux,eks.amazonaws.com/compute-type notin (fargate,auto)'
 _SUPPORTED_NODES+=',type!=virtual-kubelet,liqo.io/type!=virtual-node'
 _SUPPORTED_NODES+=',!node-role.kubernetes.io/virtual-node'
-# The exit status of _migrate_node and _roll_back_node for a node that is down.
+# Matches the reasons with which the kubelet reports a container that can't start or has crashed.
+_CANNOT_START='[A-Za-z]*(Err|BackOff|Invalid|OOMKilled)[A-Za-z]*'
+# The exit status of _migrate_node and _roll_back_node for a node that was already down.
 _NODE_DOWN=75
 
 migrate() {
-  local affinity
-  _kubectl get daemonsets onenth onenth-rollback >/dev/null || return
-  affinity=$(_kubectl get daemonset kube-proxy -o 'jsonpath={.spec.template.spec.affinity}') || return
-  if [[ $affinity != *onenth.dev/proxy* ]]; then
-    echo "kube-proxy would keep running next to onenth. Apply deploy/kube-proxy-patch.yaml," \
-      "and make sure that no add-on manager reverts it." >&2
-    return 1
+  local rollback pods
+  rollback=$(_kubectl get daemonset onenth-rollback --ignore-not-found -o name) || return
+  if [[ -z $rollback ]]; then
+    _kubectl get daemonset onenth >/dev/null && pods=$(_pods) || return
+    if grep -q '^kube-proxy ' <<<"$pods"; then
+      _fail "Can't switch nodes, because the chart's migration.enabled is false."
+      return
+    fi
+    echo "Nothing to do: no node runs kube-proxy."
+    return
   fi
-  _switch_nodes migrate "$_SUPPORTED_NODES" "$@"
+  _require_patched_kube_proxy && _switch_nodes migrate "$_SUPPORTED_NODES" "$@"
 }
 
 roll_back() {
-  _kubectl get daemonsets kube-proxy onenth-rollback >/dev/null || return
+  local rollback nodes pods image
+  _kubectl get daemonset kube-proxy >/dev/null || return
+  rollback=$(_kubectl get daemonset onenth-rollback --ignore-not-found -o name) || return
+  pods=$(_pods) || return
+  if [[ -z $rollback ]]; then
+    nodes=$(kubectl get nodes --selector onenth.dev/proxy=onenth -o name) || return
+    if [[ -n $nodes ]] || grep -q '^onenth ' <<<"$pods"; then
+      _fail "Can't switch nodes until the chart is installed with migration.enabled=true."
+      return
+    fi
+    echo "Nothing to do: no node runs onenth."
+    return
+  fi
+
+  # Don't stop working agents during a failed upgrade, because the cleanup uses the new image too.
+  image=$(awk -v fatal="$_CANNOT_START" '$1 == "onenth" && $2 ~ fatal { print $3; exit }' <<<"$pods")
+  if [[ -n $image && $pods == *'onenth ready '* && $pods != *" ready $image "* ]]; then
+    _fail "The cleanup needs the image $image, which doesn't start. Undo the upgrade first."
+    return
+  fi
   _switch_nodes roll_back "$_SUPPORTED_NODES,onenth.dev/proxy" "$@"
 }
 
-# The DaemonSet controller counts nodes that are down against maxUnavailable, so a single one can
-# stall a rolling update. When that happens, replace the remaining pods here, one at a time.
-finish_rollout() {
-  local daemonset=${1:?usage: finish_rollout DAEMONSET} pending previous='' deadline outdated
-  while true; do
-    pending=$(_pending_updates "$daemonset") || return
-    grep -qE '^(outdated|unready) ' <<<"$pending" || break
+remove_kube_proxy() {
+  local file=${1:?usage: remove_kube_proxy FILE} selector nodes daemonset objects mounts
+  selector=$(_kubectl get daemonset onenth -o 'jsonpath={.spec.template.spec.nodeSelector}') || return
+  nodes=$(kubectl get nodes --selector onenth.dev/proxy=onenth -o name) || return
+  if [[ $selector == *onenth.dev/proxy* || -z $nodes ]]; then
+    _fail "Nodes may still need kube-proxy. Run 'migrate --all', and set migration.enabled=false."
+    return
+  fi
 
-    if [[ $pending != "$previous" ]]; then
-      echo "$daemonset: waiting (pods left: $(grep -vc '^down ' <<<"$pending"))"
-      previous=$pending
-      deadline=$((SECONDS + MIGRATION_TIMEOUT))
-    elif grep -q '^down ' <<<"$pending" && ! grep -q '^unready ' <<<"$pending"; then
-      outdated=$(awk '$1 == "outdated" { print $3; exit }' <<<"$pending")
-      _kubectl delete pod "$outdated" --wait=false --ignore-not-found || return
-    elif ((SECONDS > deadline)); then
-      printf '%s\n' "$daemonset: no progress in $MIGRATION_TIMEOUT seconds. Check these pods:" "$pending" >&2
-      return 1
-    fi
-    sleep 2
-  done
-  awk '$1 == "down" { print $2 ": down, will be updated when it returns" }' <<<"$pending"
-  echo "$daemonset: rolled out"
+  daemonset=$(_kubectl get daemonset kube-proxy --ignore-not-found -o name) || return
+  if [[ -n $daemonset ]]; then
+    _require_patched_kube_proxy || return
+    objects=$(_export_kube_proxy configmap && echo --- && _export_kube_proxy daemonset) || return
+    printf '%s\n' "$objects" >"$file" && _kubectl delete daemonset kube-proxy || return
+  fi
+
+  mounts=$(_kubectl get daemonsets -o 'jsonpath={..volumes[*].configMap.name}') || return
+  if [[ " $mounts " == *' kube-proxy '* ]]; then
+    echo "Keeping the kube-proxy ConfigMap, because another DaemonSet mounts it."
+  else
+    _kubectl delete configmap kube-proxy --ignore-not-found
+  fi
 }
 
 wait_for_agent() {
-  _wait_for_proxy_pods "${1:?usage: wait_for_agent NODE}" 'onenth ready'
+  _wait_for_pods "${1:?usage: wait_for_agent NODE}" onenth
 }
 
 # Unlike "kubectl logs daemonset/onenth", this can't pick a node that is down.
 pod_on() {
   local node=${1:?usage: pod_on NODE [DAEMONSET]} daemonset=${2:-onenth} pods
   pods=$(_pods --field-selector "spec.nodeName=$node") || return
-  awk -v owner="$daemonset" '$1 == owner { print "pod/" $4; exit }' <<<"$pods" | grep . && return
-  echo "$node has no $daemonset pod" >&2
-  return 1
+  awk -v owner="$daemonset" '$1 == owner { print "pod/" $4; exit }' <<<"$pods" | grep . \
+    || _fail "$node has no $daemonset pod"
 }
 
 _kubectl() {
   kubectl --namespace kube-system "$@"
 }
 
+_fail() {
+  echo "$*" >&2
+  return 1
+}
+
+_require_patched_kube_proxy() {
+  local affinity
+  affinity=$(_kubectl get daemonset kube-proxy -o 'jsonpath={.spec.template.spec.affinity}') || return
+  [[ $affinity == *onenth.dev/proxy* ]] \
+    || _fail "kube-proxy would run next to onenth. Apply deploy/kube-proxy-patch.yaml," \
+      "and make sure that no add-on manager reverts it."
+}
+
+# Prints kube-proxy's object of the given kind, if there is one. Leaves out the fields that the API
+# server sets, so that the result can be applied more than once.
+_export_kube_proxy() {
+  local object
+  object=$(_kubectl get "$1" kube-proxy --ignore-not-found -o yaml) || return
+  [[ -z $object ]] || kubectl patch --local -f - -o yaml --type merge <<<"$object" \
+    -p '{"metadata": {"uid": null, "resourceVersion": null, "creationTimestamp": null}, "status": null}'
+}
+
 # Usage: _switch_nodes migrate|roll_back SELECTOR NODE...|--all
-# Skips nodes that are down. Stops if a node that is up fails, because the rest probably would too.
+# Skips nodes that are already down. Stops at any other failure, even if it is the node going down,
+# because the switch may have caused it and would do the same to the next node.
 _switch_nodes() {
   local action=$1 selector=$2 nodes node result down=()
   shift 2
   case ${1-} in
     --all) nodes=$(kubectl get nodes --selector "$selector" -o name) || return ;;
-    '') echo "usage: $action NODE... | --all" >&2 && return 1 ;;
+    '') _fail "usage: $action NODE... | --all" || return ;;
     *) nodes=$(kubectl get nodes "$@" -o name) || return ;;
   esac
 
@@ -99,10 +147,11 @@ _switch_nodes() {
     if ((result == 0)); then
       echo "$node: done"
     elif ((result == _NODE_DOWN)); then
+      echo "$node: down"
       down+=("$node")
     else
-      echo "Stopped at $node. Fix it or roll it back, and repeat the command." >&2
-      return 1
+      _fail "Stopped at $node. Find the cause before you repeat the command."
+      return
     fi
   done
 
@@ -115,95 +164,120 @@ _switch_nodes() {
 }
 
 # A node that is down keeps its label, so that it doesn't switch to onenth with nobody watching.
-_migrate_node() {
-  _require_up "$1" || return
-  kubectl label node "$1" onenth.dev/proxy=onenth --overwrite >/dev/null || return
-  wait_for_agent "$1"
-}
+# The body is a subshell, which keeps the trap out of the user's shell.
+_migrate_node() (
+  node=$1
+  state=$(_node_state "$node") || return 1
+  [[ $state == True/* ]] || return "$_NODE_DOWN"
+
+  # Rehearse the rollback while kube-proxy is still running. That pulls the image, and proves that
+  # the node has a way back.
+  if [[ $state != */onenth ]] && ! _hand_to_kube_proxy "$node"; then
+    [[ $state == */kube-proxy ]] || kubectl label node "$node" onenth.dev/proxy- >/dev/null
+    _fail "$node: left on kube-proxy"
+    return
+  fi
+
+  trap '_label "$node" kube-proxy; exit 1' HUP INT TERM
+  _label "$node" onenth && wait_for_agent "$node" && return
+  pod=$(pod_on "$node") \
+    && _kubectl logs "$pod" --all-containers --ignore-errors --tail=5 --request-timeout=5s >&2
+  echo "$node: giving the node back to kube-proxy" >&2
+  _hand_to_kube_proxy "$node" || _fail "$node: not back yet. Run 'roll_back $node'."
+  return 1
+)
 
 # A node that is down gets the label too, so that it leaves a broken agent as soon as it returns.
 _roll_back_node() {
-  if ! kubectl label node "$1" onenth.dev/proxy=kube-proxy --overwrite >/dev/null; then
-    _require_up "$1" || return # the Node may have been deleted in the meantime
-    return 1
+  local node=$1 state pods
+  state=$(_node_state "$node") || return 1
+  if [[ $state != True/* ]]; then
+    [[ -z $state ]] || _label "$node" kube-proxy || return 1
+    return "$_NODE_DOWN"
   fi
-  _wait_for_proxy_pods "$1" 'kube-proxy ready, onenth-rollback ready'
+  _hand_to_kube_proxy "$node" && return
+
+  # If only the cleanup has failed, the node is better off with kube-proxy than with the agent.
+  [[ $state == */onenth && $(_node_state "$node") == True/* ]] && pods=$(_proxy_pods "$node") || return 1
+  if [[ $pods != *'kube-proxy ready'* ]]; then
+    echo "$node: kube-proxy hasn't started, so giving the node back to onenth" >&2
+    _label "$node" onenth && wait_for_agent "$node"
+  fi
+  return 1
 }
 
-# Returns _NODE_DOWN if the node is down or has been deleted, and 1 if kubectl fails.
-_require_up() {
-  local ready
-  ready=$(kubectl get node "$1" --ignore-not-found \
-    -o 'jsonpath={.status.conditions[?(@.type=="Ready")].status}') || return 1
-  [[ $ready == True ]] && return
-  echo "$1: down"
-  return "$_NODE_DOWN"
+_hand_to_kube_proxy() {
+  _label "$1" kube-proxy && _wait_for_pods "$1" kube-proxy onenth-rollback
 }
 
-# Waits until a node's proxy pods are exactly the expected ones, or the node goes down.
-_wait_for_proxy_pods() {
-  local node=$1 expected=$2 deadline=$((SECONDS + MIGRATION_TIMEOUT)) pods actual previous=''
-  while true; do
-    _require_up "$node" || return
-    pods=$(_pods --field-selector "spec.nodeName=$node") || return
-    actual=$(sort <<<"$pods" | awk '
-      $1 ~ /^(kube-proxy|onenth|onenth-rollback)$/ { list = list separator $1 " " $2; separator = ", " }
-      END { print (list ? list : "no proxy pods") }')
-    [[ $actual == "$expected" ]] && return
-
-    [[ $actual == "$previous" ]] || echo "$node: waiting ($actual)"
-    previous=$actual
-    if ((SECONDS > deadline)); then
-      echo "$node: expected '$expected' within $MIGRATION_TIMEOUT seconds, but found '$actual'" >&2
-      return 1
-    fi
+# Usage: _label NODE PROXY. Retries, because the node may have no proxy until this succeeds.
+_label() {
+  local deadline=$((SECONDS + MIGRATION_CONTROL_PLANE_TIMEOUT))
+  until kubectl label node "$1" "onenth.dev/proxy=$2" --overwrite >/dev/null; do
+    ((SECONDS < deadline)) || return 1
     sleep 1
   done
 }
 
-# Prints "OWNER ready|unready|terminating NODE NAME REVISION" for each DaemonSet pod that matches
-# the given kubectl options. The node comes from the affinity that the DaemonSet controller sets,
-# which unlike spec.nodeName is there before the pod has been scheduled.
+# Prints a node's Ready status and proxy label, such as "True/onenth", or nothing if it's deleted.
+_node_state() {
+  kubectl get node "$1" --ignore-not-found -o \
+    'jsonpath={.status.conditions[?(@.type=="Ready")].status}/{.metadata.labels.onenth\.dev/proxy}'
+}
+
+# Usage: _wait_for_pods NODE DAEMONSET..., with the DaemonSets in alphabetical order.
+# Waits until the node has a ready pod of each, and no other proxy pods. Gives up early if one of
+# them can't start or the node goes down, but not if kubectl fails.
+_wait_for_pods() {
+  local node=$1 started=$SECONDS changed=$SECONDS expected state actual previous='' name
+  shift
+  expected=$(printf ', %s ready' "$@")
+  expected=${expected#, }
+  while true; do
+    if state=$(_node_state "$node") && actual=$(_proxy_pods "$node"); then
+      [[ $state == True/* ]] || _fail "$node: went down" || return
+      [[ $actual == "$expected" ]] && return
+      if [[ $actual != "$previous" ]]; then
+        echo "$node: waiting ($actual)"
+        previous=$actual changed=$SECONDS
+      fi
+      for name in "$@"; do
+        if grep -qE "$name $_CANNOT_START" <<<"$actual"; then
+          _fail "$node: the $name pod can't start"
+          return
+        elif [[ $actual != *"$name "* && $actual != *terminating* ]] \
+          && ((SECONDS - changed > MIGRATION_CONTROL_PLANE_TIMEOUT)); then
+          _fail "$node: no $name pod was scheduled. Check its node selector and the node's free capacity."
+          return
+        fi
+      done
+    fi
+    ((SECONDS - started <= MIGRATION_TIMEOUT)) \
+      || _fail "$node: expected '$expected' within $MIGRATION_TIMEOUT seconds" || return
+    sleep 1
+  done
+}
+
+# Prints the state of a node's proxy pods, such as "kube-proxy ready, onenth-rollback unready".
+_proxy_pods() {
+  local pods
+  pods=$(_pods --field-selector "spec.nodeName=$1") || return
+  sort <<<"$pods" | awk '
+    $1 ~ /^(kube-proxy|onenth|onenth-rollback)$/ { list = list separator $1 " " $2; separator = ", " }
+    END { print (list ? list : "no proxy pods") }'
+}
+
+# Prints "OWNER STATE IMAGE NAME" for each DaemonSet pod that matches the given kubectl options. The
+# state is ready, unready, terminating, or the reason why a container can't start.
 _pods() {
   local columns pods
   columns='OWNER:.metadata.ownerReferences[?(@.kind=="DaemonSet")].name'
   columns+=',READY:.status.conditions[?(@.type=="Ready")].status'
-  columns+=',DELETED:.metadata.deletionTimestamp'
-  columns+=',NODE:.spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution'
-  columns+='.nodeSelectorTerms[0].matchFields[0].values[0]'
-  columns+=',NAME:.metadata.name,REVISION:.metadata.labels.controller-revision-hash'
+  columns+=',DELETED:.metadata.deletionTimestamp,REASONS:.status..state.*.reason'
+  columns+=',IMAGE:.spec.containers[0].image,NAME:.metadata.name'
   pods=$(_kubectl get pods "$@" --no-headers -o "custom-columns=$columns") || return
-  awk 'NF && $1 != "<none>" {
-    state = $3 != "<none>" ? "terminating" : $2 == "True" ? "ready" : "unready"
-    print $1, state, $4, $5, $6
+  awk -v fatal="$_CANNOT_START" 'NF && $1 != "<none>" {
+    state = $2 == "True" ? "ready" : match($4, fatal) ? substr($4, RSTART, RLENGTH) : "unready"
+    print $1, ($3 == "<none>" ? state : "terminating"), $5, $6
   }' <<<"$pods"
-}
-
-# Prints "down|unready|outdated NODE POD" for each pod that keeps a rollout from being complete.
-_pending_updates() {
-  local daemonset=$1 template fields generation observed desired selector revision nodes pods
-  # shellcheck disable=SC2016 # these are Go template variables
-  template='{{range $key, $value := .spec.selector.matchLabels}}{{$key}}={{$value}},{{end}}'
-  template+=' {{.metadata.generation}} {{.status.desiredNumberScheduled}} {{.status.observedGeneration}}'
-  fields=$(_kubectl get daemonset "$daemonset" -o "go-template=$template") || return
-  read -r selector generation desired observed <<<"$fields"
-  if [[ $observed != "$generation" ]]; then
-    echo "unready (the DaemonSet controller hasn't seen the change yet)"
-    return
-  fi
-
-  revision=$(_kubectl get controllerrevisions --sort-by .revision -o \
-    "jsonpath={.items[?(@.metadata.ownerReferences[0].name=='$daemonset')].metadata.labels.controller-revision-hash}") || return
-  nodes=$(kubectl get nodes -o \
-    'jsonpath={range .items[*]}node {.status.conditions[?(@.type=="Ready")].status} {.metadata.name}{"\n"}{end}') || return
-  pods=$(_pods --selector "${selector%,}") || return
-  printf '%s\n' "$nodes" "$pods" | awk -v owner="$daemonset" -v latest="${revision##* }" -v desired="$desired" '
-    $1 == "node" { is_up[$3] = ($2 == "True") }
-    $1 == owner {
-      if (!seen[$3]++) count++
-      if (!is_up[$3]) print "down", $3, $4
-      else if ($2 != "ready") print "unready", $3, $4
-      else if ($5 != latest) print "outdated", $3, $4
-    }
-    END { if (count < desired) print "unready (a pod has yet to be created)" }'
 }

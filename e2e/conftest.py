@@ -134,7 +134,7 @@ def _select_cluster(request: pytest.FixtureRequest) -> Cluster:
     if option.proxy_mode:
         setups = [NodeSetup(option.proxy_mode, "nft")] * 3
         # Upstream Kubernetes e2e tests find the proxy's pods by the label k8s-app=kube-proxy.
-        return kind(setups=setups, components=["kube-proxy-label"])
+        return kind(setups=setups, pod_labels={"k8s-app": "kube-proxy"})
     return kind()
 
 

@@ -12,8 +12,8 @@ import pytest
 from agent import __version__
 from e2e.framework.docker import BASE, IMAGE, Docker, wait_healthy
 from e2e.framework.shell import run, wait_equal, wait_for
+from tests.support import helm
 from tests.support.fakes.certificates import write_accepted, write_rejected
-from tests.support.kustomize import render
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
@@ -272,7 +272,7 @@ def test_the_idle_container_of_observe_mode_exits_on_sigterm(
     docker: Docker, container: str
 ) -> None:
     """If PID 1 ignored the signal, Docker would kill it, and the exit status would be 137."""
-    (daemonset,) = (obj for obj in render("overlays/side-by-side") if obj["kind"] == "DaemonSet")
+    daemonset = helm.objects("observe: true")["DaemonSet/onenth"]
     (spec,) = daemonset["spec"]["template"]["spec"]["containers"]
     program, *arguments = spec["command"] + spec["args"]
     docker(

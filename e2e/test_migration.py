@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.framework.migration import Observer, Operator, Section
+from tests.support.guides import Section
 
 if TYPE_CHECKING:
     from e2e.framework.cluster import Cluster
+    from e2e.framework.migration import Observer, Operator
 
 
 @pytest.mark.parametrize("mode", ["iptables"])
@@ -31,8 +32,8 @@ def test_migrating_all_nodes_and_rolling_back_fails_no_connection(
         # Simulate a newly joined node by removing the label that selects its proxy. With kube-proxy
         # gone, such a node must run onenth too.
         cluster.kubectl("label", "node", cluster.nodes[1].name, "onenth.dev/proxy-")
-        observer.check_step(onenth_nodes=cluster.nodes)
         operator.check(Section.CHECK_MIGRATION)
+        observer.check_step(onenth_nodes=cluster.nodes)
 
         operator.follow(Section.RESTORE_KUBE_PROXY, Section.ROLL_BACK_ALL)
         observer.check_step(onenth_nodes=[])

@@ -1,7 +1,6 @@
-"""Generate the Grafana dashboard, ``deploy/components/monitoring/dashboard.json``.
+"""Generate the Grafana dashboard, ``deploy/chart/files/dashboard.json``.
 
-To change the dashboard, edit ``ROWS`` and run ``make install-yaml``, which runs this script and
-copies the result into the Helm chart.
+To change the dashboard, edit ``ROWS`` and run ``make install-yaml``, which runs this script.
 """
 
 from __future__ import annotations
@@ -11,8 +10,9 @@ import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
-TARGET = Path(__file__).resolve().parent.parent / "deploy/components/monitoring/dashboard.json"
-_SOURCE = {"type": "prometheus", "uid": "${datasource}"}
+TARGET = Path(__file__).resolve().parent.parent / "deploy/chart/files/dashboard.json"
+#: Flux's variable substitution would blank Grafana's other spelling, ``${datasource}``.
+_SOURCE = {"type": "prometheus", "uid": "$datasource"}
 #: The dashboard's width and each panel's height, in Grafana grid units.
 _WIDTH = 24
 _HEIGHT = 7
@@ -26,6 +26,7 @@ class Panel(NamedTuple):
         queries: Pairs of a PromQL expression and its legend format.
         width: The width in grid columns, out of 24.
         kind: The Grafana panel type.
+        counts_problems: Whether a stat panel turns red if a value is above 0.
     """
 
     title: str
@@ -34,6 +35,7 @@ class Panel(NamedTuple):
     width: int = 8
     kind: str = "timeseries"
     description: str = ""
+    counts_problems: bool = False
 
 
 def _rate(name: str, by: str, more: str = "") -> str:
@@ -75,6 +77,7 @@ ROWS: dict[str, tuple[Panel, ...]] = {
             4, "stat",
             "Quarantined Services have no rules because the kernel rejected them. Oversized"
             " Services exceed a size limit and are only partially served.",
+            counts_problems=True,
         ),
         Panel(
             "iptables backends", "short",
@@ -290,24 +293,34 @@ def build() -> dict[str, Any]:
 
 
 def _panel(panel: Panel, number: int, x: int, y: int) -> dict[str, Any]:
-    return {
+    defaults: dict[str, Any] = {"unit": panel.unit, "min": 0}
+    model = {
         "id": number,
         "type": panel.kind,
         "title": panel.title,
         "description": panel.description,
         "datasource": _SOURCE,
         "gridPos": {"h": _HEIGHT, "w": panel.width, "x": x, "y": y},
-        "fieldConfig": {"defaults": {"unit": panel.unit, "min": 0}, "overrides": []},
+        "fieldConfig": {"defaults": defaults, "overrides": []},
         "targets": [
-            {
-                "refId": chr(ord("A") + i),
-                "datasource": _SOURCE,
-                "expr": expr,
-                "legendFormat": legend,
-            }
+            # With a range query, a stat would keep showing ended series, such as old versions.
+            {"refId": chr(ord("A") + i), "expr": expr, "legendFormat": legend}
+            | ({"instant": True} if panel.kind == "stat" else {})
             for i, (expr, legend) in enumerate(panel.queries)
         ],
     }
+    if panel.kind == "stat":
+        # By default, Grafana hides the name of a lone series, and turns values red from 80 on.
+        has_names = any(legend for _, legend in panel.queries)
+        model["options"] = {
+            "textMode": "value_and_name" if has_names else "value",
+            "colorMode": "value" if panel.counts_problems else "none",
+            "graphMode": "none",
+        }
+    if panel.counts_problems:
+        steps = [{"color": "green", "value": None}, {"color": "red", "value": 1}]
+        defaults["thresholds"] = {"mode": "absolute", "steps": steps}
+    return model
 
 
 def _variables() -> list[dict[str, Any]]:

@@ -1,6 +1,5 @@
-# Set either kubeProxyConfig.configMap or apiServer. The defaults create the same objects as
-# deploy/base. Object names don't include the release name, because a node can only run one Service
-# proxy. "The agent" below is the onenth process on each node.
+# Set either kubeProxyConfig.configMap or apiServer. Object names don't include the release name,
+# because a node can only run one Service proxy. "The agent" below is the onenth process on each node.
 
 # Read the API server's address, the pod CIDR, the proxy mode and all other settings from
 # kube-proxy's configuration. Values that you set below take precedence, as do the health and
@@ -40,6 +39,9 @@ failover: ""
 # Run only an idle pod alongside kube-proxy, for the kubectl plugin to use
 # (docs/operate/debug-a-service.md).
 observe: false
+# Replace the agents with pods that remove onenth's rules, before you uninstall the chart. This takes
+# all Services down (docs/install/upgrade-and-uninstall.md).
+cleanup: false
 # Any other settings, as a map of the ONENTH_* environment variables in
 # docs/reference/configuration.md.
 #
@@ -91,8 +93,8 @@ monitoring:
     annotations: {}
 
 image:
-  # Image name, including the registry.
-  repository: onenth
+  # Image name, including the registry. A released chart defaults to that release's image.
+  repository: ""
   # Defaults to the chart's appVersion.
   tag: ""
   # Optional digest to pin the image to, in the form "sha256:...". It overrides the tag.

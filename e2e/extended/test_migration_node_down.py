@@ -7,15 +7,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from e2e.framework.migration import Observer, Operator, Section
+from e2e.framework.kubectl import SYSTEM
 from e2e.framework.shell import CommandError
 from e2e.providers.kind import KindCluster
+from tests.support.guides import Section
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from e2e.framework.cluster import Cluster
     from e2e.framework.host import Host
+    from e2e.framework.migration import Observer, Operator
 
 
 @pytest.fixture(scope="module", name="workload_nodes")
@@ -45,7 +47,13 @@ def test_a_node_that_is_down_delays_only_the_uninstall(
     with cluster.default_node_grace_period(), observer.no_connection_fails():
         with disconnected(cluster, down):
             cluster.wait_node(down, ready="Unknown")
-            operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY)
+            operator.follow(Section.INSTALL)
+            # Skip the command that waits for the rollout, which can't finish without the node.
+            operator.shell(Section.PATCH_KUBE_PROXY.examples[0].command)
+            operator.follow(Section.PASS_DOWN_NODE)
+            for field in ("updatedNumberScheduled", "numberReady"):
+                condition = f"--for=jsonpath={{.status.{field}}}=2"
+                cluster.kubectl("-n", SYSTEM, "wait", "ds/kube-proxy", condition, "--timeout=3m")
             for section in (Section.MIGRATE_ALL, Section.REMOVE_KUBE_PROXY):
                 with pytest.raises(CommandError, match=f"run 'migrate {down.name}'"):
                     operator.follow(section)
@@ -55,6 +63,8 @@ def test_a_node_that_is_down_delays_only_the_uninstall(
 
         # This time, start right away, while Kubernetes still considers the node ready.
         with disconnected(cluster, down):
+            with pytest.raises(CommandError, match=f"Stopped at {down.name}"):
+                operator.follow(Section.ROLL_BACK_ALL)
             for section in (Section.ROLL_BACK_ALL, Section.UNINSTALL):
                 with pytest.raises(CommandError, match=f"run 'roll_back {down.name}'"):
                     operator.follow(section)

@@ -8,11 +8,12 @@ import pytest
 
 from e2e.framework.agents import SELECTOR
 from e2e.framework.kubectl import SYSTEM
-from e2e.framework.migration import Observer, Operator, Section
-from e2e.framework.shell import wait_for
+from e2e.framework.shell import CommandError, wait_for
+from tests.support.guides import Section
 
 if TYPE_CHECKING:
     from e2e.framework.cluster import Cluster
+    from e2e.framework.migration import Observer, Operator
 
 
 def make_agent_crash_loop(cluster: Cluster, operator: Operator) -> None:
@@ -23,6 +24,24 @@ def make_agent_crash_loop(cluster: Cluster, operator: Operator) -> None:
     )
     restarts = ("get", "pods", "-n", SYSTEM, "-l", SELECTOR, "-o", "jsonpath={..restartCount}")
     wait_for("the agent crashes", lambda: any(map(int, cluster.kubectl(*restarts).split())))
+
+
+@pytest.mark.parametrize("mode", ["nftables"])
+def test_a_canary_that_cannot_start_ends_up_on_kube_proxy(
+    observer: Observer, operator: Operator
+) -> None:
+    """``migrate`` has to recognize the states that a real kubelet reports, and give up early."""
+    upgrade = f"helm upgrade onenth deploy/chart -n {SYSTEM} --reuse-values --set"
+    with observer.no_connection_fails():
+        operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY)
+        for values, error in (
+            ("image.repository=typo.invalid/onenth", "the onenth-rollback pod can't start"),
+            ("image.repository=onenth,settings.ONENTH_PROXY_MODE=nft", "'nft' is not one of"),
+        ):
+            operator.shell(f"{upgrade} {values}")
+            with pytest.raises(CommandError, match=error):
+                operator.follow(Section.MIGRATE_CANARY)
+            observer.check_step(onenth_nodes=[])
 
 
 @pytest.mark.parametrize("mode", ["nftables"])
@@ -39,7 +58,7 @@ def test_rolling_back_a_crash_looping_canary_fails_no_connection(
         operator.check(Section.CHECK_IPVS_CANARY)
 
         make_agent_crash_loop(cluster, operator)
-        operator.follow(Section.RESTORE_IMAGE, Section.ROLL_BACK_CANARY)
+        operator.follow(Section.ROLL_BACK_CANARY)
         observer.check_step(onenth_nodes=[])
         operator.check(Section.CHECK_ROLLBACK)
 
@@ -58,6 +77,7 @@ def test_switching_to_nftables_mode_and_back_fails_no_connection(
     cluster: Cluster, observer: Observer, operator: Operator
 ) -> None:
     operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.REMOVE_KUBE_PROXY)
+    operator.follow(Section.CHECK_MIGRATION)
     with observer.no_connection_fails():
         output = operator.follow(Section.CHECK_KERNELS, Section.SWITCH_CANARY)
         assert "removed leftovers from another proxy mode" in output
@@ -75,6 +95,7 @@ def test_dropping_the_optional_privileges_fails_no_connection(
     cluster: Cluster, observer: Observer, operator: Operator
 ) -> None:
     operator.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.REMOVE_KUBE_PROXY)
+    operator.follow(Section.CHECK_MIGRATION)
     with observer.no_connection_fails():
         operator.follow(Section.DROP_PRIVILEGES)
         cluster.kubectl.wait_rolled_out("daemonset/onenth", SYSTEM)

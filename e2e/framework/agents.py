@@ -30,7 +30,7 @@ class Agents:
 
     Args:
         kubectl: The client for the cluster.
-        objects: The manifests of the DaemonSet and its supporting objects, such as the ConfigMap.
+        objects: The manifests of the DaemonSet and its supporting objects, such as its roles.
     """
 
     def __init__(self, kubectl: Kubectl, objects: list[Object]) -> None:
@@ -57,7 +57,7 @@ class Agents:
 
     @contextlib.contextmanager
     def uninstalled(self) -> Iterator[None]:
-        """Like ``removed``, but also delete the supporting objects, such as the ConfigMap."""
+        """Like ``removed``, but also delete the supporting objects, such as its roles."""
         with self.removed():
             self._kubectl.delete(self._objects)
             yield

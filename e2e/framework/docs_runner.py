@@ -22,6 +22,7 @@ import subprocess
 from string import Template
 from typing import TYPE_CHECKING
 
+from agent import __version__
 from e2e.framework.docker import IMAGE
 from e2e.framework.shell import run, wait_for
 from tests.support import helm, programs
@@ -77,7 +78,6 @@ class DocsRunner:
         self.env |= {
             "KUBECONFIG": str(directory / "kubeconfig"),
             "KUBECACHEDIR": str(directory / "cache"),
-            "KUBE_EDITOR": "sed -i 's/FORMAT: json/FORMAT: text/'",
             "PATH": f"{directory}/bin:{programs.search_path()}:{ROOT}/.venv/bin",
             "UV_TOOL_DIR": str(directory / "tools"),
             "UV_TOOL_BIN_DIR": str(directory / "bin"),
@@ -91,7 +91,8 @@ class DocsRunner:
             "KUBEADM-CONFIG": "/kind/kubeadm.conf",
             "192.0.2.10": CONTROL_PLANE,
             "apt install": "apt install --yes",
-            "helm install": "helm install --set settings.ONENTH_CONNTRACK_MAX_PER_CORE=0",
+            "REVISION": "1",
+            "install onenth": "install --set settings.ONENTH_CONNTRACK_MAX_PER_CORE=0 onenth",
             r"upgrade apply \S+": f"upgrade apply {version} --yes {no_preflight}",
             "upgrade node": f"upgrade node {no_preflight}",
             "init(?= --skip)": f"init --dry-run --kubernetes-version {version} {no_preflight}",
@@ -185,20 +186,20 @@ class DocsRunner:
         wait_for("the registry", lambda: self.shell(f"curl --noproxy '*' http://{address}/v2/"))
 
     def prepare_installation(self) -> None:
-        """Create the kustomize overlays shown in the docs, and preload the agent's images.
+        """Create the kustomize overlay shown in the docs, and preload the agent's images.
 
         The images are loaded with kind because the nodes can't reach the local registry.
         """
-        yaml_block = r"```yaml\n(.*?)```"
-        overlays = {
-            "my-cluster": self._read_snippet("install/new-cluster.md", yaml_block),
-            "my-check": self._read_snippet("operate/debug-a-service.md", yaml_block),
-        }
-        for name, overlay in overlays.items():
-            text = overlay + '        ONENTH_CONNTRACK_MAX_PER_CORE: "0"\n'
-            self.shell(f"mkdir {name}; cat > {name}/kustomization.yaml", text)
+        overlay = self._read_snippet("install/new-cluster.md", r"```yaml\n(.*?)```")
+        setting = '{name: ONENTH_CONNTRACK_MAX_PER_CORE, value: "0"}'
+        overlay = re.sub(r"( +)env: &settings\n", rf"\g<0>\1  - {setting}\n", overlay)
+        self.shell("mkdir my-cluster; cat > my-cluster/kustomization.yaml", overlay)
         images = f"registry.example/{IMAGE} registry.example/onenth:0.2.0"
         self.host(f"docker tag {images}; kind load docker-image {images}; docker rmi {images}")
+
+    def set_version(self, version: str = __version__) -> None:
+        """Make the chart install this version of the image, as if that version were checked out."""
+        self.shell(f"sed -i 's/^appVersion: .*/appVersion: {version}/' deploy/chart/Chart.yaml")
 
     def prepare_monitoring(self) -> None:
         """Save the Helm values from docs/operate/prometheus.md as monitoring.yaml.

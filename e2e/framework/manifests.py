@@ -4,40 +4,41 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from e2e.framework.agents import METRICS_PORT
+from tests.support import helm
 from tests.support.kustomize import render
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
     from e2e.framework.kubectl import Object
 
-#: Resource kinds that can't be applied without the Prometheus Operator's CRDs.
-_PROMETHEUS_OPERATOR_KINDS = {"PodMonitor", "PrometheusRule"}
 #: The agent's sync period in seconds. It is shorter than the default of 30 so that tests spend less
 #: time waiting for the agent to repair damaged rules.
 SYNC_PERIOD = 10
 
 
-def agent_objects(
-    overlay: str, settings: Mapping[str, str], image: str, components: Sequence[str] = ()
-) -> list[Object]:
-    """Return the objects that deploy the agent: a kustomize overlay plus the monitoring component.
-
-    Objects that need the Prometheus Operator are left out.
+def agent_objects(overlay: str, settings: Mapping[str, str], image: str) -> list[Object]:
+    """Return the objects that deploy the agent, with its metrics exposed on the node's IPs.
 
     Args:
         overlay: The name of a directory in deploy/overlays.
-        settings: ``ONENTH_*`` environment variables to set in the agent's ConfigMap.
+        settings: ``ONENTH_*`` environment variables, which override the overlay's.
         image: The image for all of the DaemonSet's containers.
-        components: The names of additional directories in deploy/components.
     """
-    objects = render(f"overlays/{overlay}", "monitoring", *components)
-    for obj in objects:
-        if obj["kind"] == "ConfigMap" and obj["metadata"]["name"] == "onenth":
-            obj["data"] |= {"ONENTH_IPTABLES_SYNC_PERIOD": f"{SYNC_PERIOD}s", **settings}
+    objects = render(f"overlays/{overlay}")
+    variables = {
+        "ONENTH_IPTABLES_SYNC_PERIOD": f"{SYNC_PERIOD}s",
+        "ONENTH_METRICS_BIND_ADDRESS": f"0.0.0.0:{METRICS_PORT}",
+        **settings,
+    }
     for container in containers(objects):
         container["image"] = image
-    return [obj for obj in objects if obj["kind"] not in _PROMETHEUS_OPERATOR_KINDS]
+        kept = [item for item in container["env"] if item["name"] not in variables]
+        container["env"] = kept + [{"name": key, "value": text} for key, text in variables.items()]
+    (agent,) = pod_spec(objects)["containers"]
+    agent["ports"].append({"name": "metrics", "containerPort": METRICS_PORT})
+    return objects
 
 
 def pod_spec(objects: list[Object]) -> Object:
@@ -55,7 +56,6 @@ def containers(objects: list[Object]) -> list[Object]:
 
 def alert_rules() -> dict[str, Any]:
     """Return the alerts in the format of a Prometheus rule file."""
-    objects = render("base", "monitoring")
-    (rule,) = (obj for obj in objects if obj["kind"] == "PrometheusRule")
+    rule = helm.objects("monitoring: {enabled: true}")["PrometheusRule/onenth"]
     spec: dict[str, Any] = rule["spec"]
     return spec

@@ -7,11 +7,9 @@ The *canary* is the first node to be migrated.
 from __future__ import annotations
 
 import contextlib
-import enum
 import functools
 import itertools
 import json
-import re
 from typing import TYPE_CHECKING
 
 from e2e.framework.agents import SELECTOR
@@ -19,8 +17,7 @@ from e2e.framework.kubectl import NAMESPACE, SYSTEM
 from e2e.framework.services import expose
 from e2e.framework.shell import run, wait_equal
 from e2e.framework.traffic import assert_no_failures, connect, load
-from tests.support.doc_commands import Example, read_examples
-from tests.support.paths import DEPLOY, ROOT
+from tests.support.paths import DEPLOY
 from tests.support.plugin import install_plugin
 
 if TYPE_CHECKING:
@@ -31,51 +28,7 @@ if TYPE_CHECKING:
     from e2e.framework.host import Host
     from e2e.framework.services import Service
     from e2e.framework.workloads import Workload
-
-
-_REPLACE = "docs/install/replace-kube-proxy.md"
-_ROLL_BACK = "docs/install/roll-back.md"
-_FROM_IPVS = "docs/install/from-ipvs.md"
-_SWITCH = "docs/install/switch-modes.md"
-
-
-class Section(enum.Enum):
-    """The page and heading of each section that the migration tests execute."""
-
-    CHECK_MODE = _REPLACE, "1. Check kube-proxy's mode"
-    INSTALL = _REPLACE, "2. Install onenth"
-    PATCH_KUBE_PROXY = _REPLACE, "3. Keep kube-proxy off onenth's nodes"
-    MIGRATE_CANARY = _REPLACE, "4. Migrate a canary node"
-    MIGRATE_ALL = _REPLACE, "5. Migrate the remaining nodes"
-    REMOVE_KUBE_PROXY = _REPLACE, "6. Remove kube-proxy"
-    CHECK_MIGRATION = _REPLACE, "7. Check the result"
-    ROLL_BACK_CANARY = _ROLL_BACK, "One node"
-    ROLL_BACK_ALL = _ROLL_BACK, "All nodes"
-    CHECK_ROLLBACK = _ROLL_BACK, "2. Check the result"
-    RESTORE_IMAGE = _ROLL_BACK, "If a node doesn't finish"
-    RESTORE_KUBE_PROXY = _ROLL_BACK, "If you deleted kube-proxy"
-    UNINSTALL = _ROLL_BACK, "Uninstall onenth"
-    CHECK_IPVS_SCHEDULER = _FROM_IPVS, "1. Check the scheduler"
-    CHECK_IPVS_CANARY = _FROM_IPVS, "4. Check the canary"
-    CHECK_KERNELS = _SWITCH, "1. Check what changes"
-    SWITCH_CANARY = _SWITCH, "2. Switch a canary node"
-    SWITCH_ALL = _SWITCH, "3. Switch the remaining nodes"
-    CHECK_SWITCH = _SWITCH, "4. Check the result"
-    SWITCH_BACK = _SWITCH, "Go back"
-    DROP_PRIVILEGES = "docs/concepts/security.md", "Privileges"
-
-    @property
-    def examples(self) -> list[Example]:
-        """The section's commands, with their documented output."""
-        return read_examples(*self.value)
-
-    @property
-    def shell_functions(self) -> str:
-        """The page's ``bash`` code blocks, which load shell functions that its commands call."""
-        # Readers of the IPVS guide are in the middle of the main one.
-        name = _REPLACE if self.value[0] == _FROM_IPVS else self.value[0]
-        page = (ROOT / name).read_text("utf-8")
-        return "".join(re.findall(r"```bash\n(.*?)```", page, re.DOTALL))
+    from tests.support.guides import Section
 
 
 class Operator:

@@ -32,7 +32,7 @@ KIND_SCENARIOS = {
         host * apply -k deploy/overlays/kind
         host * status daemonset/onenth --timeout=120s
         host * status deployment/coredns *
-        host * patch configmap onenth *ONENTH_API_SERVER*
+        host * set env * ONENTH_API_SERVER=*
         host * restart daemonset/onenth
         {_FIRST_SERVICE}
     """,
@@ -57,7 +57,7 @@ KIND_SCENARIOS = {
         forward kubectl port-forward * => <html
         restart_container
         host * logs $POD --previous => synced
-        host * logs $POD --tail=5
+        host * logs $POD --all-containers *
         search * logs $POD | grep -v * => ^(?!.*"info")
         search * logs $POD | grep address
         shell kubectl delete -k deploy/overlays/kind
@@ -70,12 +70,15 @@ KIND_SCENARIOS = {
         host * cluster-info * => https://kind-control-plane:6443
         host * kubeadm-config * => 10.244.0.0/16
         prepare_installation
-        host helm install */16
+        host helm upgrade --install onenth deploy/chart *apiServer=*
         host * status daemonset/onenth
         check_service
-        host helm upgrade * image.tag=0.2.0
+        set_version 0.2.0
+        host helm upgrade onenth * --reset-then-reuse-values
         agents 3 => :0.2.0
         check_service
+        set_version
+        host helm history *
         host helm rollback *
         agents 3 => ^(?!.*:0.2.0)
         host helm upgrade * resources.limits.memory=768Mi
@@ -105,30 +108,16 @@ KIND_SCENARIOS = {
         check_service
     """,
     "uninstall with Helm": """
-        host * delete daemonset onenth
-        host helm uninstall *
+        host helm upgrade * cleanup=true *
         agents 0
+        check_no_rules KUBE-SVC
         reset_tcp_be_liberal
     """,
     "kustomize": """
         host * apply -k my-cluster
-        host * status daemonset/onenth
-        host * edit configmap onenth => edited
-        host * restart daemonset/onenth
         agents 3
-        host * exec * onenth config => format.*text
-        host * set image *
-        agents 3 => :0.2.0
-        host * undo daemonset/onenth
-        agents 3 => ^(?!.*:0.2.0)
         check_service
-    """,
-    "remove": """
-        host * delete daemonset onenth
-        host * apply -f deploy/cleanup.yaml
-        host * status daemonset/onenth-cleanup
-        host * delete -f deploy/cleanup.yaml
-        host * delete -k my-cluster*
+        host * delete -k my-cluster *
         check_no_rules KUBE-SVC
     """,
     "kube-proxy from kubeadm": """
@@ -139,10 +128,10 @@ KIND_SCENARIOS = {
         check_service
     """,
     "side by side": """
-        host * apply -k my-check
+        host helm upgrade --install * observe=true *
         agents 3
         shell kubectl onenth explain svc/web --connect => pass on all 3 nodes
-        host * delete -k my-check
+        host helm uninstall *
         agents 0
         check_service
     """,
@@ -182,11 +171,10 @@ MINIKUBE_SCENARIOS = {
         {_FIRST_SERVICE}
     """,
     "kube-proxy from kubeadm": """
-        host * delete daemonset onenth
+        shell kubectl delete -k deploy/overlays/minikube
         agents 0
         select_version
         host minikube ssh * => addon: kube-proxy
-        shell kubectl delete -k deploy/overlays/minikube --ignore-not-found
         check_service
     """,
     "delete the cluster": """

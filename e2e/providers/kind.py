@@ -18,7 +18,7 @@ from e2e.providers.node_image.build import build_node_image, install_kind
 from tests.support import programs
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
     from e2e.framework.docker import Docker
@@ -79,7 +79,7 @@ class KindCluster(Cluster):
         directory: An empty directory for the kubeconfig and other generated files.
         family: ``ipv4``, ``ipv6`` or ``dual``.
         setups: One entry per worker, followed by one for the control plane.
-        components: The Kustomize components to enable, by directory name in deploy/components.
+        pod_labels: Additional labels for the agents' pods.
         failover: The ``--failover`` setting of all agents, or None for the default.
     """
 
@@ -91,7 +91,7 @@ class KindCluster(Cluster):
         *,
         failover: str | None,
         setups: Sequence[NodeSetup] = MIXED_NODES,
-        components: Sequence[str] = (),
+        pod_labels: Mapping[str, str] | None = None,
     ) -> None:
         self.name = f"onenth-{secrets.token_hex(3)}"
         self._docker = docker
@@ -104,7 +104,9 @@ class KindCluster(Cluster):
         }
         if failover:
             settings["ONENTH_FAILOVER"] = failover
-        objects = agent_objects("kind", settings, IMAGE, components)
+        objects = agent_objects("kind", settings, IMAGE)
+        (daemonset,) = (obj for obj in objects if obj["kind"] == "DaemonSet")
+        daemonset["spec"]["template"]["metadata"]["labels"].update(pod_labels or {})
         _mount_config_directory(objects)
         super().__init__(directory / "kubeconfig", objects, IMAGE)
         if programs.find("kind") is None:

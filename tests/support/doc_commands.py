@@ -4,6 +4,7 @@ Where a command is tested depends on what it needs:
 
 - onenth itself and read-only tools: ``tests/extended/kernel/commands/test_doc_commands.py``.
 - The kubectl plugin: ``tests/extended/plugin/test_plugin_docs.py``.
+- The installation guides, on simulated nodes: ``tests/extended/deploy/test_guides.py``.
 - Host firewalls: ``tests/extended/kernel/neighbors``.
 - Commands that need a real cluster: ``e2e/extended/test_make_kind.py``,
   ``e2e/test_getting_started.py``,

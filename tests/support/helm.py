@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 CHART = DEPLOY / "chart"
+#: The one value that a checkout's chart requires, as a command-line option.
+IMAGE = "--set=image.repository=onenth"
 
 
 def run(*arguments: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
@@ -34,7 +36,7 @@ def output(*arguments: str | Path, stdin: str = "") -> str:
 
 def dry_run_install(values: str) -> str:
     """Dry-run an install with YAML ``values``, and return the manifests followed by the notes."""
-    return output("install", "onenth", CHART, "--dry-run=client", "-f", "-", stdin=values)
+    return output("install", "onenth", CHART, IMAGE, "--dry-run=client", "-f", "-", stdin=values)
 
 
 def package(directory: Path, version: str) -> Path:
@@ -48,7 +50,7 @@ def manifests(values: str, chart: Path = CHART) -> str:
 
     ``values`` is the content of a values file, not its path.
     """
-    return output("template", "onenth", chart, "-n", "kube-system", "-f", "-", stdin=values)
+    return output("template", "onenth", chart, IMAGE, "-n", "kube-system", "-f", "-", stdin=values)
 
 
 def objects(values: str, chart: Path = CHART) -> dict[str, Any]:
@@ -64,11 +66,8 @@ def environment(rendered: dict[str, Any], container: str = "onenth") -> dict[str
     """
     pod = rendered["DaemonSet/onenth"]["spec"]["template"]["spec"]
     containers = {spec["name"]: spec for spec in pod.get("initContainers", []) + pod["containers"]}
-    variables = dict(rendered["ConfigMap/onenth"]["data"])
-    for variable in containers[container].get("env", ()):
-        # A variable without a literal value gets the node's name from the downward API.
-        variables[variable["name"]] = variable.get("value", NODE)
-    return variables
+    # A variable without a literal value gets the node's name from the downward API.
+    return {item["name"]: item.get("value", NODE) for item in containers[container]["env"]}
 
 
 def monitoring_crd(kind: str) -> str:

@@ -76,7 +76,8 @@ the restriction. An empty term matches no node and has to stay empty.
 {{- end }}
 
 {{- define "onenth.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- $problem := "image.repository is not set. If you installed a release, use that release's chart instead of a checkout's. Otherwise, set it to the image that you pushed" -}}
+{{ required $problem .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- with .Values.image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
@@ -94,13 +95,31 @@ The name of the ConfigMap that holds kube-proxy's configuration, or empty if non
 {{- with .Values.kubeProxyConfig }}{{ .configMap | default "" }}{{ end }}
 {{- end }}
 
+{{- /*
+Render a container's env list. The settings belong in the pod template rather than a ConfigMap, so
+that a bad one can't reach the pods that a stalled rollout has spared. A variable that is also in
+extraEnv is left out, because server-side apply rejects duplicate names.
+*/ -}}
+{{- define "onenth.env" -}}
+{{- $overridden := list }}
+{{- range .Values.extraEnv }}{{ $overridden = append $overridden .name }}{{ end }}
+{{- $env := list }}
+{{- if not (has "NODE_NAME" $overridden) }}
+{{- $env = append $env (fromYaml "{name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}") }}
+{{- end }}
+{{- range $name, $value := include "onenth.settings" . | fromYaml }}
+{{- if not (has $name $overridden) }}{{ $env = append $env (dict "name" $name "value" $value) }}{{ end }}
+{{- end }}
+{{- concat $env (.Values.extraEnv | default list) | toYaml }}
+{{- end }}
+
 {{- /* The fields that the agent and the init container have in common. */ -}}
 {{- define "onenth.container" -}}
 image: {{ include "onenth.image" . | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
-envFrom:
-  - configMapRef:
-      name: onenth
+env:
+  {{- include "onenth.env" . | nindent 2 }}
+terminationMessagePolicy: FallbackToLogsOnError
 {{- with .Values.resources }}
 resources:
   {{- toYaml . | nindent 2 }}
@@ -113,9 +132,6 @@ volumeMounts:
   {{- end }}
   - name: xtables-lock
     mountPath: /run/xtables.lock
-  - name: lib-modules
-    mountPath: /lib/modules
-    readOnly: true
   {{- with .Values.extraVolumeMounts }}
   {{- toYaml . | nindent 2 }}
   {{- end }}

@@ -99,3 +99,15 @@ when there is a digest, so the nodes would keep running the old image under the 
   {{- end }}
 {{- end }}
 {{- end }}
+
+{{- /*
+Fail if migration mode would leave the unlabeled nodes, including new ones, without a proxy. The
+lookup of the namespace tells whether there is a cluster to ask.
+*/ -}}
+{{- define "onenth.validateMigration" -}}
+{{- if and (include "onenth.migrating" .) (lookup "v1" "Namespace" "" "kube-system") }}
+  {{- if not (lookup "apps/v1" "DaemonSet" "kube-system" "kube-proxy") }}
+    {{- fail "migration.enabled needs the DaemonSet kube-system/kube-proxy, which serves the unlabeled nodes: see \"If you deleted kube-proxy\" in docs/install/roll-back.md" }}
+  {{- end }}
+{{- end }}
+{{- end }}

@@ -1,24 +1,15 @@
+{{- if not .Values.cleanup }}
 {{- include "onenth.validateSettingNames" . }}
 {{- include "onenth.validateKubeProxyConfig" . }}
 {{- include "onenth.validateImage" . }}
+{{- include "onenth.validateMigration" . }}
 {{- if and .Values.observe .Values.monitoring.enabled }}
 {{- fail "monitoring.enabled can't be combined with observe, because idle pods serve no metrics: set one of them to false" }}
 {{- end }}
-{{- $settings := include "onenth.settings" . | fromYaml }}
-{{- /*
-Omit the chart's own NODE_NAME entry if it is also in extraEnv, because server-side apply
-rejects duplicate names.
-*/}}
-{{- $extraEnv := dict }}
-{{- range .Values.extraEnv }}{{ $_ := set $extraEnv .name (.value | default "") }}{{ end }}
-{{- $env := .Values.extraEnv | default list }}
-{{- if not (hasKey $extraEnv "NODE_NAME") }}
-{{- $env = prepend $env (fromYaml "{name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}") }}
-{{- end }}
-{{- $healthz := $extraEnv.ONENTH_HEALTHZ_BIND_ADDRESS | default $settings.ONENTH_HEALTHZ_BIND_ADDRESS | default "" }}
-{{- $metrics := $extraEnv.ONENTH_METRICS_BIND_ADDRESS | default $settings.ONENTH_METRICS_BIND_ADDRESS | default "" }}
-{{- $healthzPort := include "onenth.port" $healthz | default 10256 }}
-{{- $metricsPort := include "onenth.port" $metrics | default 10249 }}
+{{- $variables := dict }}
+{{- range include "onenth.env" . | fromYamlArray }}{{ $_ := set $variables .name (.value | default "") }}{{ end }}
+{{- $healthzPort := get $variables "ONENTH_HEALTHZ_BIND_ADDRESS" | include "onenth.port" | default 10256 }}
+{{- $metricsPort := get $variables "ONENTH_METRICS_BIND_ADDRESS" | include "onenth.port" | default 10249 }}
 {{- $selector := dict "app.kubernetes.io/name" "onenth" }}
 {{- $component := dict "app.kubernetes.io/component" "service-proxy" }}
 apiVersion: apps/v1
@@ -46,10 +37,8 @@ spec:
         {{- $instance := dict "app.kubernetes.io/instance" .Release.Name }}
         {{- include "onenth.merged" (list $instance .Values.commonLabels .Values.podLabels $component $selector) | nindent 8 }}
       annotations:
-        {{- /* The agent only reads settings at startup, so roll the pods when they change. */}}
-        {{- $checksum := dict "checksum/settings" (include "onenth.settings" . | sha256sum) }}
         {{- $container := dict "kubectl.kubernetes.io/default-container" "onenth" }}
-        {{- include "onenth.merged" (list $container .Values.podAnnotations $checksum) | nindent 8 }}
+        {{- include "onenth.merged" (list $container .Values.podAnnotations) | nindent 8 }}
     spec:
       serviceAccountName: {{ .Values.serviceAccount.name | quote }}
       {{- with .Values.imagePullSecrets }}
@@ -84,8 +73,6 @@ spec:
         - name: init
           args: [init]
           {{- include "onenth.container" . | nindent 10 }}
-          env:
-            {{- toYaml $env | nindent 12 }}
           securityContext:
             privileged: true
             readOnlyRootFilesystem: true
@@ -93,8 +80,6 @@ spec:
       containers:
         - name: onenth
           {{- include "onenth.container" . | nindent 10 }}
-          env:
-            {{- toYaml $env | nindent 12 }}
           {{- if .Values.observe }}
           # Idle until SIGTERM, which a bare sleep would ignore as PID 1. The argument tells the
           # kubectl plugin that no agent runs here.
@@ -117,7 +102,6 @@ spec:
           {{- toYaml . | nindent 10 }}
           {{- end }}
           {{- end }}
-          terminationMessagePolicy: FallbackToLogsOnError
           {{- with pick .Values "securityContext" }}
           {{- toYaml . | nindent 10 }}
           {{- end }}
@@ -138,10 +122,7 @@ spec:
           hostPath:
             path: /run/xtables.lock
             type: FileOrCreate
-        - name: lib-modules
-          hostPath:
-            path: /lib/modules
-            type: ""
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+{{- end }}

@@ -1,14 +1,5 @@
 {{- if and .Values.monitoring.enabled .Values.monitoring.podMonitor.enabled }}
 {{- $values := .Values.monitoring.podMonitor }}
-{{- $spec := (.Files.Get "files/podmonitor.yaml" | fromYaml).spec }}
-{{- $endpoint := first $spec.podMetricsEndpoints }}
-{{- with $values.interval }}{{ $_ := set $endpoint "interval" . }}{{ end }}
-{{- with $values.scrapeTimeout }}{{ $_ := set $endpoint "scrapeTimeout" . }}{{ end }}
-{{- with $values.relabelings }}{{ $_ := set $endpoint "relabelings" (concat $endpoint.relabelings .) }}{{ end }}
-{{- with $values.metricRelabelings }}{{ $_ := set $endpoint "metricRelabelings" . }}{{ end }}
-{{- if .Values.monitoring.namespace }}
-{{- $_ := set $spec "namespaceSelector" (dict "matchNames" (list (include "onenth.namespace" .))) }}
-{{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
@@ -16,5 +7,29 @@ metadata:
   namespace: {{ include "onenth.monitoringNamespace" . | quote }}
   {{- include "onenth.metadata" (dict "root" . "labels" .Values.monitoring.labels) | nindent 2 }}
 spec:
-  {{- toYaml $spec | nindent 2 }}
+  # Sets job="onenth", which the alerts and the dashboard select on.
+  jobLabel: app.kubernetes.io/name
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: onenth
+  {{- if .Values.monitoring.namespace }}
+  namespaceSelector:
+    matchNames: [{{ include "onenth.namespace" . | quote }}]
+  {{- end }}
+  podMetricsEndpoints:
+    - port: metrics
+      path: /metrics
+      {{- range $field, $value := pick $values "interval" "scrapeTimeout" "metricRelabelings" }}
+      {{- with $value }}
+      {{ $field }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
+      relabelings:
+        # Spell out the default action, or the API server would add it and Argo CD would show a diff.
+        - action: replace
+          sourceLabels: [__meta_kubernetes_pod_node_name]
+          targetLabel: node
+        {{- with $values.relabelings }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
 {{- end }}

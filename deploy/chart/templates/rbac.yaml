@@ -1,6 +1,4 @@
 {{- if .Values.rbac.create }}
-# Grants only what the agent needs. A test in tests/extended/deploy checks that these rules match
-# deploy/base.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -6,16 +6,20 @@ resources:
   - ../../base
 patches:
   - patch: |
-      apiVersion: v1
-      kind: ConfigMap
-      metadata:
-        name: onenth
-        namespace: kube-system
-      data:
-        ONENTH_API_SERVER: https://kind-control-plane:6443
-        ONENTH_CLUSTER_CIDR: 10.244.0.0/16,fd00:10:244::/56
-        # Leave nf_conntrack_max alone, because kind nodes share it with the host. The other sysctls
-        # are per node.
-        ONENTH_CONNTRACK_MAX_PER_CORE: "0"
-        # Uncomment to use nftables mode (docs/concepts/modes-and-algorithms.md):
-        # ONENTH_PROXY_MODE: nftables
+      apiVersion: apps/v1
+      kind: DaemonSet
+      metadata: {name: onenth, namespace: kube-system}
+      spec:
+        template:
+          spec:
+            containers:
+              - name: onenth
+                env: &settings
+                  - {name: ONENTH_API_SERVER, value: "https://kind-control-plane:6443"}
+                  - {name: ONENTH_CLUSTER_CIDR, value: "10.244.0.0/16,fd00:10:244::/56"}
+                  # Leave nf_conntrack_max alone, because kind nodes share it with the host.
+                  - {name: ONENTH_CONNTRACK_MAX_PER_CORE, value: "0"}
+                  # Uncomment to use nftables mode (docs/concepts/modes-and-algorithms.md):
+                  # - {name: ONENTH_PROXY_MODE, value: nftables}
+            initContainers:
+              - {name: init, env: *settings}

@@ -5,13 +5,18 @@ resources:
   - ../../base
 patches:
   - patch: |
-      apiVersion: v1
-      kind: ConfigMap
-      metadata:
-        name: onenth
-        namespace: kube-system
-      data:
-        ONENTH_API_SERVER: https://control-plane.minikube.internal:8443
-        ONENTH_CLUSTER_CIDR: 10.244.0.0/16
-        # Leave nf_conntrack_max alone, because containerized nodes share it with the host.
-        ONENTH_CONNTRACK_MAX_PER_CORE: "0"
+      apiVersion: apps/v1
+      kind: DaemonSet
+      metadata: {name: onenth, namespace: kube-system}
+      spec:
+        template:
+          spec:
+            containers:
+              - name: onenth
+                env: &settings
+                  - {name: ONENTH_API_SERVER, value: "https://control-plane.minikube.internal:8443"}
+                  - {name: ONENTH_CLUSTER_CIDR, value: 10.244.0.0/16}
+                  # Leave nf_conntrack_max alone, because containerized nodes share it with the host.
+                  - {name: ONENTH_CONNTRACK_MAX_PER_CORE, value: "0"}
+            initContainers:
+              - {name: init, env: *settings}

@@ -14,7 +14,7 @@ from tests.support.paths import DEPLOY
 if TYPE_CHECKING:
     from pathlib import Path
 
-RULES = DEPLOY / "components/monitoring/prometheusrule.yaml"
+RULES = DEPLOY / "chart/files/prometheusrule.yaml"
 SYNC = "kubeproxy_sync_proxy_rules"
 NODE = 'job="onenth", instance="a"'
 V4 = f'{NODE}, ip_family="IPv4"'

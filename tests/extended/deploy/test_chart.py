@@ -1,76 +1,26 @@
-"""Tests that the Helm chart validates and applies its values, and matches kustomize's output."""
+"""Tests that the Helm chart validates and applies its values."""
 
 from __future__ import annotations
 
-import copy
-from operator import itemgetter
 from typing import Any
 
 import kubernetes_validate
 import pytest
 import yaml
 
-from agent import __version__
-from tests.support.helm import CHART, run
-from tests.support.kustomize import render
+from tests.support.helm import CHART, IMAGE, dry_run_install, run
 
-INSTANCE = "app.kubernetes.io/instance"
-#: The standard Helm labels, which the chart sets but deploy/base doesn't.
-HELM_LABELS = {
-    INSTANCE: "onenth",
-    "app.kubernetes.io/version": __version__,
-    "app.kubernetes.io/managed-by": "Helm",
-    "helm.sh/chart": f"onenth-{__version__}",
-}
-CHECKSUM = "checksum/settings"
-KEEP_CONNTRACK_MAX = "settings.ONENTH_CONNTRACK_MAX_PER_CORE=0"
-KIND = (
-    "apiServer=https://kind-control-plane:6443",
-    "clusterCIDR=10.244.0.0/16\\,fd00:10:244::/56",
-    KEEP_CONNTRACK_MAX,
-)
 AFFINITY = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms"
-MINIKUBE = (
-    "apiServer=https://control-plane.minikube.internal:8443",
-    "clusterCIDR=10.244.0.0/16",
-    KEEP_CONNTRACK_MAX,
-)
 
 Objects = list[dict[str, Any]]
 
 
 def template(*values: str, namespace: str = "kube-system") -> Objects:
-    """Render the chart with ``values`` as ``--set`` flags, and return the sorted objects."""
+    """Render the chart with ``values`` as ``--set`` flags, and return the objects."""
     sets = [word for value in values for word in ("--set", value)]
-    done = run("template", "onenth", str(CHART), "--namespace", namespace, *sets)
+    done = run("template", "onenth", str(CHART), IMAGE, "--namespace", namespace, *sets)
     assert done.returncode == 0, done.stderr
-    return sort_objects([obj for obj in yaml.safe_load_all(done.stdout) if obj])
-
-
-def sort_objects(objects: Objects) -> Objects:
-    """Return the objects sorted by kind and name, so that two renderings can be compared.
-
-    Also sorts the containers' ``ports`` in place, because kustomize puts patched entries first.
-    """
-    for obj in objects:
-        if obj["kind"] == "DaemonSet":
-            for container in obj["spec"]["template"]["spec"]["containers"]:
-                container.get("ports", []).sort(key=itemgetter("name"))
-    return sorted(objects, key=lambda obj: (obj["kind"], obj["metadata"]["name"]))
-
-
-def without_chart_only_fields(objects: Objects) -> Objects:
-    """Check the fields that the chart sets but kustomize doesn't. Return a copy without them."""
-    copies = copy.deepcopy(objects)
-    for obj in copies:
-        labels = obj["metadata"]["labels"]
-        assert {name: labels.pop(name) for name in HELM_LABELS} == HELM_LABELS
-        if (obj["kind"], obj["metadata"]["name"]) == ("DaemonSet", "onenth"):
-            annotations = obj["spec"]["template"]["metadata"]["annotations"]
-            assert len(annotations.pop(CHECKSUM)) == 64
-            assert obj["spec"]["template"]["metadata"]["labels"].pop(INSTANCE) == "onenth"
-            assert obj["spec"].pop("revisionHistoryLimit") == 10  # the Kubernetes default
-    return copies
+    return [obj for obj in yaml.safe_load_all(done.stdout) if obj]
 
 
 def pod_template(objects: Objects) -> dict[str, Any]:
@@ -79,63 +29,55 @@ def pod_template(objects: Objects) -> dict[str, Any]:
     return template
 
 
-@pytest.mark.parametrize(
-    ("values", "directory", "components"),
-    [
-            ((), "base", ()),
-            (KIND, "overlays/kind", ()),
-            (MINIKUBE, "overlays/minikube", ()),
-            (("observe=true",), "overlays/side-by-side", ()),
-            (("sysctls.enabled=false",), "base", ("no-sysctls",)),
-            (("podLabels.k8s-app=kube-proxy",), "base", ("kube-proxy-label",)),
-            ((*KIND, "monitoring.enabled=true"), "overlays/kind", ("monitoring",)),
-            (
-                (*MINIKUBE, "monitoring.enabled=true", "sysctls.enabled=false"),
-                "overlays/minikube",
-                ("monitoring", "no-sysctls"),
-            ),
-            (("kubeProxyConfig.configMap=onenth-kube-proxy",), "base", ("kube-proxy-config",)),
-            (
-                ("kubeProxyConfig.configMap=onenth-kube-proxy", "sysctls.enabled=false"),
-                "base",
-                ("kube-proxy-config", "no-sysctls"),
-            ),
-            (
-                ("kubeProxyConfig.configMap=onenth-kube-proxy", "sysctls.enabled=false"),
-                "base",
-                ("no-sysctls", "kube-proxy-config"),
-            ),
-            (
-                ("migration.enabled=true", "kubeProxyConfig.configMap=onenth-kube-proxy"),
-                "base",
-                ("migration", "kube-proxy-config"),
-            ),
-            (
-                (
-                    "observe=true",
-                    "kubeProxyConfig.configMap=onenth-kube-proxy",
-                ),
-                "overlays/side-by-side",
-                ("kube-proxy-config",),
-            ),
-        ],
-    ids=[
-        "base", "kind", "minikube", "observe", "no-sysctls", "label", "monitoring", "both",
-        "file", "file-then-no-sysctls", "no-sysctls-then-file", "migration", "observe-components",
-    ],
-)  # fmt: skip
-def test_the_chart_renders_the_same_objects_as_kustomize(
-    values: tuple[str, ...], directory: str, components: tuple[str, ...]
-) -> None:
-    expected = sort_objects(render(directory, *components))
-    for obj in expected:
-        # Ignore the annotations that only tell kustomize components which patches to skip.
-        markers = {"onenth.dev/sysctls": "disabled"}
-        annotations = obj["metadata"].get("annotations")
-        if annotations and annotations.items() <= markers.items():
-            del obj["metadata"]["annotations"]
+def settings(objects: Objects) -> dict[str, str]:
+    (agent,) = pod_template(objects)["spec"]["containers"]
+    return {variable["name"]: variable.get("value") for variable in agent["env"]}
 
-    assert without_chart_only_fields(template(*values)) == expected
+
+def test_a_checkouts_chart_has_no_default_image() -> None:
+    """Otherwise, upgrading a release with this chart would silently replace the released image."""
+    assert "image.repository is not set" in run("template", "onenth", str(CHART)).stderr
+
+
+def test_observe_mode_only_reads() -> None:
+    """It has no init container, no API writes, and no probes, which would reach kube-proxy."""
+    objects = template("observe=true")
+    spec = pod_template(objects)["spec"]
+    (container,) = spec["containers"]
+    verbs = {verb for obj in objects for rule in obj.get("rules", ()) for verb in rule["verbs"]}
+
+    assert (container["args"], verbs) == (["observe"], {"list", "watch"})
+    assert "initContainers" not in spec
+    assert not container.keys() & {"ports", "startupProbe", "livenessProbe", "readinessProbe"}
+
+
+def test_without_the_init_container_the_agent_leaves_conntrack_alone() -> None:
+    variables = settings(template("sysctls.enabled=false"))
+
+    assert [value for name, value in variables.items() if "CONNTRACK" in name] == ["0", "0s", "0s"]
+
+
+def test_the_release_label_hint_is_omitted_without_prometheus_operator_objects() -> None:
+    values = """
+        monitoring: {enabled: true, podMonitor: {enabled: false}, prometheusRule: {enabled: false}}
+    """
+
+    assert "monitoring.labels.release" not in dry_run_install(values)
+
+
+def test_observe_mode_is_checked_with_explain() -> None:
+    """``onenth verify`` would fail, because no agent is running."""
+    notes = dry_run_install("observe: true")
+
+    assert ("kubectl onenth explain" in notes, "-- onenth verify" in notes) == (True, False)
+
+
+def test_the_cleanup_keeps_the_agents_image_and_nodes() -> None:
+    """Other nodes may have another proxy."""
+    spec = pod_template(template("cleanup=true", "image.tag=v9", "nodeSelector.pool=edge"))["spec"]
+
+    assert spec["initContainers"][0]["image"] == "onenth:v9"
+    assert spec["nodeSelector"] == {"kubernetes.io/os": "linux", "pool": "edge"}
 
 
 def test_the_rollback_uses_the_agents_image_and_kube_proxys_metrics_port() -> None:
@@ -166,12 +108,12 @@ def test_the_rollback_does_not_inherit_the_agents_resources() -> None:
 
 @pytest.mark.parametrize("value", ["migration.enabled", "monitoring.enabled"])
 def test_values_that_need_an_agent_cannot_be_combined_with_observe(value: str) -> None:
-    done = run("template", "onenth", str(CHART), "--set", f"{value}=true,observe=true")
+    done = run("template", "onenth", str(CHART), IMAGE, "--set", f"{value}=true,observe=true")
     assert f"{value} can't be combined with observe" in done.stderr
 
 
 def test_the_chart_passes_helm_lint() -> None:
-    done = run("lint", "--strict", str(CHART))
+    done = run("lint", "--strict", str(CHART), IMAGE)
     assert done.returncode == 0, done.stdout
 
 
@@ -188,7 +130,7 @@ def test_each_value_is_rendered_into_the_right_field() -> None:
     )  # fmt: skip
     for obj in objects:
         kubernetes_validate.validate(obj, "1.36", strict=True)
-    (config,) = [obj["data"] for obj in objects if obj["kind"] == "ConfigMap"]
+    config = settings(objects)
     (daemonset,) = [obj for obj in objects if obj["kind"] == "DaemonSet"]
     spec, (container,) = pod_template(objects)["spec"], pod_template(objects)["spec"]["containers"]
 
@@ -214,16 +156,6 @@ def test_each_value_is_rendered_into_the_right_field() -> None:
     assert set(subjects) == {"proxies"}
 
 
-def test_changed_settings_change_the_pod_checksum() -> None:
-    """The agent only reads its environment at startup, so a ConfigMap change must roll the pods."""
-    sums = [
-        pod_template(template(*values))["metadata"]["annotations"][CHECKSUM]
-        for values in ((), KIND, ("settings.ONENTH_DISPATCH=flat",), ())
-    ]
-    assert len(set(sums)) == 3
-    assert sums[0] == sums[3]
-
-
 @pytest.mark.parametrize(
     ("value", "field"),
     [
@@ -240,7 +172,7 @@ def test_changed_settings_change_the_pod_checksum() -> None:
     ],
 )
 def test_error_names_an_invalid_value(value: str, field: str) -> None:
-    done = run("template", "onenth", str(CHART), "--set", value)
+    done = run("template", "onenth", str(CHART), IMAGE, "--set", value)
     assert done.returncode != 0
     assert field in done.stderr
 
@@ -255,7 +187,7 @@ def test_error_names_an_invalid_value(value: str, field: str) -> None:
 )
 def test_source_hash_in_iptables_mode_fails_with_a_suggested_fix(values: str) -> None:
     """If the chart allowed this unsupported combination, the agent would exit on every node."""
-    done = run("template", "onenth", str(CHART), "--set", values)
+    done = run("template", "onenth", str(CHART), IMAGE, "--set", values)
     assert done.returncode != 0
     assert "set settings.ONENTH_PROXY_MODE to nftables" in done.stderr
 
@@ -263,8 +195,7 @@ def test_source_hash_in_iptables_mode_fails_with_a_suggested_fix(values: str) ->
 @pytest.mark.parametrize("mode", ["nftables", "ipvs"])
 def test_source_hash_is_accepted_in_modes_that_support_it(mode: str) -> None:
     objects = template("algorithm=source-hash", f"settings.ONENTH_PROXY_MODE={mode}")
-    (config,) = [obj for obj in objects if obj["kind"] == "ConfigMap"]
-    assert config["data"]["ONENTH_ALGORITHM"] == "source-hash"
+    assert settings(objects)["ONENTH_ALGORITHM"] == "source-hash"
 
 
 def test_an_entry_in_settings_overrides_a_top_level_value() -> None:
@@ -272,5 +203,4 @@ def test_an_entry_in_settings_overrides_a_top_level_value() -> None:
         "apiServer=https://192.0.2.1:6443",
         "settings.ONENTH_API_SERVER=https://192.0.2.2:6443",
     )
-    (config,) = [obj for obj in template(*values) if obj["kind"] == "ConfigMap"]
-    assert config["data"]["ONENTH_API_SERVER"] == "https://192.0.2.2:6443"
+    assert settings(template(*values))["ONENTH_API_SERVER"] == "https://192.0.2.2:6443"

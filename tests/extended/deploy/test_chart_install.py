@@ -83,9 +83,9 @@ def test_flux_adopts_a_helm_release_without_restarting_its_pods(
     values = VALUES + yaml.safe_dump(release["spec"]["values"])
     name, namespace = release["metadata"]["name"], release["metadata"]["namespace"]
     chart = helm.package(tmp_path, f"{__version__}+0a1b2c3d4e5f")
-    run(api, f"helm install onenth {helm.CHART} -n kube-system -f -", values)
+    run(api, f"helm install onenth {helm.CHART} {helm.IMAGE} -n kube-system -f -", values)
 
-    run(api, f"helm upgrade {name} {chart} -n {namespace} -f -", values)
+    run(api, f"helm upgrade {name} {chart} {helm.IMAGE} -n {namespace} -f -", values)
 
     metadata = daemonset(api)["metadata"]
     assert metadata["labels"]["helm.sh/chart"] == f"onenth-{__version__}_0a1b2c3d4e5f"
@@ -128,6 +128,7 @@ def test_a_parent_chart_installs_the_agent_and_its_rbac_in_another_namespace(
     (tmp_path / "Chart.yaml").write_text(parent, "utf-8")
     helm.package(tmp_path / "charts", __version__)
     values = "global: {region: north}\n" + yaml_example(GITOPS_PAGE, "namespaceOverride:")
+    values += "  image: {repository: onenth}\n"
 
     run(api, f"helm install platform {tmp_path} -n platform --create-namespace -f -", values)
 
@@ -164,7 +165,10 @@ def test_the_documented_copy_is_immutable_and_keeps_only_the_data(server: RealAp
 
 def test_an_upgrade_cannot_change_the_tag_of_a_pinned_image(api: RealApiServer) -> None:
     old, new = ("sha256:" + digit * 64 for digit in "12")
-    run(api, f"helm install pinned {helm.CHART} -n kube-system --set image.digest={old}")
+    run(
+        api,
+        f"helm install pinned {helm.CHART} {helm.IMAGE} -n kube-system --set image.digest={old}",
+    )
     upgrade = f"helm upgrade pinned {helm.CHART} -n kube-system --reset-then-reuse-values"
 
     with pytest.raises(NamespaceError, match="still pins the old image"):
@@ -207,7 +211,7 @@ def test_the_install_error_names_the_unusable_config_map_or_key(
     values = f"kubeProxyConfig.configMap=copy,{value}"
 
     with pytest.raises(NamespaceError, match=re.escape(error)):
-        run(server, f"helm install wrong {helm.CHART} -n kube-system --set {values}")
+        run(server, f"helm install wrong {helm.CHART} {helm.IMAGE} -n kube-system --set {values}")
 
 
 def test_a_parent_chart_can_create_the_config_map_in_the_same_release(
@@ -215,7 +219,7 @@ def test_a_parent_chart_can_create_the_config_map_in_the_same_release(
 ) -> None:
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 1.0.0}", "utf-8")
     helm.package(tmp_path / "charts", __version__)
-    value = "onenth.kubeProxyConfig.configMap=not-yet"
+    value = "onenth.kubeProxyConfig.configMap=not-yet,onenth.image.repository=onenth"
 
     output = run(server, f"helm install parent {tmp_path} --dry-run=server --set {value}")
 
@@ -246,7 +250,7 @@ def test_the_agent_and_its_commands_need_only_the_config_map(
     api: RealApiServer, tmp_path: Path
 ) -> None:
     values = "kubeProxyConfig: {configMap: copy}"
-    run(api, f"helm install reuse {helm.CHART} -n kube-system -f -", values)
+    run(api, f"helm install reuse {helm.CHART} {helm.IMAGE} -n kube-system -f -", values)
     api.put(node("192.0.2.10"))
     files = kubeadm.kube_proxy_files(kubeadm.KIND + "mode: nftables")
     variables = helm.environment(helm.objects(values))

@@ -90,7 +90,7 @@ def test_bumping_only_the_chart_version_does_not_restart_pods(tmp_path: Path) ->
 def test_a_setting_is_rendered_verbatim(value: str) -> None:
     objects = helm.objects(f"settings: {{ONENTH_CONNTRACK_MIN: {value}}}")
 
-    assert objects["ConfigMap/onenth"]["data"]["ONENTH_CONNTRACK_MIN"] == value
+    assert helm.environment(objects)["ONENTH_CONNTRACK_MIN"] == value
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_extra_env_overrides_the_charts_own_variables() -> None:
     values = f"monitoring: {{enabled: true}}\nextraEnv: {variables}"
     (agent,) = pod_template(values)["spec"]["containers"]
 
-    assert agent["env"] == variables
+    assert agent["env"] == [{"name": "ONENTH_LOGGING_FORMAT", "value": "json"}, *variables]
     assert [port["containerPort"] for port in agent["ports"]] == [9101, 9102]
 
 
@@ -226,7 +226,7 @@ def test_pods_and_bindings_use_the_named_service_account() -> None:
 def test_roles_and_the_service_account_can_be_left_out() -> None:
     objects = helm.objects("{rbac: {create: false}, serviceAccount: {create: false}}")
 
-    assert set(objects) == {"ConfigMap/onenth", "DaemonSet/onenth"}
+    assert set(objects) == {"DaemonSet/onenth"}
 
 
 def test_the_documented_values_add_the_label_that_kube_prometheus_stack_selects() -> None:
@@ -293,6 +293,6 @@ def test_only_the_disabled_alerts_are_left_out() -> None:
 def test_disabling_an_unknown_alert_is_an_error() -> None:
     values = "monitoring: {enabled: true, prometheusRule: {disabledAlerts: [OnenthDown, OnenthUp]}}"
 
-    done = helm.run("template", helm.CHART, "-f", "-", stdin=values)
+    done = helm.run("template", helm.CHART, helm.IMAGE, "-f", "-", stdin=values)
 
     assert "unknown alerts: OnenthUp." in done.stderr

@@ -12,7 +12,7 @@ import yaml
 
 from tests.support.paths import DEPLOY, ROOT
 
-MONITORING = DEPLOY / "components/monitoring"
+MONITORING = DEPLOY / "chart/files"
 #: Series that come from Prometheus, its client library or node_exporter, with their labels.
 THIRD_PARTY_SERIES = {
     "up": {"job", "instance"},
@@ -107,6 +107,34 @@ def test_every_expression_uses_existing_series_and_labels(expr: str) -> None:
 def test_dashboard_identifies_nodes_by_name() -> None:
     """The ``instance`` label is the scrape address, such as 192.0.2.1:10249."""
     assert "instance" not in (MONITORING / "dashboard.json").read_text("utf-8")
+
+
+def stat_panels() -> dict[str, Any]:
+    panels = json.loads((MONITORING / "dashboard.json").read_text("utf-8"))["panels"]
+    return {panel["title"]: panel for panel in panels if panel["type"] == "stat"}
+
+
+def test_only_degraded_services_turn_red_and_one_is_enough() -> None:
+    """By default, Grafana shows any value from 80 on in red, and lower ones in green."""
+    (panel,) = [
+        panel for panel in stat_panels().values() if panel["options"]["colorMode"] != "none"
+    ]
+
+    assert panel["title"] == "Degraded Services"
+    assert panel["fieldConfig"]["defaults"]["thresholds"]["steps"][1] == {
+        "color": "red",
+        "value": 1,
+    }
+
+
+@pytest.mark.parametrize("title", ["Versions", "iptables backends"])
+def test_a_count_of_nodes_says_what_they_run(title: str) -> None:
+    assert stat_panels()[title]["options"]["textMode"] == "value_and_name"
+
+
+@pytest.mark.parametrize("name", ["dashboard.json", "prometheusrule.yaml"])
+def test_flux_finds_no_variables_to_substitute(name: str) -> None:
+    assert "${" not in (MONITORING / name).read_text("utf-8")
 
 
 def test_selectors_are_found_in_nested_expressions() -> None:

@@ -9,7 +9,6 @@ import pytest
 
 from agent import __version__
 from e2e.framework.docs_runner import DOCUMENTED, steps
-from e2e.framework.migration import Section
 from e2e.framework.scenarios import HOST_COMMANDS, KIND_SCENARIOS, MINIKUBE_SCENARIOS
 from tests.support.doc_commands import (
     COMMANDS,
@@ -21,6 +20,7 @@ from tests.support.doc_commands import (
     find_command,
     is_run,
 )
+from tests.support.guides import Section
 from tests.support.paths import ROOT
 
 

@@ -7,16 +7,27 @@ import yaml
 
 from agent.config.click_options import SETTINGS
 from hack import dashboard
-from tests.support.kustomize import render
+from tests.support import helm
 from tests.support.paths import DEPLOY
 
-CHART_COPIES = sorted(path.name for path in (DEPLOY / "chart/files").iterdir())
 
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("base/install.yaml", ""),
+        (
+            "cleanup.yaml",
+            "cleanup: true\nrbac: {create: false}\nserviceAccount: {create: false, name: default}",
+        ),
+    ],
+)
+def test_a_plain_manifest_matches_the_chart(name: str, values: str) -> None:
+    expected = list(helm.objects(values).values())
+    for obj in expected:
+        del obj["metadata"]["labels"]["helm.sh/chart"]
+        del obj["metadata"]["labels"]["app.kubernetes.io/managed-by"]
 
-def test_install_yaml_matches_the_kustomize_base() -> None:
-    objects = yaml.safe_load_all((DEPLOY / "install.yaml").read_text("utf-8"))
-
-    assert list(objects) == render("base")
+    assert list(yaml.safe_load_all((DEPLOY / name).read_text("utf-8"))) == expected
 
 
 def test_the_dashboard_matches_its_generators_output() -> None:
@@ -27,10 +38,3 @@ def test_the_chart_lists_exactly_the_agents_variables() -> None:
     _comment, *listed = (DEPLOY / "chart/settings.txt").read_text("utf-8").splitlines()
 
     assert set(listed) == {"ONENTH_CONFIG", *(setting.envvar[0] for setting in SETTINGS.values())}
-
-
-@pytest.mark.parametrize("name", CHART_COPIES)
-def test_chart_files_match_the_monitoring_components_originals(name: str) -> None:
-    original = DEPLOY / "components/monitoring" / name
-
-    assert (DEPLOY / "chart/files" / name).read_bytes() == original.read_bytes()

@@ -1,7 +1,6 @@
-"""Tests of the kustomize base and overlays, the cleanup DaemonSet and the systemd unit.
+"""Tests of the plain manifest and its overlays, the cleanup DaemonSet and the systemd unit.
 
-``directory`` always names a kustomization under deploy/. The side-by-side overlay runs onenth
-read-only, alongside kube-proxy.
+``directory`` always names a kustomization under deploy/.
 """
 
 from __future__ import annotations
@@ -21,21 +20,12 @@ from tests.support.paths import DEPLOY
 if TYPE_CHECKING:
     from agent.config.settings import Config
 
-OVERLAYS = ("base", "overlays/kind", "overlays/minikube", "overlays/side-by-side")
-CUSTOM_RESOURCE_KINDS = {"PodMonitor", "PrometheusRule"}
-
-
-def only_object(objects: list[dict[str, Any]], kind: str) -> dict[str, Any]:
-    """Return the single object of this kind, ignoring the Grafana dashboard's ConfigMap."""
-    matches = [
-        obj for obj in objects if obj["kind"] == kind and "dashboard" not in obj["metadata"]["name"]
-    ]
-    assert len(matches) == 1
-    return matches[0]
+OVERLAYS = ("base", "overlays/kind", "overlays/minikube")
 
 
 def pod_spec(directory: str) -> dict[str, Any]:
-    spec: dict[str, Any] = only_object(render(directory), "DaemonSet")["spec"]["template"]["spec"]
+    (daemonset,) = [obj for obj in render(directory) if obj["kind"] == "DaemonSet"]
+    spec: dict[str, Any] = daemonset["spec"]["template"]["spec"]
     return spec
 
 
@@ -47,11 +37,8 @@ def agent_container(directory: str) -> dict[str, Any]:
 
 def environment(directory: str) -> dict[str, str]:
     """Return the agent container's environment, with 192.0.2.7 in place of each ``valueFrom``."""
-    objects = render(directory)
-    env = dict(only_object(objects, "ConfigMap")["data"])
-    for variable in agent_container(directory)["env"]:
-        env[variable["name"]] = variable.get("value", "192.0.2.7")
-    return env
+    variables = agent_container(directory)["env"]
+    return {variable["name"]: variable.get("value", "192.0.2.7") for variable in variables}
 
 
 def load_config(variables: dict[str, str]) -> Config:
@@ -66,8 +53,7 @@ def load_config(variables: dict[str, str]) -> Config:
 def test_every_object_passes_the_strict_schema(directory: str) -> None:
     """Strict validation rejects unknown fields as well as wrong types."""
     for obj in render(directory):
-        if obj["kind"] not in CUSTOM_RESOURCE_KINDS:
-            kubernetes_validate.validate(obj, "1.36", strict=True)
+        kubernetes_validate.validate(obj, "1.36", strict=True)
 
 
 @pytest.mark.parametrize("directory", OVERLAYS)
@@ -112,14 +98,8 @@ def test_an_init_container_writes_kube_proxys_kernel_settings(
     """
     (init,) = pod_spec(directory)["initContainers"]
     assert (init["args"], init["securityContext"]["privileged"]) == (["init"], True)
-    assert init["envFrom"] == agent_container(directory)["envFrom"]
+    assert init["env"] == agent_container(directory)["env"]
     assert conntrack_settings(directory) == (per_core, 86400, 3600)
-
-
-def test_side_by_side_leaves_kernel_settings_unchanged() -> None:
-    """The overlay omits the sysctl init container, and sets conntrack values to 0 (unchanged)."""
-    assert "initContainers" not in pod_spec("overlays/side-by-side")
-    assert conntrack_settings("overlays/side-by-side") == (0, 0, 0)
 
 
 def test_image_tags_match_the_package_version() -> None:
@@ -158,7 +138,7 @@ def test_the_pod_tolerates_all_taints_and_needs_no_cluster_dns_or_pod_network(
     assert spec["enableServiceLinks"] is False
 
 
-@pytest.mark.parametrize("directory", ["base", "overlays/kind", "overlays/minikube"])
+@pytest.mark.parametrize("directory", OVERLAYS)
 def test_probes_use_loopback_and_the_configured_port(directory: str) -> None:
     """The kubelet can reach the agent at 127.0.0.1 because the pod uses the host network."""
     agent = agent_container(directory)
@@ -190,30 +170,6 @@ def test_systemd_never_stops_restarting_the_agent() -> None:
     assert "\nStartLimitIntervalSec=0\n" in (DEPLOY / "systemd/onenth.service").read_text("utf-8")
 
 
-@pytest.mark.parametrize("directory", ["base", "overlays/side-by-side"])
-def test_no_container_variable_shadows_the_configmap(directory: str) -> None:
-    """``env`` wins over ``envFrom``, so the agent would never see the operator's value."""
-    objects = render(directory, "monitoring", "kube-proxy-config", "kube-proxy-label")
-    pod = only_object(objects, "DaemonSet")["spec"]["template"]["spec"]
-
-    for container in pod.get("initContainers", []) + pod["containers"]:
-        assert [variable["name"] for variable in container["env"]] == ["NODE_NAME"]
-
-
-def test_side_by_side_has_no_ports_or_probes() -> None:
-    """A probe of the host's port 10256 would reach kube-proxy."""
-    fields = {"ports", "startupProbe", "livenessProbe", "readinessProbe"}
-    assert fields.isdisjoint(agent_container("overlays/side-by-side"))
-
-
-def test_side_by_side_is_read_only() -> None:
-    """The pod runs no agent, and RBAC allows it no API writes."""
-    assert agent_container("overlays/side-by-side")["args"] == ["observe"]
-    objects = render("overlays/side-by-side")
-    verbs = {verb for obj in objects for rule in obj.get("rules", ()) for verb in rule["verbs"]}
-    assert verbs == {"list", "watch"}
-
-
 def test_cleanup_runs_with_the_agents_privileges_on_the_same_nodes() -> None:
     """Only the init container, which runs ``onenth cleanup``, gets the agent's capabilities."""
     daemonset = yaml.safe_load((DEPLOY / "cleanup.yaml").read_text("utf-8"))
@@ -222,7 +178,7 @@ def test_cleanup_runs_with_the_agents_privileges_on_the_same_nodes() -> None:
     (cleanup,), (done,) = spec["initContainers"], spec["containers"]
     agent = agent_container("base")
 
-    assert cleanup["args"] == ["cleanup"]
+    assert cleanup["args"] == ["cleanup", "--kube-proxy-metrics-port=10249"]
     for key in ("image", "securityContext", "volumeMounts"):
         assert cleanup[key] == agent[key]
     for key in ("hostNetwork", "nodeSelector", "tolerations", "securityContext", "volumes"):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from tests.support import helm, kustomize
+from tests.support import helm
 from tests.support.node_types import SUPPORTED, UNSUPPORTED
 from tests.support.paths import DEPLOY
 
@@ -40,15 +40,10 @@ def selected_nodes(objects: Iterable[Any]) -> set[str]:
     return selected
 
 
-@pytest.mark.parametrize("name", ["install.yaml", "cleanup.yaml"])
+@pytest.mark.parametrize("name", ["base/install.yaml", "cleanup.yaml"])
 def test_manifests_skip_unsupported_nodes(name: str) -> None:
     objects = yaml.safe_load_all((DEPLOY / name).read_text("utf-8"))
     assert selected_nodes(objects) == set(SUPPORTED)
-
-
-@pytest.mark.parametrize("name", ["kind", "minikube", "side-by-side"])
-def test_overlays_skip_unsupported_nodes(name: str) -> None:
-    assert selected_nodes(kustomize.render(f"overlays/{name}")) == set(SUPPORTED)
 
 
 @pytest.mark.parametrize("values", ["", "affinity: null", "affinity: {nodeAffinity: null}"])

@@ -1,4 +1,4 @@
-"""Tests that deploy/base/rbac.yaml grants exactly the permissions that a running agent uses."""
+"""Tests that the manifest grants exactly the permissions that a running agent uses."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from tests.support.fakes.handler import Request
 
-RBAC = list(yaml.safe_load_all((DEPLOY / "base/rbac.yaml").read_text("utf-8")))
+RBAC = list(yaml.safe_load_all((DEPLOY / "base/install.yaml").read_text("utf-8")))
 #: ``(verb, API group, resource, namespace)``. An empty namespace means cluster-wide.
 Permission = tuple[str, str, str, str]
 NODE_NAME = "node-1"

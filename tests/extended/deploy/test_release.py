@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import zipfile
 from typing import TYPE_CHECKING, Any
 
@@ -11,10 +10,10 @@ import pytest
 import yaml
 
 from agent import __version__
-from tests.support import helm, programs
-from tests.support.doc_commands import INSTALL_RELEASE
+from tests.support import helm
+from tests.support.doc_commands import COMMANDS, INSTALL_RELEASE
+from tests.support.guides import build_release, unpack_release
 from tests.support.paths import ROOT
-from tests.support.user_env import user_environment
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,10 +22,8 @@ if TYPE_CHECKING:
 @pytest.fixture(scope="module", name="out")
 def _out(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build a release for the made-up GitHub repository Acme/Proxy, and return its directory."""
-    programs.require("helm")
     out = tmp_path_factory.mktemp("release") / "dist"
-    argv = [str(ROOT / "hack/release.sh"), "Acme/Proxy", str(out)]
-    subprocess.run(argv, env=user_environment(), check=True, capture_output=True)
+    build_release(out)
     return out
 
 
@@ -39,7 +36,8 @@ def test_the_wheel_includes_the_kubectl_plugin(out: Path) -> None:
 
 def test_release_images_and_urls_name_the_given_repository(out: Path) -> None:
     """release.sh must rewrite every image and runbook URL, in both the manifests and the chart."""
-    chart = helm.manifests("monitoring: {enabled: true}", out / f"onenth-{__version__}.tgz")
+    values = "monitoring.enabled=true,migration.enabled=true"
+    chart = helm.output("template", out / f"onenth-{__version__}.tgz", "--set", values)
     manifests = [
         path.read_text("utf-8") for path in out.glob("**/*.yaml") if "chart" not in str(path)
     ]
@@ -51,6 +49,14 @@ def test_release_images_and_urls_name_the_given_repository(out: Path) -> None:
     assert runbooks == {
         f"https://github.com/Acme/Proxy/blob/v{__version__}/docs/operate/runbooks.md"
     }
+
+
+def test_the_archive_has_every_file_that_the_guides_use(out: Path, tmp_path: Path) -> None:
+    paths = {"deploy/migration.sh", *re.findall(r" (deploy/\S+)", " ".join(COMMANDS))}
+
+    directory = unpack_release(out, tmp_path)
+
+    assert [path for path in paths if not (directory / path).exists()] == []
 
 
 def test_the_changelog_chart_and_examples_match_the_package_version() -> None:
@@ -69,8 +75,10 @@ def test_the_documented_command_installs_the_published_image(out: Path) -> None:
     command = INSTALL_RELEASE.replace("/example/", "/acme/")
     assert published in command
     command = command.replace(published, str(out / f"onenth-{__version__}.tgz"))
+    arguments = command.removeprefix("helm upgrade --install").split()
+    arguments.remove("--reset-then-reuse-values")
 
-    text = helm.output("template", *command.removeprefix("helm upgrade --install").split())
+    text = helm.output("template", *arguments)
 
     assert f'image: "{(out / "image").read_text("utf-8").strip()}"' in text
 
@@ -83,7 +91,7 @@ def test_the_workflow_publishes_only_files_that_the_release_contains(out: Path) 
     steps = workflow_jobs(".github/workflows/release.yml")["publish"]["steps"]
     patterns = re.findall(r"dist/([\w.*-]+)", " ".join(step.get("run", "") for step in steps))
 
-    assert {"install.yaml", "cleanup.yaml"} < set(patterns)
+    assert {"install.yaml", "onenth-deploy-*.tar.gz"} < set(patterns)
     assert [pattern for pattern in patterns if not list(out.glob(pattern))] == []
 
 

@@ -12,11 +12,9 @@ def test_settings_and_image_reach_the_manifests() -> None:
     A custom image applies to both of the agent pod's containers.
     """
     objects = agent_objects("minikube", {"ONENTH_DISPATCH": "tree"}, "other:1")
-    (config,) = (
-        o for o in objects if o["kind"] == "ConfigMap" and o["metadata"]["name"] == "onenth"
-    )
-    assert config["data"]["ONENTH_DISPATCH"] == "tree"
-    assert config["data"]["ONENTH_API_SERVER"].startswith("https://control-plane.minikube")
+    variables = {item["name"]: item.get("value") for item in containers(objects)[-1]["env"]}
+    assert variables["ONENTH_DISPATCH"] == "tree"
+    assert variables["ONENTH_API_SERVER"].startswith("https://control-plane.minikube")
     assert [container["image"] for container in containers(objects)] == ["other:1", "other:1"]
 
 

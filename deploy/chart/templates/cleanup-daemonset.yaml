@@ -1,20 +1,28 @@
-{{- if include "onenth.migrating" . }}
-{{- $selector := dict "app.kubernetes.io/name" "onenth-rollback" }}
-{{- $nodes := dict "kubernetes.io/os" "linux" "onenth.dev/proxy" "kube-proxy" }}
-# Removes onenth's rules from nodes that are rolled back to kube-proxy (docs/install/roll-back.md).
-# The cleanup uses neither the agent's settings nor the API server, so it works even if a problem
-# with either keeps the agent from starting. Like kubeadm's kube-proxy, it has no resource requests
-# or limits, so it never has to preempt a pod and can't inherit a memory limit that is too low.
+{{- $isRollback := include "onenth.migrating" . }}
+{{- if and .Values.cleanup (or $isRollback .Values.observe) }}
+{{- fail "cleanup can't be combined with migration.enabled or observe, because kube-proxy is still installed: see \"Uninstall\" in docs/install/upgrade-and-uninstall.md" }}
+{{- end }}
+{{- if or $isRollback .Values.cleanup }}
+{{- $name := $isRollback | empty | ternary "onenth-cleanup" "onenth-rollback" }}
+{{- $selector := dict "app.kubernetes.io/name" $name }}
+{{- $nodes := $isRollback | empty | ternary .Values.nodeSelector (dict "onenth.dev/proxy" "kube-proxy") }}
+# Removes onenth's rules from the nodes that its agent has left. Each pod becomes ready once its node
+# is clean. The cleanup uses neither the agent's settings nor the API server, so it works even if a
+# problem with either keeps the agent from starting. It has no resource requests or limits, so it
+# never has to preempt a pod and can't inherit a memory limit that is too low.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: onenth-rollback
+  name: {{ $name }}
   namespace: {{ include "onenth.namespace" . | quote }}
   {{- include "onenth.metadata" (dict "root" . "labels" $selector) | nindent 2 }}
 spec:
   selector:
     matchLabels:
       {{- toYaml $selector | nindent 6 }}
+  updateStrategy:
+    # These pods serve no traffic, so a node that is down needn't hold up the others.
+    rollingUpdate: {maxUnavailable: 100%}
   template:
     metadata:
       labels:
@@ -34,7 +42,7 @@ spec:
       {{- end }}
       terminationGracePeriodSeconds: 1
       nodeSelector:
-        {{- toYaml $nodes | nindent 8 }}
+        {{- include "onenth.merged" (list (dict "kubernetes.io/os" "linux") $nodes) | nindent 8 }}
       affinity:
         {{- include "onenth.affinity" . | nindent 8 }}
       tolerations:
@@ -49,11 +57,13 @@ spec:
           imagePullPolicy: IfNotPresent
           args:
             - cleanup
-            - --keep-kube-proxy
             - --kube-proxy-metrics-port={{ .Values.migration.kubeProxyMetricsPort }}
+            {{- if $isRollback }}
+            - --keep-kube-proxy
             # Keep waiting for kube-proxy to sync rather than fail, because the kubelet's restart
             # backoff would delay the cleanup.
             - --timeout=24h
+            {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError
           {{- with pick .Values "securityContext" }}
           {{- toYaml . | nindent 10 }}
@@ -61,9 +71,6 @@ spec:
           volumeMounts:
             - name: xtables-lock
               mountPath: /run/xtables.lock
-            - name: lib-modules
-              mountPath: /lib/modules
-              readOnly: true
       containers:
         # DaemonSet pods can't complete, so the pod reports success by becoming ready.
         - name: done
@@ -82,8 +89,4 @@ spec:
           hostPath:
             path: /run/xtables.lock
             type: FileOrCreate
-        - name: lib-modules
-          hostPath:
-            path: /lib/modules
-            type: ""
 {{- end }}

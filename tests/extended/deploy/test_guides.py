@@ -1,0 +1,504 @@
+"""Follow the guides in docs/install/ on simulated nodes, while commands, pods and nodes fail.
+
+The API server, the DaemonSet controller, Helm and kubectl are real. Commands that need a kubelet,
+such as ``kubectl exec``, are left to the tests in e2e/.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import signal
+import subprocess
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent import __version__
+from agent.testbed.namespaces import Namespace, owned_name
+from tests.support import guides, kubeadm, programs
+from tests.support.doc_commands import yaml_example
+from tests.support.guides import Section
+from tests.support.node_types import SUPPORTED, UNSUPPORTED
+from tests.support.paths import DEPLOY, ROOT
+from tests.support.real_api_server import RealApiServer
+from tests.support.simulated_nodes import CONFIG_MAPS, DAEMONSETS, PODS, SimulatedNodes, owner
+from tests.support.wait import DEADLINE, stays, until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from tests.support.objects import Object
+
+pytestmark = pytest.mark.root
+
+CANARY, OTHER = "worker-1", "worker-2"
+KUBE_PROXY, ONENTH = "kube-proxy", "onenth"
+SET = "helm upgrade onenth deploy/chart -n kube-system --reset-then-reuse-values --set"
+NEEDS_KUBELET = re.compile(r"kubectl .*\b(exec|logs) ")
+MAX_ATTEMPTS = 30
+
+
+class Reader:
+    """Pastes the guides' commands into a shell, in a directory that has a copy of deploy/.
+
+    Attributes:
+        edits: Regular expressions to replace in each command, as the guides tell the reader to.
+    """
+
+    def __init__(self, nodes: SimulatedNodes, directory: Path) -> None:
+        self.nodes = nodes
+        self.directory = directory
+        self.shell = "bash"
+        self.edits: dict[str, str] = {}
+        self.variables = {
+            "KUBECONFIG": str(nodes.api.kubeconfig("admin")),
+            "HOME": str(nodes.api.directory),
+            "PATH": programs.search_path(),
+            "CALLS": str(directory / "calls"),
+        }
+
+    def start(self, script: str) -> subprocess.Popen[str]:
+        argv = [programs.require(self.shell), "-c", script]
+        return self.nodes.api.namespace.popen(
+            argv, cwd=self.directory, env=self.variables,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )  # fmt: skip
+
+    def run(self, script: str) -> tuple[int, str]:
+        """Return a script's exit status and output, which pytest shows if the test fails."""
+        with self.start(script) as process:
+            try:
+                output, _ = process.communicate(timeout=DEADLINE)
+            finally:
+                process.kill()
+        print(f"$ {script}\n{output}")  # noqa: T201
+        return process.returncode, output
+
+    def commands(self, *sections: Section) -> Iterator[str]:
+        for section in sections:
+            for example in section.examples:
+                command = example.command
+                for pattern, replacement in self.edits.items():
+                    command = re.sub(pattern, replacement, command)
+                if not NEEDS_KUBELET.match(command):
+                    yield section.shell_functions + command
+
+    def follow(self, *sections: Section) -> None:
+        for command in self.commands(*sections):
+            assert self.run(command)[0] == 0
+
+    def fail(self, section: Section) -> str:
+        """Run a section's first command, which must fail, and return its output."""
+        status, output = self.run(next(self.commands(section)))
+        assert status != 0
+        return output
+
+    def persist(self, *sections: Section) -> None:
+        """Follow sections while every kubectl and helm call fails in turn, repeating as needed.
+
+        After each attempt, every node must have a working proxy, and so must one that joins. Each
+        command must also succeed when it is repeated once more at the end.
+        """
+        for command in self.commands(*sections):
+            (self.directory / "calls").write_text("", "utf-8")
+            for _ in range(MAX_ATTEMPTS):
+                status, _output = self.run(
+                    f"source {ROOT}/tests/support/flaky_commands.sh\n{command}"
+                )
+                self.assert_every_node_has_a_proxy()
+                if status == 0:
+                    break
+            assert (status, self.run(command)[0]) == (0, 0)
+
+    def assert_every_node_has_a_proxy(self) -> None:
+        self.nodes.add("new")
+        until(
+            lambda: set(self.nodes.proxies().values()) <= {KUBE_PROXY, ONENTH},
+            what=self.nodes.proxies,
+        )
+        self.nodes.delete("new")
+
+    def expect(self, canary: str, other: str) -> None:
+        """Wait until the two nodes run these proxies."""
+        expected = {CANARY: canary, OTHER: other}
+        until(lambda: self.nodes.proxies() == expected, what=self.nodes.proxies)
+
+    def set_values(self, values: str) -> None:
+        assert self.run(f"{SET} {values}")[0] == 0
+
+    def agent(self, node: str) -> Object:
+        """Return the agent's container on a node."""
+        (pod,) = [pod for pod in self.nodes.pods(node) if owner(pod) == ONENTH]
+        container: Object = pod["spec"]["containers"][0]
+        return container
+
+    def settings(self, node: str) -> dict[str, str]:
+        return {item["name"]: item.get("value") for item in self.agent(node)["env"]}
+
+    def daemonsets(self) -> list[str]:
+        return [item["metadata"]["name"] for item in self.nodes.send("GET", DAEMONSETS)["items"]]
+
+    def move_to_next_version(self) -> None:
+        chart = self.directory / "deploy/chart/Chart.yaml"
+        chart.write_text(chart.read_text("utf-8").replace(__version__, "9.0.0"), "utf-8")
+
+
+def add_kube_proxy(nodes: SimulatedNodes, name: str = KUBE_PROXY, system: str = "linux") -> None:
+    """Create a DaemonSet that is scheduled like kubeadm's kube-proxy, and mounts its ConfigMap."""
+    labels = {"k8s-app": name}
+    pod = {
+        "nodeSelector": {"kubernetes.io/os": system},
+        "tolerations": [{"operator": "Exists"}],
+        "containers": [{"name": KUBE_PROXY, "image": KUBE_PROXY}],
+        "volumes": [{"name": "config", "configMap": {"name": KUBE_PROXY}}],
+    }
+    template = {"metadata": {"labels": labels}, "spec": pod}
+    spec = {"selector": {"matchLabels": labels}, "template": template}
+    config_map = {"metadata": {"name": KUBE_PROXY}, "data": kubeadm.kube_proxy_files()}
+    nodes.send("POST", CONFIG_MAPS, config_map)
+    nodes.send("POST", DAEMONSETS, {"metadata": {"name": name}, "spec": spec})
+
+
+def crash(daemonset: str, nodes: SimulatedNodes) -> None:
+    """Make a DaemonSet's new pods crash."""
+    nodes.on_start = lambda _node, pod: "CrashLoopBackOff" if owner(pod) == daemonset else None
+
+
+def reject_misspelled_image(_node: str, pod: Object) -> str | None:
+    return "ImagePullBackOff" if "typo" in pod["spec"]["containers"][0]["image"] else None
+
+
+@pytest.fixture(name="control_plane", scope="module")
+def _control_plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimulatedNodes]:
+    for program in ("kubectl", "helm"):
+        programs.require(program)
+    with contextlib.closing(Namespace.create(owned_name("guides"))) as namespace:
+        namespace.run(["ip", "link", "set", "lo", "up"])
+        api = RealApiServer(namespace, tmp_path_factory.mktemp("guides") / "api")
+        with api, SimulatedNodes(api) as nodes:
+            yield nodes
+
+
+@pytest.fixture(name="nodes")
+def _nodes(control_plane: SimulatedNodes) -> Iterator[SimulatedNodes]:
+    """Two nodes without a proxy."""
+    nodes = control_plane
+    nodes.add(CANARY)
+    nodes.add(OTHER)
+    yield nodes
+    nodes.on_start = lambda _node, _pod: None
+    core, rbac = "/api/v1/namespaces/kube-system", "/apis/rbac.authorization.k8s.io/v1"
+    for path in (DAEMONSETS, CONFIG_MAPS, f"{core}/secrets", f"{core}/serviceaccounts"):
+        nodes.send("DELETE", path)
+    for kind in ("clusterrole", "namespaces/default/role"):
+        for path in (f"{rbac}/{kind}s", f"{rbac}/{kind}bindings"):
+            nodes.send("DELETE", f"{path}?labelSelector=app.kubernetes.io/name=onenth")
+    for name in nodes.labels():
+        nodes.delete(name)
+    until(lambda: not nodes.send("GET", PODS)["items"])
+
+
+@pytest.fixture(name="reader")
+def _reader(nodes: SimulatedNodes, tmp_path: Path) -> Reader:
+    """A reader with a checkout."""
+    shutil.copytree(DEPLOY, tmp_path / "deploy")
+    return Reader(nodes, tmp_path)
+
+
+@pytest.fixture(name="prepared")
+def _prepared(reader: Reader) -> Reader:
+    """A reader who is about to migrate the canary."""
+    add_kube_proxy(reader.nodes)
+    reader.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY)
+    return reader
+
+
+@pytest.fixture(name="migrated")
+def _migrated(prepared: Reader) -> Reader:
+    """A reader whose nodes all run onenth, with kube-proxy still installed."""
+    assert prepared.run("kubectl label nodes --all onenth.dev/proxy=onenth")[0] == 0
+    prepared.expect(ONENTH, ONENTH)
+    return prepared
+
+
+@pytest.fixture(name="installed")
+def _installed(reader: Reader) -> Reader:
+    """A reader who has installed onenth on a new cluster."""
+    reader.follow(Section.INSTALL_WITH_HELM)
+    reader.expect(ONENTH, ONENTH)
+    return reader
+
+
+# failing commands -------------------------------------------------------------------------------
+
+
+def test_each_command_of_a_migration_can_fail_and_be_repeated(reader: Reader) -> None:
+    add_kube_proxy(reader.nodes)
+
+    reader.persist(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.MIGRATE_CANARY)
+
+    reader.expect(ONENTH, KUBE_PROXY)
+
+
+def test_each_command_that_removes_or_restores_kube_proxy_can_fail_and_be_repeated(
+    migrated: Reader,
+) -> None:
+    migrated.persist(Section.REMOVE_KUBE_PROXY, Section.CHECK_MIGRATION)
+    assert migrated.daemonsets() == [ONENTH]
+    assert migrated.nodes.send("GET", f"{CONFIG_MAPS}/kube-proxy")["reason"] == "NotFound"
+
+    migrated.persist(Section.RESTORE_KUBE_PROXY)
+
+    migrated.follow(Section.ROLL_BACK_CANARY)
+    migrated.expect(KUBE_PROXY, ONENTH)
+
+
+def test_each_command_of_a_rollback_can_fail_and_be_repeated(migrated: Reader) -> None:
+    migrated.persist(Section.UNINSTALL)
+
+    migrated.expect(KUBE_PROXY, KUBE_PROXY)
+    assert migrated.daemonsets() == [KUBE_PROXY]
+    assert migrated.nodes.labels() == {CANARY: None, OTHER: None}
+
+
+def test_each_command_of_a_mode_switch_can_fail_and_be_repeated(installed: Reader) -> None:
+    installed.persist(Section.SWITCH_CANARY)
+    assert "ONENTH_PROXY_MODE" not in installed.settings(OTHER)
+
+    for section, mode in ((Section.SWITCH_ALL, "nftables"), (Section.SWITCH_BACK, "iptables")):
+        installed.persist(section)
+        assert installed.settings(OTHER)["ONENTH_PROXY_MODE"] == mode
+
+
+@pytest.mark.parametrize("source", ["checkout", "release"])
+def test_changes_and_upgrades_keep_the_image_and_earlier_settings(
+    reader: Reader, source: str, tmp_path: Path
+) -> None:
+    image = "registry.example/onenth"
+    if source == "release":
+        image = guides.RELEASED_IMAGE
+        guides.build_release(tmp_path / "dist")
+        reader.directory = guides.unpack_release(tmp_path / "dist", tmp_path)
+        reader.variables["CALLS"] = str(reader.directory / "calls")
+        reader.edits[r".*registry\.example.*\n"] = ""
+    reader.follow(Section.INSTALL_WITH_HELM)
+
+    reader.persist(Section.CHANGE_SETTING)
+    reader.follow(Section.INSTALL_WITH_HELM)
+    reader.move_to_next_version()
+    reader.persist(Section.UPGRADE)
+
+    assert reader.agent(OTHER)["image"] == f"{image}:9.0.0"
+    assert reader.settings(OTHER)["ONENTH_FAILOVER"] == "retry"
+    assert reader.settings(OTHER)["ONENTH_API_SERVER"] == "https://192.0.2.10:6443"
+
+
+# steps in the wrong order -----------------------------------------------------------------------
+
+
+def test_later_steps_refuse_to_run_if_kube_proxy_is_not_patched(reader: Reader) -> None:
+    add_kube_proxy(reader.nodes)
+    reader.follow(Section.INSTALL)
+
+    for command in reader.commands(Section.MIGRATE_CANARY, Section.REMOVE_KUBE_PROXY):
+        assert reader.run(command)[0] == 1
+
+    assert reader.nodes.labels() == {CANARY: None, OTHER: None}
+    reader.expect(KUBE_PROXY, KUBE_PROXY)
+
+
+def test_kube_proxy_is_not_removed_while_only_observe_mode_is_installed(prepared: Reader) -> None:
+    prepared.set_values("migration.enabled=false,observe=true")
+
+    for command in prepared.commands(Section.REMOVE_KUBE_PROXY):
+        assert prepared.run(command)[0] == 1
+
+    assert KUBE_PROXY in prepared.daemonsets()
+
+
+def test_a_rollback_refuses_to_start_without_kube_proxy(migrated: Reader) -> None:
+    migrated.follow(Section.REMOVE_KUBE_PROXY)
+
+    migrated.fail(Section.UNINSTALL)
+
+    assert "needs the DaemonSet" in migrated.run(f"{SET} migration.enabled=true")[1]
+    migrated.assert_every_node_has_a_proxy()
+
+
+def test_the_cleanup_refuses_to_run_during_a_migration(prepared: Reader) -> None:
+    assert "kube-proxy is still installed" in prepared.fail(Section.CLEAN_UP_WITH_HELM)
+
+
+def test_a_misspelled_node_name_changes_nothing(prepared: Reader) -> None:
+    prepared.edits[CANARY] = f"{CANARY} typo"
+
+    prepared.fail(Section.MIGRATE_CANARY)
+
+    assert prepared.nodes.labels() == {CANARY: None, OTHER: None}
+
+
+# failing pods -----------------------------------------------------------------------------------
+
+
+def test_a_misspelled_image_never_stops_kube_proxy(prepared: Reader) -> None:
+    prepared.nodes.on_start = reject_misspelled_image
+    prepared.set_values("image.repository=typo")
+    (before,) = prepared.nodes.pods(CANARY)
+
+    assert "onenth-rollback ImagePullBackOff" in prepared.fail(Section.MIGRATE_ALL)
+
+    assert before in prepared.nodes.pods(CANARY)
+    assert prepared.nodes.labels() == {CANARY: None, OTHER: None}
+    prepared.follow(Section.INSTALL, Section.MIGRATE_CANARY)
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh"])
+def test_a_node_whose_agent_crashes_gets_kube_proxy_back(prepared: Reader, shell: str) -> None:
+    prepared.shell = shell
+    crash(ONENTH, prepared.nodes)
+
+    prepared.fail(Section.MIGRATE_ALL)
+
+    assert prepared.nodes.proxies() == {CANARY: KUBE_PROXY, OTHER: KUBE_PROXY}
+    assert prepared.nodes.labels()[OTHER] is None
+
+
+def test_a_node_that_the_agent_does_not_select_gets_kube_proxy_back(prepared: Reader) -> None:
+    prepared.set_values("nodeSelector.pool=blue")
+    prepared.variables["MIGRATION_CONTROL_PLANE_TIMEOUT"] = "4"
+
+    assert "no onenth pod was scheduled" in prepared.fail(Section.MIGRATE_CANARY)
+
+    prepared.expect(KUBE_PROXY, KUBE_PROXY)
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh"])
+def test_an_interrupted_migration_gives_the_node_back(prepared: Reader, shell: str) -> None:
+    prepared.shell = shell
+    prepared.nodes.send("DELETE", f"{CONFIG_MAPS}/onenth-kube-proxy")  # so the agent never starts
+
+    with prepared.start(next(prepared.commands(Section.MIGRATE_CANARY))) as process:
+        until(lambda: prepared.nodes.proxies()[CANARY] == "nothing")
+        os.killpg(process.pid, signal.SIGINT)
+        process.communicate(timeout=DEADLINE)
+
+    prepared.expect(KUBE_PROXY, KUBE_PROXY)
+
+
+def test_a_node_whose_kube_proxy_crashes_gets_onenth_back(migrated: Reader) -> None:
+    crash(KUBE_PROXY, migrated.nodes)
+
+    migrated.fail(Section.UNINSTALL)
+
+    assert migrated.nodes.proxies() == {CANARY: ONENTH, OTHER: ONENTH}
+
+
+def test_a_rollback_waits_until_a_broken_image_has_been_undone(migrated: Reader) -> None:
+    """The cleanup couldn't start, so the spared node would be left with stale rules."""
+    migrated.nodes.on_start = reject_misspelled_image
+    migrated.set_values("image.repository=typo")
+    until(lambda: "ImagePullBackOff" in str(migrated.nodes.send("GET", PODS)))
+
+    assert "Undo the upgrade first" in migrated.fail(Section.ROLL_BACK_ALL)
+
+    migrated.edits["REVISION"] = "1"
+    migrated.follow(Section.UNDO, Section.ROLL_BACK_ALL)
+    migrated.expect(KUBE_PROXY, KUBE_PROXY)
+
+
+def test_a_bad_setting_reaches_only_one_node_and_can_be_undone(installed: Reader) -> None:
+    installed.nodes.on_start = lambda _node, pod: "Error" if "'nft'" in str(pod) else None
+    installed.set_values("settings.ONENTH_PROXY_MODE=nft")
+
+    def spared() -> list[str]:
+        return [node for node, proxy in installed.nodes.proxies().items() if proxy == ONENTH]
+
+    until(lambda: len(spared()) == 1)
+    assert stays(spared, 1)
+    assert "envFrom" not in installed.agent(*spared())
+    assert "ONENTH_PROXY_MODE" not in installed.settings(*spared())
+
+    installed.edits["REVISION"] = "1"
+    installed.follow(Section.UNDO, Section.UNDO)
+    installed.expect(ONENTH, ONENTH)
+
+
+# failing nodes ----------------------------------------------------------------------------------
+
+
+def test_a_migration_stops_at_a_node_that_the_agent_takes_down(prepared: Reader) -> None:
+    nodes = prepared.nodes
+    nodes.on_start = lambda node, pod: nodes.take_down(node) if owner(pod) == ONENTH else None
+
+    prepared.fail(Section.MIGRATE_ALL)
+
+    assert nodes.down == {CANARY}
+    nodes.bring_up(CANARY)
+    prepared.expect(KUBE_PROXY, KUBE_PROXY)
+
+
+def test_a_node_that_is_down_delays_only_the_removal_of_kube_proxy(reader: Reader) -> None:
+    add_kube_proxy(reader.nodes)
+    reader.expect(KUBE_PROXY, KUBE_PROXY)
+    reader.nodes.take_down(CANARY)
+    reader.edits["kubectl .* rollout status .*"] = "true"  # this would wait for the node
+    reader.follow(Section.INSTALL, Section.PATCH_KUBE_PROXY, Section.PASS_DOWN_NODE)
+    until(lambda: "hostPort" in str(reader.nodes.pods(OTHER)))
+
+    assert f"run 'migrate {CANARY}'" in reader.fail(Section.REMOVE_KUBE_PROXY)
+
+    reader.nodes.bring_up(CANARY)
+    reader.expect(KUBE_PROXY, ONENTH)
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh"])
+def test_a_node_that_is_down_rolls_back_when_it_returns(migrated: Reader, shell: str) -> None:
+    migrated.shell = shell
+    migrated.nodes.take_down(CANARY)
+
+    assert f"run 'roll_back {CANARY}'" in migrated.fail(Section.UNINSTALL)
+
+    migrated.nodes.bring_up(CANARY)
+    migrated.expect(KUBE_PROXY, KUBE_PROXY)
+
+
+# other clusters, and uninstalling ---------------------------------------------------------------
+
+
+def test_unsupported_nodes_keep_their_proxy_and_its_configuration(migrated: Reader) -> None:
+    migrated.shell = "zsh"
+    add_kube_proxy(migrated.nodes, "kube-proxy-windows", "windows")
+    for name, labels in (SUPPORTED | UNSUPPORTED).items():
+        migrated.nodes.add(name, labels)
+
+    migrated.follow(Section.REMOVE_KUBE_PROXY)
+
+    labeled = {name for name, label in migrated.nodes.labels().items() if label}
+    assert labeled == {CANARY, OTHER, *SUPPORTED}
+    assert migrated.nodes.send("GET", f"{CONFIG_MAPS}/kube-proxy")["kind"] == "ConfigMap"
+
+
+def test_uninstalling_the_chart_leaves_no_rules(installed: Reader) -> None:
+    installed.follow(Section.CLEAN_UP_WITH_HELM)
+
+    assert (installed.nodes.with_rules, installed.daemonsets()) == (set(), [])
+
+
+def test_the_overlay_installs_the_agent_and_uninstalls_without_leaving_rules(
+    reader: Reader,
+) -> None:
+    overlay = reader.directory / "my-cluster/kustomization.yaml"
+    overlay.parent.mkdir()
+    overlay.write_text(yaml_example(guides.NEW_CLUSTER, "resources:"), "utf-8")
+
+    reader.follow(Section.INSTALL_WITH_KUSTOMIZE)
+    reader.expect(ONENTH, ONENTH)
+    assert reader.agent(OTHER)["image"] == f"registry.example/onenth:{__version__}"
+    assert reader.settings(OTHER)["ONENTH_CLUSTER_CIDR"] == "10.244.0.0/16"
+
+    reader.follow(Section.CLEAN_UP_WITH_KUSTOMIZE, Section.CLEAN_UP_WITH_KUSTOMIZE)
+    assert (reader.nodes.with_rules, reader.daemonsets()) == (set(), [])
