@@ -10,6 +10,7 @@ import click
 
 from agent.cli.common import EXIT_RUNTIME_ERROR, Failure, print_notes
 from agent.cli.node_settings import resolve_node_config
+from agent.config.click_options import SETTINGS
 from agent.config.grouped_help import GroupedHelpCommand
 from agent.config.loader import LoadedConfig, settings_options
 from agent.kernel.subprocess_runner import SubprocessRunner
@@ -19,7 +20,10 @@ from agent.state.model import Family
 
 
 @click.command(cls=GroupedHelpCommand)
-@settings_options()
+@settings_options(
+    *("mode", "iptables.backend", "iptables.localhostNodePorts", "nodePortAddresses"),
+    *(key for key in SETTINGS if key.startswith("conntrack.")),
+)
 @click.option("--strict", is_flag=True, help="Exit with status 1 if a setting cannot be written.")
 def init(*, loaded: LoadedConfig, strict: bool) -> None:
     """Write the kernel settings that need a privileged container.

@@ -28,7 +28,13 @@ if TYPE_CHECKING:
 
 
 @click.command(cls=GroupedHelpCommand)
-@settings_options()
+@settings_options(
+    *("manifests", "hostnameOverride", "nodeIP", "bindAddress", "mode", "algorithm", "failover"),
+    *("dispatch", "iptables.masqueradeBit", "iptables.masqueradeAll"),
+    *("iptables.localhostNodePorts", "clusterCIDR", "detectLocalMode"),
+    *("detectLocal.bridgeInterface", "detectLocal.interfaceNamePrefix", "nodePortAddresses"),
+    *("allowedExternalIPs", "allowedLoadBalancerIPs"),
+)
 @family_option
 @click.option("--node-label", multiple=True, metavar="KEY=VALUE", help="Node label to assume.")
 @click.option(

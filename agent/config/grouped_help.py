@@ -1,4 +1,4 @@
-"""Group the settings by topic in the ``--help`` of commands that list all of them."""
+"""Group the settings by topic in the ``--help`` of commands that list many of them."""
 
 from __future__ import annotations
 
@@ -35,12 +35,13 @@ class GroupedHelpCommand(click.Command):
     """A command whose help lists its own options first, and then the settings by topic."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write a section for each heading."""
+        """Write a section for each heading that has visible options."""
         for heading in (_OWN_OPTIONS, *_TOPICS):
             options = (option for option in self.get_params(ctx) if _heading(option) == heading)
             records = [record for option in options if (record := option.get_help_record(ctx))]
-            with formatter.section(heading):
-                formatter.write_dl(records)
+            if records:
+                with formatter.section(heading):
+                    formatter.write_dl(records)
 
 
 def _heading(option: click.Parameter) -> str:
