@@ -298,14 +298,16 @@ class _Agent:
 
     def _describe(self) -> dict[str, str]:
         """Return the versions and settings to show on the status page, keyed by label."""
-        return {
+        description = {
             "node": self._settings.name,
             "agent": f"onenth {__version__}, Python {platform.python_version()}",
             "kernel": f"Linux {os.uname().release}",
             self._mode.name: self._capabilities.description,
             "Services from": "manifests" if self._config.manifests else "the API server",
-            "capabilities": preflight.describe_capabilities(),
         }
+        if missing := preflight.missing_capabilities():
+            description["capabilities"] = f"{', '.join(missing)} is missing"
+        return description
 
     def _audit_report(self, families: list[FamilyAudit]) -> AgentReport:
         contacts = self._watches.seconds_since_contact()

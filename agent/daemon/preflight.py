@@ -40,15 +40,8 @@ if TYPE_CHECKING:
 
 log = logs.get()
 
-#: The names from capabilities(7), indexed by bit number.
-_CAPABILITIES = re.findall(
-    r"\w+",
-    "CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP LINUX_IMMUTABLE"
-    " NET_BIND_SERVICE NET_BROADCAST NET_ADMIN NET_RAW IPC_LOCK IPC_OWNER SYS_MODULE SYS_RAWIO"
-    " SYS_CHROOT SYS_PTRACE SYS_PACCT SYS_ADMIN SYS_BOOT SYS_NICE SYS_RESOURCE SYS_TIME"
-    " SYS_TTY_CONFIG MKNOD LEASE AUDIT_WRITE AUDIT_CONTROL SETFCAP MAC_OVERRIDE MAC_ADMIN SYSLOG"
-    " WAKE_ALARM BLOCK_SUSPEND AUDIT_READ PERFMON BPF CHECKPOINT_RESTORE",
-)
+#: The capabilities that the agent uses, and their bit numbers in linux/capability.h.
+_CAPABILITIES = {"CAP_NET_ADMIN": 12, "CAP_NET_RAW": 13}
 #: The side effects of migrating from kube-proxy's ipvs mode, as ``(effect, suggested fix)``. All
 #: are logged, because the agent can't tell which of them matter on this node.
 _IPVS_MIGRATION_EFFECTS = (
@@ -183,23 +176,16 @@ def prepare_to_leave_ipvs_mode() -> None:
         )
 
 
-def _permitted_capabilities() -> list[str]:
+def missing_capabilities() -> list[str]:
+    """Return the Linux capabilities that the agent uses, but that aren't in its permitted set."""
     status = Path("/proc/thread-self/status").read_text(encoding="ascii", errors="replace")
     mask = int(re.findall(r"CapPrm:\t(\w+)", status)[0], 16)
-    return [f"CAP_{name}" for bit, name in enumerate(_CAPABILITIES) if mask >> bit & 1]
-
-
-def describe_capabilities() -> str:
-    """Return the permitted Linux capabilities as a comma-separated list, "all" or "none"."""
-    names = _permitted_capabilities()
-    if len(names) == len(_CAPABILITIES):
-        return "all"
-    return ", ".join(names) or "none"
+    return [name for name, bit in _CAPABILITIES.items() if not mask >> bit & 1]
 
 
 def has_net_admin() -> bool:
     """Return whether CAP_NET_ADMIN, which changing rules requires, is in the permitted set."""
-    return "CAP_NET_ADMIN" in _permitted_capabilities()
+    return "CAP_NET_ADMIN" not in missing_capabilities()
 
 
 def require_net_admin() -> None:

@@ -70,7 +70,14 @@ def test_container_capabilities_are_sufficient(host: Host, backend: str) -> None
     agent.wait_rules("10.96.0.1/32")
 
     assert capability_sets(agent, "CapPrm") == capability_sets(agent, "CapEff") == [NEEDED]
-    assert "CAP_NET_ADMIN, CAP_NET_RAW" in agent.get("/statusz", 10249).body
+    assert "CAP_" not in agent.get("/statusz", 10249).body
+
+
+def test_the_status_names_a_missing_capability(host: Host) -> None:
+    prefix = ("setpriv", "--bounding-set=-all,+net_admin")
+    agent = host.agent(backend="nftables", prefix=prefix).start()
+
+    assert "CAP_NET_RAW is missing" in agent.get("/statusz", 10249).body
 
 
 def as_unprivileged_user(*capabilities: str) -> Sequence[str]:
