@@ -53,7 +53,6 @@ def verify_nodes(
     responses = _run_on_nodes(
         agent_runner, nodes, arguments, decode_verification, duration=duration
     )
-    require_access(responses.values())
     return verify_report(responses, namespace)
 
 
@@ -61,7 +60,6 @@ def status_of_nodes(agent_runner: AgentRunner, nodes: Sequence[ClusterNode]) -> 
     """Collect the status of each node's agent."""
     decode = functools.partial(decode_json, kind=NodeStatus)
     responses = _run_on_nodes(agent_runner, nodes, ["status", JSON], decode)
-    require_access(responses.values())
     return status_report([(node, responses[node.name]) for node in nodes])
 
 
@@ -87,7 +85,6 @@ def count_connections(
     arguments = ["top", JSON, "--once", f"--interval={interval}", selection]
     decode = functools.partial(decode_json, kind=NodeConnections)
     responses = _run_on_nodes(agent_runner, nodes, arguments, decode, duration=interval)
-    require_access(responses.values())
     return top_report(responses, name, service)
 
 
@@ -107,6 +104,7 @@ def _run_on_nodes(
         [NodeCommand(node, arguments) for node in agents], decode, duration=duration
     )
     by_name = {node.name: response for node, response in zip(agents, responses, strict=True)}
+    require_access(by_name.values())
     return {node.name: by_name.get(node.name, _OBSERVER) for node in nodes}
 
 

@@ -89,7 +89,7 @@ class AgentRunner:
             raise InspectionError(
                 f"no agent in the cluster: no pod in {self._namespace} has the label"
                 f" {AGENT_SELECTOR}. Install onenth, or select its namespace with"
-                " --agent-namespace. To keep kube-proxy, install the side-by-side overlay."
+                " --agent-namespace. To keep kube-proxy, set the Helm value observe=true."
             )
 
         nodes = cluster_nodes(self.client.nodes(selector), pods)

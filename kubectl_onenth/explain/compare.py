@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from agent.diagnostics.node_report import repeated_findings
 from agent.diagnostics.probe import plan
-from agent.diagnostics.probe.model import Origin
+from agent.diagnostics.probe.model import Origin, ProbeReport
 from agent.diagnostics.programmed import Absence
 from agent.nft.chain import MAX_COMMENT
 from agent.state.addresses import split_endpoint
@@ -93,7 +93,9 @@ def repeated_evidence(facts: Facts, first: Evidence, second: Evidence) -> Eviden
     responses = dict(first.responses) | dict(second.responses)
     for name, report in second.reports.items():
         earlier = first.reports[name].findings if name in first.reports else ()
-        responses[name] = replace(report, findings=repeated_findings(earlier, report.findings))
+        skipped = first.reports.get(name, report).probes.skipped + report.probes.skipped
+        findings = repeated_findings(earlier, report.findings)
+        responses[name] = replace(report, findings=findings, probes=ProbeReport(skipped=skipped))
 
     differences = {}
     for key, difference in find_differences(facts, second.reports).items():
@@ -109,7 +111,8 @@ def repeated_evidence(facts: Facts, first: Evidence, second: Evidence) -> Eviden
     current = [
         r for r in second.probes if not r.is_direct or is_current(r.probe.destination.target)
     ]
-    probes = plan.repeated(first.probes, current, failed)
+    open_nodes = {a.node for a in first.attempts if a.is_accepted and not a.is_from_own_node}
+    probes = plan.repeated(first.probes, current, failed, open_nodes)
 
     # If a node's own firewall stops its direct connections, they say nothing about the endpoints.
     from_nodes = (each for each in second.probes if each.probe.source.origin is Origin.NODE)

@@ -204,7 +204,10 @@ class Facts:
         """
         if self.policies is None:
             return "NetworkPolicies could not be read, and may deny nodes but allow pods."
-        if any(report.has_cilium for report in self.evidence.reports.values()):
+        if self.service and ".svc." in self.service.external_name:
+            return "The alias leads to another Service, whose policies may deny nodes."
+        has_denial = any(result.fate.is_policy for result in self.evidence.probes)
+        if has_denial or any(report.has_cilium for report in self.evidence.reports.values()):
             return "The CNI plugin may have its own policies that deny nodes but allow pods."
         return ""
 

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
 #: Maximum number of a node's remarks on what it skipped.
 _MAX_SKIPPED = 5
+_NOTHING_COMPARED = "the objects look right, but no rules were compared"
 
 
 class NodeGroup(msgspec.Struct, frozen=True):
@@ -150,6 +151,9 @@ def _first_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> str:
     """Describe the first fault. If only one of two IP families fails, start by saying which."""
     failing = {conclusion.family for conclusion in conclusions if conclusion.is_fault}
     working = {port.family for port in facts.ports} - failing
+    if facts.connect and facts.client.ips:  # few probes are sent as a client
+        passed = (r.probe for r in facts.evidence.probes if r.probe.source.ip and not r.has_failed)
+        working &= {p.destination.family for p in passed if p.destination in facts.destinations}
     first = conclusions[0]
     if first.family and len(failing) == 1 and working:
         return f"{working.pop().value} works, but {first.family.value} does not: {first.text}"
@@ -167,8 +171,10 @@ def _result_without_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> st
     success = _success(facts)
     if conclusions:
         return f"{conclusions[0].text}; otherwise {success}"
-    if not (facts.connect or facts.is_dns_only):  # kube-proxy's nodes weren't compared
-        nodes = [name for name in nodes if evidence.reports[name].absence is None] or nodes
+    if success == _NOTHING_COMPARED:
+        return success
+    if not facts.connect:  # kube-proxy's nodes weren't compared
+        nodes = [name for name in nodes if evidence.reports[name].absence is None]
     if facts.client.node in nodes:
         return f"{success} on {facts.client.node}"
     return f"{success} on {format_node_count(nodes, len(evidence.responses))}"
@@ -185,9 +191,7 @@ def _success(facts: Facts) -> str:
     if any(each.fate.outcome in {Outcome.FORWARDED, Outcome.ACCEPTED} for each in probes):
         return "the rules let connections pass"
     has_rules = any(report.absence is None for report in evidence.reports.values())
-    if has_rules and not facts.is_dns_only:
-        return "the rules are up to date"
-    return "the objects look right, but no rules were compared"
+    return "the rules are up to date" if has_rules and not facts.is_dns_only else _NOTHING_COMPARED
 
 
 def _groups(results: Iterable[tuple[str, tuple[str, bool]]]) -> list[NodeGroup]:

@@ -105,7 +105,7 @@ def nodes_to_check(selected: Sequence[ClusterNode], names: Sequence[str]) -> lis
 
 
 def _is_unsupported(labels: Mapping[str, str]) -> bool:
-    """Return whether the DaemonSet skips a node. This mirrors deploy/base/daemonset.yaml."""
+    """Return whether the DaemonSet skips a node. This mirrors the chart's node affinity."""
     return (
         labels.get("kubernetes.io/os", "linux") != "linux"
         or labels.get("eks.amazonaws.com/compute-type") in {"fargate", "auto"}

@@ -102,10 +102,14 @@ class Run:
             suspects: Other endpoints to probe directly, each with the client to send as.
             endpoints: The Service's endpoints as ``ip:port``. No others are probed directly.
         """
+        budget = MAX_CLIENT_PROBES - sum(bool(result.probe.source.ip) for result in first)
         paths: list[Path] = []
         for result in sorted(repeats, key=lambda each: not each.has_failed):
             source, destination = result.probe.source, result.probe.destination
-            if result.fate.endpoint in endpoints and source.origin is not Origin.OUTSIDE:
+            is_known = result.fate.endpoint in endpoints and source.origin is not Origin.OUTSIDE
+            # A client's last probe takes the same path, unless the endpoint itself is suspect.
+            is_suspect = any(target.endpoint == result.fate.endpoint for _, target in suspects)
+            if is_known and (budget > 1 or is_suspect or not source.ip):
                 direct = Destination.direct(result.fate.endpoint, destination.protocol)
                 paths.append(Path(source, direct))
             paths.append(Path(source, destination))
@@ -115,7 +119,6 @@ class Run:
         paths += [Path(source, Destination.direct(*target)) for source, target in suspects]
 
         paths = [path for path in paths if not path.stays_in_client]
-        budget = MAX_CLIENT_PROBES - sum(bool(result.probe.source.ip) for result in first)
         as_client = [path for path in unique(paths) if path.source.ip][:budget]
         others = [path for path in unique(paths) if not path.source.ip][:MAX_DESTINATIONS]
         balanced = [
@@ -152,15 +155,18 @@ def _is_doubtful(result: ProbeResult) -> bool:
 
 
 def repeated(
-    first: Sequence[ProbeResult], second: Sequence[ProbeResult], failed_endpoints: Iterable[str]
+    first: Sequence[ProbeResult],
+    second: Sequence[ProbeResult],
+    failed_endpoints: Iterable[str],
+    open_nodes: Collection[str] = (),
 ) -> list[ProbeResult]:
     """Return the successes of both rounds, and the second round's failures that are repeats.
 
     ``failed_endpoints`` are those (``ip:port``) that a plain connection failed to reach in the
-    first round.
+    first round. ``open_nodes`` did reach others on other nodes, so they allow such connections.
     """
     earlier: set[Hashable] = set(failed_endpoints)
-    for _, subjects in _subjects(first):
+    for _, subjects in _subjects(first, open_nodes):
         earlier.update(subjects)
     # The first round doesn't trace iptables-legacy, so its rules only seem to lose packets.
     lossy = {result.node for result in first if result.fate.outcome is Outcome.LOST}
@@ -172,7 +178,7 @@ def repeated(
     second = [result for result in second if not result.probe.source.is_neighbor]
 
     results = [result for result in (*first, *second) if not result.has_failed]
-    for result, subjects in _subjects(second):
+    for result, subjects in _subjects(second, open_nodes):
         was_lost = result.fate.outcome is Outcome.STOPPED and result.place in lossy
         if result.has_failed and (was_lost or not earlier.isdisjoint(subjects)):
             control = controls.get((result.node, result.probe.destination), result.fate)
@@ -220,7 +226,9 @@ def locate(
     return result
 
 
-def _subjects(results: Sequence[ProbeResult]) -> Iterator[tuple[ProbeResult, list[Hashable]]]:
+def _subjects(
+    results: Sequence[ProbeResult], open_nodes: Collection[str]
+) -> Iterator[tuple[ProbeResult, list[Hashable]]]:
     """Yield each doubtful result, with what another one must share to count as the same failure."""
     by_path = group_by(results, lambda each: (each.node, each.probe.source, each.probe.destination))
     for path, path_results in by_path.items():
@@ -228,7 +236,8 @@ def _subjects(results: Sequence[ProbeResult]) -> Iterator[tuple[ProbeResult, lis
         common: list[Hashable] = [path] if all(map(_is_doubtful, path_results)) else []
         for result in filter(_is_doubtful, path_results):
             fate = result.fate
-            if result.is_blocked_at_source:
+            is_comparable = result.probe.source.ip or result.node in open_nodes
+            if result.is_blocked_at_source and not is_comparable:
                 # A firewall may only accept DNATed traffic, so it proves nothing that a direct
                 # probe is stopped here, unless the same rule stopped a probe before.
                 yield result, [(result.node, fate.text), *common]

@@ -29,15 +29,17 @@ if TYPE_CHECKING:
 def check(facts: Facts) -> Iterator[Conclusion]:
     """Report failed test connections, separately for each IP family."""
     evidence = facts.evidence
-    traced = {result.fate.endpoint for result in evidence.probes if result.fate.has_cause}
+    # A policy that denies other nodes doesn't explain a failure from the endpoint's own node.
+    denied = {result.fate.endpoint for result in evidence.probes if result.fate.is_policy}
+    traced = {r.fate.endpoint for r in evidence.probes if r.fate.has_cause and not r.fate.is_policy}
     failures = (a for a in evidence.failed_attempts if a.connection.target.endpoint not in traced)
     for family, attempts in group_by(failures, lambda each: Family.of(each.endpoint.ip)).items():
         own = [attempt for attempt in attempts if attempt.is_from_own_node]
         if broken := [attempt for attempt in own if not attempt.shows_no_listener]:
             yield _fails_on_own_node(facts, broken, family)
 
-        explained = {attempt.endpoint for attempt in own}
-        remote = (attempt for attempt in attempts if attempt.endpoint not in explained)
+        explained = denied | {attempt.connection.target.endpoint for attempt in own}
+        remote = (each for each in attempts if each.connection.target.endpoint not in explained)
         if unreachable := [each for each in remote if not facts.ingress_policies([each.endpoint])]:
             yield _fails_from_other_nodes(facts, unreachable, family)
 

@@ -83,25 +83,35 @@ def _judge_silence(facts: Facts, result: ProbeResult, *, is_client: bool) -> tup
     symptom = "refused by" if result.fate.outcome is Outcome.REFUSED else "no reply from"
     endpoint = facts.endpoint_of(result)
     if endpoint is None:
-        if result.is_direct or result.probe.destination.is_on_node:
-            return f"{symptom} {result.fate.endpoint}", Severity.FAULT
-        cause = f"the rules send them to {result.fate.endpoint}, which is no longer an endpoint"
-        return cause, Severity.FAULT
+        return _judge_unknown_endpoint(facts, result, symptom, is_client=is_client)
 
     failures = [each for each in facts.evidence.failed_attempts if each.endpoint == endpoint]
     if any(attempt.is_from_own_node for attempt in failures):
         return "", Severity.NOTE  # the pod itself is at fault
-    if policies := _policies(facts, result):
+    # A probe's TTL may be too low to reach a server on the internet.
+    is_far = not endpoint.node and ipaddress.ip_address(endpoint.ip).is_global
+    if not is_far and (policies := _policies(facts, result)):
         cause = f"probably due to a NetworkPolicy; check {abbreviate_list(policies)}"
         return f"{symptom} the pods, {cause}" if is_client else "", Severity.FAULT
     if failures and result.probe.source.origin is Origin.NODE:
         return "", Severity.NOTE  # connections.py compares the nodes
 
-    # A probe's TTL may be too low to reach a server on the internet.
-    is_far = not endpoint.node and ipaddress.ip_address(endpoint.ip).is_global
     is_doubtful = is_far or (not is_client and facts.unknown_policies)
     subject = "the pods" if endpoint.pod else "the endpoints"
     return f"{symptom} {subject}", Severity.NOTE if is_doubtful else Severity.FAULT
+
+
+def _judge_unknown_endpoint(
+    facts: Facts, result: ProbeResult, symptom: str, *, is_client: bool
+) -> tuple[str, Severity]:
+    address, destination = result.fate.endpoint, result.probe.destination
+    port = facts.port_of(destination) if destination.has_rules else None
+    if port and address in port.service.all_endpoints(destination):
+        return f"{symptom} {address}, which is terminating", Severity.NOTE
+    if result.is_direct or destination.is_on_node:
+        is_doubtful = not is_client and facts.unknown_policies
+        return f"{symptom} {address}", Severity.NOTE if is_doubtful else Severity.FAULT
+    return f"the rules send them to {address}, which is no longer an endpoint", Severity.FAULT
 
 
 def _policies(facts: Facts, result: ProbeResult) -> list[str]:
@@ -198,6 +208,12 @@ def remarks(facts: Facts) -> Iterator[Conclusion]:
             notes.insert(0, "Nodes can connect: they are allowed, or policies aren't enforced.")
         text = f"the result depends on the client: {policy_list(ingress)} the pods"
         yield Conclusion(text, tuple(notes), Severity.NOTE)
+
+    probed = {each.probe.destination for each in own_probes}
+    untested = [each.label for each in facts.destinations if each not in probed]
+    if was_tested and untested and (ingress or facts.egress_policies()):
+        text = f"a NetworkPolicy may deny {abbreviate_list(untested)}, which no probe tested"
+        yield Conclusion(text, severity=Severity.NOTE)
 
     # Probes are injected at the node's end of the pod's interface.
     egress = facts.egress_policies()

@@ -88,7 +88,7 @@ def test_a_misspelled_command_gets_a_suggestion() -> None:
     assert "Did you mean 'status'?" in onenth("sttaus").stderr
 
 
-@pytest.mark.parametrize("command", ["run", "init", "config", "render"])
+@pytest.mark.parametrize("command", ["run", "config"])
 def test_every_setting_is_listed_under_a_topic(command: str) -> None:
     own_options, _, topics = onenth(command, "--help").output.partition("\nSource of Services:\n")
 
@@ -112,3 +112,13 @@ def test_every_option_has_help_text() -> None:
     ]
 
     assert undocumented == []
+
+
+@pytest.mark.parametrize(
+    ("command", "used", "unused"),
+    [("init", "--conntrack-min", "--algorithm"), ("render", "--algorithm", "--kubeconfig")],
+)
+def test_help_lists_only_the_settings_that_matter(command: str, used: str, unused: str) -> None:
+    output = onenth(command, "--help").output
+
+    assert (used in output, unused in output) == (True, False)
