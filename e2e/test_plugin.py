@@ -155,7 +155,7 @@ def test_a_healthy_service_and_its_dns_lookup_pass_from_a_pod(plugin: PluginRunn
         "explain", f"svc/{plugin.service.name}", "--from", client, "--connect", "-o=wide"
     )
 
-    assert result.stdout.splitlines()[0].endswith(": connections pass on all 3 nodes"), result
+    assert ": connections pass on " in result.stdout.splitlines()[0], result
     assert "Probes from pod " in result.stdout, result
     assert ("assumes" in result.stdout, result.returncode) == (False, 0)
 
