@@ -16,11 +16,9 @@ import pytest
 
 from agent.cli.main import COMMANDS, load_command
 from agent.config.click_options import SETTINGS
-from agent.failover import rules
 from agent.failover.sets import DYNAMIC_SETS
 from agent.node.findings import FindingKind
 from agent.serve.metrics import Metrics
-from agent.state.model import FailoverLevel, Family
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
@@ -89,31 +87,15 @@ def metric_tables() -> str:
 
 
 def sets_table() -> str:
-    """Return two Markdown tables about the nftables sets that the failover rules fill at runtime.
+    """Return a Markdown table of the nftables sets that the failover rules fill at runtime.
 
-    The first describes each set. The second lists the chains that add, read and delete its
-    elements. Numbered sets such as ``name-1`` and ``name-2`` are shown as ``name-N``.
+    Numbered sets such as ``name-1`` and ``name-2`` are shown as ``name-N``.
     """
-    chains = rules.chains(Family.V4, FailoverLevel.FULL)
-
-    def chains_with(pattern: str) -> str:
-        names = (
-            name for name, chain in chains.items() if re.search(pattern, "\n".join(chain.rules))
-        )
-        return ", ".join(f"`{name}`" for name in names)
-
-    meanings = ["| Set | Level | Key | An element means | Timeout |", "| --- " * 5 + "|"]
-    uses = ["| Set | Added by | Read by | Deleted by |", "| --- " * 4 + "|"]
+    rows = ["| Set | Level | Key | An element means | Timeout |", "| --- " * 5 + "|"]
     for level, declarations in DYNAMIC_SETS.items():
         for name, key, seconds, meaning, _ in declarations:
-            # An `update` with a rate limit also counts as a read, because whether the rule matches
-            # depends on the limiter state stored in the element.
-            reads = rf"@{name} (?!{{)|update @{name} {{[^}}]* limit "
-            users = (rf"(add|update) @{name} ", reads, f"delete @{name} ")
-            added, read, deleted = map(chains_with, users)
-            meanings.append(f"| `{name}` | `{level}` | {key.words} | {meaning} | {seconds:g} s |")
-            uses.append(f"| `{name}` | {added} | {read or 'the agent'} | {deleted} |")
-    rows = (re.sub(r"-\d`", "-N`", row) for row in (*meanings, "", *uses))
+            shown = re.sub(r"-\d$", "-N", name)
+            rows.append(f"| `{shown}` | `{level}` | {key.words} | {meaning} | {seconds:g} s |")
     return "\n".join(dict.fromkeys(rows)) + "\n"
 
 
