@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.errors import KernelError
 from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface
+from agent.kernel.routes import egress_interfaces
 from agent.node.findings import FindingKind
-from agent.node.kernel_queries import LIVE_KERNEL
 from agent.node.kernel_settings import (
     check_affinity_lists,
     check_bridges,
@@ -111,15 +111,14 @@ class KernelCheck:
 
     def check(self, family: Family, size: int = _MAX_SAMPLE_SIZE) -> Iterator[Finding]:
         """Check once, with samples of up to ``size`` IPs. Raises KernelError or OSError."""
-        endpoints = self._sample_endpoints(family, size)
-        kernel = LIVE_KERNEL.with_routes_to(endpoints)
-        yield from check_kernel_settings(kernel, family, endpoints, EXAMPLE_EXTERNAL_IPS[family])
-        yield from check_cluster_ips(kernel, family, self._sample_cluster_ips(family, size))
+        endpoints = egress_interfaces(self._sample_endpoints(family, size))
+        yield from check_kernel_settings(family, endpoints, EXAMPLE_EXTERNAL_IPS[family])
+        yield from check_cluster_ips(family, self._sample_cluster_ips(family, size))
         if self._pod_ranges:
-            yield from check_pod_routes(kernel, family, endpoints, self._pod_ranges)
+            yield from check_pod_routes(family, endpoints, self._pod_ranges)
         if not self._masquerade_all:
-            yield from check_bridges(kernel, family, endpoints)
-        yield from check_affinity_lists(kernel, family, self._syncers[family].affinity_lists())
+            yield from check_bridges(family, endpoints)
+        yield from check_affinity_lists(family, self._syncers[family].affinity_lists())
 
     def _sample_cluster_ips(self, family: Family, size: int) -> set[str]:
         """Sample the cluster IPs of the most recently changed Services."""

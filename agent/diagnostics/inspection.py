@@ -17,10 +17,15 @@ from agent.diagnostics.programmed import Absence
 from agent.diagnostics.target import DestinationKind
 from agent.diagnostics.top.failover import ejected_endpoints
 from agent.diagnostics.top.reader import detect_reader
-from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface, list_node_addresses
-from agent.kernel.routes import source_ip_for
+from agent.kernel.interface_addresses import (
+    CILIUM_INTERFACE,
+    has_interface,
+    list_node_addresses,
+    port_without_hairpin,
+)
+from agent.kernel.routes import egress_interface, egress_interfaces, source_ip_for
+from agent.kernel.sysctl import read_int
 from agent.node.findings import Finding, FindingKind
-from agent.node.kernel_queries import LIVE_KERNEL
 from agent.node.kernel_settings import BRIDGE_SETTINGS, check_bridges, check_kernel_settings
 from agent.node.pod_routes import check_pod_routes
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, parse_cidr, split_endpoint
@@ -157,21 +162,21 @@ def _check_kernel(
     config: Config, family: Family, endpoints: Sequence[str], client: Source | None
 ) -> Iterator[Finding]:
     """Report the routes and sysctls that keep a client, or all pods, from reaching endpoint IPs."""
-    kernel = LIVE_KERNEL.with_routes_to(endpoints)
+    routes = egress_interfaces(endpoints)
     forwarded = None
     if client is None or client.origin is not Origin.NODE:
         forwarded = (client and client.ip) or EXAMPLE_EXTERNAL_IPS[family]
-    yield from check_kernel_settings(kernel, family, endpoints, forwarded)
-    yield from check_pod_routes(kernel, family, endpoints, config.cluster_cidr)
+    yield from check_kernel_settings(family, routes, forwarded)
+    yield from check_pod_routes(family, routes, config.cluster_cidr)
 
     # Replies between two pods on a bridge only pass through the node if it masqueraded the request.
-    bridged: Sequence[str] = endpoints if client is None else ()
-    if client and client.origin is Origin.POD and (bridge := kernel.route(client.ip)):
-        bridged = [ip for ip in endpoints if ip != client.ip and kernel.route(ip) == bridge]
+    bridged = routes if client is None else {}
+    if client and client.origin is Origin.POD and (bridge := egress_interface(client.ip)):
+        bridged = {ip: bridge for ip in routes if ip != client.ip and routes[ip] == bridge}
         if client.ip in endpoints:
             yield from _check_hairpin(family, client.ip, bridge)
     if not config.iptables.masquerade_all:
-        yield from check_bridges(kernel, family, bridged)
+        yield from check_bridges(family, bridged)
 
 
 def _check_hairpin(family: Family, pod: str, bridge: str) -> Iterator[Finding]:
@@ -184,12 +189,11 @@ def _check_hairpin(family: Family, pod: str, bridge: str) -> Iterator[Finding]:
     A promiscuous bridge needs hairpin mode too. Although such a bridge passes the packet up to the
     node's IP stack, ``br_nf_local_in`` detaches the conntrack entry that NAT depends on.
     """
-    kernel = LIVE_KERNEL
     name, option = BRIDGE_SETTINGS[family]
-    if not (kernel.setting(name) or kernel.setting(f"/sys/class/net/{bridge}/bridge/{option}")):
+    if not (read_int(name) or read_int(f"/sys/class/net/{bridge}/bridge/{option}")):
         return
 
-    if port := kernel.port_without_hairpin(bridge, pod):
+    if port := port_without_hairpin(bridge, pod):
         text = f"hairpin mode is off on port {port} of {bridge}, so {pod} cannot reach itself"
         fix = (
             "on, with hairpinMode in the CNI plugin's configuration; to fix only this pod, run"

@@ -44,6 +44,11 @@ def egress_interfaces(addresses: Iterable[str]) -> dict[str, str | None]:
     return {ip: names.get(int.from_bytes(index, sys.byteorder)) for ip, index in indexes.items()}
 
 
+def egress_interface(address: str) -> str | None:
+    """Return the outgoing interface for an IP, or None if there is no route."""
+    return egress_interfaces([address])[address]
+
+
 def source_ip_for(address: str) -> str | None:
     """Return the source IP that the node would use to reach an IP, or None if there is no route."""
     with NetlinkSocket(socket.NETLINK_ROUTE) as channel:
