@@ -8,7 +8,7 @@ functions raise PrivilegeError without CAP_NET_ADMIN, and NetlinkError if the ke
 request or concurrent changes interrupt a dump. On a kernel without nf_tables, checks for a table's
 existence report it as missing.
 
-Large dumps and frequent requests use our own ``NetlinkSocket`` for speed; most others use pyroute2.
+Large dumps and frequent requests use our own ``NetlinkSocket`` for speed, rather than pyroute2.
 The message format is defined in ``linux/netfilter/nf_tables.h``.
 """
 
@@ -18,10 +18,8 @@ import contextlib
 import errno
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from pyroute2.netlink.nfnetlink import nfgen_msg
-from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETTABLE, NFTSocket
 from pyroute2.nftables.main import NFTables
 
 from agent.errors import KernelError, NetlinkError, PrivilegeError, UnsupportedError
@@ -34,7 +32,7 @@ from agent.kernel.netlink import (
     string,
     values,
 )
-from agent.kernel.pyroute2_query import as_text, query
+from agent.kernel.pyroute2_query import query
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -52,9 +50,8 @@ _GET_OBJECT = _SUBSYSTEM | 19
 
 _TABLE_NAME = 1
 _TABLE_FLAGS = 2
+_TABLE_HANDLE = 4
 _DORMANT = 1
-#: The ``inet`` family, whose tables see both IPv4 and IPv6 (``linux/netfilter.h``).
-_INET = 1
 _CHAIN_TABLE = 1
 _CHAIN_NAME = 3
 _CHAIN_HOOK = 4
@@ -130,20 +127,6 @@ def chain_names(family: Family, table: str) -> set[str]:
     }
 
 
-def base_chain_names(family: Family) -> set[tuple[str, str]]:
-    """Return ``(table, chain)`` for each base chain.
-
-    To avoid decoding every Service's chains, this skips any chain whose name or table name contains
-    ``KUBE-``.
-    """
-    chains = (values(message) for message in _dump_chains(family) if b"KUBE-" not in message)
-    return {
-        (decode_string(c[_CHAIN_TABLE]), decode_string(c[_CHAIN_NAME]))
-        for c in chains
-        if _CHAIN_HOOK in c
-    }
-
-
 def _dump_chains(family: Family) -> Iterator[bytes]:
     """Yield at least one message for each chain. The kernel can't limit this dump to a table."""
     action = f"listing chains of {family.value}"
@@ -153,10 +136,15 @@ def _dump_chains(family: Family) -> Iterator[bytes]:
 
 def has_active_rules(family: Family, table: str) -> bool:
     """Return whether a table exists, isn't dormant, and has at least one rule in a base chain."""
-    if not has_table(family, table) or is_dormant(family, table):
+    if active_table_handle(family, table) is None:
         return False
-    chains = [chain for owner, chain in base_chain_names(family) if owner == table]
-    return any(jumps(family, table, chain) for chain in chains)
+    # Don't decode the chains of iptables mode, of which every Service has several.
+    chains = (values(message) for message in _dump_chains(family) if b"KUBE-" not in message)
+    return any(
+        jumps(family, table, decode_string(chain[_CHAIN_NAME]))
+        for chain in chains
+        if _CHAIN_HOOK in chain and decode_string(chain[_CHAIN_TABLE]) == table
+    )
 
 
 def set_names(family: Family, table: str) -> set[str]:
@@ -174,34 +162,25 @@ def set_names(family: Family, table: str) -> set[str]:
     return {name for name in names if not name.startswith("__")}
 
 
-def active_tables(family: Family) -> dict[tuple[bool, str], int]:
-    """Map each non-dormant table that sees an IP family's packets to its kernel handle.
-
-    The keys are ``(is_inet, name)``, as an ``inet`` table can have the same name as an ``ip`` or
-    ``ip6`` table.
-    """
-    try:
-        dumps = {number == _INET: _list_tables(number) for number in (FAMILIES[family], _INET)}
-    except NetlinkError as error:
-        if not _lacks_subsystem(error):
-            raise
-        return {}
-
-    handles = {}
-    for is_inet, tables in dumps.items():
-        for table in tables:
-            if not table.get("flags") & _DORMANT:
-                handles[is_inet, as_text(table.get("name"))] = table.get("handle", 0)
-    return handles
+def active_table_handle(family: Family, table: str) -> int | None:
+    """Return the kernel's handle for a table, or None if the table is missing or dormant."""
+    attributes = _get_table(family, table)
+    if not attributes or _has_dormant_flag(attributes):
+        return None
+    return int.from_bytes(attributes.get(_TABLE_HANDLE, b""), "big")
 
 
 def is_dormant(family: Family, table: str) -> bool:
     """Return whether a table exists but is dormant, meaning that its chains see no packets."""
-    return bool((_table_flags(family, table) or 0) & _DORMANT)
+    return _has_dormant_flag(_get_table(family, table))
 
 
-def _table_flags(family: Family, table: str) -> int | None:
-    """Return a table's flags, or None if the table or nf_tables itself is missing."""
+def _has_dormant_flag(table: dict[int, bytes]) -> bool:
+    return bool(int.from_bytes(table.get(_TABLE_FLAGS, b""), "big") & _DORMANT)
+
+
+def _get_table(family: Family, table: str) -> dict[int, bytes]:
+    """Return a table's attributes, or an empty dict if the table or nf_tables itself is missing."""
     body = string(_TABLE_NAME, table)
     try:
         with NetlinkSocket() as channel:
@@ -209,8 +188,8 @@ def _table_flags(family: Family, table: str) -> int | None:
     except NetlinkError as error:
         if error.number != errno.ENOENT and not _lacks_subsystem(error):
             raise
-        return None
-    return int.from_bytes(values(reply).get(_TABLE_FLAGS, b""), "big")
+        return {}
+    return values(reply)
 
 
 def activate_table(family: Family, table: str) -> None:
@@ -238,14 +217,6 @@ def _verdict(immediate: dict[int, bytes]) -> dict[int, bytes]:
     return values(values(immediate[_IMMEDIATE_DATA], 0).get(_DATA_VERDICT, b""), 0)
 
 
-def _list_tables(family: int) -> list[Any]:
-    return query(
-        "listing tables",
-        partial(NFTSocket, nfgen_family=family),
-        lambda sock: list(sock.request_get(nfgen_msg(), NFT_MSG_GETTABLE)),
-    )
-
-
 def decode_string(value: bytes) -> str:
     """Decode a NUL-terminated attribute, replacing invalid UTF-8 with backslash escapes."""
     return value.rstrip(b"\0").decode(errors="backslashreplace")
@@ -253,7 +224,7 @@ def decode_string(value: bytes) -> str:
 
 def has_table(family: Family, table: str) -> bool:
     """Return whether a table exists, even if dormant. False on a kernel without nf_tables."""
-    return _table_flags(family, table) is not None
+    return bool(_get_table(family, table))
 
 
 def delete_table(family: Family, table: str) -> None:

@@ -236,7 +236,7 @@ class NftablesReader:
 
 
 def _is_active(family: Family) -> bool:
-    return (False, chains.TABLE) in nftables_netlink.active_tables(family)
+    return nftables_netlink.active_table_handle(family, chains.TABLE) is not None
 
 
 def find_nftables_rules(runner: Runner) -> NftablesReader | None:

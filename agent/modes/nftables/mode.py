@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from agent.errors import LeftoverError, ToolMissingError
 from agent.kernel import nftables_netlink
 from agent.kernel.netlink import NetlinkSocket
-from agent.kernel.nftables_netlink import active_tables, has_table, read_counter
+from agent.kernel.nftables_netlink import active_table_handle, has_table, read_counter
 from agent.kernel.nftables_sets import NftSet
 from agent.kernel.sysctl import routes_localnet
 from agent.kernel.table_monitor import TableWatch
@@ -46,8 +46,6 @@ if TYPE_CHECKING:
     from agent.state.node import KernelFacts
     from agent.sync.family_syncer import Measure
 
-#: The proxy that writes each table.
-_PROXIES = {TABLE: Proxy.ONENTH, KUBE_PROXY_TABLE: Proxy.KUBE_PROXY}
 #: The proxy that writes each table.
 _PROXIES = {TABLE: Proxy.ONENTH, KUBE_PROXY_TABLE: Proxy.KUBE_PROXY}
 #: An endpoint in a DNAT statement (``to IP:PORT``) or in a map value (``: IP . PORT``).
@@ -124,7 +122,7 @@ class NftablesMode:
         (disabled) ``onenth`` table doesn't count either.
         """
         proxies = set()
-        if any((False, TABLE) in active_tables(family) for family in families):
+        if any(active_table_handle(family, TABLE) is not None for family in families):
             proxies.add(Proxy.ONENTH)
         if any(map(calico.has_kube_proxy_table, families)):
             proxies.add(Proxy.KUBE_PROXY)

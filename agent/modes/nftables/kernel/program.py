@@ -175,7 +175,7 @@ class Nft:
             # A saved ruleset may have been restored. Its stale copy of our table can have the right
             # number of rules and elements, but it has a new handle.
             try:
-                handle = nftables_netlink.active_tables(self._family).get((False, TABLE))
+                handle = nftables_netlink.active_table_handle(self._family, TABLE)
             except KernelError:
                 handle = -1  # assume the worst, rather than lose ``changes``
             is_replaced = self._handle not in {None, handle}

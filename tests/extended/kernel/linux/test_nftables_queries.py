@@ -1,24 +1,23 @@
-"""Tests for listing nftables tables and reading named counters over netlink."""
+"""Tests for looking up nftables tables and reading named counters over netlink."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.kernel.nftables_netlink import active_tables, read_counter
+from agent.kernel.nftables_netlink import active_table_handle, read_counter
 from agent.state.model import Family
 
 if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace
 
 
-def test_active_tables_include_inet_but_not_dormant_or_other_family_tables(
-    namespace: Namespace,
-) -> None:
-    """The result maps ``(is_inet, name)`` to the table's handle. Handles count up from 1."""
+def test_only_an_active_table_of_the_family_has_a_handle(namespace: Namespace) -> None:
+    """Handles count up from 1."""
     tables = "table ip a; table ip6 b; table inet c; table ip d { flags dormant; }"
     namespace.run(["nft", tables.replace("table", "add table")])
 
-    assert namespace.call(active_tables, Family.V4) == {(False, "a"): 1, (True, "c"): 3}
+    handles = [namespace.call(active_table_handle, Family.V4, name) for name in "abcd"]
+    assert handles == [1, None, None, None]
 
 
 def test_a_counter_is_summed_over_the_families(namespace: Namespace) -> None:
