@@ -143,7 +143,7 @@ class ProxyMode(Protocol):
     def installed_services(self, family: Family) -> InstalledServices:
         """Read the Services in onenth's or kube-proxy's rules, including those without endpoints.
 
-        Raises KernelError, ReadError or InspectionError if the rules can't be read.
+        Raises KernelError or ReadError if the rules can't be read.
         """
 
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterable[Leftover]:

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from agent.config.click_options import default_config
-from agent.errors import InspectionError, KernelError, ReadError
+from agent.errors import KernelError, ReadError
 from agent.kernel import conntrack, sysctl
 from agent.kernel.agent_socket import agent_is_running
 from agent.kernel.kube_proxy_status import KubeProxyMode, read_kube_proxy_status
@@ -58,7 +58,7 @@ def wait_for_kube_proxy(metrics_port: int, timeout: float, report: Callable[[str
     while True:
         try:
             return _require_kube_proxy(metrics_port)
-        except (KubeProxyNotReadyError, LocalHttpError, InspectionError, ReadError) as error:
+        except (KubeProxyNotReadyError, LocalHttpError, ReadError) as error:
             if time.monotonic() >= deadline:
                 raise KubeProxyNotReadyError(str(error)) from error
             if str(error) != reason:
@@ -153,7 +153,7 @@ def _delete_stale_udp_flows(mode: ProxyMode) -> list[CleanupResult]:
     """
     try:
         return [_delete_flows_to_unknown_endpoints(mode, family) for family in Family]
-    except (InspectionError, KernelError, ReadError) as error:
+    except (KernelError, ReadError) as error:
         problem = f"cannot delete stale UDP flows: {error}. Restart kube-proxy to delete them"
         return [CleanupResult("conntrack", problems=(problem,))]
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import logs
-from agent.errors import HostError, InspectionError, KernelError
+from agent.errors import HostError, KernelError, ReadError
 from agent.kernel import ipvs, nfacct, nftables_netlink
 from agent.kernel.subprocess_runner import cpu_seconds_with_children, is_transient
 from agent.modes.interface import Capabilities, InstalledServices
@@ -86,16 +86,10 @@ class IptablesMode:
         """The binary of each installed backend. Empty if iptables isn't installed."""
         return backend_choice.available_tools(self._runner)
 
-    def save(self, families: Sequence[Family]) -> backend_choice.SavedBackends:
-        """Dump the rules of both backends, and remember which backend is in use for later calls."""
-        saved = backend_choice.save_backends(self._config.iptables.backend, families, self._runner)
-        self._known_tool = saved.tool
-        return saved
-
     def tool(self) -> Tool:
-        """Return the binary of the backend that ``probe`` or ``save`` selected.
+        """Return the binary of the backend that ``probe`` selected.
 
-        If neither has run, the ``iptables.backend`` setting decides. Its value ``auto`` selects the
+        If it hasn't run, the ``iptables.backend`` setting decides. Its value ``auto`` selects the
         backend that the kubelet uses.
 
         Raises:
@@ -207,13 +201,10 @@ class IptablesMode:
         if not self.tools:
             return set()
         try:
-            saved = self.save(families)
-        except InspectionError:
+            texts = self._save(families)
+        except ReadError:
             return set()  # the error is reported later, when the caller reads the rules
 
-        texts = (
-            text for (backend, _), text in saved.texts.items() if backend is saved.tool.backend
-        )
         rule = f"\n-A {chain_names.SERVICES} "
         serves = any(rule in text and SERVICES_JUMP.search(text) for text in texts)
         return {Proxy.EITHER} if serves else set()
@@ -235,12 +226,15 @@ class IptablesMode:
         """Extract the Service addresses and endpoint IPs from a dump of the backend in use."""
         if not any(self._has_rules(tool, family) for tool in self.tools):
             return InstalledServices(set(), set())
-        saved = self.save([family])
-        rules = canonical_addresses(saved.texts[saved.tool.backend, family])
+        rules = canonical_addresses(self._save([family])[0])
         return InstalledServices(
             {(protocol, ip, int(port)) for ip, protocol, port in _DESTINATION.findall(rules)},
             set(_ENDPOINT_IP.findall(rules)),
         )
+
+    def _save(self, families: Sequence[Family]) -> list[str]:
+        wanted = self._config.iptables.backend
+        return backend_choice.save_backend_in_use(wanted, families, self._runner)
 
     def leftovers(self, family: Family, proxies: Collection[Proxy]) -> Iterator[Leftover]:
         """Yield a removal step for each backend in which ``proxies`` may have left rules.

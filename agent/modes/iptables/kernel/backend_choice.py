@@ -23,16 +23,15 @@ import dataclasses
 import enum
 import errno
 import functools
+import itertools
 import os
 import re
-from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.errors import (
     PRIVILEGE_REMEDY,
     HostError,
-    InspectionError,
     KernelError,
     OtherBackendError,
     PrivilegeError,
@@ -318,49 +317,32 @@ def _find_tool(backend: Backend, runner: Runner) -> Tool | None:
     return Tool(backend, path, result.out.partition(" v")[2].partition(" ")[0])
 
 
-class SavedBackends(NamedTuple):
-    """The rule dumps of all installed backends, and the backend that ``save_backends`` selected.
-
-    Attributes:
-        tool: The binary of the selected backend.
-        texts: The iptables-save output for each backend and IP family that could be read.
-    """
-
-    tool: Tool
-    texts: dict[tuple[Backend, Family], str]
-
-
-def save_backends(wanted: str, families: Sequence[Family], runner: Runner) -> SavedBackends:
-    """Dump the rules of all installed backends concurrently, and select the backend in use.
+def save_backend_in_use(wanted: str, families: Sequence[Family], runner: Runner) -> list[str]:
+    """Return the iptables-save output of the backend in use, for each family that can be read.
 
     ``wanted`` is ``legacy``, ``nft``, or ``auto`` to prefer the backend that has Service rules.
 
     Raises:
-        InspectionError: The chosen backend is unreadable for all of ``families``.
+        ReadError: The chosen backend is unreadable for all of ``families``.
         HostError: A required binary or privilege is missing.
     """
     tools = {backend: tool for backend, tool in installed(runner).items() if tool}
     if wanted != "auto" and Backend(wanted) not in tools:
         raise HostError(f"iptables-{wanted} is not installed; choose another backend")
 
-    with ThreadPoolExecutor(len(tools) * len(families) or 1) as pool:
-        pending = {
-            (backend, family): pool.submit(tool.save, family, runner)
-            for backend, tool in tools.items()
-            for family in families
-        }
     texts: dict[tuple[Backend, Family], str] = {}
     errors: list[ReadError] = []
-    for key, future in pending.items():
+    for backend, family in itertools.product(tools, families):
         try:
-            texts[key] = future.result()
+            texts[backend, family] = tools[backend].save(family, runner)
         except ReadError as error:
             errors.append(error)
 
     backend = _backend_in_use(texts, runner) if wanted == "auto" else Backend(wanted)
-    if not any(backend is readable for readable, _ in texts):
-        raise InspectionError(f"cannot read the kernel's rules: {errors[0]}") from errors[0]
-    return SavedBackends(tools[backend], texts)
+    dumps = [text for (readable, _), text in texts.items() if readable is backend]
+    if not dumps:
+        raise ReadError(f"cannot read the kernel's rules: {errors[0]}") from errors[0]
+    return dumps
 
 
 def _backend_in_use(texts: dict[tuple[Backend, Family], str], runner: Runner) -> Backend:
