@@ -31,7 +31,7 @@ from agent.modes.iptables.rules.chain_names import (
     SVL,
 )
 from agent.modes.iptables.rules.service_chains import DispatchChain
-from agent.modes.iptables.syntax.probability import denominator_from_steps, probability_steps
+from agent.modes.iptables.syntax.probability import denominator
 from agent.state.addresses import canonical_addresses
 from agent.state.model import Algorithm, Family
 
@@ -151,7 +151,7 @@ def _probability(line: str) -> Fraction | None:
 @functools.lru_cache(maxsize=1024)
 def _statistic(probability: str, every: str) -> Fraction:
     """Convert an option of ``-m statistic``. The kernel has rounded 1/3 to 0.33333333349."""
-    one_in = int(every) if every else denominator_from_steps(probability_steps(probability))
+    one_in = int(every) if every else denominator(probability)
     return Fraction(1, one_in) if one_in else Fraction(probability).limit_denominator(1000)
 
 

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import functools
+
 from agent.errors import ParseError
 
 #: The number of steps that represents a probability of 1.
-PROBABILITY_STEPS = 2**31
+_STEPS = 2**31
 
 
-def probability_steps(text: str) -> int:
-    """Convert a decimal probability, such as ``0.5``, to the nearest number of steps.
+@functools.lru_cache(maxsize=4096)
+def denominator(text: str) -> int:
+    """Return the integer n for which a probability such as ``0.5`` is 1/n, or 0 if there is none.
+
+    A difference of one step is tolerated because the value is rounded twice: to ten decimal places
+    in the rule, and then to a whole number of steps.
 
     Raises:
         ParseError: ``text`` is not a number between 0 and 1.
@@ -20,16 +26,8 @@ def probability_steps(text: str) -> int:
         probability = -1.0
     if not 0 <= probability <= 1:
         raise ParseError(f"{text!r} is not a probability")
-    return round(probability * PROBABILITY_STEPS)
-
-
-def denominator_from_steps(steps: int) -> int:
-    """Return the integer n for which ``steps`` represents a probability of 1/n, or 0 if none does.
-
-    A difference of one step is tolerated because the value is rounded twice: to ten decimal places
-    in the rule, and then to a whole number of steps.
-    """
-    if steps <= 0:
+    steps = round(probability * _STEPS)
+    if not steps:
         return 0
-    one_in = round(PROBABILITY_STEPS / steps)
-    return one_in if abs(PROBABILITY_STEPS / one_in - steps) <= 1 else 0
+    one_in = round(_STEPS / steps)
+    return one_in if abs(_STEPS / one_in - steps) <= 1 else 0

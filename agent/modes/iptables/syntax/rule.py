@@ -18,10 +18,6 @@ def _not(negated: bool) -> str:  # noqa: FBT001  a lone argument needs no keywor
 class Value(msgspec.Struct, frozen=True, gc=False):
     """Base class for matches and targets. Subclasses render themselves in ``__str__``."""
 
-    def text(self) -> str:
-        """Return this match or target in iptables-restore syntax."""
-        return str(self)
-
 
 class Comment(Value, frozen=True):
     """``-m comment``. As in kube-proxy, the comment is quoted only if necessary."""
@@ -236,9 +232,9 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
 
     def text(self) -> str:
         """Return the rule in iptables-restore syntax, without the ``-A CHAIN`` prefix."""
-        parts = [match.text() for match in self.matches]
+        parts = [str(match) for match in self.matches]
         if self.target is not None:
-            parts.append(self.target.text())
+            parts.append(str(self.target))
         return " ".join(parts)
 
 

@@ -15,7 +15,7 @@ import re
 from typing import TYPE_CHECKING
 
 from agent.errors import ParseError
-from agent.modes.iptables.syntax.probability import denominator_from_steps, probability_steps
+from agent.modes.iptables.syntax.probability import denominator
 from agent.modes.iptables.syntax.rule import (
     AddressType,
     Comment,
@@ -39,8 +39,8 @@ from agent.modes.iptables.syntax.rule import (
     Statistic,
     Target,
 )
-from agent.modes.iptables.syntax.tokenizer import MAX_QUOTED, integer, is_number, tokens
-from agent.state.addresses import IPV4, canonical_addresses
+from agent.modes.iptables.syntax.tokenizer import MAX_QUOTED, integer, tokens
+from agent.state.addresses import canonical_addresses
 from agent.text import truncate
 
 if TYPE_CHECKING:
@@ -61,9 +61,7 @@ _GENERIC = {"-s", "-d", "-i", "-p", "-m", "-j", "!"}
 _EXTENSIONS = {"comment", "tcp", "udp", "sctp", "addrtype", "mark", "conntrack", "nfacct"}
 _STATES = ("INVALID", "NEW", "RELATED", "ESTABLISHED", "UNTRACKED", "SNAT", "DNAT")
 _PROTOCOLS = {"6": "tcp", "17": "udp", "132": "sctp", "tcp": "tcp", "udp": "udp", "sctp": "sctp"}
-_V4 = re.compile(rf"{IPV4}(?:/(?:3[0-2]|[12]?\d|{IPV4}))?", re.ASCII)
 _SOURCE_HOST = re.compile(r"(-s [0-9.]+)/32|(-s [0-9a-f:]+)/128")
-_MAX_PORT = 65535
 _FULL_MASKS = {"", "255.255.255.255", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"}
 _DEFAULT_REJECTS = {"icmp-port-unreachable", "icmp6-port-unreachable"}
 
@@ -94,7 +92,7 @@ def canonical(rule: Rule) -> Rule:
 
 def _sort_key(match: Match) -> tuple[int, str]:
     rank = _RANKS[type(match)]
-    return (rank, match.text()) if rank >= _FIRST_REPEATABLE else (rank, "")
+    return (rank, str(match)) if rank >= _FIRST_REPEATABLE else (rank, "")
 
 
 def parse_canonical(text: str) -> Rule | None:
@@ -187,21 +185,14 @@ def _parse_match(option: str, value: str, *, negated: bool) -> Match:  # noqa: C
 
 
 def _parse_ports(first: str, colon: str, last: str) -> Match | None:
-    if not is_number(first) or (colon and not is_number(last)):
+    if not first.isdecimal() or (colon and not last.isdecimal()):
         return None
-    if int(first) > _MAX_PORT:
-        raise ParseError(f"invalid port {first}")
     return DestinationPorts(int(first), int(last)) if colon else DestinationPort(int(first))
 
 
 def _normalize_cidr(cidr: str) -> str:
-    """Normalize an IP or CIDR, dropping the mask if it covers a single host (/32 or /128).
-
-    Raises ParseError on a malformed IPv4 value. IPv6 values are not validated.
-    """
+    """Normalize an IP or CIDR, dropping the mask if it covers a single host (/32 or /128)."""
     if ":" not in cidr:
-        if not _V4.fullmatch(cidr):
-            raise ParseError(f"{truncate(cidr, MAX_QUOTED)!r} is not an address")
         return cidr.removesuffix("/32").removesuffix("/255.255.255.255")
     return canonical_addresses(cidr).removesuffix("/128")
 
@@ -210,10 +201,10 @@ def _parse_extension(name: str, options: list[str]) -> Match:
     """Parse ``-m NAME OPTION...``. Only our uses of ``statistic`` and ``recent`` are recognized."""
     match name, options:
         case "statistic", ["--mode", "random", "--probability", probability]:
-            if one_in := _one_in(probability):
+            if one_in := denominator(probability):
                 return Statistic(one_in)
         case "statistic", ["--mode", "nth", "--every", every, "--packet", packet]:
-            if is_number(every) and is_number(packet) and int(packet) < int(every):
+            if every.isdecimal() and packet.isdecimal() and int(packet) < int(every):
                 return Nth(int(every))
         case "recent", _:
             named = {"--name", "--seconds", "--mask"}
@@ -225,14 +216,9 @@ def _parse_extension(name: str, options: list[str]) -> Match:
                 pass
             elif flags == {"--set"} and not seconds:
                 return Recent(list_name)
-            elif flags == {"--rcheck", "--reap"} and is_number(seconds):
+            elif flags == {"--rcheck", "--reap"} and seconds.isdecimal():
                 return Recent(list_name, int(seconds))
     raise ParseError(f"unsupported match -m {name}")
-
-
-@functools.lru_cache(maxsize=4096)
-def _one_in(probability: str) -> int:
-    return denominator_from_steps(probability_steps(probability))
 
 
 # Targets ---------------------------------------------------------------------------------

@@ -12,7 +12,6 @@ _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _PLAIN = re.compile(r"[^\s\"'\\]+")
 #: Maximum number of characters of a rule to include in an error message.
 MAX_QUOTED = 120
-_MAX_DIGITS = 20
 
 
 def tokens(text: str) -> list[str]:
@@ -53,25 +52,9 @@ def quote(word: str) -> str:
     return '"' + word.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def is_number(text: str) -> bool:
-    """Return whether ``text`` is an unsigned decimal integer of at most 20 ASCII digits."""
-    return text.isascii() and text.isdecimal() and len(text) <= _MAX_DIGITS
-
-
 def integer(text: str) -> int:
-    """Parse a C-style integer: hexadecimal after ``0x``, octal after ``0``, otherwise decimal.
-
-    Raises:
-        ParseError: ``text`` is not a valid integer.
-    """
-    digits = text.lower()
-    if digits.startswith("0x"):
-        base = 16
-    elif digits.startswith("0"):
-        base = 8
-    else:
-        base = 10
+    """Parse a decimal or ``0x`` hexadecimal integer, or raise ParseError."""
     try:
-        return int(digits, base)
+        return int(text, 0)
     except ValueError:
         raise ParseError(f"{text!r} is not a number") from None

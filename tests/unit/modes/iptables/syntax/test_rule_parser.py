@@ -242,9 +242,6 @@ def test_canonical_form_sorts_matches() -> None:
         ("-o eth0 -j A", "unsupported match -o: -o eth0 -j A"),
         ("-m mark --mark x/1", "'x' is not a number: -m mark --mark x/1"),
         (f"-i {'a' * 118} -d", f"the rule is incomplete after '-d': -i {'a' * 117}..."),
-        ("-s 10.0.0.256", "'10.0.0.256' is not an address: -s 10.0.0.256"),
-        ("-d 10.0.0.0/33", "'10.0.0.0/33' is not an address: -d 10.0.0.0/33"),
-        ("-p tcp --dport 65536", "invalid port 65536: -p tcp --dport 65536"),
     ],
 )
 def test_parse_error_shows_the_reason_and_the_rule(text: str, message: str) -> None:

@@ -10,7 +10,6 @@ from agent.errors import ParseError
 from agent.modes.iptables.syntax.tokenizer import (
     MAX_QUOTED,
     integer,
-    is_number,
     quote,
     tokens,
 )
@@ -79,10 +78,9 @@ def test_token_is_quoted_only_if_necessary(word: str, quoted: str) -> None:
 
 @pytest.mark.parametrize(
     ("text", "number"),
-    [("0", 0), ("10", 10), ("0x1F", 31), ("0XfF", 255), ("017", 15), ("00", 0), ("9", 9)],
+    [("0", 0), ("10", 10), ("0x1F", 31), ("0XfF", 255), ("9", 9)],
 )
-def test_integers_are_parsed_as_in_c(text: str, number: int) -> None:
-    """A ``0x`` prefix means hexadecimal, and a leading ``0`` means octal."""
+def test_integers_are_decimal_or_hexadecimal(text: str, number: int) -> None:
     assert integer(text) == number
 
 
@@ -91,15 +89,6 @@ def test_invalid_integer_is_an_error(text: str) -> None:
     with pytest.raises(ParseError) as caught:
         integer(text)
     assert str(caught.value) == f"{text!r} is not a number"
-
-
-def test_is_number_accepts_only_unsigned_ascii_decimals() -> None:
-    assert [text for text in ("80", "007", "", "-1", "+1", "8a", "٣", "²") if is_number(text)] == [
-        "80",
-        "007",
-    ]
-    assert is_number("9" * 20)
-    assert not is_number("9" * 21)
 
 
 def test_text_quoted_in_an_error_is_truncated_to_120_characters() -> None:
