@@ -137,31 +137,15 @@ def can_be_endpoint(ip: str) -> bool:
     return _FORBIDDEN_ENDPOINT.match(ip) is None
 
 
-@functools.lru_cache(maxsize=256)  # a trace compares the same few IPs with every rule
+@functools.lru_cache(maxsize=256)  # the same few IPs are compared with many CIDRs
 def _ip_to_int(address: str) -> int:
     return int(ipaddress.ip_address(address))
 
 
 @functools.lru_cache(maxsize=65536)
-def mask_and_value(cidr: str) -> tuple[int, int]:
-    """Return a CIDR's netmask and network address as integers.
-
-    Also accepts a bare IP, and an explicit netmask as in ``10.0.0.0/255.0.0.0``.
-
-    Raises:
-        ValueError: ``cidr`` is malformed.
-    """
-    address, slash, mask = cidr.partition("/")
-    base = ipaddress.ip_address(address)
-    width = base.max_prefixlen
-    if not slash or mask.isdecimal():
-        prefix = int(mask) if slash else width
-        if prefix > width:
-            raise ValueError(f"{cidr!r} has a prefix that is too long")
-        bits = ((1 << prefix) - 1) << (width - prefix)
-    else:
-        bits = _ip_to_int(mask)
-    return bits, int(base) & bits
+def _mask_and_value(cidr: str) -> tuple[int, int]:
+    network = ipaddress.ip_network(cidr, strict=False)
+    return int(network.netmask), int(network.network_address)
 
 
 def collapse_cidrs(family: Family, cidrs: Iterable[str]) -> list[str]:
@@ -174,12 +158,12 @@ def collapse_cidrs(family: Family, cidrs: Iterable[str]) -> list[str]:
 def contains(cidr: str, address: str) -> bool:
     """Return whether a CIDR contains an IP. The result is False if their IP families differ.
 
-    ``cidr`` may also be a bare IP, or have an arbitrary netmask as in ``10.0.0.1/255.0.0.255``.
+    ``cidr`` may also be a bare IP.
 
     Raises:
         ValueError: ``cidr`` is malformed, or ``address`` is a malformed IP of the same family.
     """
-    mask, value = mask_and_value(cidr)
+    mask, value = _mask_and_value(cidr)
     return Family.of(cidr) is Family.of(address) and _ip_to_int(address) & mask == value
 
 
