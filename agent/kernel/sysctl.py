@@ -79,7 +79,7 @@ def enable_route_localnet(write_guard: Callable[[], None]) -> SysctlResult:
     left alone and the result is ``refused``.
     """
     value = read_int(ROUTE_LOCALNET)
-    if value != 1 and is_settable(ROUTE_LOCALNET, 1):
+    if value != 1 and os.access(ROOT / ROUTE_LOCALNET, os.W_OK):
         try:
             write_guard()
         except (HostError, ReadError, RestoreError) as error:
@@ -88,11 +88,6 @@ def enable_route_localnet(write_guard: Callable[[], None]) -> SysctlResult:
                 name=ROUTE_LOCALNET, wanted=1, before=value, result="refused", reason=reason
             )
     return ensure(ROUTE_LOCALNET, 1)
-
-
-def is_settable(name: str, value: int) -> bool:
-    """Return whether a setting already equals ``value`` or is writable by this process."""
-    return read_int(name) == value or os.access(ROOT / name, os.W_OK)
 
 
 def ensure(name: str, value: int, *, at_least: bool = False) -> SysctlResult:

@@ -94,7 +94,14 @@ def unused_proxies(config: Config, runner: Runner) -> set[Proxy]:
         for mode in registry.all_modes(config, runner)
         for proxy in mode.proxies(tuple(Family))
     }
-    in_use = min(modes, key=lambda p: registry.proxy_rank(p, modes[p], kube_proxy), default=None)
+
+    # If kube-proxy is running, we assume that it has replaced onenth, and rank onenth's rules last.
+    # Among the remaining rules, those that match kube-proxy's current mode rank first.
+    def rank(proxy: Proxy) -> tuple[int, ...]:
+        is_replaced = kube_proxy.is_running and proxy is Proxy.ONENTH
+        return is_replaced, modes[proxy] != kube_proxy.mode, list(Proxy).index(proxy)
+
+    in_use = min(modes, key=rank, default=None)
 
     if in_use is None or (in_use is Proxy.KUBE_PROXY and not kube_proxy.is_running):
         return {Proxy.KUBE_PROXY}

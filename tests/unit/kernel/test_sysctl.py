@@ -17,7 +17,6 @@ from agent.kernel.sysctl import (
     SysctlResult,
     apply_conntrack,
     ensure,
-    is_settable,
     node_ports_in_ephemeral_range,
     read_int,
 )
@@ -166,16 +165,6 @@ def test_all_conntrack_settings_are_applied(root: Path) -> None:
 
 def test_conntrack_settings_of_zero_are_skipped() -> None:
     assert apply_conntrack(NO_CONNTRACK_SETTINGS) == []
-
-
-def test_is_settable_writes_nothing(root: Path) -> None:
-    """A sysctl counts as settable if it is writable or already has the requested value."""
-    write_sysctl(root, TCP_BE_LIBERAL, "0\n")
-
-    assert is_settable(TCP_BE_LIBERAL, 0)
-    assert is_settable(TCP_BE_LIBERAL, 1)
-    assert read_sysctl(root, TCP_BE_LIBERAL) == "0\n"
-    assert not is_settable(CONNTRACK_MAX, 1)
 
 
 @pytest.mark.parametrize(
