@@ -105,8 +105,10 @@ def both_proxies(
     """Run kube-proxy and onenth with the same configuration file."""
     backend, settings = CONFIGURATIONS[configuration]
     with Host(make_namespace(), directory) as first, Host(make_namespace(), directory) as second:
-        for host in (first, second):
-            host.api.put(NODE)
+        # kube-proxy can miss the zone that its Node starts with, because it registers the handler
+        # of NodeTopologyConfig too late. It does notice a change.
+        first.api.put(NODE | {"metadata": NODE["metadata"] | {"labels": {}}})
+        second.api.put(NODE)
         kube_proxy = KubeProxy(
             first.namespace, directory, first.api, backend=backend, settings=settings
         )
@@ -114,6 +116,7 @@ def both_proxies(
         with contextlib.closing(kube_proxy.launch()):
             onenth.start()
             kube_proxy.wait_ready()
+            first.api.put(NODE)
             yield Proxy(first, kube_proxy), Proxy(second, onenth)
 
 
