@@ -113,7 +113,7 @@ class Run:
                 direct = Destination.direct(result.fate.endpoint, destination.protocol)
                 paths.append(Path(source, direct))
             paths.append(Path(source, destination))
-            if source.is_made_up and result.fate.outcome is Outcome.STOPPED:
+            if source.is_made_up and result.fate.outcome in {Outcome.STOPPED, Outcome.LOST}:
                 # Find out whether the firewall stops all outside clients or only some.
                 paths.append(Path(replace(source, is_neighbor=True), destination))
         paths += [Path(source, Destination.direct(*target)) for source, target in suspects]
