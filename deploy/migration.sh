@@ -198,7 +198,8 @@ _roll_back_node() {
   _hand_to_kube_proxy "$node" && return
 
   # If only the cleanup has failed, the node is better off with kube-proxy than with the agent.
-  [[ $state == */onenth && $(_node_state "$node") == True/* ]] && pods=$(_proxy_pods "$node") || return 1
+  # Any label counts, because an interrupted attempt has already changed it.
+  [[ $state == */?* && $(_node_state "$node") == True/* ]] && pods=$(_proxy_pods "$node") || return 1
   if [[ $pods != *'kube-proxy ready'* ]]; then
     echo "$node: kube-proxy hasn't started, so giving the node back to onenth" >&2
     _label "$node" onenth && wait_for_agent "$node"

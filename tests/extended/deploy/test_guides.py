@@ -397,6 +397,16 @@ def test_a_node_whose_kube_proxy_crashes_gets_onenth_back(migrated: Reader) -> N
     assert migrated.nodes.proxies() == {CANARY: ONENTH, OTHER: ONENTH}
 
 
+def test_repeating_an_interrupted_rollback_gets_onenth_back(migrated: Reader) -> None:
+    crash(KUBE_PROXY, migrated.nodes)
+    migrated.run(f"kubectl label node {CANARY} onenth.dev/proxy=kube-proxy --overwrite")
+    migrated.expect("stale rules", ONENTH)
+
+    migrated.fail(Section.ROLL_BACK_CANARY)
+
+    assert migrated.nodes.proxies() == {CANARY: ONENTH, OTHER: ONENTH}
+
+
 def test_a_rollback_waits_until_a_broken_image_has_been_undone(migrated: Reader) -> None:
     """The cleanup couldn't start, so the spared node would be left with stale rules."""
     migrated.nodes.on_start = reject_misspelled_image
