@@ -228,7 +228,8 @@ _node_state() {
 
 # Usage: _wait_for_pods NODE DAEMONSET..., with the DaemonSets in alphabetical order.
 # Waits until the node has a ready pod of each, and no other proxy pods. Gives up early if one of
-# them can't start or the node goes down, but not if kubectl fails.
+# them can't start or the node goes down, but not if kubectl fails. A pod's failure counts only once
+# the pods before it are ready, so that a broken cleanup doesn't cut kube-proxy's startup short.
 _wait_for_pods() {
   local node=$1 started=$SECONDS changed=$SECONDS expected state actual previous='' name
   shift
@@ -251,6 +252,7 @@ _wait_for_pods() {
           _fail "$node: no $name pod was scheduled. Check its node selector and the node's free capacity."
           return
         fi
+        [[ $actual == *"$name ready"* ]] || break
       done
     fi
     ((SECONDS - started <= MIGRATION_TIMEOUT)) \

@@ -407,6 +407,21 @@ def test_repeating_an_interrupted_rollback_gets_onenth_back(migrated: Reader) ->
     assert migrated.nodes.proxies() == {CANARY: ONENTH, OTHER: ONENTH}
 
 
+def test_a_failed_cleanup_leaves_kube_proxy_time_to_start(migrated: Reader) -> None:
+    """Giving the node back wouldn't help, because the agent has the same image as the cleanup."""
+    nodes = migrated.nodes
+    crash("onenth-rollback", nodes)
+    nodes.send("DELETE", f"{CONFIG_MAPS}/kube-proxy")  # so that kube-proxy has to wait
+
+    with migrated.start(next(migrated.commands(Section.ROLL_BACK_CANARY))) as process:
+        until(lambda: "CrashLoopBackOff" in str(nodes.pods(CANARY)))
+        assert stays(lambda: nodes.labels()[CANARY] == KUBE_PROXY, 3)
+        nodes.send("POST", CONFIG_MAPS, {"metadata": {"name": KUBE_PROXY}})
+        process.communicate(timeout=DEADLINE)
+
+    assert nodes.proxies()[CANARY] == "kube-proxy and stale rules"
+
+
 def test_a_rollback_waits_until_a_broken_image_has_been_undone(migrated: Reader) -> None:
     """The cleanup couldn't start, so the spared node would be left with stale rules."""
     migrated.nodes.on_start = reject_misspelled_image
