@@ -29,9 +29,9 @@ _NODE_DOWN=75
 
 migrate() {
   local rollback pods
-  rollback=$(_kubectl get daemonset onenth-rollback --ignore-not-found -o name) || return
+  rollback=$(_system_kubectl get daemonset onenth-rollback --ignore-not-found -o name) || return
   if [[ -z $rollback ]]; then
-    _kubectl get daemonset onenth >/dev/null && pods=$(_pods) || return
+    _system_kubectl get daemonset onenth >/dev/null && pods=$(_pods) || return
     if grep -q '^kube-proxy ' <<<"$pods"; then
       _fail "Can't switch nodes, because the chart's migration.enabled is false."
       return
@@ -44,8 +44,8 @@ migrate() {
 
 roll_back() {
   local rollback nodes pods image
-  _kubectl get daemonset kube-proxy >/dev/null || return
-  rollback=$(_kubectl get daemonset onenth-rollback --ignore-not-found -o name) || return
+  _system_kubectl get daemonset kube-proxy >/dev/null || return
+  rollback=$(_system_kubectl get daemonset onenth-rollback --ignore-not-found -o name) || return
   pods=$(_pods) || return
   if [[ -z $rollback ]]; then
     nodes=$(kubectl get nodes --selector onenth.dev/proxy=onenth -o name) || return
@@ -68,25 +68,25 @@ roll_back() {
 
 remove_kube_proxy() {
   local file=${1:?usage: remove_kube_proxy FILE} selector nodes daemonset objects mounts
-  selector=$(_kubectl get daemonset onenth -o 'jsonpath={.spec.template.spec.nodeSelector}') || return
+  selector=$(_system_kubectl get daemonset onenth -o 'jsonpath={.spec.template.spec.nodeSelector}') || return
   nodes=$(kubectl get nodes --selector onenth.dev/proxy=onenth -o name) || return
   if [[ $selector == *onenth.dev/proxy* || -z $nodes ]]; then
     _fail "Nodes may still need kube-proxy. Run 'migrate --all', and set migration.enabled=false."
     return
   fi
 
-  daemonset=$(_kubectl get daemonset kube-proxy --ignore-not-found -o name) || return
+  daemonset=$(_system_kubectl get daemonset kube-proxy --ignore-not-found -o name) || return
   if [[ -n $daemonset ]]; then
     _require_patched_kube_proxy || return
     objects=$(_export_kube_proxy configmap && echo --- && _export_kube_proxy daemonset) || return
-    printf '%s\n' "$objects" >"$file" && _kubectl delete daemonset kube-proxy || return
+    printf '%s\n' "$objects" >"$file" && _system_kubectl delete daemonset kube-proxy || return
   fi
 
-  mounts=$(_kubectl get daemonsets -o 'jsonpath={..volumes[*].configMap.name}') || return
+  mounts=$(_system_kubectl get daemonsets -o 'jsonpath={..volumes[*].configMap.name}') || return
   if [[ " $mounts " == *' kube-proxy '* ]]; then
     echo "Keeping the kube-proxy ConfigMap, because another DaemonSet mounts it."
   else
-    _kubectl delete configmap kube-proxy --ignore-not-found
+    _system_kubectl delete configmap kube-proxy --ignore-not-found
   fi
 }
 
@@ -102,7 +102,7 @@ pod_on() {
     || _fail "$node has no $daemonset pod"
 }
 
-_kubectl() {
+_system_kubectl() {
   kubectl --namespace kube-system "$@"
 }
 
@@ -113,7 +113,7 @@ _fail() {
 
 _require_patched_kube_proxy() {
   local affinity
-  affinity=$(_kubectl get daemonset kube-proxy -o 'jsonpath={.spec.template.spec.affinity}') || return
+  affinity=$(_system_kubectl get daemonset kube-proxy -o 'jsonpath={.spec.template.spec.affinity}') || return
   [[ $affinity == *onenth.dev/proxy* ]] \
     || _fail "kube-proxy would run next to onenth. Apply deploy/kube-proxy-patch.yaml," \
       "and make sure that no add-on manager reverts it."
@@ -123,7 +123,7 @@ _require_patched_kube_proxy() {
 # server sets, so that the result can be applied more than once.
 _export_kube_proxy() {
   local object
-  object=$(_kubectl get "$1" kube-proxy --ignore-not-found -o yaml) || return
+  object=$(_system_kubectl get "$1" kube-proxy --ignore-not-found -o yaml) || return
   [[ -z $object ]] || kubectl patch --local -f - -o yaml --type merge <<<"$object" \
     -p '{"metadata": {"uid": null, "resourceVersion": null, "creationTimestamp": null}, "status": null}'
 }
@@ -181,7 +181,7 @@ _migrate_node() (
   trap '_label "$node" kube-proxy; exit 1' HUP INT TERM
   _label "$node" onenth && wait_for_agent "$node" && return
   pod=$(pod_on "$node") \
-    && _kubectl logs "$pod" --all-containers --ignore-errors --tail=5 --request-timeout=5s >&2
+    && _system_kubectl logs "$pod" --all-containers --ignore-errors --tail=5 --request-timeout=5s >&2
   echo "$node: giving the node back to kube-proxy" >&2
   _hand_to_kube_proxy "$node" || _fail "$node: not back yet. Run 'roll_back $node'."
   return 1
@@ -278,7 +278,7 @@ _pods() {
   columns+=',READY:.status.conditions[?(@.type=="Ready")].status'
   columns+=',DELETED:.metadata.deletionTimestamp,REASONS:.status..state.*.reason'
   columns+=',IMAGE:.spec.containers[0].image,NAME:.metadata.name'
-  pods=$(_kubectl get pods "$@" --no-headers -o "custom-columns=$columns") || return
+  pods=$(_system_kubectl get pods "$@" --no-headers -o "custom-columns=$columns") || return
   awk -v fatal="$_CANNOT_START" 'NF && $1 != "<none>" {
     state = $2 == "True" ? "ready" : match($4, fatal) ? substr($4, RSTART, RLENGTH) : "unready"
     print $1, ($3 == "<none>" ? state : "terminating"), $5, $6
