@@ -178,7 +178,8 @@ _migrate_node() (
     return
   fi
 
-  trap '_label "$node" kube-proxy; exit 1' HUP INT TERM
+  # An interruption undoes a switch, but not a second look at a node that has already switched.
+  [[ $state == */onenth ]] || trap '_label "$node" kube-proxy; exit 1' HUP INT TERM
   _label "$node" onenth && wait_for_agent "$node" && return
   pod=$(pod_on "$node") \
     && _system_kubectl logs "$pod" --all-containers --ignore-errors --tail=5 --request-timeout=5s >&2

@@ -389,6 +389,15 @@ def test_an_interrupted_migration_gives_the_node_back(prepared: Reader, shell: s
     prepared.expect(KUBE_PROXY, KUBE_PROXY)
 
 
+def test_an_interrupted_migration_leaves_migrated_nodes_alone(migrated: Reader) -> None:
+    interrupt = 'kubectl() { [[ $* == *"get pods"* ]] && kill -INT 0; command kubectl "$@"; }'
+
+    status, _output = migrated.run(f"{interrupt}\n{next(migrated.commands(Section.MIGRATE_ALL))}")
+
+    assert status != 0
+    assert migrated.nodes.labels() == {CANARY: ONENTH, OTHER: ONENTH}
+
+
 def test_a_node_whose_kube_proxy_crashes_gets_onenth_back(migrated: Reader) -> None:
     crash(KUBE_PROXY, migrated.nodes)
 
