@@ -111,3 +111,15 @@ lookup of the namespace tells whether there is a cluster to ask.
   {{- end }}
 {{- end }}
 {{- end }}
+
+{{- /* Fail if observe mode would replace agents that serve some nodes. */ -}}
+{{- define "onenth.validateObserve" -}}
+{{- if .Values.observe }}
+  {{- $daemonSet := lookup "apps/v1" "DaemonSet" (include "onenth.namespace" .) "onenth" }}
+  {{- range dig "spec" "template" "spec" "containers" list $daemonSet }}
+    {{- if and (has "run" .args) (dig "status" "desiredNumberScheduled" 0 $daemonSet) }}
+      {{- fail "observe would replace the running agents with idle pods, and leave their nodes without a proxy: the kubectl plugin already works with the agents" }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}

@@ -3,6 +3,7 @@
 {{- include "onenth.validateKubeProxyConfig" . }}
 {{- include "onenth.validateImage" . }}
 {{- include "onenth.validateMigration" . }}
+{{- include "onenth.validateObserve" . }}
 {{- if and .Values.observe .Values.monitoring.enabled }}
 {{- fail "monitoring.enabled can't be combined with observe, because idle pods serve no metrics: set one of them to false" }}
 {{- end }}

@@ -320,6 +320,10 @@ def test_kube_proxy_is_not_removed_while_only_observe_mode_is_installed(prepared
     assert KUBE_PROXY in prepared.daemonsets()
 
 
+def test_observe_mode_refuses_to_replace_running_agents(installed: Reader) -> None:
+    assert "would replace the running agents" in installed.run(f"{SET} observe=true")[1]
+
+
 def test_a_rollback_refuses_to_start_without_kube_proxy(migrated: Reader) -> None:
     migrated.follow(Section.REMOVE_KUBE_PROXY)
 
