@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     metavar="PORT",
     default=DEFAULT_METRICS_PORT,
     show_default=True,
-    help="The port of kube-proxy's metricsBindAddress, for --keep-kube-proxy.",
+    help="The port of kube-proxy's metricsBindAddress.",
 )
 @click.option(
     "--timeout",
@@ -101,7 +101,8 @@ def cleanup(
         if not dry_run:
             raise Failure(problem, EXIT_RUNTIME_ERROR)
         print_notes(f"Note: {problem}")
-    if may_remove_active_rules and not (force or backend) and kube_proxy_is_running():
+    spares_kube_proxy = may_remove_active_rules and not (force or backend)
+    if spares_kube_proxy and kube_proxy_is_running(kube_proxy_metrics_port):
         print_notes("kube-proxy seems to be running, so its rules are kept unless you use --force")
         keep_kube_proxy = True
 

@@ -114,10 +114,11 @@ def _open_socket() -> socket.socket:
     return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
 
 
-def kube_proxy_is_running() -> bool:
+def kube_proxy_is_running(*custom_ports: int) -> bool:
     """Return whether a root process listens on a kube-proxy port while no agent is running.
 
-    The agent uses the same ports by default, so a listener alone doesn't imply kube-proxy.
+    This checks kube-proxy's default ports and ``custom_ports``. The agent uses the same ports by
+    default, so a listener alone doesn't imply kube-proxy.
     """
     root_ports = {listener.port for listener in list_listeners("tcp") if listener.uid == 0}
-    return not root_ports.isdisjoint(_KUBE_PROXY_PORTS) and not agent_is_running()
+    return not root_ports.isdisjoint(_KUBE_PROXY_PORTS + custom_ports) and not agent_is_running()

@@ -149,6 +149,15 @@ def test_kube_proxy_is_found_at_custom_addresses(host: Host) -> None:
     assert onenth_tables(host) == []
 
 
+def test_a_plain_cleanup_spares_a_kube_proxy_on_custom_ports(host: Host) -> None:
+    settings = {"metricsBindAddress": "127.0.0.1:9249", "healthzBindAddress": "0.0.0.0:9256"}
+    with kube_proxy(host, mode="nftables", settings=settings) as proxy:
+        proxy.launch()
+        host.namespace.call(wait_for_kube_proxy, 9249, DEADLINE, print)
+        run_onenth(host.namespace, "cleanup", "--kube-proxy-metrics-port=9249", check=True)
+        assert DNS in host.namespace.run(["nft", "list", "ruleset"]).stdout
+
+
 def test_reruns_keep_the_chains_that_kube_proxy_adopted(host: Host) -> None:
     host.agent(backend="legacy").start().stop()
     with kube_proxy(host, backend="legacy") as proxy:
