@@ -37,6 +37,7 @@ class Section(enum.Enum):
     MIGRATE_ALL = _REPLACE, "5. Migrate the remaining nodes"
     REMOVE_KUBE_PROXY = _REPLACE, "6. Remove kube-proxy"
     CHECK_MIGRATION = _REPLACE, "7. Check the result"
+    LABEL_ALL_NODES = _REPLACE, "If kube-proxy comes back"
     ROLL_BACK_CANARY = _ROLL_BACK, "One node"
     ROLL_BACK_ALL = _ROLL_BACK, "All nodes"
     CHECK_ROLLBACK = _ROLL_BACK, "2. Check the result"

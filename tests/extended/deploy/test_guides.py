@@ -520,6 +520,16 @@ def test_unsupported_nodes_keep_their_proxy_and_its_configuration(migrated: Read
     assert migrated.nodes.send("GET", f"{CONFIG_MAPS}/kube-proxy")["kind"] == "ConfigMap"
 
 
+def test_a_reinstalled_kube_proxy_can_be_removed_from_unlabeled_nodes(installed: Reader) -> None:
+    add_kube_proxy(installed.nodes)
+    until(lambda: all(KUBE_PROXY in proxy for proxy in installed.nodes.proxies().values()))
+
+    installed.follow(Section.LABEL_ALL_NODES, Section.PATCH_KUBE_PROXY, Section.REMOVE_KUBE_PROXY)
+
+    installed.expect(ONENTH, ONENTH)
+    assert installed.daemonsets() == [ONENTH]
+
+
 def test_uninstalling_the_chart_leaves_no_rules(installed: Reader) -> None:
     installed.follow(Section.CLEAN_UP_WITH_HELM)
 
