@@ -45,7 +45,9 @@ def test_page_shows_connection_distribution_and_explain_command(
             assert sorted(shares) == sorted(f"{count / 10:.1f}%" for count in answers.values())
 
             row.click()
-            expect(page.locator("pre")).to_have_text("kubectl onenth explain svc/page -n default --connect")
+            expect(page.locator("pre")).to_have_text(
+                "kubectl onenth explain svc/page -n default --connect"
+            )
             assert chromium.errors(page) == []
 
     with cluster.putting(service("page", VIP), endpoint_slice("page", *endpoints)):
