@@ -1013,7 +1013,12 @@ def ok_policy_allows_pod_cidr(scene: Scene) -> None:
     enforce_ingress(scene, CLIENT_IP)
 
 
-@healthy(FURTHER, f"web: {ALL_WORK}", client=f"ext {node_ip(2)}:30080", shows="[intended: external")
+@healthy(
+    FURTHER,
+    "externalTrafficPolicy is Local; otherwise connections pass",
+    client=f"ext {node_ip(2)}:30080",
+    shows="[intended: external",
+)
 def ok_external_local_node_port(scene: Scene) -> None:
     """With ``externalTrafficPolicy: Local``, the client uses a node that has an endpoint."""
     node_port(scene, externalTrafficPolicy="Local")

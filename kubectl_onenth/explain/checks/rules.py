@@ -92,10 +92,8 @@ def _check_intent(facts: Facts, destination: Destination) -> Iterator[Conclusion
         yield Conclusion(text, family=destination.family)
         return
 
-    # Nodes without an endpoint are supposed to drop external traffic. Don't mention that if a load
-    # balancer's health check avoids them, or if the user only asked about the Service as a whole.
-    is_about_service = facts.client.origin is None and facts.target.service
-    if not (destination.is_external and (port.service.has_health_check or is_about_service)):
+    # A load balancer's health check keeps clients away from the nodes that would drop them.
+    if not (destination.is_external and port.service.has_health_check):
         text = f"{failure_text(facts, destination, 'are dropped', lacking)}: {cause}"
         yield Conclusion(text, severity=Severity.NOTE)
 
