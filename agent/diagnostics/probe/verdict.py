@@ -197,7 +197,7 @@ class Judge:
         is_unrouted = passed and passed[-1].chain == "prerouting"
         if is_unrouted and (problem := self._routing_problem(passed[-1])):
             return problem
-        place = f"after the {passed[-1].chain} hook" if passed else "in its first hook"
+        place = f"after the {passed[-1].chain} hook" if passed else "before it was routed"
         if self._legacy_problem:
             return f"lost {place}, perhaps to a rule of iptables-legacy"
         return f"lost {place}, although no rule dropped it; check the routes"

@@ -137,7 +137,7 @@ def _notes(facts: Facts, failure: _Failure, results: Sequence[ProbeResult]) -> I
     first = results[0]
     fate, source, destination = first.fate, first.probe.source, first.probe.destination
     if fate.text not in failure.cause:
-        yield f"On {first.place}, the probe was {fate.text}."
+        yield f"The trace on {first.place}: {fate.text}."
     if fate.rule:
         yield f"The rule: {fate.rule}"
 
