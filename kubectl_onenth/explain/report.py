@@ -177,7 +177,12 @@ def _result_without_fault(facts: Facts, conclusions: Sequence[Conclusion]) -> st
         nodes = [name for name in nodes if evidence.reports[name].absence is None]
     if facts.client.node in nodes:
         return f"{success} on {facts.client.node}"
-    return f"{success} on {format_node_count(nodes, len(evidence.responses))}"
+
+    # A pod's connections are forwarded, so they meet other firewall rules than a node's own.
+    is_for_pods = not all(destination.is_external for destination in facts.destinations)
+    is_partial = facts.connect and facts.client.origin is None and is_for_pods
+    caveat = ", but no client pod was tested" if is_partial else ""
+    return f"{success} on {format_node_count(nodes, len(evidence.responses))}{caveat}"
 
 
 def _success(facts: Facts) -> str:
@@ -279,7 +284,7 @@ def _connection_sections(facts: Facts) -> Iterator[Section]:
         counts = Counter(attempt.connection.result.value for attempt in own)
         text = ", ".join(f"{count} {result}" for result, count in sorted(counts.items()))
         summaries.append((node, (text, any(attempt.connection.has_failed for attempt in own))))
-    yield Section(f"Direct connections to {endpoints}", _groups(summaries))
+    yield Section(f"Direct connections from nodes to {endpoints}", _groups(summaries))
 
 
 def list_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> list[str]:
@@ -291,7 +296,7 @@ def list_caveats(facts: Facts, conclusions: Sequence[Conclusion]) -> list[str]:
     caveats = [f"On {nodes_text(facts, note.nodes)}: {note.text}" for note in group_notes(skipped)]
     caveats += facts.caveats
     if facts.is_dns_only and not (facts.destinations or conclusions):
-        caveats.append("Specify a port (svc/NAME:PORT). An ExternalName also requires --connect.")
+        caveats.append("To test it, specify both a port (svc/NAME:PORT) and --connect.")
     if evidence.had_transient_failure:
         caveats.append("A failure did not recur, as is normal while pods start or stop.")
 

@@ -36,7 +36,7 @@ KUBELET = {"clusterDomain": "cluster.local", "clusterDNS": ["10.96.0.10"]}
 NODE_PORT: Object = {"type": "NodePort", "ports": [objects.port(name="http", node_port=30080)]}
 BALANCER: Object = {**NODE_PORT, "type": "LoadBalancer", "ingress": ["10.200.0.5"]}
 UP_TO_DATE = "the rules are up to date on all 2 nodes", 0
-CONNECTIONS_PASS = "connections pass on all 2 nodes", 0
+CONNECTIONS_PASS = "connections pass on all 2 nodes, but no client pod was tested", 0
 
 
 def server(number: int, namespace: str = "shop", **labels: str) -> Object:

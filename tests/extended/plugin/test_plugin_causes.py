@@ -138,7 +138,8 @@ def test_undeclared_target_port_is_not_noted_if_it_accepts_connections(
     others = (*web_objects(selector=SELECTOR), web_pod(1, {"containerPort": 9090}))
     cluster.reset(nodes(connecting(), connecting()), *others)
 
-    assert explain(cluster, "--connect")[0] == "shop/web: connections pass on all 2 nodes"
+    verdict = "shop/web: connections pass on all 2 nodes, but no client pod was tested"
+    assert explain(cluster, "--connect")[0] == verdict
 
 
 def test_target_port_is_not_blamed_if_only_one_pod_refuses_connections(
@@ -221,7 +222,7 @@ def test_connections_are_sampled_for_a_large_service_on_many_nodes(cluster: Exec
     pairs = requested_connections(cluster)
     assert len(set(pairs)) == len(pairs) <= 60
     assert len({endpoint for _, endpoint in pairs}) == 10
-    assert "Direct connections to 10 of 239 endpoints" in lines
+    assert "Direct connections from nodes to 10 of 239 endpoints" in lines
 
 
 @pytest.mark.parametrize(

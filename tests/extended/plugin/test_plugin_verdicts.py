@@ -20,6 +20,7 @@ from tests.support import objects
 from tests.support.fakes.inspected_node import DROPPED
 from tests.support.shop import (
     CONNECTING,
+    CONNECTIONS_PASS,
     FROM_CLIENT,
     KUBELET,
     UP_TO_DATE,
@@ -81,7 +82,7 @@ def test_failed_connection_is_reported_with_its_outgoing_interface(shop: Shop) -
 
 def test_verdict_covers_only_the_rules_for_udp(shop: Shop) -> None:
     udp = service(ports=[objects.port(name="stats", protocol="UDP")])
-    verdict = "the rules let connections pass on all 2 nodes"
+    verdict = "the rules let connections pass on all 2 nodes, but no client pod was tested"
     assert shop.explain("svc/web --connect", *udp) == (verdict, 0)
 
 
@@ -160,7 +161,7 @@ def test_dns_without_endpoints_is_only_a_note_if_pods_may_use_another_server(
 
 def test_dns_service_that_was_replaced_and_scaled_to_zero_is_not_mentioned(shop: Shop) -> None:
     shop.dns, shop.kubelet = dns_service()[:1], {"clusterDNS": ["169.254.169.254"]}
-    assert shop.explain("svc/web --connect", *service()) == ("connections pass on all 2 nodes", 0)
+    assert shop.explain("svc/web --connect", *service()) == CONNECTIONS_PASS
 
 
 @pytest.mark.parametrize(("server_ip", "status"), [("203.0.113.53", 1), ("127.0.0.1", 0)])

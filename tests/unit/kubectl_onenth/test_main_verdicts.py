@@ -31,7 +31,8 @@ def _shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
 
 
 def test_healthy_service_passes(shop: Shop) -> None:
-    assert shop.explain("svc/web --connect", *service()) == ("connections pass on all 2 nodes", 0)
+    verdict = "connections pass on all 2 nodes, but no client pod was tested"
+    assert shop.explain("svc/web --connect", *service()) == (verdict, 0)
 
 
 def test_pending_load_balancer_is_only_a_note(shop: Shop) -> None:
