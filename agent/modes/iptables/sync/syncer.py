@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 
 #: EMLINK, the error for too many nested jumps. The kernel may blame any of them, even a Service's.
 _TOO_DEEP = "Too many links"
+#: iptables-nft can't delete one of our jumps if it can't parse another program's rule above it.
+_UNPARSABLE = "Parsing nftables rule failed"
 
 
 class IptablesSyncer(FamilySyncer):
@@ -207,7 +209,7 @@ class IptablesSyncer(FamilySyncer):
         try:
             self._write_changes(services, view, outcome)
         except RestoreError as error:
-            if error.kind is not RestoreErrorKind.INPUT:
+            if error.kind is not RestoreErrorKind.INPUT and _UNPARSABLE not in error.stderr:
                 raise
             outcome.repair_error = error  # most likely, a jump's target has been deleted too
             outcome.full = True
@@ -236,13 +238,17 @@ class IptablesSyncer(FamilySyncer):
         if is_first:
             self._inherited_udp |= view.udp_destinations
 
-        # Each failure quarantines another Service, gives up the tree or raises, so this terminates.
+        # Each failure quarantines another Service, gives up on something or raises, so this ends.
         while True:
             plan = self.planner.plan(services, view)
             writer = self._writer(services, outcome)
             try:
                 self._restore(writer, plan.updates, outcome)
             except RestoreError as error:
+                if _UNPARSABLE in error.stderr and any(view.jumps.values()):
+                    self._update_view(view, writer)
+                    view.jumps = {chain: [] for chain in view.jumps}  # insert above the old ones
+                    continue
                 if error.kind not in {RestoreErrorKind.INPUT, RestoreErrorKind.TOO_SLOW}:
                     raise
                 self._update_view(view, writer)

@@ -70,6 +70,32 @@ def test_unknown_match_leaves_a_node_in_service_even_after_a_restart(
 
 
 @EVERY_BACKEND
+def test_jump_below_an_unknown_match_is_restored_once(
+    host: Host, agent: RunningAgent, backend: str
+) -> None:
+    """iptables-nft can't delete the remaining jumps in order to reinsert them all."""
+    jumps = agent.tables()["filter"]["FORWARD"]
+    restore(host.namespace, backend, "filter", f"-D FORWARD 2\n-I FORWARD {UNKNOWN_MATCH}")
+
+    until(lambda: agent.tables()["filter"]["FORWARD"][:4] == jumps, what=agent.recent_log)
+    repaired = agent.tables()
+    assert stays(lambda: agent.tables() == repaired, 3), agent.recent_log()
+    assert agent.logged("sync failed") == []
+
+
+@pytest.mark.parametrize("backend", ["nft"])
+def test_jumps_that_could_not_be_deleted_go_away_with_the_unknown_match(
+    host: Host, agent: RunningAgent
+) -> None:
+    intact = agent.tables()
+    restore(host.namespace, "nft", "filter", f"-D FORWARD 2\n-I FORWARD {UNKNOWN_MATCH}")
+    until(lambda: agent.tables()["filter"]["FORWARD"][0] != UNKNOWN_MATCH, what=agent.recent_log)
+    restore(host.namespace, "nft", "filter", f"-D FORWARD {UNKNOWN_MATCH}")
+
+    until(lambda: agent.tables() == intact, what=agent.recent_log)
+
+
+@EVERY_BACKEND
 def test_unknown_match_is_removed_from_our_own_chain(
     host: Host, agent: RunningAgent, backend: str
 ) -> None:
