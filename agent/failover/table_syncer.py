@@ -34,6 +34,7 @@ from agent.nft.chain import comment_of
 from agent.state.model import FailoverLevel
 from agent.sync.events import AuditFailed, FailoverChecked, FailoverSetsChecked
 from agent.sync.family_syncer import Drift
+from agent.sync.foreign_changes import CpuBudget
 from agent.sync.scheduler import RecoveryBackoff
 
 if TYPE_CHECKING:
@@ -134,6 +135,7 @@ class TableSyncer:
             {Feature.RAW_SOCKETS} if needs_raw_sockets and not has_raw_sockets else set()
         )
         self._needs_comparison = False  # notifications were lost
+        self._comparison_budget = CpuBudget(clock)
         self._drift: str | None = None
         self._overflows: Mapping[str, int] = {}
         self._full_until: dict[str, float] = {}  # set name -> when to stop reporting it as full
@@ -255,9 +257,10 @@ class TableSyncer:
             # The node's conntrack timeouts are copied into the table, and send no notifications.
             if self._kernel.timeouts() != self._timeouts:
                 self.invalidate("conntrack timeouts changed")
-            elif self._needs_comparison:
-                if self.find_drift():
-                    self.invalidate("table changed")
+            elif self._needs_comparison and self._comparison_budget.is_available():
+                with self._comparison_budget.spending():
+                    if self.find_drift():
+                        self.invalidate("table changed")
                 self._needs_comparison = False
 
     def _rule_drift(self) -> list[Drift]:

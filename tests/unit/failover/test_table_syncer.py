@@ -249,6 +249,20 @@ def test_intact_table_is_kept_while_notifications_keep_getting_lost(harness: Har
     assert len(harness.table.writes) == 1
 
 
+def test_comparisons_after_losses_stay_within_their_budget(harness: Harness) -> None:
+    """A comparison that takes 5 s may run every 200 s, which is 2.5% of a core."""
+
+    def read_slowly() -> set[Element]:
+        harness.clock.now += 5
+        return set(harness.table.present)
+
+    with mock.patch.object(harness.table, "elements", side_effect=read_slowly) as elements:
+        for _ in range(300):
+            harness.table.foreign.is_incomplete = True
+            harness.advance(1)
+    assert elements.call_count == 2
+
+
 def test_failed_element_update_rewrites_the_table_immediately(harness: Harness) -> None:
     harness.table.present = set()
     harness.put(A, B, ip="10.96.0.2")
