@@ -325,9 +325,10 @@ class TableSyncer:
         self._audit_at = now + self._audit_period
         self._backoff.record(now - self._started_at)
         if error:
-            self._write_at = now + backoff_delay(
+            delay = backoff_delay(
                 self._failures, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
             )
+            self._write_at = max(now + delay, self._backoff.next_at())
             self._failures += 1
 
     def _continue_writing(self) -> bool:

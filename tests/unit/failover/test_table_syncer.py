@@ -300,6 +300,19 @@ def test_rewrites_that_keep_being_interrupted_do_not_back_off(harness: Harness) 
     assert harness.is_complete()
 
 
+def test_rewrites_that_fail_to_fill_the_sets_wait_according_to_their_cost(harness: Harness) -> None:
+    """Each attempt takes 3 s, and is followed by a pause that is twice as long."""
+
+    def fail_slowly(**_: object) -> None:
+        harness.clock.now += 3
+        raise KernelError("out of memory")
+
+    with mock.patch.object(harness.table, "change", side_effect=fail_slowly):
+        harness.table.tamper()
+        harness.advance(40)
+    assert harness.table.writes[-1] - harness.table.writes[-2] == 9
+
+
 def test_failed_deletion_of_alternates_is_not_repeated_on_the_new_table(harness: Harness) -> None:
     failure = mock.Mock(side_effect=KernelError("out of memory"))
     with mock.patch.multiple(harness.table, delete_alternates=failure, delete=failure):
