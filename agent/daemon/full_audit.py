@@ -100,7 +100,7 @@ class FullAudit:
             lambda: iter([table.find_drift()]),
             lambda _: table.invalidate("table changed"),
             is_written=lambda: table.is_complete,
-            is_failing=lambda: table.is_failing or not family.is_synced,
+            is_failing=lambda: table.failures > 0 or not family.is_synced,
         )
 
         try:

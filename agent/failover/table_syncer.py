@@ -104,7 +104,7 @@ class TableSyncer:
 
     Attributes:
         is_intact: Whether the rules were written successfully, with no drift found since.
-        is_failing: Whether the last attempt to write the table failed.
+        failures: How many attempts to write the table have failed since nft last succeeded.
     """
 
     def __init__(
@@ -118,7 +118,8 @@ class TableSyncer:
         audit_period: float,
         has_raw_sockets: bool = True,
     ) -> None:
-        self.is_intact = self.is_failing = False
+        self.is_intact = False
+        self.failures = 0
         self._kernel = kernel
         self._level = level
         self._masquerade_bit = masquerade_bit
@@ -141,7 +142,6 @@ class TableSyncer:
         self._full_until: dict[str, float] = {}  # set name -> when to stop reporting it as full
         self._check_overflows_at = -math.inf
         self._backoff = RecoveryBackoff(clock)
-        self._failures = 0  # since nft last succeeded
         self._started_at = -math.inf  # when the last rewrite began
         self._write_at = self._check_at = self._audit_at = -math.inf
 
@@ -281,7 +281,7 @@ class TableSyncer:
         """Schedule a rewrite of the whole table. ``drift`` is the reason to log."""
         self._forget_table()
         self._drift = drift
-        if not self._failures:
+        if not self.failures:
             self._write_at = self._backoff.next_at()
 
     def _forget_table(self) -> None:
@@ -316,7 +316,6 @@ class TableSyncer:
                 self._kernel.delete()
             self._forget_table()
         self._is_writing = False
-        self.is_failing = error is not None
         limitation = None if error else "; ".join(sorted(each.value for each in self._missing))
         self._report(FailoverChecked(self._kernel.family, error, self._drift, limitation or None))
         self._drift = None
@@ -326,10 +325,10 @@ class TableSyncer:
         self._backoff.record(now - self._started_at)
         if error:
             delay = backoff_delay(
-                self._failures, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
+                self.failures, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
             )
             self._write_at = max(now + delay, self._backoff.next_at())
-            self._failures += 1
+            self.failures += 1
 
     def _continue_writing(self) -> bool:
         """Do the next step of writing the whole table. Return whether the table is complete."""
@@ -351,7 +350,7 @@ class TableSyncer:
                 return False
             self.is_intact = True
             self._has_unknown_alternates = False
-            self._failures = 0
+            self.failures = 0
             self._elements.fill_new_table()
         self._elements.write_pending()
         return not self._elements.has_pending
