@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from agent.errors import (
     HostError,
+    ParseError,
     ReadError,
     RestoreError,
     RestoreErrorKind,
@@ -40,6 +41,7 @@ from agent.modes.iptables.kernel.save_by_chain import (
 from agent.modes.iptables.rules.base_chains import CANARY_TABLES, JUMPS, KUBELET_JUMPS
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
 from agent.modes.iptables.sync.kernel_interface import TableUpdate
+from agent.modes.iptables.syntax.save_parser import logical_lines
 from agent.state.model import Family
 from agent.sync.foreign_changes import ForeignChanges
 from agent.sync.size_limit import BATCH_CHARS
@@ -242,7 +244,10 @@ class Iptables:
         if result.status == 0:
             # The output starts with a comment if the built-in chain was created by the nft command
             # with a nonstandard priority.
-            lines = [line for line in result.out.splitlines() if not line.startswith("#")]
+            try:
+                lines = [line for _, line in logical_lines(result.out) if not line.startswith("#")]
+            except ParseError as error:
+                raise ReadError(f"cannot parse chain {chain} of table {table}: {error}") from error
             head, *rules = lines or [""]
             if head.split()[:2] not in (["-P", chain], ["-N", chain]):
                 raise ReadError(

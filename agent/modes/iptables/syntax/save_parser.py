@@ -52,7 +52,7 @@ def stream_save(text: str, tables: SavedRules) -> Iterator[tuple[str, list[str]]
     """
     chains: dict[str, list[str]] | None = None  # the current table's chains; None between tables
     unfinished: tuple[str, list[str]] | None = None
-    for number, line in _lines(_encode_chain_names(text)):
+    for number, line in logical_lines(_encode_chain_names(text)):
         name, _, rule = line[3:].partition(" ") if line[:3] == "-A " else ("", "", "")
         if unfinished and unfinished[0] != name:
             yield unfinished
@@ -89,7 +89,7 @@ def _encode_chain_names(text: str) -> str:
     return text
 
 
-def _lines(text: str) -> Iterator[tuple[int, str]]:
+def logical_lines(text: str) -> Iterator[tuple[int, str]]:
     """Yield ``(line number, line)`` pairs. A newline in a quoted argument doesn't end the line."""
     number = 1
     position = 0

@@ -129,3 +129,15 @@ def test_setting_that_breaks_every_service_keeps_the_old_rules(host: Host, backe
     new.wait_logged("sync failed", family="IPv4")
 
     assert (new.tables(), new.get("/readyz").status) == (rules, 503)
+
+
+@EVERY_BACKEND
+def test_comment_that_quotes_our_jump_does_not_hide_its_deletion(
+    host: Host, agent: RunningAgent, backend: str
+) -> None:
+    [jump] = agent.tables()["nat"]["PREROUTING"]
+    comment = "was:\n-A PREROUTING -j KUBE-SERVICES\nuntil May"
+    iptables = [f"xtables-{backend}-multi", "iptables", "-w", "-t", "nat"]
+    host.namespace.run([*iptables, "-R", "PREROUTING", "1", "-m", "comment", "--comment", comment])
+
+    until(lambda: jump in agent.tables()["nat"]["PREROUTING"], what=agent.recent_log)
