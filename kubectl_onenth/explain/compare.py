@@ -51,6 +51,17 @@ def find_differences(
     return {key: difference for key, difference in differences.items() if any(difference)}
 
 
+def lasting_differences(
+    facts: Facts, reports: Mapping[str, NodeReport], earlier: Evidence
+) -> dict[tuple[str, Destination], Difference]:
+    """Like ``find_differences``, but keep only what ``earlier`` has too."""
+    differences = {}
+    for key, difference in find_differences(facts, reports).items():
+        if any(shared := difference.shared_with(earlier.differences.get(key, Difference()))):
+            differences[key] = shared
+    return differences
+
+
 def _difference(
     facts: Facts, node: ClusterNode, report: NodeReport, destination: Destination
 ) -> Difference:
@@ -97,11 +108,7 @@ def repeated_evidence(facts: Facts, first: Evidence, second: Evidence) -> Eviden
         findings = repeated_findings(earlier, report.findings)
         responses[name] = replace(report, findings=findings, probes=ProbeReport(skipped=skipped))
 
-    differences = {}
-    for key, difference in find_differences(facts, second.reports).items():
-        if any(shared := difference.shared_with(first.differences.get(key, Difference()))):
-            differences[key] = shared
-
+    differences = lasting_differences(facts, second.reports, first)
     dns_server = facts.dns.server if facts.dns else ""
 
     def is_current(target: ConnectTarget) -> bool:

@@ -15,7 +15,7 @@ from agent.text import abbreviate_list, truncate, unique
 from kubectl_onenth.explain import probe
 from kubectl_onenth.explain.checks import connections, dns, listeners, pods, probes, rules, service
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault
-from kubectl_onenth.explain.compare import repeated_evidence
+from kubectl_onenth.explain.compare import lasting_differences, repeated_evidence
 from kubectl_onenth.explain.read import ObjectReader
 from kubectl_onenth.explain.report import ExplainReport, explain_report
 from kubectl_onenth.reports.cluster_report import unchecked_nodes
@@ -58,6 +58,10 @@ def explain_target(agent_runner: AgentRunner, request: ExplainRequest) -> Explai
         facts = reader.read(addresses)
 
     first = probe.first_round(agent_runner, facts)
+    if first.differences:
+        # A short-lived pod can be in the rules in both rounds, but in neither read around them.
+        differences = lasting_differences(reader.read(addresses), first.reports, first)
+        first = dataclasses.replace(first, differences=differences)
     facts = dataclasses.replace(facts, evidence=first)
     if _needs_second_round(facts):
         second = probe.second_round(agent_runner, facts)

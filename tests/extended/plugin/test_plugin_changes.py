@@ -111,6 +111,18 @@ def test_out_of_sync_agent_is_reported_even_during_a_rollout(shop: Shop) -> None
     assert ("the rules have 10.64.1.9:8080, but the" in verdict, status) == (True, 1)
 
 
+def test_pod_that_lives_only_as_long_as_both_rounds_is_not_reported(shop: Shop) -> None:
+    """In back-to-back rollouts, the last pod of one is the first that the next one deletes."""
+    with_short_lived_pod = service(server(1), server(2), server(8))
+
+    def change(_node: str, request: NodeRequest) -> None:
+        shop.sync(*with_short_lived_pod)
+        shop.change(*(with_short_lived_pod if request.delay is None else service()))
+
+    shop.before_request = change
+    assert shop.explain("svc/web", *service()) == UP_TO_DATE
+
+
 def test_pods_that_come_and_go_between_api_reads_are_not_reported(shop: Shop) -> None:
     """The rules include short-lived pods that the plugin never sees in the API.
 
