@@ -92,6 +92,7 @@ def _fault(name: str, impair: Impairment, backends: tuple[str, ...] = ALL_BACKEN
             run.wait_until_restored_or_unhealthy()
             if damage[0].domain == FAILOVER:
                 run.settle_failover(or_degraded=True)
+        run.settle()
         run.settle_failover()
 
     return _recovery_fault(name, act, backends)

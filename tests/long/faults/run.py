@@ -362,13 +362,17 @@ class Run:
     def settle_failover(self, *, or_degraded: bool = False) -> None:
         """Wait until the failover table is as expected, and no endpoint is ejected.
 
-        With ``or_degraded``, a family's table may be wrong if the status shows an error for it.
+        With ``or_degraded``, a family's table may be wrong if the status shows an error for it, or
+        if damaged rules cut us off from the agent. For example, without the first rule of
+        KUBE-POSTROUTING, loopback traffic is masqueraded and then dropped.
 
         Raises:
             GuaranteeError: The timeout expired or the agent exited.
         """
 
         def find_differences() -> list[str]:
+            if or_degraded and not self.agent.get("/healthz").status and self.agent.running:
+                return []
             wanted = self.stage.oracle.expected_failover(self.settings, self.api)
             lines = []
             for family, expected in wanted.items():
