@@ -181,6 +181,7 @@ def check_paths(
     as a fault, or a failure beyond this node, which such a policy may have caused.
     """
     sample = tuple(endpoints[:MAX_ENDPOINTS])
+    local = _local_endpoints(target.endpoint for target in endpoints)
 
     def send(
         run: plan.Run, probes: list[Probe], delay: float | None
@@ -201,10 +202,14 @@ def check_paths(
         repeats = [result for result in results if result.has_failed]
         probes = run.second(results, repeats, [(source, target) for target in failed], addresses)
         report, second = send(run, probes, plan.repeat_delay(config.min_sync_period or 0))
-        results = plan.repeated(results, second, (target.endpoint for target in failed))
+        is_open = plan.can_connect_directly(
+            local=[each for each in connections if each.target.endpoint in local],
+            remote=[each for each in connections if each.target.endpoint not in local],
+        )
+        failed_endpoints = (target.endpoint for target in failed)
+        results = plan.repeated(results, second, failed_endpoints, ["local"] if is_open else [])
         connections = [c for c in report.connections if c.target in failed or not c.has_failed]
 
-    local = _local_endpoints(target.endpoint for target in endpoints)
     is_from_node = client == Source(Origin.NODE)
     failed = [connection.target for connection in connections if connection.has_failed]
     return Traffic(

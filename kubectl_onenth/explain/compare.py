@@ -13,7 +13,7 @@ from agent.diagnostics.probe.model import Origin, ProbeReport
 from agent.diagnostics.programmed import Absence
 from agent.nft.chain import MAX_COMMENT
 from agent.state.addresses import split_endpoint
-from agent.text import truncate
+from agent.text import group_by, truncate
 from kubectl_onenth.explain.evidence import Difference, Evidence
 
 if TYPE_CHECKING:
@@ -118,7 +118,14 @@ def repeated_evidence(facts: Facts, first: Evidence, second: Evidence) -> Eviden
     current = [
         r for r in second.probes if not r.is_direct or is_current(r.probe.destination.target)
     ]
-    open_nodes = {a.node for a in first.attempts if a.is_accepted and not a.is_from_own_node}
+    open_nodes = {
+        node
+        for node, tried in group_by(first.attempts, lambda attempt: attempt.node).items()
+        if plan.can_connect_directly(
+            local=[attempt.connection for attempt in tried if attempt.is_from_own_node],
+            remote=[attempt.connection for attempt in tried if not attempt.is_from_own_node],
+        )
+    }
     probes = plan.repeated(first.probes, current, failed, open_nodes)
 
     # If a node's own firewall stops its direct connections, they say nothing about the endpoints.

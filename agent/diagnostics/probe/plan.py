@@ -11,14 +11,21 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from agent.diagnostics.probe.model import RUN_MASK, Origin, Outcome, Probe, ProbeResult
+from agent.diagnostics.probe.model import (
+    RUN_MASK,
+    ConnectResult,
+    Origin,
+    Outcome,
+    Probe,
+    ProbeResult,
+)
 from agent.diagnostics.target import Destination
 from agent.text import abbreviate_list, group_by, unique
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 
-    from agent.diagnostics.probe.model import ProbeReport, Source
+    from agent.diagnostics.probe.model import Connection, ProbeReport, Source
     from agent.diagnostics.target import ConnectTarget
 
 T = TypeVar("T")
@@ -154,6 +161,14 @@ def _is_doubtful(result: ProbeResult) -> bool:
     return result.has_failed or result.fate.outcome is Outcome.FORWARDED
 
 
+def can_connect_directly(local: Sequence[Connection], remote: Sequence[Connection]) -> bool:
+    """Return whether a node's firewall allows connections that go straight to an endpoint.
+
+    A firewall may exempt the node's own endpoints, so those only count if no others were tried.
+    """
+    return any(connection.result is ConnectResult.ACCEPTED for connection in remote or local)
+
+
 def repeated(
     first: Sequence[ProbeResult],
     second: Sequence[ProbeResult],
@@ -163,7 +178,7 @@ def repeated(
     """Return the successes of both rounds, and the second round's failures that are repeats.
 
     ``failed_endpoints`` are those (``ip:port``) that a plain connection failed to reach in the
-    first round. ``open_nodes`` did reach others on other nodes, so they allow such connections.
+    first round. ``open_nodes`` are those for which ``can_connect_directly`` is true.
     """
     earlier: set[Hashable] = set(failed_endpoints)
     for _, subjects in _subjects(first, open_nodes):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.fakes.exec_cluster import ExecCluster
+from tests.support.fakes.exec_cluster import ExecCluster, pod
 from tests.support.fakes.inspected_node import DENIED, DROPPED
 from tests.support.shop import BALANCER, CONNECTING, Shop, policy, service
 
@@ -55,6 +55,15 @@ def test_firewall_fails(shop: Shop) -> None:
     shop.firewall = lambda *_: DROPPED
     verdict = "connections fail on all 2 nodes: dropped by filter FORWARD rule 1"
     assert shop.explain("svc/web --connect", *service()) == (verdict, 1)
+
+
+def test_a_rule_for_an_endpoint_that_no_probe_picked_fails_on_a_single_node(shop: Shop) -> None:
+    """The simulated endpoints take turns, so the first four probes miss the fifth."""
+    pods = [pod(f"web-{number}", "node-1", f"10.64.0.{number}") for number in range(1, 6)]
+    shop.connect = lambda _, endpoint: "no answer" if endpoint == "10.64.0.5:8080" else "accepted"
+    shop.firewall = lambda _, endpoint: DROPPED if endpoint == "10.64.0.5:8080" else None
+    verdict = "connections fail on node-1: dropped by filter FORWARD rule 1"
+    assert shop.explain("svc/web --connect --node node-1", *service(*pods)) == (verdict, 1)
 
 
 def test_denial_names_the_policy(shop: Shop) -> None:

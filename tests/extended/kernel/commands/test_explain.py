@@ -124,6 +124,18 @@ def test_a_reject_rule_for_one_endpoint_is_named(node: Node) -> None:
     assert "to 10.64.0.12:8080: rejected by filter OUTPUT rule 1\n" in output
 
 
+def test_a_reject_rule_is_named_even_if_no_probe_picks_its_endpoint(node: Node) -> None:
+    """A DNAT rule stands in for chance, which makes all four probes miss in one run of five."""
+    node.testbed.serve()
+    node.namespace.run(["iptables-nft", "-I", "OUTPUT", "-d", "10.64.0.12", "-j", "REJECT"])
+    miss = f"-t nat -I OUTPUT -d {VIPS[0]} -p tcp -j DNAT --to-destination 10.64.0.11:8080"
+    node.namespace.run(["iptables-nft", *miss.split()])
+
+    output = node.onenth("explain", WEB, "--connect", status=1).stdout
+
+    assert "to 10.64.0.12:8080: rejected by filter OUTPUT rule 1\n" in output
+
+
 def test_successful_result_says_what_was_not_checked(node: Node) -> None:
     node.testbed.serve()
 
