@@ -111,21 +111,24 @@ class Run:
         """
         budget = MAX_CLIENT_PROBES - sum(bool(result.probe.source.ip) for result in first)
         paths: list[Path] = []
+        optional: list[Path] = []
         for result in sorted(repeats, key=lambda each: not each.has_failed):
             source, destination = result.probe.source, result.probe.destination
             is_known = result.fate.endpoint in endpoints and source.origin is not Origin.OUTSIDE
             # A client's last probe takes the same path, unless the endpoint itself is suspect.
             is_suspect = any(target.endpoint == result.fate.endpoint for _, target in suspects)
-            if is_known and (budget > 1 or is_suspect or not source.ip):
+            goes_direct = is_known and (budget > 1 or is_suspect or not source.ip)
+            if goes_direct:
                 direct = Destination.direct(result.fate.endpoint, destination.protocol)
                 paths.append(Path(source, direct))
-            paths.append(Path(source, destination))
+            is_optional = goes_direct and not result.has_failed
+            (optional if is_optional else paths).append(Path(source, destination))
             if source.is_made_up and result.fate.outcome in {Outcome.STOPPED, Outcome.LOST}:
                 # Find out whether the firewall stops all outside clients or only some.
                 paths.append(Path(replace(source, is_neighbor=True), destination))
         paths += [Path(source, Destination.direct(*target)) for source, target in suspects]
 
-        paths = [path for path in paths if not path.stays_in_client]
+        paths = [path for path in paths + optional if not path.stays_in_client]
         as_client = [path for path in unique(paths) if path.source.ip][:budget]
         others = [path for path in unique(paths) if not path.source.ip][:MAX_DESTINATIONS]
         balanced = [

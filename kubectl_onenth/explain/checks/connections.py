@@ -32,6 +32,9 @@ def check(facts: Facts) -> Iterator[Conclusion]:
     # A policy that denies other nodes doesn't explain a failure from the endpoint's own node.
     denied = {result.fate.endpoint for result in evidence.probes if result.fate.is_policy}
     traced = {r.fate.endpoint for r in evidence.probes if r.fate.has_cause and not r.fate.is_policy}
+    if facts.client.origin is Origin.POD:
+        # Only the pod's own probes are reported, and there are too few to cover every endpoint.
+        traced &= {r.fate.endpoint for r in evidence.probes if r.probe.source.origin is Origin.POD}
     failures = (a for a in evidence.failed_attempts if a.connection.target.endpoint not in traced)
     for family, attempts in group_by(failures, lambda each: Family.of(each.endpoint.ip)).items():
         own = [attempt for attempt in attempts if attempt.is_from_own_node]

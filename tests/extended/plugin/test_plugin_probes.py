@@ -65,6 +65,26 @@ def test_a_port_that_no_probe_tested_is_named_if_a_policy_applies(shop: Shop) ->
     assert verdict.startswith("a NetworkPolicy may deny 10.96.0.1:82/tcp, which no probe tested")
 
 
+def test_an_unreachable_endpoint_is_named_if_the_pod_has_no_probe_left_for_it(shop: Shop) -> None:
+    """The pod's last probe goes to web-8, which only the node can't reach."""
+    lost = Fate(Outcome.LOST, "lost, because there is no route")
+
+    def firewall(probe: Probe, endpoint: str) -> Fate | None:
+        if endpoint.startswith("10.64.1.8:") and probe.source.origin is Origin.POD:
+            return Fate(Outcome.ACCEPTED, "accepted")
+        return lost if endpoint in unreachable else None
+
+    unreachable = "10.64.1.8:8080", "10.64.1.9:8080"
+    shop.connect = lambda node, to: (
+        "no answer" if node == "node-1" and to in unreachable else "accepted"
+    )
+    shop.firewall = firewall
+
+    verdict, _ = shop.explain(CONNECTING, *service(*map(server, (1, 2, 3, 8, 9)), ports=ports(2)))
+
+    assert verdict.startswith("pod web-9 is reachable from its own node, but not from node-1")
+
+
 def test_a_refusal_by_a_draining_local_endpoint_is_only_a_note(shop: Shop) -> None:
     old = server(1)
     old["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"

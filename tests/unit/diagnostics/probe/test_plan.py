@@ -45,6 +45,17 @@ def test_a_pods_last_probe_goes_to_the_endpoint_that_failed() -> None:
     assert probe.destination.target.endpoint == "10.64.1.1:8080"
 
 
+def test_an_endpoint_that_failed_comes_before_a_second_look_at_a_udp_service() -> None:
+    tcp, udp = plan.Run(1 << 16).first(paths(POD, 1) + paths(POD, 1, "udp"))
+    accepted = ProbeResult("a", tcp, Fate(Outcome.ACCEPTED, "accepted", ENDPOINTS[0]), "a")
+    forwarded = ProbeResult("a", udp, Fate(Outcome.FORWARDED, "sent out", ENDPOINTS[1]), "a")
+    suspects = [(POD, ConnectTarget(ENDPOINTS[2]))]
+
+    probes = plan.Run(2 << 16).second([accepted, forwarded], [forwarded], suspects, ENDPOINTS)
+
+    assert [probe.destination.target.endpoint for probe in probes] == ENDPOINTS[1:3]
+
+
 def test_a_node_probes_at_most_24_destinations_per_round() -> None:
     rounds = both_rounds(NODE, 1000)
     assert [len({probe.destination for probe in probes}) for probes in rounds] == [24, 24]
