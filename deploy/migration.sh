@@ -181,12 +181,18 @@ _migrate_node() (
   # An interruption undoes a switch, but not a second look at a node that has already switched.
   [[ $state == */onenth ]] || trap '_label "$node" kube-proxy; exit 1' HUP INT TERM
   _label "$node" onenth && wait_for_agent "$node" && return
-  pod=$(pod_on "$node") \
-    && _system_kubectl logs "$pod" --all-containers --ignore-errors --tail=5 --request-timeout=5s >&2
+  pod=$(pod_on "$node") && _last_output "$pod" >&2
   echo "$node: giving the node back to kube-proxy" >&2
   _hand_to_kube_proxy "$node" || _fail "$node: not back yet. Run 'roll_back $node'."
   return 1
 )
+
+# Prefers a crashed container's termination message, because a restart leaves its log empty.
+_last_output() {
+  _system_kubectl get "$1" -o 'jsonpath={.status..terminated.message}' --request-timeout=5s \
+    | tail -n 5 | grep . \
+    || _system_kubectl logs "$1" --all-containers --ignore-errors --tail=5 --request-timeout=5s
+}
 
 # A node that is down gets the label too, so that it leaves a broken agent as soon as it returns.
 _roll_back_node() {
