@@ -80,6 +80,7 @@ class Evidence:
         at_localhost: Maps ``(pod name, port)`` to whether the pod listens on localhost, for the
             ports that could be checked with a port-forward.
         had_transient_failure: Whether something failed in only one of the rounds.
+        initial_endpoints: The endpoints (``ip:port``) that existed before the first round.
     """
 
     responses: Mapping[str, NodeReport | NoResponse] = dataclasses.field(default_factory=dict)
@@ -92,6 +93,7 @@ class Evidence:
     pod_ports: Mapping[ConnectTarget, Connection] = dataclasses.field(default_factory=dict)
     at_localhost: Mapping[tuple[str, int], bool] = dataclasses.field(default_factory=dict)
     had_transient_failure: bool = False
+    initial_endpoints: frozenset[str] = frozenset()
 
     @functools.cached_property
     def reports(self) -> dict[str, NodeReport]:

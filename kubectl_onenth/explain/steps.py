@@ -65,8 +65,11 @@ def explain_target(agent_runner: AgentRunner, request: ExplainRequest) -> Explai
     facts = dataclasses.replace(facts, evidence=first)
     if _needs_second_round(facts):
         second = probe.second_round(agent_runner, facts)
+        initial = frozenset(target.endpoint for target in facts.known_endpoints)
         facts = reader.read(addresses)
-        facts = dataclasses.replace(facts, evidence=repeated_evidence(facts, first, second))
+        evidence = repeated_evidence(facts, first, second)
+        evidence = dataclasses.replace(evidence, initial_endpoints=initial)
+        facts = dataclasses.replace(facts, evidence=evidence)
     return explain_report(facts, run_checks(facts))
 
 

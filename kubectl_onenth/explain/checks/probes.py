@@ -111,6 +111,8 @@ def _judge_unknown_endpoint(
     if result.is_direct or destination.is_on_node:
         is_doubtful = not is_client and facts.unknown_policies
         return f"{symptom} {address}", Severity.NOTE if is_doubtful else Severity.FAULT
+    if address in facts.evidence.initial_endpoints:
+        return f"{symptom} the pods", Severity.FAULT  # it was only removed during this run
     return f"the rules send them to {address}, which is no longer an endpoint", Severity.FAULT
 
 

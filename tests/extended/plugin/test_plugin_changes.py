@@ -222,3 +222,14 @@ def test_pause_before_the_second_round_follows_min_sync_period_within_limits(
     shop.before_request = lambda *_: shop.sync(*ROLLED_OUT)
     shop.explain("svc/web --node=node-1", *service())
     assert [request.delay for _, request in shop.requests] == [None, seconds]
+
+
+def test_the_rules_are_not_blamed_if_the_refusing_pods_are_replaced_at_the_end(shop: Shop) -> None:
+    def replace_pods(_node: str, request: NodeRequest) -> None:
+        if request.delay is not None:
+            shop.change(*service(server(3)))
+
+    shop.connect = lambda *_: "refused"
+    shop.before_request = replace_pods
+    verdict = "connections fail on all 2 nodes: refused by the pods"
+    assert shop.explain("svc/web --connect", *service()) == (verdict, 1)
