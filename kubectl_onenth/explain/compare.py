@@ -99,7 +99,7 @@ def repeated_evidence(facts: Facts, first: Evidence, second: Evidence) -> Eviden
 
     ``facts`` were read after the second round. An endpoint that they no longer have can't be
     expected to answer a direct connection. But a probe that the rules sent to it still counts,
-    since it shows that those rules are stale.
+    since it shows that those rules are stale, or that the endpoint failed before it was removed.
     """
     responses = dict(first.responses) | dict(second.responses)
     for name, report in second.reports.items():

@@ -111,7 +111,7 @@ class Run:
         """
         budget = MAX_CLIENT_PROBES - sum(bool(result.probe.source.ip) for result in first)
         paths: list[Path] = []
-        optional: list[Path] = []
+        optional: list[Path] = []  # sent only if the suspects leave room
         for result in sorted(repeats, key=lambda each: not each.has_failed):
             source, destination = result.probe.source, result.probe.destination
             is_known = result.fate.endpoint in endpoints and source.origin is not Origin.OUTSIDE
