@@ -25,7 +25,6 @@ import contextlib
 import math
 from typing import TYPE_CHECKING, Protocol
 
-from agent.backoff import backoff_delay
 from agent.errors import KernelError, ReadError, as_read_error
 from agent.failover import rules
 from agent.failover.element_syncer import ElementKernel, ElementSyncer
@@ -50,9 +49,6 @@ _POLL_SECONDS = 0.25
 #: How often to check for set overflows, and how long a set is reported as full after one.
 _OVERFLOW_CHECK_SECONDS = 5.0
 _FULL_SECONDS = 60.0
-#: Bounds of the delay after a failed rewrite, which doubles each time that nft fails.
-_MIN_BACKOFF_SECONDS = 0.5
-_MAX_BACKOFF_SECONDS = 60.0
 
 
 class TableKernel(ElementKernel, Protocol):
@@ -324,11 +320,9 @@ class TableSyncer:
         self._audit_at = now + self._audit_period
         self._backoff.record(now - self._started_at)
         if error:
-            delay = backoff_delay(
-                self.failures, initial=_MIN_BACKOFF_SECONDS, maximum=_MAX_BACKOFF_SECONDS
-            )
-            self._write_at = max(now + delay, self._backoff.next_at())
             self.failures += 1
+            delay = min(self.failures, self._audit_period)  # a second more after each failure
+            self._write_at = max(now + delay, self._backoff.next_at())
 
     def _continue_writing(self) -> bool:
         """Do the next step of writing the whole table. Return whether the table is complete."""

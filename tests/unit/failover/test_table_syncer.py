@@ -272,14 +272,14 @@ def test_failed_element_update_rewrites_the_table_immediately(harness: Harness) 
 def test_failures_are_reported_and_retried_with_backoff() -> None:
     harness = Harness()
     harness.table.error = "no nft"
-    for _ in range(200):
+    for _ in range(530):
         harness.put(A, B)
         harness.advance(1)
     delays = [after - before for before, after in itertools.pairwise(harness.table.writes)]
-    assert delays == [0.5, 1, 2, 4, 8, 16, 32, 60, 60]
+    assert delays == [*range(1, 30), 30, 30, 30]
     assert set(harness.events) == {FailoverChecked(Family.V4, error="no nft")}
     harness.table.error = ""
-    harness.advance(60)
+    harness.advance(30)
     assert harness.is_complete()
     assert harness.events[-1] == FailoverChecked(Family.V4)
 
