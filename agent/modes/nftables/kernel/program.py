@@ -23,13 +23,8 @@ from agent.kernel.nftables_sets import NftSet
 from agent.kernel.subprocess_runner import is_transient
 from agent.modes.interface import Capabilities
 from agent.modes.nftables.kernel import calico
-from agent.modes.nftables.rules.chains import (
-    NODE_PORTS,
-    SERVICES,
-    TABLE,
-    EntryChain,
-)
-from agent.modes.nftables.rules.table_content import DesiredTable
+from agent.modes.nftables.rules.chains import NODE_PORTS, SERVICES, TABLE
+from agent.modes.nftables.rules.table_content import probe_commands
 from agent.modes.nftables.sync.kernel_interface import ExistingTable
 from agent.nft.runner import NftRunner
 from agent.state.addresses import canonical_addresses
@@ -66,7 +61,7 @@ def probe(runner: Runner) -> Capabilities:
     missing: dict[Family, str] = {}
     for family in Family:
         try:
-            commands = _probe_commands(NodeConfig(family, ""))
+            commands = probe_commands(NodeConfig(family, ""))
             nft.write(commands, table=f"{family.nft_name} {TABLE}", check=True)
         except RestoreError as error:
             if is_transient(error):
@@ -83,17 +78,6 @@ def probe(runner: Runner) -> Capabilities:
     families = [family.value for family in Family if family not in missing]
     logs.get().info("nftables", version=version, path=str(nft.program), families=families)
     return Capabilities(version=version, description=version, missing=missing)
-
-
-def _probe_commands(node: NodeConfig) -> str:
-    """Return nft commands for a table with no Services, plus a sample load-balancing chain."""
-    chain = EntryChain("local", "tcp", node_port=False, endpoints=2, local_endpoints=1)
-    name = f"{node.family.nft_name} {TABLE} {chain.name}"
-    rules = "".join(f"add rule {name} {rule}\n" for rule in chain.rules(node))
-    commands = f"{DesiredTable(node).full_sync_commands()}add chain {name}\n{rules}"
-    # Use a different table name. An existing table may have conflicting declarations, which would
-    # fail the check even though the first sync would replace them.
-    return commands.replace(f" {TABLE}", f" {TABLE}-probe")
 
 
 class Nft:
@@ -118,10 +102,6 @@ class Nft:
     def check(self, commands: str) -> None:
         """Have the kernel validate a script without applying it. Raises RestoreError on failure."""
         self._nft.write(commands, table=self._table, check=True)
-
-    def check_config(self, node: NodeConfig) -> None:
-        """Dry-run the rules that ``node`` needs for an ordinary Service, or raise RestoreError."""
-        self.check(_probe_commands(node))
 
     def existing(self) -> ExistingTable:
         """Return the names of the table's chains, sets and maps, read over netlink."""

@@ -375,3 +375,14 @@ class Commands:
     def delete_sets(self, names: Iterable[str]) -> None:
         """Delete sets and maps, which no rule may still refer to."""
         self._lines += [f"delete set {self.table} {name}" for name in sorted(names)]
+
+
+def probe_commands(node: NodeConfig) -> str:
+    """Return nft commands for a table with no Services, plus a sample load-balancing chain."""
+    chain = EntryChain("local", "tcp", node_port=False, endpoints=2, local_endpoints=1)
+    name = f"{node.family.nft_name} {TABLE} {chain.name}"
+    rules = "".join(f"add rule {name} {rule}\n" for rule in chain.rules(node))
+    commands = f"{DesiredTable(node).full_sync_commands()}add chain {name}\n{rules}"
+    # Use a different table name. An existing table may have conflicting declarations, which would
+    # fail the check even though the first sync would replace them.
+    return commands.replace(f" {TABLE}", f" {TABLE}-probe")

@@ -8,7 +8,6 @@ if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Set as AbstractSet
 
-    from agent.state.model import NodeConfig
     from agent.sync.foreign_changes import ForeignChanges
 
 
@@ -30,9 +29,6 @@ class NftablesKernel(Protocol):
 
     def check(self, commands: str) -> None:
         """Dry-run an nft(8) script, raising ``RestoreError`` if it would be rejected."""
-
-    def check_config(self, node: NodeConfig) -> None:
-        """Dry-run the rules that ``node`` needs for an ordinary Service."""
 
     def existing(self) -> ExistingTable:
         """Return the names of the table's chains, sets and maps, without reading their contents."""

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.modes.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE, TABLE
+from agent.modes.nftables.rules.table_content import probe_commands
 from agent.modes.nftables.sync.audit import find_drift
 from agent.modes.nftables.sync.steps import Step, StepPlanner, listed_content, skeleton
 from agent.sync.family_syncer import Drift, FamilySyncer, Measure, RuleStatistics, SyncResult
@@ -162,7 +163,7 @@ class NftablesSyncer(FamilySyncer):
         # just picked when the Services were compiled.
         if self._is_first_sync:
             # A bad setting would otherwise quarantine every Service, and so delete working rules.
-            self._kernel.check_config(self.node)
+            self._kernel.check(probe_commands(self.node))
         else:
             self.rules.restart_round_robins(store)
 

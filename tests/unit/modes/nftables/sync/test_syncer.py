@@ -66,9 +66,6 @@ class FakeNft:
         if self.rejected and self.rejected in commands:
             raise RestoreError("rejected", self.kind, line=None, stderr="Error: Numerical result")
 
-    def check_config(self, node: NodeConfig) -> None:
-        """Succeed. Bad settings are only tested with the real nft."""
-
     def existing(self) -> ExistingTable:
         return ExistingTable({"translate", "old-chain"}, {"services", "old-set"})
 
