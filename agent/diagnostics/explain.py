@@ -25,6 +25,7 @@ from agent.diagnostics.probe.model import (
 )
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind, matching_ports
+from agent.diagnostics.top.failover import ejected_endpoints
 from agent.diagnostics.top.reader import detect_reader
 from agent.errors import InspectionError
 from agent.kernel.interface_addresses import list_node_addresses, pod_interfaces
@@ -132,8 +133,7 @@ def explain_target(
         raise _no_rules(target, reader)
 
     request = NodeRequest(destinations=tuple(destinations), clients=(source,) if source else ())
-    report = add_rules(NodeReport(), request, config, reader)
-    findings = report.findings
+    findings = add_rules(NodeReport(), request, config, reader).findings
     traffic = None
     if connect:
         paths = [plan.Path(source or Source.default(each), each) for each in destinations]
@@ -141,14 +141,15 @@ def explain_target(
         if not any(connection.has_failed for connection in traffic.connections):
             findings = tuple(f for f in findings if not f.example_route)  # the default route works
 
-    # Look again, in case a route is only missing briefly, or the probes got a node ejected.
-    if findings or (traffic and any(each.has_failed for each in traffic.connections)):
-        delay = plan.repeat_delay(config.min_sync_period or 0) if findings else 0
+    if findings:  # look again, in case a route is only missing briefly
+        delay = plan.repeat_delay(config.min_sync_period or 0)
         report = inspect_node(replace(request, delay=delay), config, runner)
         findings = repeated_findings(findings, report.findings)
 
-    addresses = unique(rule.address for port in ports for rule in port.destinations)
-    ejected = [ip for address in addresses for ip in report.ejected.get(address, ())]
+    # Read the ejections last, because probes can get a dead node ejected.
+    by_address = {family: ejected_endpoints(family) for family in {port.family for port in ports}}
+    addresses = unique((port.family, rule.address) for port in ports for rule in port.destinations)
+    ejected = [ip for family, address in addresses for ip in by_address[family].get(address, ())]
     where = reader.value if isinstance(reader, Absence) else reader.where
     return Explanation(where, ports, ejected, findings, traffic)
 
