@@ -14,7 +14,7 @@ import agent.daemon.agent
 import agent.modes.iptables.mode
 from agent.cli.main import main
 from agent.cluster import api_source, node_directory
-from agent.failover import element_syncer, node_detector, table_syncer
+from agent.failover import element_syncer, node_detector
 from agent.failover.kernel import writer as failover_writer
 from agent.modes.iptables.kernel import backend_choice, iptables, legacy_chains
 from agent.nft import runner as nft_runner
@@ -54,7 +54,6 @@ def shorten_timeouts() -> None:
         (legacy_chains, "_TIMEOUT_SECONDS", TOOL_TIMEOUT),
         (quarantine, "INITIAL_BACKOFF_SECONDS", 1.0),
         (failover_writer, "TIMEOUT", TOOL_TIMEOUT),
-        (table_syncer, "_MAX_BACKOFF_SECONDS", 1.0),
         (element_syncer, "HOLD_SECONDS", 1),
         (node_directory, "_MAX_BACKOFF_SECONDS", 1.0),
         (node_detector, "_MAX_UNANSWERED_INTERVAL_SECONDS", 1.0),
