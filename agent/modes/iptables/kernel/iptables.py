@@ -185,7 +185,7 @@ class Iptables:
         """Like ``save``, but leave out the chains other than ``chains`` if that is faster."""
         if self.tool.backend is Backend.LEGACY:
             return self.save(table)
-        return self._list(table, nftables_netlink.existing_chains(self.family, table, chains))
+        return self._list(table, chains)
 
     def _list(self, table: str, chains: Collection[str]) -> str:
         return save_chains(

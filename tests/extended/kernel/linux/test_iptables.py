@@ -67,6 +67,17 @@ def test_restored_rules_are_read_back(iptables: Iptables, namespace: Namespace) 
     assert sorted(lines) == [rule, ":ONE - [0:0]", ":TWO - [0:0]"]
 
 
+@pytest.mark.parametrize("missing", ["A", "C", "E", "ACE"])
+def test_missing_chains_are_left_out_of_a_selection(namespace: Namespace, missing: str) -> None:
+    """iptables-restore exits at a missing chain, whether it is first, in the middle or last."""
+    iptables = Iptables(installed_tool(Backend.NFT), Family.V4, runner=NamespaceRunner(namespace))
+    iptables.restore("*nat\n:B - [0:0]\n:D - [0:0]\n-A B -j D\nCOMMIT\n")
+
+    saved = namespace.call(iptables.save_chains, "nat", ["B", "D", *missing])
+
+    assert saved == "*nat\n:B - [0:0]\n-A B -j D\n:D - [0:0]\nCOMMIT\n"
+
+
 @pytest.mark.parametrize(
     "rule",
     # iptables-nft has two ways to fail: it calls the chain incompatible, or can't parse the rule.
