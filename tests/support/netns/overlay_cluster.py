@@ -296,6 +296,8 @@ def _add_pod_filters(stack: contextlib.ExitStack, pod: Namespace, filters: dict[
         kind = "nat" if hook == "prerouting" else "filter"
         chain = f"type {kind} hook {hook} priority 0; ct state established,related accept; {rules};"
         pod.run(["nft", "-f", "-"], stdin=f"table ip engine {{ chain {hook} {{ {chain} }}; }}\n")
+        # A leftover entry would let a later scene's client in as an established connection.
+        stack.callback(pod.call, _flush_conntrack)
         stack.callback(pod.run, ["nft", "flush ruleset"])
 
 
