@@ -114,6 +114,11 @@ class Endpoint:
         )
         self.namespace.run(["nft", "--file", "-"], stdin=commands)
 
+    def block(self, client: tuple[str, int]) -> None:
+        """Replace the firewall with one that drops the TCP packets from one IP and port."""
+        ip, port = client
+        self.filter(f"{'ip6' if ':' in ip else 'ip'} saddr {ip} tcp sport {port} drop")
+
     def die(self) -> None:
         """Drop all packets to and from the endpoint."""
         self.filter("drop", replies="drop")

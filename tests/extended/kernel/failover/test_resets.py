@@ -229,7 +229,7 @@ def direct_replies_do_not_prevent_a_reset(cluster: FailoverCluster, family: int)
     service = cluster.service([reused])
     with cluster.connect(service, 1) as old:
         old.wait()
-        reused.filter(f"tcp sport {old.sockets[0].getsockname()[1]} drop")
+        reused.block(old.sockets[0].getsockname()[:2])
         cluster.set_endpoints(service, [successor])
         old.expect(old.sockets, ask=True)
 
@@ -319,7 +319,7 @@ def reply_to_any_client_prevents_a_reset(cluster: FailoverCluster, family: int) 
     service = cluster.service([live])
     with cluster.connect(service, 1) as blocked, cluster.connect(service, 1) as served:
         blocked.wait(), served.wait()
-        live.filter(f"tcp sport {blocked.sockets[0].getsockname()[1]} drop")
+        live.block(blocked.sockets[0].getsockname()[:2])
         cluster.set_endpoints(service, [successor])
 
         dead, replacement = cluster.endpoints(2)
@@ -360,7 +360,7 @@ def server_that_has_stopped_reading_keeps_its_connection(
 
         blocked = stack.enter_context(cluster.connect(service, 1, "host cluster-ip"))
         accepted = stack.enter_context(live.listener.accept()[0])
-        live.filter(f"tcp sport {accepted.getpeername()[1]} drop")
+        live.block(accepted.getpeername()[:2])
         cluster.set_endpoints(service, cluster.endpoints(1, family))
         assert blocked.wait() == {RESET: 1}
 
