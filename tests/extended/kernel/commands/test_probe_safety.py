@@ -11,7 +11,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -61,6 +61,12 @@ def run_with(node: Node, prefix: Sequence[str], *arguments: str) -> tuple[str, i
 
 def scratch_interfaces(node: Node) -> list[str]:
     return [name for _, name in node.namespace.call(socket.if_nameindex) if "onenth" in name]
+
+
+def is_api_change(line: dict[str, Any]) -> bool:
+    """Return whether a log line reports a sync whose only cause was a change of API objects."""
+    causes = ("Service changed", "EndpointSlice changed")
+    return line["event"] == "synced" and all(why.startswith(causes) for why in line["why"])
 
 
 @contextlib.contextmanager
@@ -270,13 +276,14 @@ def test_probes_disturb_neither_real_connections_nor_the_agent(backend: str) -> 
             objects.service("web", VIPS[0], type="NodePort", ports=ports),
             objects.endpoint_slice("web", *(pod.ips[0] for pod in pods)),
         )
-        log = cluster.agent.logs()
+        before = len(cluster.agent.logs())
 
         with no_connection_fails(cluster.testbed, (VIPS[0], 80), (NODE_IPS[0], 30080)):
             for source in ("node", "outside", CLIENT) * 2:
                 run_onenth(cluster.testbed.node, *EXPLAIN, f"--from={source}", check=True)
 
-        assert cluster.agent.logs() == log
+        # A sync is logged after its rules are visible, so the setup's last one may show up here.
+        assert [line for line in cluster.agent.logs()[before:] if not is_api_change(line)] == []
 
 
 def test_one_broken_endpoint_of_ten_is_named_every_time(tmp_path: Path) -> None:
