@@ -43,6 +43,11 @@ if TYPE_CHECKING:
     from agent.state.store import ServiceRecord, Store
     from agent.sync.drift import Drift
 
+#: To delete a rule, iptables-nft reads every chain in its input, and starts over whenever another
+#: program commits. Beyond these sizes that may never end, so the old stamp is deleted separately.
+_MAX_READ_CHAINS = 50
+_MAX_READ_CHARS = 50_000
+
 
 class IptablesSyncer(FamilySyncer):
     """Programs one IP family's iptables rules, and checks them for drift.
@@ -152,12 +157,41 @@ class IptablesSyncer(FamilySyncer):
         self._changed_services = set()
 
     def _commit(self, result: SyncResult, updates: Sequence[TableUpdate]) -> None:
-        """Apply updates to one table in a single transaction."""
+        """Apply updates to one table atomically."""
         update = self._starting_points.apply(TableUpdate.join(updates), self._doubtful)
         table = update.table
         size = update.size
-        stamp = self._replace_stamp(update) if table == "nat" else self._audit.stamp
+        if table == "nat":
+            self._restore_with_stamp(result, update)
+        else:
+            self._restore(result, update)
+        result.lines[table] = result.lines.get(table, 0) + size
 
+        # If a later transaction fails, the Services in this one needn't be written again.
+        for name, rules in update.chains.items():
+            if rules and self._doubtful.get((table, name)):
+                del self._doubtful[table, name]
+
+    def _restore_with_stamp(self, result: SyncResult, update: TableUpdate) -> None:
+        """Apply ``update`` with a new write stamp. Delete the old one, and fail if it's gone."""
+        stamp = f'-m comment --comment "onenth write {secrets.token_hex(8)}"'
+        add, delete = f"-A {CANARY} {stamp}", f"-D {CANARY} {self._audit.stamp}"
+        is_large = len(update.chains) > _MAX_READ_CHAINS or update.characters > _MAX_READ_CHARS
+        update.chains.pop(CANARY, None)
+
+        if not self._audit.stamp:
+            update.chains[CANARY] = [stamp]
+            self._restore(result, update)
+        elif is_large and not self._kernel.is_legacy:
+            update.lines.append(add)
+            self._restore(result, update)
+            self._restore(result, TableUpdate("nat", lines=[delete]))
+        else:
+            update.lines += [delete, add]
+            self._restore(result, update)
+        self._audit.stamp = stamp
+
+    def _restore(self, result: SyncResult, update: TableUpdate) -> None:
         text = update.text()
         result.transactions += 1
         try:
@@ -168,23 +202,6 @@ class IptablesSyncer(FamilySyncer):
                 message = "another program has flushed the nat table or restored a saved copy"
                 raise RestoreError(message, RestoreErrorKind.BUSY) from error
             raise
-        self._audit.stamp = stamp
-        result.lines[table] = result.lines.get(table, 0) + size
-
-        # If a later transaction fails, the Services in this one needn't be written again.
-        for name, rules in update.chains.items():
-            if rules and self._doubtful.get((table, name)):
-                del self._doubtful[table, name]
-
-    def _replace_stamp(self, update: TableUpdate) -> str:
-        """Add a new write stamp to ``update``, which then fails unless the old one is there."""
-        stamp = f'-m comment --comment "onenth write {secrets.token_hex(8)}"'
-        if self._audit.stamp:
-            update.chains.pop(CANARY, None)
-            update.lines += [f"-D {CANARY} {self._audit.stamp}", f"-A {CANARY} {stamp}"]
-        else:
-            update.chains[CANARY] = [stamp]
-        return stamp
 
     def _delete_if_possible(self, chains: Sequence[ChainId], result: SyncResult) -> None:
         """Delete chains. Those that another program jumps to are emptied, and retried later."""

@@ -86,6 +86,50 @@ def test_a_flush_between_two_batches_fails_the_sync_and_quarantines_no_service()
     assert node.broken() == set()
 
 
+@pytest.mark.parametrize(("services", "ips"), [(COUNT, 0), (1, 500)], ids=["many", "long"])
+def test_a_transaction_with_many_or_long_chains_deletes_no_rule(services: int, ips: int) -> None:
+    """iptables-nft would read them first, which may never end beside a busy program."""
+    node = IptablesNode()
+    node.sync()
+    node.kernel.inputs.clear()
+    external = [f"100.64.{n // 250}.{n % 250}" for n in range(ips)]
+    for number in range(1, services + 1):
+        node.put(f"s{number}", number, f"10.0.0.{number}", externalIPs=external)
+    node.sync()
+
+    (large,) = [text for text in node.kernel.inputs if ":KUBE-SEP-" in text]
+    assert "\n-D " not in large
+
+
+def test_a_flush_just_before_a_large_transaction_fails_the_sync() -> None:
+    node = IptablesNode()
+    node.sync()
+    for number in range(1, COUNT + 1):
+        node.put(f"s{number}", number, f"10.0.0.{number}")
+    node.kernel.flush("nat")
+
+    with pytest.raises(RestoreError, match="another program has flushed the nat table"):
+        node.sync()
+
+
+def test_a_copy_that_is_restored_just_after_a_large_transaction_is_not_adopted() -> None:
+    """The copy was saved just before it, so it has the stamp that is about to be deleted."""
+    node = IptablesNode()
+    node.sync()
+    saved = [line for line in node.kernel.save("nat").split("\n") if "KUBE-PROXY-CANARY" in line]
+
+    def restore_once(_table: str) -> None:
+        node.kernel.on_commit = lambda _table: None
+        node.kernel.tamper("nat", *saved)
+
+    node.kernel.on_commit = restore_once
+    for number in range(1, COUNT + 1):
+        node.put(f"s{number}", number, f"10.0.0.{number}")
+    node.sync()
+
+    assert [drift.chain for drift in node.syncer.poll()] == ["KUBE-PROXY-CANARY"]
+
+
 def test_a_quarantine_does_not_repeat_the_earlier_batches() -> None:
     node = IptablesNode(COUNT, batch=1)
     node.kernel.refuse(r"-s 10\.0\.0\.9 ")  # s9 is the last in order of name
