@@ -23,10 +23,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: A transaction of this length, about 800 iptables chains, takes a fraction of a second.
-BATCH_CHARS = 250_000
 #: The errors that a smaller transaction may avoid, each with the length that should always be safe.
-SAFE_CHARS = {RestoreErrorKind.TOO_LARGE: 4096, RestoreErrorKind.TOO_SLOW: BATCH_CHARS}
+SAFE_CHARS = {RestoreErrorKind.TOO_LARGE: 4096, RestoreErrorKind.TOO_SLOW: 250_000}
 
 
 class Step(NamedTuple, Generic[T]):
@@ -34,7 +32,7 @@ class Step(NamedTuple, Generic[T]):
 
     Attributes:
         update: The changes, in the mode's own format.
-        characters: The length of their text.
+        characters: The length of their text, or more if they are costly for their length.
         services: The Services whose rules the step contains.
         parts: Smaller steps that together have the same effect, or None if it can't be split. They
             are iterated at most once, and only if the step is too large or too slow by itself.
@@ -109,7 +107,7 @@ class TransactionWriter:
         half = sum(step.characters for step in batch) // 2
         self._batch_characters = min(self._batch_characters, half)
         if error.kind is RestoreErrorKind.TOO_SLOW:  # each further timeout would cost minutes
-            self._batch_characters = min(self._batch_characters, BATCH_CHARS)
+            self._batch_characters = min(self._batch_characters, SAFE_CHARS[error.kind])
         if len(batch) == 1:
             self._step_characters = half
         self.error = error

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar
 from agent.kernel.ruleset import Ruleset
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool, installed
-from agent.modes.iptables.kernel.iptables import Iptables
+from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.modes.nftables.kernel.program import Nft
@@ -26,7 +26,6 @@ from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
 from agent.state.model import DetectLocal, Family, NodeConfig
 from agent.state.store import Store
-from agent.sync.transactions import BATCH_CHARS
 from agent.testbed.namespaces import Namespace, owned_name
 from bench.harness import objects
 
@@ -183,7 +182,7 @@ class NoKernel:
     """A kernel stub that discards all rules, to measure the CPU time of the agent alone."""
 
     is_legacy = False
-    batch_characters = BATCH_CHARS
+    batch_characters = BATCH_SIZES[Backend.NFT]
 
     def restore(self, text: str) -> None:
         """Discard the input."""

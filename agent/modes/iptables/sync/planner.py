@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 
 TableStep = Step[TableUpdate]
 
+#: A chain counts as at least this long. iptables-nft looks up each chain in its input, and starts
+#: over if another program commits meanwhile, so a batch mustn't hold too many short or empty ones.
+_MIN_CHAIN_CHARS = 250
+
 
 def write_steps(
     rules: RuleSet, chains: ChainOwners, table: str, jumps: Sequence[BaseJump]
@@ -82,7 +86,7 @@ def render(rules: RuleSet) -> str:
 
 
 def _step(update: TableUpdate, services: Collection[Key] = ()) -> TableStep:
-    return Step(update, update.characters, services)
+    return Step(update, max(update.characters, _MIN_CHAIN_CHARS * len(update.chains)), services)
 
 
 def _shared_step(chain: ChainId, rules: OwnedRules) -> TableStep:

@@ -19,7 +19,7 @@ from tests.support.wait import until
 if TYPE_CHECKING:
     from pathlib import Path
 
-SERVICES, ENDPOINTS = 220, 5
+SERVICES, ENDPOINTS = 800, 5
 
 
 def service_chains(tables: Tables, kind: str = "SVC") -> dict[str, list[str]]:
@@ -62,7 +62,7 @@ def test_large_cluster_is_programmed_without_comments_and_synced_partially(
     )
     # KUBE-SERVICES stays short because the agent splits it into subchains in a large cluster.
     assert len(first["nat"]["KUBE-SERVICES"]) < 30
-    # iptables-nft-restore scales poorly, so the nat table takes several transactions.
+    # iptables-nft-restore scales poorly, so the nat table takes more than one transaction.
     assert (lines[0]["transactions"] > 3) is (backend == "nft")
     assert partial["full"] is False
     assert partial["lines"] < SERVICES * 3
