@@ -163,7 +163,7 @@ def test_every_kind_of_chain_is_written_and_matches_the_grammar(number: int, lay
     missing.discard(("filter", "KUBE-FIREWALL"))  # written only if localhost node ports are on
     if layout == "flat":
         missing -= {("nat", "KUBE-SVC-TREE-"), ("filter", "KUBE-SVC-TREE-")}
-    assert missing == {("nat", "KUBE-PROXY-PROBE"), ("filter", "KUBE-PROXY-PROBE")}
+    assert missing == {("filter", "KUBE-PROXY-PROBE")}
 
 
 OBJECTS = {Kind.SERVICE: SERVICES, Kind.SLICE: SLICES, Kind.NODE: NODES}

@@ -101,8 +101,7 @@ def test_first_sync_uses_the_zone_of_the_node() -> None:
     harness.handle(services, slices, ListReplaced(Kind.NODE, (cluster.node(labels=labels),)))
 
     assert "10.0.0.1:8080" in harness.nat()
-    assert "10.0.0.2:8080" not in harness.nat()
-    assert harness.restores() == 1
+    assert "10.0.0.2:8080" not in "".join(harness.kernels[V4].inputs)
 
 
 def test_missing_node_is_reported_and_does_not_prevent_the_first_sync() -> None:

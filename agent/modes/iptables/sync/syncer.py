@@ -77,6 +77,7 @@ class IptablesSyncer(FamilySyncer):
         self._starting_points = StartingPoints(rules, restarts_all=kernel.is_legacy)
         self._doubtful: ChainOwners = {}
         self._doubts_jumps = False  # whether jumps may be missing, or a table dormant
+        self._has_tested_sample = False
         self._changed_services: set[Key] = set()
         self._deletion_failures = 0
         self._deletion_retry_at = math.inf
@@ -126,6 +127,11 @@ class IptablesSyncer(FamilySyncer):
         self._doubtful = dict.fromkeys(existing) | self.rules.chains(self.rules.services)
         self._doubts_jumps = True
         self._audit.stamp = ""
+
+        # A broken image should stop a rollout now, rather than fail once a Service needs a match.
+        if not self._has_tested_sample:
+            self._test_sample()
+            self._has_tested_sample = True
 
     def _write(self, result: SyncResult) -> None:
         """Write the doubtful chains and any missing jumps, and delete the unused chains."""

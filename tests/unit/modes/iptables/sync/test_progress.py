@@ -73,8 +73,8 @@ def test_a_flush_between_two_batches_fails_the_sync_and_quarantines_no_service()
     """The chains survive the flush, so only the write stamp makes the next batch fail."""
     node = IptablesNode(COUNT, batch=BATCH)
 
-    def flush_once(table: str) -> None:
-        if table == "nat":
+    def flush_once(_table: str) -> None:
+        if ":KUBE-SEP-" in node.kernel.inputs[-1]:
             node.kernel.on_commit = lambda _table: None
             node.kernel.flush("nat")
 
@@ -196,6 +196,14 @@ def test_no_service_is_blamed_if_every_transaction_times_out(kind: RestoreErrorK
 # Rejected rules -------------------------------------------------------------------------------
 
 
+def test_the_first_sync_fails_without_a_match_that_no_service_needs_yet() -> None:
+    node = IptablesNode(1)
+    node.kernel.refuse("-m udp")
+
+    with pytest.raises(RestoreError, match="rules of a sample Service"):
+        node.sync()
+
+
 def test_a_missing_sctp_extension_quarantines_only_the_sctp_service() -> None:
     """The jumps to the branches for its port ranges need the extension too, but have no owner."""
     node = IptablesNode(COUNT, layout="tree")
@@ -221,7 +229,7 @@ def test_a_quarantine_is_reported_even_if_its_sync_fails_later() -> None:
 def test_a_transient_error_during_the_search_quarantines_no_service() -> None:
     node = IptablesNode(COUNT)
     node.kernel.refuse(r"-s 10\.0\.0\.7 ")
-    node.kernel.fail_if(lambda _text: len(node.kernel.inputs) == 8, RestoreErrorKind.BUSY)
+    node.kernel.fail_if(lambda _text: len(node.kernel.inputs) == 10, RestoreErrorKind.BUSY)
     with pytest.raises(RestoreError, match="busy"):
         node.sync()
 
