@@ -207,6 +207,7 @@ class IptablesSyncer(FamilySyncer):
             if error.kind is RestoreErrorKind.INPUT and self._audit.has_lost_stamp():
                 message = "another program has flushed the nat table or restored a saved copy"
                 raise RestoreError(message, RestoreErrorKind.BUSY) from error
+            error.service = self.rules.owner_of(update.table, error.rule)
             raise
 
     def _delete_if_possible(self, chains: Sequence[ChainId], result: SyncResult) -> None:

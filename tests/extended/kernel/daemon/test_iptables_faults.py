@@ -88,6 +88,22 @@ def test_partial_sync_falls_back_to_a_full_sync_if_a_chain_is_missing(
     assert "KUBE-SERVICES" in str(agent.tables()["nat"]["PREROUTING"])
 
 
+def test_a_failed_sync_names_the_rejected_rule_and_its_service(host: Host) -> None:
+    """Another program has deleted a chain that the rule jumps to. nft would only blame COMMIT."""
+    put_service_a(host)
+    agent = host.agent("--iptables-sync-period", "1h", backend="legacy").start()
+    chains = {name[:8]: name for name in agent.tables()["nat"]}
+    svc, sep = chains["KUBE-SVC"], chains["KUBE-SEP"]
+    restore(host.namespace, "legacy", "nat", f"-F {svc}", f"-F {sep}", f"-X {sep}")
+    put_service_a(host, POD, "10.0.0.2")
+
+    line = agent.wait_logged("sync failed")
+
+    assert (line["table"], line["service"]) == ("nat", "default/a")
+    assert line["rule"].startswith(f"-A {svc} ")
+    assert line["rule"].endswith(f" -j {sep}")
+
+
 @EVERY_BACKEND
 def test_a_write_does_not_adopt_a_snapshot_that_was_restored_just_before_it(
     host: Host, tmp_path: Path, backend: str

@@ -55,6 +55,15 @@ class CompiledStore:
         return {service_key.name for service_key in self.rules.update(snapshot.records, self.store)}
 
 
+def test_a_rule_in_a_shared_chain_is_attributed_to_its_service() -> None:
+    compiled = CompiledStore().put(service("a"), service("b", "10.96.0.2"), a=1, b=1)
+    compiled.update()
+    lines = [f"-A KUBE-SERVICES {text}" for _, text in compiled.rules.shared(SERVICES)]
+
+    # The last rule is the jump to KUBE-NODEPORTS.
+    assert [compiled.rules.owner_of("nat", line) for line in lines] == [key("a"), key("b"), None]
+
+
 def test_update_returns_only_services_whose_rules_may_differ() -> None:
     """Adding an endpoint that isn't ready changes no rules, so its Service isn't returned."""
     compiled = CompiledStore().put(service("a"), service("b", "10.96.0.2"), a=1)
