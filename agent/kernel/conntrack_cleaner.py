@@ -130,9 +130,9 @@ class UdpCleaner(_Cleaner):
     """Deletes stale UDP flows, which would never expire while the client keeps sending.
 
     A flow to a Service port is stale unless it leads to a ready or serving endpoint. Traffic
-    policies are ignored, to leave working flows alone. A flow to any other address may have been
-    translated by another program, so it is only stale if it leads to an endpoint that a Service has
-    just had at that address.
+    policies are ignored, to leave working flows alone. Any translated flow to an unused port of a
+    cluster IP is stale. A flow to any other address may have been translated by another program, so
+    it is only stale if it leads to an endpoint that a Service has just had at that address.
 
     An ejected node may be back in seconds, so flows to it are kept unless the ``failover`` setting,
     ``level``, is ``full``. DNS is the exception: its flows are over once the reply arrives, so an
@@ -164,6 +164,8 @@ class UdpCleaner(_Cleaner):
                     destination = current.at("udp", ("", port)) or destination
                 is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
                 return is_ejected or not destination.serves(entry.endpoint)
+            if current.is_cluster_ip(ip):
+                return entry.endpoint != entry.destination
             ports = former_at.get(("udp", ip, port), [])
             if ip in current.node_ips:
                 ports = ports + former_at.get(("udp", "", port), [])

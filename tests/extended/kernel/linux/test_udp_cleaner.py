@@ -101,6 +101,13 @@ def test_a_port_that_changes_to_tcp_loses_its_flows(node: Node) -> None:
     assert not node.keeps((CLUSTER_IP, (A, 8080)))
 
 
+def test_a_port_that_was_removed_while_the_agent_was_down_loses_its_flows(node: Node) -> None:
+    first_sync = node.services.put(A, protocol="TCP")._replace(is_restored=True)
+    node.cleaner.observe(first_sync)
+
+    assert not node.keeps((CLUSTER_IP, (A, 8080)))
+
+
 def test_a_contested_address_keeps_the_flows_of_its_owner(node: Node) -> None:
     node.put(A, externalIPs=[EXTERNAL_IP[0]], created="2026-01-01")
     node.put(name="newer", ip="10.96.0.2", externalIPs=[EXTERNAL_IP[0]], created="2026-01-02")
