@@ -74,6 +74,10 @@ _CHUNK_BYTES = 256 * 1024
 #: Each watch lasts for a random share of the read timeout in this range, so that nodes don't all
 #: renew their watches together. That is 25 to 35 s by default.
 _WATCH_SHARE = (0.625, 0.875)
+#: The server takes a watch's duration in whole seconds, so a shorter timeout would expire first.
+_MIN_READ_TIMEOUT = 2.0
+#: A list gets this multiple of the read timeout, as a busy server can take a minute to respond.
+_LIST_TIMEOUT_FACTOR = 2.25
 #: A watch ended normally if it lasted this share of the requested time, allowing for clock drift.
 _NORMAL_END_SHARE = 0.9
 #: The retry delay grows by this factor after each failure. Using 1.5 instead of client-go's 2 cuts
@@ -93,8 +97,7 @@ class WatchSettings(msgspec.Struct, frozen=True):
     """Timeouts and delays, in seconds."""
 
     connect_timeout: float = 10.0
-    #: Maximum time without any data on a watch, which also determines how long watches last. A list
-    #: gets twice as long, because a busy server can take up to a minute to start its response.
+    #: Maximum time without any data on a watch, which also determines how long watches last.
     read_timeout: float = 40.0
     #: A watch that ends sooner than this without delivering anything is treated as a failure.
     min_watch_seconds: float = MIN_WATCH_SECONDS
@@ -209,7 +212,8 @@ class _Reflector:
         self._source = source
         self._settings = source.settings
         self._observer = source.observer
-        self._timeouts = (source.settings.connect_timeout, source.settings.read_timeout)
+        read_timeout = max(source.settings.read_timeout, _MIN_READ_TIMEOUT)
+        self._timeouts = (source.settings.connect_timeout, read_timeout)
         self._selector = selector
         self._log = log.bind(kind=kind.value)
         self._backoff = _Backoff(source.settings, source.rng)
@@ -272,7 +276,8 @@ class _Reflector:
         """Fetch all objects of this kind, and deliver them as a single event."""
         self._is_resuming = False
         started = time.monotonic()
-        timeouts = (self._settings.connect_timeout, 2 * self._settings.read_timeout)
+        connect_timeout, read_timeout = self._timeouts
+        timeouts = (connect_timeout, _LIST_TIMEOUT_FACTOR * read_timeout)
         with self._source.client.list(self.kind, timeouts, **self._selector) as response:
             listed = read_list(self.kind, _chunks(response))
         self._observer.contact(self.kind)

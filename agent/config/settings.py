@@ -236,8 +236,9 @@ class Config:
     )
     api_read_timeout: float = setting(
         "--api-read-timeout",
-        "Reconnect if a watch gets no data for this long, or a list for twice as long. Watches are "
-        "renewed after about three quarters of this time, so raising it reduces the request rate.",
+        "Reconnect if a watch gets no data for this long (at least 2s), or a list for 2.25 times "
+        "as long. Watches are renewed after about three quarters of this time, so raising it "
+        "reduces the request rate.",
         "40s",
         POSITIVE_DURATION,
     )

@@ -136,7 +136,7 @@ def test_stalled_watch_is_reopened_after_the_read_timeout(
     server: FakeAPIServer, source: Start, observer: RecordingObserver
 ) -> None:
     """If no event or bookmark arrives, the agent reports a failure and resumes the watch."""
-    _, sink = source(read_timeout=0.4)
+    _, sink = source(read_timeout=2.0)
     _wait_for_watch(server, sink)
     server.put(service("before", "10.96.0.1"))
     sink.wait(lambda: sink.names() == {"before"})
@@ -380,11 +380,12 @@ def test_redundant_events_are_harmless(server: FakeAPIServer, source: Start) -> 
     assert sink.names() == {"s"}
 
 
+@pytest.mark.parametrize("read_timeout", [0.5, 2.0])
 def test_watch_that_ends_normally_is_renewed_without_reconnecting(
-    server: FakeAPIServer, source: Start, observer: RecordingObserver
+    server: FakeAPIServer, source: Start, observer: RecordingObserver, read_timeout: float
 ) -> None:
     """When ``timeoutSeconds`` elapses, the next watch starts without a backoff."""
-    _, sink = source(read_timeout=2.0, backoff_first=2 * DEADLINE)
+    _, sink = source(read_timeout=read_timeout, backoff_first=2 * DEADLINE)
     sink.wait(lambda: len(observer.ends()) >= 2)
 
     watches = server.seen("watch")
