@@ -20,6 +20,7 @@ from agent.errors import KernelError, ReadError
 from agent.kernel import agent_socket
 from agent.kernel.subprocess_runner import cpu_seconds_with_children
 from agent.serve.audit_report import AgentReport, FamilyAudit, TableAudit
+from agent.sync.controller import STEP_PERIOD
 
 if TYPE_CHECKING:
     import socket
@@ -42,6 +43,9 @@ _BURST_CPU_SECONDS = 10.0
 #: How long to wait for a pending sync or repair before giving up on a table, and how often to look.
 _MAX_WAIT_SECONDS = 10.0
 _POLL_SECONDS = 0.05
+#: nft starts a listing over after every commit, even our own. If it is still running this many
+#: seconds after it began, syncs get out of its way, but only until the second number.
+_HOLD_SYNCS_SECONDS = (3.0, 8.0)
 #: How many cluster IPs, local endpoints and remote endpoints to look up routes for.
 _SAMPLE_SIZE = 1000
 
@@ -89,7 +93,7 @@ class FullAudit:
         result = FamilyAudit(family.name)
         started = time.monotonic()
         result.rules = yield from _audit_and_repair(
-            family.syncer.audit_all,
+            lambda: self._audit_rules(family),
             lambda drift: family.repair(drift, time.monotonic() - started),
             is_written=lambda: family.can_check,
             is_failing=lambda: family.scheduler.failures > 1,
@@ -108,6 +112,14 @@ class FullAudit:
         except (KernelError, OSError) as error:
             result.kernel_error = str(error)
         return result
+
+    def _audit_rules(self, family: FamilyLoop) -> Iterator[list[Drift] | None]:
+        hold_from, hold_until = (time.monotonic() + seconds for seconds in _HOLD_SYNCS_SECONDS)
+        for drift in family.syncer.audit_all():
+            if drift is None and hold_from <= time.monotonic() < hold_until:
+                for loop in self.controller.families:
+                    loop.scheduler.postpone(STEP_PERIOD)
+            yield drift
 
     def _check_kernel(self, family: Family) -> _Sliced[list[Finding]]:
         """Return the problems that two checks find, since a pod's route can be missing briefly."""
