@@ -1,7 +1,7 @@
 """Immutable objects that represent iptables rules and render them in iptables-restore syntax.
 
-``rule_parser`` converts in the other direction. Nothing is validated here, as the values in
-onenth's own rules have already been checked by ``agent.state``.
+Nothing is validated here, as the values in onenth's own rules have already been checked by
+``agent.state``.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class Nth(Value, frozen=True):
     """``-m statistic --mode nth``: matches exactly one out of every ``one_in`` connections.
 
     The match's ``--packet`` option isn't stored, because it only sets the initial value of the
-    match's counter. Rules that differ only in that option therefore compare equal.
+    match's counter. Comparisons ignore it.
     """
 
     one_in: int

@@ -14,7 +14,6 @@ import urllib.parse
 from typing import TYPE_CHECKING
 
 from agent.errors import ParseError
-from agent.modes.iptables.syntax.tokenizer import MAX_QUOTED
 from agent.text import truncate
 
 if TYPE_CHECKING:
@@ -31,6 +30,8 @@ _ODD_CHAIN = re.compile(
     r"((?:(?!\n-A |\nCOMMIT\n).){1,1024}?) - \[\d+:\d+\](?=\n)",
     re.DOTALL,
 )
+#: How much of a line to include in an error message.
+_MAX_QUOTED_CHARS = 120
 
 #: Rules without the ``-A CHAIN`` prefix, by table and chain.
 SavedRules = dict[str, dict[str, list[str]]]
@@ -69,7 +70,7 @@ def stream_save(text: str, tables: SavedRules) -> Iterator[tuple[str, list[str]]
             chains[chain[1]] = []
         elif line and not line.startswith("#"):
             raise ParseError(
-                f"line {number}: unexpected {truncate(line, MAX_QUOTED)!r}; iptables-save"
+                f"line {number}: unexpected {truncate(line, _MAX_QUOTED_CHARS)!r}; iptables-save"
                 " prints each table once, and each chain before its rules"
             )
 
@@ -105,7 +106,7 @@ def logical_lines(text: str) -> Iterator[tuple[int, str]]:
             line_ends += line.count("\n")
             if text[match.end() : match.end() + 1] not in {"", "\n"}:
                 raise ParseError(
-                    f"line {number}: unpaired quotation mark: {truncate(line, MAX_QUOTED)}"
+                    f"line {number}: unpaired quotation mark: {truncate(line, _MAX_QUOTED_CHARS)}"
                 )
         yield number, line
         position += len(line) + 1

@@ -5,13 +5,10 @@ from __future__ import annotations
 import re
 
 from agent.errors import ParseError
-from agent.text import truncate
 
 _WORD = re.compile(r'\s*(?:"((?:[^"\\]|\\.)*)"(?=\s|$)|([^\s"]\S*))', re.DOTALL)
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _PLAIN = re.compile(r"[^\s\"'\\]+")
-#: Maximum number of characters of a rule to include in an error message.
-MAX_QUOTED = 120
 
 
 def tokens(text: str) -> list[str]:
@@ -40,8 +37,7 @@ def tokens(text: str) -> list[str]:
             words.append(quoted)
         position = match.end()
     if text[position:].strip():
-        rest_of_rule = truncate(text[position:].strip(), MAX_QUOTED)
-        raise ParseError(f"unpaired quotation mark: {rest_of_rule}")
+        raise ParseError("unpaired quotation mark")
     return words
 
 
@@ -50,11 +46,3 @@ def quote(word: str) -> str:
     if _PLAIN.fullmatch(word):
         return word
     return '"' + word.replace("\\", "\\\\").replace('"', '\\"') + '"'
-
-
-def integer(text: str) -> int:
-    """Parse a decimal or ``0x`` hexadecimal integer, or raise ParseError."""
-    try:
-        return int(text, 0)
-    except ValueError:
-        raise ParseError(f"{text!r} is not a number") from None

@@ -15,7 +15,7 @@ from agent.kernel import nfacct
 from agent.modes.iptables.kernel.backend_choice import Backend
 from agent.modes.iptables.kernel.iptables import Iptables
 from agent.modes.iptables.sync.planner import render
-from agent.modes.iptables.syntax.rule_parser import canonical, parse_rule
+from agent.modes.iptables.syntax.canonical import canonical
 from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST, Family
 from tests.parity.written import WRITTEN
 from tests.support.fakes.dumps import desired_tables
@@ -77,7 +77,7 @@ def canonical_rules(
         for table in ("filter", "nat")
         for chain, rules in chains_by_table[table].items()
         if chain not in BUILT_IN
-        for texts in [[repr(canonical(parse_rule(rule))) for rule in rules]]
+        for texts in [[repr(canonical(rule)) for rule in rules]]
     }
 
 

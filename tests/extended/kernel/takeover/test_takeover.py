@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.modes.iptables.syntax.rule_parser import canonical, parse_rule
+from agent.modes.iptables.syntax.canonical import canonical
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.support import objects, programs
 from tests.support.netns.connections import DialTarget, dial, no_connection_fails
@@ -41,7 +41,7 @@ def canonical_rules(actual: Tables) -> dict[str, list[str]]:
     shown = {}
     for table in ("filter", "nat"):
         for chain, rules in actual[table].items():
-            texts = [repr(canonical(parse_rule(rule))) for rule in rules]
+            texts = [repr(canonical(rule)) for rule in rules]
             shown[f"{table} {chain}"] = sorted(texts) if chain in UNORDERED else texts
     return shown
 

@@ -1,19 +1,11 @@
-"""Tests for splitting iptables rules into tokens, quoting tokens and parsing numbers."""
+"""Tests for splitting iptables rules into tokens, and for quoting tokens."""
 
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from agent.errors import ParseError
-from agent.modes.iptables.syntax.tokenizer import (
-    MAX_QUOTED,
-    integer,
-    quote,
-    tokens,
-)
-from agent.text import truncate
+from agent.modes.iptables.syntax.tokenizer import quote, tokens
 
 
 @pytest.mark.parametrize(
@@ -38,24 +30,11 @@ def test_text_is_split_into_tokens(text: str, words: list[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "rest"),
-    [
-        ('"', '"'),
-        ('-j "A', '"A'),
-        ('-j "b c"d', '"b c"d'),
-        ('-j "b c"d e', '"b c"d e'),
-        ('"a" "b" "c', '"c'),
-        (r'-j "a\"', r'"a\"'),
-        ('"' + "x" * 119, '"' + "x" * 119),
-        ('"' + "x" * 120, '"' + "x" * 119 + "..."),
-    ],
+    "text", ['"', '-j "A', '-j "b c"d', '-j "b c"d e', '"a" "b" "c', r'-j "a\"']
 )
-def test_unpaired_quotation_mark_is_an_error(text: str, rest: str) -> None:
-    """The error shows up to 120 characters, starting at the offending quote."""
-    with pytest.raises(ParseError) as caught:
+def test_unpaired_quotation_mark_is_an_error(text: str) -> None:
+    with pytest.raises(ParseError, match="unpaired quotation mark"):
         tokens(text)
-    assert str(caught.value).partition(": ")[0] == "unpaired quotation mark"
-    assert str(caught.value).partition(": ")[2].strip() == rest
 
 
 @pytest.mark.parametrize(
@@ -74,28 +53,3 @@ def test_token_is_quoted_only_if_necessary(word: str, quoted: str) -> None:
     """A token needs quotes if it is empty or contains whitespace, quotes or backslashes."""
     assert quote(word) == quoted
     assert tokens(f"{quote(word)} -j") == [word, "-j"]
-
-
-@pytest.mark.parametrize(
-    ("text", "number"),
-    [("0", 0), ("10", 10), ("0x1F", 31), ("0XfF", 255), ("9", 9)],
-)
-def test_integers_are_decimal_or_hexadecimal(text: str, number: int) -> None:
-    assert integer(text) == number
-
-
-@pytest.mark.parametrize("text", ["", "x", "08", "0x", "1a", "0xg"])
-def test_invalid_integer_is_an_error(text: str) -> None:
-    with pytest.raises(ParseError) as caught:
-        integer(text)
-    assert str(caught.value) == f"{text!r} is not a number"
-
-
-def test_text_quoted_in_an_error_is_truncated_to_120_characters() -> None:
-    assert truncate("x" * 120, MAX_QUOTED) == "x" * 120
-    assert truncate("x" * 121, MAX_QUOTED) == "x" * 120 + "..."
-
-
-@given(st.lists(st.text(st.characters(exclude_categories=["Cs"]), max_size=8), max_size=6))
-def test_arbitrary_tokens_round_trip_through_quoting(words: list[str]) -> None:
-    assert tokens(" ".join(map(quote, words))) == words

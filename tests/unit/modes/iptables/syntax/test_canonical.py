@@ -1,4 +1,4 @@
-"""Tests for parsing a single iptables rule, and for comparing rules by meaning.
+"""Tests for comparing iptables rules by meaning.
 
 iptables-save doesn't print a rule the way it was written, so comparing the text is not enough.
 """
@@ -8,10 +8,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.errors import ParseError
 from agent.modes.iptables.rules.base_chains import (
     JUMPS,
     KUBELET_JUMPS,
@@ -19,7 +18,7 @@ from agent.modes.iptables.rules.base_chains import (
     static_chains,
 )
 from agent.modes.iptables.syntax import rule as rules
-from agent.modes.iptables.syntax.rule_parser import canonical, equal, parse_canonical, parse_rule
+from agent.modes.iptables.syntax.canonical import canonical, equal
 from agent.state.addresses import canonical_addresses
 from agent.state.model import DetectLocal, Family, NodeConfig
 from tests.parity.written import load_written
@@ -92,12 +91,6 @@ def any_rule(draw: st.DrawFn) -> Rule:
 
 
 @given(any_rule())
-def test_parsing_is_the_inverse_of_rendering(rule: Rule) -> None:
-    assert parse_rule(rule.text()) == rule
-    assert parse_rule(rule.text()).text() == rule.text()
-
-
-@given(any_rule())
 def test_rule_printed_by_the_kernel_equals_the_written_rule(rule: Rule) -> None:
     """Like iptables, the fake kernel reorders matches, adds defaults and rounds probabilities."""
     text = rule.text()
@@ -113,7 +106,6 @@ def test_rule_printed_by_the_kernel_equals_the_written_rule(rule: Rule) -> None:
         return
     printed = kernel_parse(words(text), family).text()
 
-    assert canonical(parse_rule(printed)) == canonical(rule)
     assert equal([text], [printed])
 
 
@@ -139,117 +131,10 @@ def rule_texts(ruleset: RuleSet) -> set[str]:
     return {text for chains in tables for texts in chains.values() for text in texts}
 
 
-def test_every_generated_rule_is_parsed() -> None:
-    """Rendering a parsed rule gives the original text, except that ``::1/128`` becomes ``::1``."""
+def test_no_two_generated_rules_are_equal() -> None:
     texts = generated_rules()
 
-    assert len(texts) > 100
-    for text in texts:
-        parsed = parse_rule(text)
-        assert parsed.text() == text.replace("::1/128", "::1")
-
-
-# Matches and targets --------------------------------------------------------------------------
-
-# Short aliases for the tables below: source and destination matches.
-S, D = rules.Source, rules.Destination
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("-s 10.0.0.1/32", [S("10.0.0.1")]),
-        ("! -s 10.0.0.0/8", [S("10.0.0.0/8", negated=True)]),
-        ("-d 10.0.0.1/255.255.255.255", [D("10.0.0.1")]),
-        ("! -d fd00::1/128", [D("fd00::1", negated=True)]),
-        ("-d ::1.2.3.4/128 -s ::1.2.0.0/112", [D("::102:304"), S("::102:0/112")]),
-        ("-d ::1.2.3.4.5/128", [D("::1.2.3.4.5")]),
-        (
-            "-i eth0 ! -i cali+",
-            [rules.InInterface("eth0"), rules.InInterface("cali+", negated=True)],
-        ),
-        ("-p tcp", [rules.Protocol("tcp")]),
-        ("-p 6", [rules.Protocol("tcp")]),
-        ("-p 17", [rules.Protocol("udp")]),
-        ("-p 132", [rules.Protocol("sctp")]),
-        ("-p tcp -m tcp --dport 80", [rules.Protocol("tcp"), rules.DestinationPort(80)]),
-        ("-m udp --dport 80:90", [rules.DestinationPorts(80, 90)]),
-        ("-m comment --comment a", [rules.Comment("a")]),
-        ("-m mark --mark 0x4000/0x4000", [rules.Mark(0x4000)]),
-        ("-m mark ! --mark 0x4000/0x4000", [rules.Mark(0x4000, negated=True)]),
-        (
-            "-m conntrack ! --ctstate FOO,DNAT,SNAT,UNTRACKED,ESTABLISHED,RELATED,NEW,INVALID,BAR",
-            [
-                rules.ConntrackState(
-                    "INVALID,NEW,RELATED,ESTABLISHED,UNTRACKED,SNAT,DNAT,FOO,BAR", negated=True
-                )
-            ],
-        ),
-        ("-m addrtype --src-type LOCAL", [rules.AddressType("src", "LOCAL")]),
-        ("-m addrtype --dst-type UNICAST", [rules.AddressType("dst", "UNICAST")]),
-        ("-m nfacct --nfacct-name n", [rules.Nfacct("n")]),
-        ("-m statistic --mode random --probability 0.5", [rules.Statistic(2)]),
-        ("-m recent --set", [rules.Recent("DEFAULT")]),
-        ("-m recent --set --name K --rsource", [rules.Recent("K")]),
-        ("-m recent --seconds 60 --rcheck --reap --name K", [rules.Recent("K", 60)]),
-    ],
-)
-def test_each_match_is_parsed_into_its_type(text: str, expected: list[Match]) -> None:
-    assert parse_rule(text) == rules.Rule(tuple(expected), None)
-    assert parse_rule(f"{text} -j A") == rules.Rule(tuple(expected), rules.Jump("A"))
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("-j DROP", rules.DROP),
-        ("-j MASQUERADE", rules.Masquerade(random_fully=False)),
-        ("-j MASQUERADE --random-fully", rules.Masquerade(random_fully=True)),
-        ("-j DNAT --to-destination 10.0.0.1:80", rules.Dnat("10.0.0.1:80")),
-        ("-j DNAT --to-destination [::1.2.3.4]:80", rules.Dnat("[::102:304]:80")),
-        ("-j DNAT --to-destination [fd00::1]:80", rules.Dnat("[fd00::1]:80")),
-        ("-j MARK --or-mark 0x10", rules.SetMark("or", 16)),
-        ("-j MARK --xor-mark 0x10", rules.SetMark("xor", 16)),
-        ("-j MARK --set-xmark 0x10/0x10", rules.SetMark("or", 16)),
-        ("-j MARK --set-xmark 0x10/0x0", rules.SetMark("xor", 16)),
-        ("-j REJECT --reject-with icmp-port-unreachable", rules.REJECT),
-    ],
-)
-def test_each_target_is_parsed_with_its_options(text: str, expected: Target) -> None:
-    assert parse_rule(f"-s ::1 {text}") == rules.Rule((S("::1"),), expected)
-
-
-def test_canonical_form_sorts_matches() -> None:
-    """Matches are sorted by kind. Kinds that can repeat, like comments, are then sorted by text."""
-    matches = (
-        *(rules.Protocol("tcp"), S("10.0.0.1"), D("10.0.0.2"), rules.DestinationPort(80)),
-        *(rules.DestinationPorts(1, 2), rules.InInterface("eth0"), rules.Recent("K")),
-        *(rules.Comment("a"), rules.Comment("b"), rules.AddressType("dst"), rules.Mark(1)),
-        *(rules.ConntrackState("NEW"), rules.Statistic(2), rules.Nfacct("n")),
-    )
-
-    assert canonical(rules.Rule(matches[::-1], rules.DROP)) == rules.Rule(matches, rules.DROP)
-    assert canonical(rules.Rule((D("::1"), S("::1")), None)).matches == (S("::1"), D("::1"))
-    two = rules.Rule((S("10.0.0.2"), S("10.0.0.1")), None)
-    assert canonical(two) == two
-
-
-@pytest.mark.parametrize(
-    ("text", "message"),
-    [
-        ("-s", "the rule is incomplete after '-s': -s"),
-        ("-s ::1 -m", "the rule is incomplete after '-m': -s ::1 -m"),
-        ("! -s", "the rule is incomplete after '-s': ! -s"),
-        ("-o eth0 -j A", "unsupported match -o: -o eth0 -j A"),
-        ("-m mark --mark x/1", "'x' is not a number: -m mark --mark x/1"),
-        (f"-i {'a' * 118} -d", f"the rule is incomplete after '-d': -i {'a' * 117}..."),
-    ],
-)
-def test_parse_error_shows_the_reason_and_the_rule(text: str, message: str) -> None:
-    """At most 120 characters of the rule are shown."""
-    with pytest.raises(ParseError) as caught:
-        parse_rule(text)
-    assert str(caught.value) == message
+    assert len(set(map(canonical, texts))) == len(texts) > 100
 
 
 # Equality -------------------------------------------------------------------------------------
@@ -322,6 +207,11 @@ def test_parse_error_shows_the_reason_and_the_rule(text: str, message: str) -> N
         ),
         ("-m udp -p udp --dport 53 -j A", "-p 17 -m udp --dport 53 -j A"),
         ("-m conntrack --ctstate DNAT,NEW -j A", "-m conntrack --ctstate NEW,DNAT -j A"),
+        ("-m sctp -p sctp -j A", "-p 132 -j A"),
+        (
+            "-m statistic --mode nth --every 3 --packet 0 -j A",
+            "-m statistic --mode nth --every 3 --packet 2 -j A",
+        ),
         ("-d 10.96.0.1 -j A", "-d 10.96.0.1/255.255.255.255 -j A"),
     ],
 )
@@ -379,6 +269,11 @@ def test_different_spellings_of_a_rule_are_equal(ours: str, theirs: str) -> None
         ("-p tcp -m tcp --dport 80 -j A", "-p tcp -m tcp --sport 80 -j A"),
         ("-m statistic --mode random --probability 0.5", "-m statistic --mode nth --every 2"),
         ('-m comment --comment "a  b -j A" -j A', '-m comment --comment "a b -j A" -j A'),
+        ("-m comment --comment --rsource -j A", "-m comment --comment -m -j A"),
+        ("-m comment --comment ! -s ::1 -j A", "! -s ::1 -m comment --comment -j A"),
+        ("-m statistic --mode nth --every 2 -j A", "-m statistic --mode nth ! --every 2 -j A"),
+        ("-m mark --mark 0x1/0x1 -j A", "-m mark --mark 0x1 -j A"),
+        ("-j MARK --or-mark 0x4000", "-j MARK --xor-mark 0x4000"),
         ("-m comment --comment a -j A", "-m comment --comment b -j A"),
         ("-m conntrack --ctstate NEW -j A", "-m conntrack ! --ctstate NEW -j A"),
         ("-j DNAT --to-destination 10.0.0.1:80", "-j DNAT --to-destination 10.0.0.1:81"),
@@ -398,35 +293,7 @@ def test_chains_differ_if_order_or_number_of_rules_differs() -> None:
     assert equal([], [])
 
 
-# Foreign rules, written by other programs -----------------------------------------------------
-
-FOREIGN = [
-    "-p tcp -m multiport --dports 80,443 -j ACCEPT",
-    "-m set --match-set blocked src -j DROP",
-    "-m recent --update --seconds 10 --hitcount 3 --name ssh --rsource -j DROP",
-    '-m limit --limit 5/min -j LOG --log-prefix "denied: " --log-level 7',
-    "! -p tcp -j ACCEPT",
-    "-p icmp -m icmp --icmp-type 8 -j ACCEPT",
-    "-o eth0 -j MASQUERADE --to-ports 1024-65535",
-    "-p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j TCPMSS --clamp-mss-to-pmtu",
-    "-m mark --mark 0x1 -j CONNMARK --save-mark --nfmask 0xffffffff --ctmask 0xffffffff",
-    "-f -j DROP",
-    "-g OTHER",
-    "-m tcp ! --dport 80 -j A",
-    "-m mark --mark 0x1/0xff -j A",
-    "-m addrtype ! --dst-type LOCAL -j A",
-    "-m statistic --mode random --probability 0.4 -j A",
-    "-m recent --set --mask 255.255.0.0 -j A",
-    "[unsupported revision] -s ::1 -j A",
-    "-j MASQUERADE --random",
-    "-j MARK --set-xmark 0x10/0xff",
-    "-j REJECT --reject-with tcp-reset",
-]
-
-
-@pytest.mark.parametrize("text", FOREIGN)
-def test_rule_that_onenth_could_not_have_written_has_no_canonical_form(text: str) -> None:
-    assert parse_canonical(text) is None
+# Malformed rules ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -446,76 +313,11 @@ def test_rule_that_onenth_could_not_have_written_has_no_canonical_form(text: str
         "ACCEPT",
     ],
 )
-def test_invalid_rule_is_an_error_that_shows_the_text(text: str) -> None:
-    with pytest.raises(ParseError) as caught:
-        parse_rule(text)
-    assert text[text.find('"') + 1 :] in str(caught.value)
+def test_a_malformed_rule_is_neither_an_empty_rule_nor_a_bare_jump(text: str) -> None:
+    assert canonical(text) not in {canonical(""), canonical("-j A")}
 
 
 @given(st.text(max_size=80))
-def test_arbitrary_text_parses_or_raises_parse_error(text: str) -> None:
-    """The parser must cope with any input, because it also reads the rules of other programs."""
-    try:
-        parsed = parse_rule(text)
-    except ParseError:
-        return
-    assert parse_rule(parsed.text()) == parsed
-
-
-TOKENS = st.sampled_from(
-    [
-        "-m",
-        "!",
-        "-d",
-        "-s",
-        "10.0.0.1/32",
-        "-p",
-        "tcp",
-        "--dport",
-        "80",
-        "-j",
-        "A",
-        "recent",
-        "--set",
-        "--name",
-        "K",
-        "statistic",
-        "--mode",
-        "random",
-        "--probability",
-        "0.5",
-        "comment",
-        '"a b"',
-        "--comment",
-        "mark",
-        "--mark",
-        "0x4/0x4",
-        "conntrack",
-        "--ctstate",
-        "NEW",
-        "-g",
-        "-f",
-        "-c",
-        "MARK",
-        "--set-xmark",
-        "0x4/0x0",
-        "--seconds",
-        "60",
-        "--rcheck",
-        "--reap",
-        "set",
-        '"',
-        "\\",
-    ]
-)
-
-
-@settings(max_examples=300)
-@given(st.lists(TOKENS, max_size=10).map(" ".join))
-def test_tokens_in_any_order_are_a_rule_or_a_parse_error(text: str) -> None:
-    """Shuffled tokens produce incomplete rules, repeated options and options with no ``-m``."""
-    try:
-        parsed = parse_rule(text)
-    except ParseError:
-        return
-    assert isinstance(parsed, rules.Rule)
+def test_arbitrary_text_in_a_rule_is_never_ignored(text: str) -> None:
+    """Other programs' rules can contain anything."""
+    assert not equal(["-j A"], [f"-m other {text} -j A"])

@@ -1,0 +1,123 @@
+"""Compare iptables rules by meaning.
+
+iptables-save doesn't print a rule the way it was written: it adds prefix lengths to IPs, reorders
+matches, rounds probabilities to multiples of 2^-31 and spells out defaults. ``canonical`` splits a
+rule into its options, and undoes those changes for the options that onenth writes. Any other option
+is kept as it is, so a rule that has one never equals one of ours.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import TYPE_CHECKING, NamedTuple
+
+from agent.modes.iptables.syntax.probability import denominator
+from agent.modes.iptables.syntax.tokenizer import tokens
+from agent.state.addresses import canonical_addresses
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+#: An option with its arguments, and with its ``!`` if it is negated: ``("!", "-s", "10.0.0.1")``.
+Option = tuple[str, ...]
+
+#: The options that iptables may print although they weren't written, or the other way around.
+_DEFAULTS: set[Option] = {
+    ("-m", "tcp"),
+    ("-m", "udp"),
+    ("-m", "sctp"),
+    ("--rsource",),
+    ("--mask", "255.255.255.255"),
+    ("--mask", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"),
+    ("--reject-with", "icmp-port-unreachable"),
+    ("--reject-with", "icmp6-port-unreachable"),
+}
+_PROTOCOL_NAMES = {"6": "tcp", "17": "udp", "132": "sctp"}
+_SOURCE_HOST = re.compile(r"(-s [0-9.]+)/32|(-s [0-9a-f:]+)/128")
+
+
+class CanonicalRule(NamedTuple):
+    """A rule in a form that is equal for all of its spellings."""
+
+    matches: tuple[Option, ...]  # sorted
+    target: tuple[Option, ...]  # "-j" and the options after it, if the rule has a target
+
+
+def canonical(text: str) -> CanonicalRule:
+    """Parse a rule that has no ``-A CHAIN`` prefix. A malformed one equals only the same text."""
+    try:
+        options = [_respell(option) for option in _split(tokens(text)) if option not in _DEFAULTS]
+    except ValueError:
+        return CanonicalRule(((text,),), ())
+    names = [option[0] for option in options]
+    end = names.index("-j") if "-j" in names else len(options)
+    return CanonicalRule(tuple(sorted(options[:end])), tuple(options[end:]))
+
+
+def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
+    """Return whether two lists of rules have the same meaning, in the same order."""
+    return len(written) == len(printed) and all(map(_is_same_rule, written, printed))
+
+
+def _is_same_rule(text: str, other: str) -> bool:
+    # Parsing is slow, so if the targets are identical, first compare just the text before "-j".
+    # That text is usually cheap to check. A lone source IP ("-s 10.0.0.1" vs. "-s 10.0.0.1/32")
+    # only needs a regex, and text that many rules share hits the cache of ``_is_equivalent``.
+    matches, _, target = text.partition(" -j ")
+    other_matches, _, other_target = other.partition(" -j ")
+    if target and target == other_target:
+        host = _SOURCE_HOST.fullmatch(other_matches)
+        if (host and matches in host.groups()) or _is_equivalent(matches, other_matches):
+            return True
+    return _is_equivalent(text, other)
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_equivalent(text: str, other: str) -> bool:
+    return text == other or canonical(text) == canonical(other)
+
+
+def _split(words: Sequence[str]) -> list[Option]:
+    """Group a rule's words into options. A comment is an argument, whatever it looks like."""
+    options: list[Option] = []
+    for word in words:
+        is_incomplete = options and options[-1] in {("!",), ("--comment",)}
+        if not options or (word.startswith(("-", "!")) and not is_incomplete):
+            options.append(())
+        options[-1] += (word,)
+    return options
+
+
+def _respell(option: Option) -> Option:  # noqa: C901, PLR0911  a flat switch
+    """Return an option in its standard spelling. Raises ValueError if it has a malformed number."""
+    match option:
+        case ["!", *negated]:
+            return "!", *_respell(tuple(negated))
+        case ["-s" | "-d" as name, cidr]:
+            return name, _normalize_cidr(cidr)
+        case ["-p", protocol]:
+            return "-p", _PROTOCOL_NAMES.get(protocol, protocol)
+        case ["--ctstate", states]:
+            return "--ctstate", *sorted(states.split(","))
+        case ["--probability", probability] if one_in := denominator(probability):
+            return "--probability", f"1/{one_in}"
+        case ["--packet", _]:
+            return ("--packet",)  # its value is only where round robin starts
+        case ["--mark" | "--set-xmark" as name, mark_and_mask]:
+            return name, *(hex(int(number, 0)) for number in mark_and_mask.split("/"))
+        case ["--or-mark", mark]:
+            return _respell(("--set-xmark", f"{mark}/{mark}"))
+        case ["--xor-mark", mark]:
+            return _respell(("--set-xmark", f"{mark}/0"))
+        case ["--to-destination", destination] if destination.startswith("["):
+            address, _, port = destination[1:].partition("]")
+            return "--to-destination", f"[{_normalize_cidr(address)}]{port}"
+    return option
+
+
+def _normalize_cidr(cidr: str) -> str:
+    """Normalize an IP or CIDR, dropping the mask if it covers a single host (/32 or /128)."""
+    if ":" not in cidr:
+        return cidr.removesuffix("/32").removesuffix("/255.255.255.255")
+    return canonical_addresses(cidr).removesuffix("/128")
