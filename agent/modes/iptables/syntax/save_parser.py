@@ -17,7 +17,7 @@ from agent.errors import ParseError
 from agent.text import truncate
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Container, Iterator
 
 _TABLE = re.compile(r"\*([a-z]+)\s*")
 _CHAIN = re.compile(r":(\S+) (?:-|[A-Z]+)(?: \[\d+:\d+\])?\s*")
@@ -37,31 +37,15 @@ _MAX_QUOTED_CHARS = 120
 SavedRules = dict[str, dict[str, list[str]]]
 
 
-def parse_save(text: str) -> SavedRules:
-    """Parse a dump that has no packet counters on its rules."""
+def parse_save(text: str, wanted: Container[str] | None = None) -> SavedRules:
+    """Parse a dump without packet counters. To save memory, only ``wanted`` chains get rules."""
     tables: SavedRules = {}
-    for _ in stream_save(text, tables):
-        pass
-    return tables
-
-
-def stream_save(text: str, tables: SavedRules) -> Iterator[tuple[str, list[str]]]:
-    """Parse a dump into ``tables``, yielding a chain's name and rules after each run of its rules.
-
-    A chain is yielded more than once if its rules aren't contiguous. The caller may clear the list,
-    to avoid holding all of a large table's rules in memory.
-    """
     chains: dict[str, list[str]] | None = None  # the current table's chains; None between tables
-    unfinished: tuple[str, list[str]] | None = None
     for number, line in logical_lines(_encode_chain_names(text)):
         name, _, rule = line[3:].partition(" ") if line[:3] == "-A " else ("", "", "")
-        if unfinished and unfinished[0] != name:
-            yield unfinished
-            unfinished = None
-
         if chains and name in chains:
-            chains[name].append(rule)
-            unfinished = name, chains[name]
+            if wanted is None or name in wanted:
+                chains[name].append(rule)
         elif line == "COMMIT" and chains is not None:
             chains = None
         elif chains is None and (table := _TABLE.fullmatch(line)) and table[1] not in tables:
@@ -77,6 +61,7 @@ def stream_save(text: str, tables: SavedRules) -> Iterator[tuple[str, list[str]]
     if chains is not None:
         end = text.count("\n") + 1
         raise ParseError(f"line {end}: the input ends without COMMIT, so it is probably truncated")
+    return tables
 
 
 def _encode_chain_names(text: str) -> str:
