@@ -45,8 +45,6 @@ class WatchClosedError(ApiError):
 class WatchInterruptedError(ApiError):
     """A watch that was working has been cut short by ``cause``: it was closed, or lost."""
 
-    is_resumable = True
-
     def __init__(self, cause: WatchClosedError | UnreachableError) -> None:
         super().__init__(str(cause))
         self.watch_end = cause.watch_end

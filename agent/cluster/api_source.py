@@ -55,7 +55,6 @@ from agent.cluster.source import (
     ApiError,
     Event,
     ListReplaced,
-    SourceFailed,
     WatchEndReason,
     WatchObserver,
 )
@@ -120,8 +119,7 @@ class ApiSource:
     service proxy. If an object gains such a label, the watch reports it as deleted.
 
     Failed requests are retried indefinitely, even if access is denied: a starting API server
-    responds with 403 until it has loaded its RBAC rules. ``SourceFailed`` is sent only if a thread
-    crashes.
+    responds with 403 until it has loaded its RBAC rules.
     """
 
     def __init__(
@@ -226,18 +224,14 @@ class _Reflector:
         self._relist_at = math.inf
 
     def run(self) -> None:
-        """Run the thread's main loop, and report a crash as a ``SourceFailed`` event."""
-        try:
-            while not self._source.stopping.is_set():
-                try:
-                    self._list_and_watch()
-                except ApiError as error:
-                    if not self._source.stopping.is_set():
-                        self._recover(error)
-                    self._is_resuming = True
-        except BaseException as error:  # a thread must not die unnoticed
-            log.exception("watch thread died")
-            self._source.put(SourceFailed(error))
+        """Run the thread's main loop."""
+        while not self._source.stopping.is_set():
+            try:
+                self._list_and_watch()
+            except ApiError as error:
+                if not self._source.stopping.is_set():
+                    self._recover(error)
+                self._is_resuming = True
 
     def _list_and_watch(self) -> None:
         """Run one watch, after a list if one is due. Raise ApiError unless it ends normally."""

@@ -42,7 +42,7 @@ from agent.cluster.objects import (
     is_proxied,
     key_of,
 )
-from agent.cluster.source import Event, ListReplaced, ObjectRejected, SourceFailed
+from agent.cluster.source import Event, ListReplaced, ObjectRejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -312,14 +312,10 @@ class ManifestSource:
         self._stop.set()
 
     def _run(self, put: Callable[[Event], None]) -> None:
-        try:
-            while not self._stop.is_set():
-                if self._refresh() or not self._sent:
-                    self._send(put)
-                self._stop.wait(self._poll_seconds)
-        except BaseException as error:  # a thread must not die unnoticed
-            log.exception("manifest thread died")
-            put(SourceFailed(error))
+        while not self._stop.is_set():
+            if self._refresh() or not self._sent:
+                self._send(put)
+            self._stop.wait(self._poll_seconds)
 
     def _refresh(self) -> bool:
         """Reread modified files, and return whether anything changed, including the errors."""

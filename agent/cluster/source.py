@@ -54,13 +54,7 @@ class Deleted(msgspec.Struct, frozen=True):
     key: Key
 
 
-class SourceFailed(msgspec.Struct, frozen=True):
-    """The source has failed permanently, and the process must exit."""
-
-    error: BaseException
-
-
-Event = ListReplaced | Upserted | Deleted | ObjectRejected | SourceFailed
+Event = ListReplaced | Upserted | Deleted | ObjectRejected
 
 
 class SourceError(Exception):

@@ -15,7 +15,6 @@ from agent.cluster.source import (
     Event,
     ListReplaced,
     ObjectRejected,
-    SourceFailed,
     Upserted,
     WatchEndReason,
     WatchObserver,
@@ -84,17 +83,13 @@ class Sink:
             return {key.name for key in self.current_objects.get(kind, {})}
 
     def of(self, kind: Kind) -> list[Event]:
-        """Return the events for one resource kind in order, excluding ``SourceFailed``."""
+        """Return the events for one resource kind in order."""
         with self._changed:
-            return [e for e in self.events if not isinstance(e, SourceFailed) and e.kind is kind]
+            return [event for event in self.events if event.kind is kind]
 
     def lists(self, kind: Kind = Kind.SERVICE) -> int:
         """Return how many full lists of a resource kind have been received."""
         return sum(isinstance(event, ListReplaced) for event in self.of(kind))
-
-    def failures(self) -> list[SourceFailed]:
-        with self._changed:
-            return [event for event in self.events if isinstance(event, SourceFailed)]
 
 
 class RecordingObserver(WatchObserver):

@@ -308,8 +308,6 @@ def test_changes_arrive_after_a_restart(server: Server, start: Start) -> None:
     name = add_service(server)
     until(lambda: name in sink.names())
 
-    assert sink.failures() == []
-
 
 def test_expired_version_causes_a_relist(
     server: Server, relay: Relay, start: Start, observer: RecordingObserver
@@ -399,8 +397,6 @@ def test_changes_arrive_once_access_is_restored(
     until(lambda: Kind.SERVICE in observer.failed_lists)
     allow("list", "watch")
     until(lambda: name in sink.names())
-
-    assert sink.failures() == []
 
 
 def test_changes_arrive_by_relisting_if_only_watch_is_denied(

@@ -27,7 +27,6 @@ def test_failure_to_list_service_cidrs_is_not_fatal(
     server.fail(Fault(status=status), plural="servicecidrs", times=3)
     _, sink = source(service_cidrs=True, unavailable_cap=3600.0)
     sink.wait(lambda: sink.names(Kind.SERVICE_CIDR) == {"kubernetes"})
-    assert sink.failures() == []
 
 
 @pytest.mark.parametrize("status", [403, 404])

@@ -9,15 +9,12 @@ import pytest
 
 from agent.cluster.api_source import ApiSource
 from agent.cluster.client import make_client
-from agent.cluster.objects import Kind
-from agent.cluster.source import Event, ListReplaced, SourceFailed
 from agent.serve.metrics import Metrics
 from agent.serve.watch_metrics import WatchMetrics
 from agent.state.model import Family
 from tests.support.api_client import FAST, Sink
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.objects import service
-from tests.support.wait import DEADLINE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,26 +58,6 @@ def test_stop_returns_immediately_and_no_events_follow(
     # Allow only 30 s, to catch a thread that sleeps through the 60 s Retry-After.
     sink.wait(lambda: not any(t.is_alive() for t in threads), 30)
     assert len(sink.events) == count
-
-
-def test_an_exception_in_a_watch_thread_is_reported(server: FakeAPIServer, tmp_path: Path) -> None:
-    """A crash produces a SourceFailed event whose ``refused`` (access denied) flag is False."""
-    client = make_client(str(write_kubeconfig(tmp_path / "kubeconfig", server)))
-    source = ApiSource(client, node_name="here", settings=FAST)
-    failures: list[SourceFailed] = []
-    failed = threading.Event()
-
-    def put(event: Event) -> None:
-        if isinstance(event, SourceFailed):
-            failures.append(event)
-            failed.set()
-        elif isinstance(event, ListReplaced) and event.kind is Kind.NODE:
-            raise ZeroDivisionError("surprise")
-
-    source.start(put)
-    assert failed.wait(DEADLINE)
-    source.stop()
-    assert [str(f.error) for f in failures] == ["surprise"]
 
 
 def test_lists_watches_events_and_requests_are_exported_as_metrics(

@@ -25,7 +25,7 @@ from agent.cluster import manifest_source
 from agent.cluster.manifest_parser import ManifestError
 from agent.cluster.manifest_source import Manifests, ManifestSource, find_files, load
 from agent.cluster.objects import REQUIRED_KINDS, Key, Kind, key_of
-from agent.cluster.source import Event, ListReplaced, SourceFailed
+from agent.cluster.source import Event, ListReplaced
 from tests.support.objects import endpoint_slice, named_node, port, service
 from tests.support.threads import running_threads
 from tests.support.wait import DEADLINE, until
@@ -342,27 +342,6 @@ def test_stop_ends_the_events_and_the_polling_thread(
 
     assert source.stays_quiet()
     until(lambda: running_threads() <= threads_before)
-
-
-def test_an_exception_in_the_thread_is_reported(tmp_path: Path, logs: list[Any]) -> None:
-    """A crash in the polling thread is sent as a ``SourceFailed`` event.
-
-    The event's ``refused`` flag, which means that an API server denied access, must be False.
-    """
-    failures: queue.Queue[SourceFailed] = queue.Queue()
-
-    def put(event: Event) -> None:
-        if not isinstance(event, SourceFailed):
-            raise ZeroDivisionError("surprise")
-        failures.put(event)
-
-    source = ManifestSource([tmp_path])
-    source.start(put)
-    failed = failures.get(timeout=DEADLINE)
-    source.stop()
-
-    assert str(failed.error) == "surprise"
-    assert logs[-1]["event"] == "manifest thread died"
 
 
 def test_a_renamed_file_keeps_its_objects(tmp_path: Path, feed: Callable[..., _Feed]) -> None:

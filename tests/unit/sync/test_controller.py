@@ -20,9 +20,8 @@ from agent.cluster.objects import (
     Kind,
     Node,
 )
-from agent.cluster.source import Deleted, ListReplaced, ObjectRejected, SourceFailed, Upserted
+from agent.cluster.source import Deleted, ListReplaced, ObjectRejected, Upserted
 from agent.state.node import KernelFacts, NodeInfo
-from agent.sync.controller import SourceFailedError
 from agent.sync.events import (
     ListChecked,
     NodeChanged,
@@ -239,18 +238,6 @@ def test_corrected_or_deleted_object_is_reported_as_valid() -> None:
 
     assert settled == []
     assert harness.notes.valid() == [(Kind.SERVICE, cluster.key("web"))] * 2
-
-
-def test_failed_source_stops_the_controller() -> None:
-    """If the agent can no longer get API objects at all, the controller raises SourceFailedError.
-
-    The exception keeps the original cause.
-    """
-    cause = RuntimeError("no more")
-    with pytest.raises(SourceFailedError, match="no more") as caught:
-        ControllerHarness().handle(SourceFailed(cause))
-
-    assert caught.value.__cause__ is cause
 
 
 # Node changes -----------------------------------------------------------------------------

@@ -319,18 +319,19 @@ def is_api_server_reachable(address: str) -> bool:
 
 CRASHING_AGENT = """\
 from agent.cli.main import main
+from agent.cluster.api_source import _Reflector
 from agent.kernel.conntrack_cleaner import UdpCleaner
 
-UdpCleaner._run = lambda _: 1 / 0
+{method} = lambda _: 1 / 0
 main()
 """
 
 
-def test_crash_of_another_thread_is_not_blamed_on_the_watch(host: Host, tmp_path: Path) -> None:
-    (tmp_path / "crashing_agent.py").write_text(CRASHING_AGENT)
+@pytest.mark.parametrize("method", ["UdpCleaner._run", "_Reflector._list"])
+def test_the_agent_exits_if_a_thread_crashes(host: Host, tmp_path: Path, method: str) -> None:
+    (tmp_path / "crashing_agent.py").write_text(CRASHING_AGENT.format(method=method))
     environment = {"PYTHONPATH": f"{ROOT}:{tmp_path}"}
     agent = host.agent(module="crashing_agent", environment=environment).launch()
 
     assert agent.wait() == 1
     assert agent.logged("thread died, exiting")
-    assert not agent.logged("cannot watch Kubernetes objects")
