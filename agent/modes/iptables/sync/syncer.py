@@ -78,7 +78,6 @@ class IptablesSyncer(FamilySyncer):
         self._doubtful: ChainOwners = {}
         self._doubts_jumps = False  # whether jumps may be missing, or a table dormant
         self._has_tested_sample = False
-        self._changed_services: set[Key] = set()
         self._deletion_failures = 0
         self._deletion_retry_at = math.inf
 
@@ -115,12 +114,12 @@ class IptablesSyncer(FamilySyncer):
     # Writing -----------------------------------------------------------------------------
 
     def _recompile(self, store: Store, node: NodeConfig) -> None:
-        self._changed_services |= self.rules.recompile(store, node)
+        self.rules.recompile(store, node)
 
     def _compile(self, store: Store, records: Iterable[ServiceRecord]) -> int:
-        self._changed_services |= self.rules.update(records, store)
+        self.rules.update(records, store)
         self._doubtful |= self.rules.take_changed()
-        return len(self._changed_services)
+        return len(self.rules.pending)
 
     def _start_full_sync(self, _store: Store) -> None:
         existing = [(table, name) for table in BASE_CHAINS for name in self._kernel.chains(table)]
@@ -160,7 +159,7 @@ class IptablesSyncer(FamilySyncer):
 
         self._doubtful = {}
         self._doubts_jumps = False
-        self._changed_services = set()
+        self.rules.pending.clear()
 
     def _commit(self, result: SyncResult, updates: Sequence[TableUpdate]) -> None:
         """Apply updates to one table atomically."""

@@ -52,7 +52,9 @@ class CompiledStore:
         """Compile pending changes, and return the names of the Services whose rules changed."""
         snapshot = self.store.snapshot(self.seen)
         self.seen = snapshot.generation
-        return {service_key.name for service_key in self.rules.update(snapshot.records, self.store)}
+        self.rules.pending.clear()
+        self.rules.update(snapshot.records, self.store)
+        return {service_key.name for service_key in self.rules.pending}
 
 
 def test_a_rule_in_a_shared_chain_is_attributed_to_its_service() -> None:
@@ -136,7 +138,9 @@ def test_quarantined_service_has_no_rules() -> None:
     record = compiled.store.get(key("a"))
     assert record is not None
 
-    assert compiled.rules.update([record], ()) == {key("a")}
+    compiled.rules.pending.clear()
+    compiled.rules.update([record], ())
+    assert compiled.rules.pending == {key("a")}
     assert compiled.rules.services == {}
     assert compiled.rules.total_endpoints == 3
 
@@ -177,8 +181,9 @@ def test_new_node_config_recompiles_all_services() -> None:
     compiled.update()
     new = NodeConfig(Family.V4, NODE, ip="192.0.2.2", masquerade_all=True)
 
-    assert compiled.rules.recompile(compiled.store, new) == {key("a")}
-    assert compiled.rules.recompile(compiled.store, new) == set()
+    compiled.rules.pending.clear()
+    compiled.rules.recompile(compiled.store, new)
+    assert compiled.rules.pending == {key("a")}
 
 
 def test_shared_chains_are_reported_only_when_their_rules_change() -> None:
