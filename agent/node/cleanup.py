@@ -8,9 +8,8 @@ from agent.config.click_options import default_config
 from agent.errors import PrivilegeError, ToolMissingError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
-from agent.node.leftovers import list_failover_table, list_unused, unused_proxies
-from agent.node.probe_leftovers import list_trace_table
-from agent.state.model import Family, Proxy
+from agent.node.leftovers import list_own_table, list_unused, unused_proxies
+from agent.state.model import FAILOVER_TABLE, TRACE_TABLE, Family, Proxy
 from agent.sync.takeover import CleanupResult
 
 if TYPE_CHECKING:
@@ -45,10 +44,12 @@ def clean(
         for family in Family:
             leftovers = list_unused(config, family, runner, proxies)
             results.append(leftovers.clean(family.value, dry_run=dry_run))
-            failover = list_failover_table(family, only_unused=only_leftovers)
+            failover = list_own_table(family, FAILOVER_TABLE, only_unused=only_leftovers)
             results.append(failover.clean(family.value, dry_run=dry_run))
             if not only_leftovers:
-                results.append(list_trace_table(family).clean(family.value, dry_run=dry_run))
+                results.append(
+                    list_own_table(family, TRACE_TABLE).clean(family.value, dry_run=dry_run)
+                )
     return merge_results(results)
 
 

@@ -4,7 +4,8 @@ The ``run``, ``verify`` and ``cleanup`` commands all share this list. It covers 
 onenth's unused proxy modes, kube-proxy's nftables table, and kube-proxy's IPVS state.
 
 The agent uses the failover table in every mode, so that only becomes a leftover once kube-proxy has
-replaced the agent, or failover is turned off.
+replaced the agent, or failover is turned off. The *trace table* of ``explain --connect`` stays on
+purpose, until a full cleanup or a rollback.
 
 The ``list_*`` functions return a lazy ``LeftoverList``, which reads the kernel on each use.
 """
@@ -18,7 +19,7 @@ from agent.kernel import ipvs, nftables_netlink
 from agent.kernel.agent_socket import kube_proxy_is_running
 from agent.kernel.kube_proxy_mode import detect_kube_proxy
 from agent.modes import registry
-from agent.state.model import FAILOVER_TABLE, Family, Proxy
+from agent.state.model import Family, Proxy
 from agent.sync.takeover import Leftover, LeftoverList
 
 if TYPE_CHECKING:
@@ -61,18 +62,18 @@ def list_unused(
     return LeftoverList(read)
 
 
-def list_failover_table(family: Family, *, only_unused: bool) -> LeftoverList:
-    """List the failover table, if it exists.
+def list_own_table(family: Family, name: str, *, only_unused: bool = False) -> LeftoverList:
+    """List one of our mode-independent nftables tables, such as the failover table, if it exists.
 
     With ``only_unused``, the table is listed only if kube-proxy is running in place of the agent. A
     stopped agent isn't enough, because it may just be restarting and still need the table.
     """
-    delete = functools.partial(nftables_netlink.delete_table, family, FAILOVER_TABLE)
+    delete = functools.partial(nftables_netlink.delete_table, family, name)
 
     def read() -> Iterator[Leftover]:
-        exists = nftables_netlink.has_table(family, FAILOVER_TABLE)
+        exists = nftables_netlink.has_table(family, name)
         if exists and (not only_unused or kube_proxy_is_running()):
-            yield Leftover(f"nftables table {family.nft_name} {FAILOVER_TABLE}", delete)
+            yield Leftover(f"nftables table {family.nft_name} {name}", delete)
 
     return LeftoverList(read)
 

@@ -1,8 +1,8 @@
 """What the probes of ``explain --connect`` leave on a node, and how to remove it.
 
-The *trace table* stays on purpose. A *scratch interface* is a veth pair that exists while probes
-are being sent, and only stays if that process is killed. Its name contains the port ID of a netlink
-socket that the process holds, so any container on the node can tell whether it is still in use.
+A *scratch interface* is a veth pair that exists while probes are being sent, and only stays if that
+process is killed. Its name contains the port ID of a netlink socket that the process holds, so any
+container on the node can tell whether it is still in use.
 """
 
 from __future__ import annotations
@@ -17,11 +17,9 @@ from typing import TYPE_CHECKING
 from pyroute2 import IPRoute
 
 from agent.errors import NetlinkError
-from agent.kernel import nftables_netlink
 from agent.kernel.interface_addresses import interface_names
 from agent.kernel.listeners import socket_rows
 from agent.kernel.pyroute2_query import query
-from agent.state.model import TRACE_TABLE, Family
 from agent.sync.takeover import Leftover, LeftoverList
 
 if TYPE_CHECKING:
@@ -61,17 +59,6 @@ def list_scratch_interfaces() -> LeftoverList:
             if int(match[1], 16) not in owners:
                 name = match[0]
                 yield Leftover(f"interface {name}", functools.partial(_delete_interface, name))
-
-    return LeftoverList(read)
-
-
-def list_trace_table(family: Family) -> LeftoverList:
-    """List the trace table, if it exists."""
-
-    def read() -> Iterator[Leftover]:
-        if nftables_netlink.has_table(family, TRACE_TABLE):
-            delete = functools.partial(nftables_netlink.delete_table, family, TRACE_TABLE)
-            yield Leftover(f"nftables table {family.nft_name} {TRACE_TABLE}", delete)
 
     return LeftoverList(read)
 

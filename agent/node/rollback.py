@@ -24,9 +24,8 @@ from agent.kernel.local_http import LocalHttpError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
 from agent.node.cleanup import merge_results
-from agent.node.leftovers import list_failover_table
-from agent.node.probe_leftovers import list_trace_table
-from agent.state.model import Family, Proxy
+from agent.node.leftovers import list_own_table
+from agent.state.model import FAILOVER_TABLE, TRACE_TABLE, Family, Proxy
 from agent.sync.takeover import CleanupResult, LeftoverList
 from agent.text import pluralize
 
@@ -128,8 +127,8 @@ def remove_onenth_rules(kube_proxy_mode: str | None, *, dry_run: bool) -> list[C
     results = []
     for family in Family:
         lists = [LeftoverList(functools.partial(mode.leftovers, family, owners)) for mode in modes]
-        lists.append(list_failover_table(family, only_unused=False))
-        lists.append(list_trace_table(family))
+        lists.append(list_own_table(family, FAILOVER_TABLE))
+        lists.append(list_own_table(family, TRACE_TABLE))
         results += [leftovers.clean(family.value, dry_run=dry_run) for leftovers in lists]
 
     # Delete stale UDP conntrack entries last. Finding them means reading all the rules, which is
