@@ -18,17 +18,12 @@ class RateLimit:
         self._tokens = float(burst)
         self._refilled_at = clock()
 
-    @property
-    def is_available(self) -> bool:
-        """Whether ``take`` would succeed."""
+    def take(self) -> bool:
+        """Consume a token and return True, or return False if none is available yet."""
         now = self._clock()
         self._tokens = min(self._tokens + (now - self._refilled_at) * self._rate, self._burst)
         self._refilled_at = now
-        return self._tokens >= 1
-
-    def take(self) -> bool:
-        """Consume a token and return True, or return False if none is available yet."""
-        if not self.is_available:
+        if self._tokens < 1:
             return False
         self._tokens -= 1
         return True
