@@ -127,13 +127,15 @@ class Dispatch:
         return max(len(self._owners), rules // _MAX_TYPICAL_PORT_RULES)
 
     def use_tree(self, *, tree: bool) -> None:
-        """Switch to the tree or flat layout, reinserting all rules because their keys change."""
-        owners = dict(self._owners)
-        for owner in owners:
-            self.put(owner, ())
+        """Switch to the tree or flat layout, sorting all rules again because their keys change."""
         self.is_tree = tree
-        for owner, rules in owners.items():
-            self.put(owner, rules)
+        self._entries = {place: [] for place in DispatchChain}
+        for owner, rules in self._owners.items():
+            for place, entry in self._make_entries(owner, rules):
+                self._entries[place].append(entry)
+        for place, entries in self._entries.items():
+            entries.sort()
+            self._outdated[place] = [entry.key for entry in entries]
 
     def put(self, owner: Owner, rules: tuple[DispatchRule, ...]) -> None:
         """Replace a Service port's dispatch rules. An empty tuple removes the port."""
