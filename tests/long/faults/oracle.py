@@ -206,7 +206,7 @@ def own_rules(actual: Tables) -> Tables:
     """Return the agent's chains and the jumps to them, normalized for comparison.
 
     This strips state that depends on earlier traffic or syncs, such as counters, session affinity
-    entries, the write stamp, and the endpoint at which round robin starts.
+    entries, the write stamps, and the endpoint at which round robin starts.
     """
     if "onenth" in actual:
         return {"onenth": _sort_round_robin(without_history(actual)["onenth"])}
@@ -224,9 +224,8 @@ def own_rules(actual: Tables) -> Tables:
         kept = {c: rules for c, rules in kept.items() if rules or c.startswith("KUBE-")}
         if kept:
             own_tables[table] = kept
-    canary = own_tables.get("nat", {}).get("KUBE-PROXY-CANARY")
-    if canary and _WRITE_STAMP.fullmatch(canary[0]):
-        del canary[0]
+    if canary := own_tables.get("nat", {}).get("KUBE-PROXY-CANARY"):
+        canary[:] = [rule for rule in canary if not _WRITE_STAMP.fullmatch(rule)]
     return own_tables
 
 

@@ -5,9 +5,9 @@ rules, because a Service has changed, a poll has found drift, or a write has fai
 each doubtful chain, or deletes it if nothing needs it. A full sync simply doubts every chain.
 
 This relies on the other chains being as we left them. Each write to the nat table therefore also
-replaces the *write stamp*, a rule with a random comment in the otherwise empty KUBE-PROXY-CANARY
-chain. If another program has flushed the table or restored a saved copy, the current stamp is gone,
-so the next poll or write notices.
+appends a *write stamp*, a rule with a random comment, to the otherwise empty KUBE-PROXY-CANARY
+chain. If another program flushes the table or restores a saved copy, a stamp goes missing. The next
+poll notices that, and so does the write that deletes the old stamps.
 """
 
 from __future__ import annotations
@@ -43,10 +43,8 @@ if TYPE_CHECKING:
     from agent.state.store import ServiceRecord, Store
     from agent.sync.drift import Drift
 
-#: To delete a rule, iptables-nft reads every chain in its input, and starts over whenever another
-#: program commits. Beyond these sizes that may never end, so the old stamp is deleted separately.
-_MAX_READ_CHAINS = 50
-_MAX_READ_CHARS = 50_000
+#: On the nft backend, old write stamps are deleted once there are this many.
+_MAX_STAMPS = 10
 
 
 class IptablesSyncer(FamilySyncer):
@@ -125,7 +123,7 @@ class IptablesSyncer(FamilySyncer):
         existing = [(table, name) for table in BASE_CHAINS for name in self._kernel.chains(table)]
         self._doubtful = dict.fromkeys(existing) | self.rules.chains(self.rules.services)
         self._doubts_jumps = True
-        self._audit.stamp = ""
+        self._audit.stamps = []
 
         # A broken image should stop a rollout now, rather than fail once a Service needs a match.
         if not self._has_tested_sample:
@@ -178,23 +176,27 @@ class IptablesSyncer(FamilySyncer):
                 del self._doubtful[table, name]
 
     def _restore_with_stamp(self, result: SyncResult, update: TableUpdate) -> None:
-        """Apply ``update`` with a new write stamp. Delete the old one, and fail if it's gone."""
+        """Apply an update of the nat table, and add a new write stamp."""
         stamp = f'-m comment --comment "onenth write {secrets.token_hex(8)}"'
-        add, delete = f"-A {CANARY} {stamp}", f"-D {CANARY} {self._audit.stamp}"
-        is_large = len(update.chains) > _MAX_READ_CHAINS or update.characters > _MAX_READ_CHARS
-        update.chains.pop(CANARY, None)
-
-        if not self._audit.stamp:
-            update.chains[CANARY] = [stamp]
-            self._restore(result, update)
-        elif is_large and not self._kernel.is_legacy:
-            update.lines.append(add)
-            self._restore(result, update)
-            self._restore(result, TableUpdate("nat", lines=[delete]))
+        stamps = self._audit.stamps
+        deletions = [f"-D {CANARY} {old}" for old in stamps]
+        if stamps:
+            update.chains.pop(CANARY, None)
         else:
-            update.lines += [delete, add]
-            self._restore(result, update)
-        self._audit.stamp = stamp
+            update.chains[CANARY] = ()
+
+        # To delete a rule, iptables-nft reads every chain in its input, and starts over whenever
+        # another program commits. That may never end, so deletions get their own transaction.
+        if self._kernel.is_legacy:
+            update.lines += deletions
+            stamps = []
+        elif len(stamps) >= _MAX_STAMPS:
+            self._restore(result, TableUpdate("nat", lines=deletions[:-1]))
+            stamps = self._audit.stamps = stamps[-1:]
+
+        update.lines.append(f"-A {CANARY} {stamp}")
+        self._restore(result, update)
+        self._audit.stamps = [*stamps, stamp]
 
     def _restore(self, result: SyncResult, update: TableUpdate) -> None:
         text = update.text()

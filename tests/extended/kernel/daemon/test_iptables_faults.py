@@ -124,7 +124,7 @@ def test_a_write_does_not_adopt_a_snapshot_that_was_restored_just_before_it(
     shim.hold(None)
 
     agent.wait_rules("10.0.0.9:8080")
-    assert "10.0.0.8:8080" in str(agent.tables())
+    agent.wait_rules("10.0.0.8:8080")
 
 
 @pytest.mark.parametrize(("backend", "period"), [("nft", 2), ("legacy", 1)])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from typing import TYPE_CHECKING
 
@@ -69,9 +70,9 @@ def test_a_restart_interrupts_no_service(layout: Layout) -> None:
     assert broken == set()
 
 
-def test_a_flush_between_two_batches_fails_the_sync_and_quarantines_no_service() -> None:
-    """The chains survive the flush, so only the write stamp makes the next batch fail."""
-    node = IptablesNode(COUNT, batch=BATCH)
+def test_a_flush_early_in_a_long_sync_fails_it_and_quarantines_no_service() -> None:
+    """The chains survive the flush, so only the deletion of the old write stamps fails."""
+    node = IptablesNode(COUNT, batch=1)
 
     def flush_once(_table: str) -> None:
         if ":KUBE-SEP-" in node.kernel.inputs[-1]:
@@ -86,48 +87,47 @@ def test_a_flush_between_two_batches_fails_the_sync_and_quarantines_no_service()
     assert node.broken() == set()
 
 
-@pytest.mark.parametrize(("services", "ips"), [(COUNT, 0), (1, 500)], ids=["many", "long"])
-def test_a_transaction_with_many_or_long_chains_deletes_no_rule(services: int, ips: int) -> None:
-    """iptables-nft would read them first, which may never end beside a busy program."""
+def test_no_transaction_both_deletes_a_rule_and_writes_a_chain() -> None:
+    """iptables-nft would read the chain first, which may never end beside a busy program."""
+    node = IptablesNode(COUNT, batch=1)
+    node.sync()
+
+    deleting = [text for text in node.kernel.inputs if "\n-D " in text]
+    assert deleting
+    assert [text for text in deleting if "\n:" in text or "\n-A " in text] == []
+
+
+@pytest.mark.parametrize(("is_legacy", "most"), [(False, 10), (True, 1)])
+def test_write_stamps_do_not_pile_up(*, is_legacy: bool, most: int) -> None:
     node = IptablesNode()
-    node.sync()
-    node.kernel.inputs.clear()
-    external = [f"100.64.{n // 250}.{n % 250}" for n in range(ips)]
-    for number in range(1, services + 1):
-        node.put(f"s{number}", number, f"10.0.0.{number}", externalIPs=external)
-    node.sync()
-
-    (large,) = [text for text in node.kernel.inputs if ":KUBE-SEP-" in text]
-    assert "\n-D " not in large
-
-
-def test_a_flush_just_before_a_large_transaction_fails_the_sync() -> None:
-    node = IptablesNode()
-    node.sync()
-    for number in range(1, COUNT + 1):
-        node.put(f"s{number}", number, f"10.0.0.{number}")
-    node.kernel.flush("nat")
-
-    with pytest.raises(RestoreError, match="another program has flushed the nat table"):
+    node.kernel.is_legacy = is_legacy
+    counts = []
+    for number in range(1, 31):
+        node.put("web", 1, f"10.0.0.{number}")
         node.sync()
+        counts.append(len(node.kernel.texts("nat")["KUBE-PROXY-CANARY"]))
+
+    assert max(counts) == most
 
 
-def test_a_copy_that_is_restored_just_after_a_large_transaction_is_not_adopted() -> None:
-    """The copy was saved just before it, so it has the stamp that is about to be deleted."""
-    node = IptablesNode()
-    node.sync()
+@pytest.mark.parametrize("earlier_writes", range(12))
+def test_a_write_does_not_hide_a_restored_copy(earlier_writes: int) -> None:
+    """Either the write fails as it deletes the old stamps, or the next poll misses one."""
+    node = IptablesNode(1)
+    for number in range(1, earlier_writes + 2):
+        node.put("web", 2, f"10.0.1.{number}")
+        node.sync()
     saved = [line for line in node.kernel.save("nat").split("\n") if "KUBE-PROXY-CANARY" in line]
-
-    def restore_once(_table: str) -> None:
-        node.kernel.on_commit = lambda _table: None
-        node.kernel.tamper("nat", *saved)
-
-    node.kernel.on_commit = restore_once
-    for number in range(1, COUNT + 1):
-        node.put(f"s{number}", number, f"10.0.0.{number}")
+    node.put("s1", 1, "10.0.2.1")
     node.sync()
+    node.kernel.tamper("nat", *saved)
 
-    assert [drift.chain for drift in node.syncer.poll()] == ["KUBE-PROXY-CANARY"]
+    node.put("web", 2, "10.0.3.1")
+    with contextlib.suppress(RestoreError):
+        node.sync()
+        node.syncer.request_repair(node.syncer.poll())
+
+    assert node.syncer.needs_full
 
 
 def test_a_quarantine_does_not_repeat_the_earlier_batches() -> None:
