@@ -102,6 +102,21 @@ def test_a_poll_notices_a_restored_copy_whose_root_chains_are_right(node: Iptabl
     assert node.syncer.poll() == [Drift("nat", CANARY, "changed")]
 
 
+def test_every_audit_notices_a_restored_copy_that_only_lacks_a_reject_rule() -> None:
+    """The nat table hasn't changed since the copy was saved, so its stamps are current."""
+    node = IptablesNode(199, layout="tree")
+    for number in range(201, 241):
+        node.put(f"empty{number}", number)
+    node.sync()
+    node.audit()  # the round is now past the branches
+    saved = [line for line in node.kernel.save("filter").split("\n") if "-TREE-" in line]
+    node.put("new", 200)
+    node.sync()
+    node.kernel.tamper("filter", *(line for line in saved if not line.startswith("-A KUBE-SERV")))
+
+    assert [(drift.table, drift.what) for drift in node.audit()] == [("filter", "changed")]
+
+
 def test_a_jump_with_an_added_condition_does_not_count(node: IptablesNode) -> None:
     node.kernel.tamper("nat", "-F PREROUTING", f"-A PREROUTING -i cni0 {PORTALS} -j KUBE-SERVICES")
 
