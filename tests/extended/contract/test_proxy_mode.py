@@ -34,6 +34,7 @@ from agent.state.model import Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from agent.state.store import DesiredState
 from tests.long.faults.oracle import differences_from_first_sync
+from tests.support import decoded
 from tests.support.fakes.dumps import IPS, sample_store
 from tests.support.netns.first_packets import REJECTED, Outcome, Packet, Router
 from tests.support.wait import DEADLINE
@@ -214,6 +215,21 @@ def test_a_stalled_listing_does_not_delay_syncs(node: Node) -> None:
         has_synced.set()
 
         assert [drift for drift in audit if drift is not None] == [[]]
+
+
+@pytest.mark.parametrize("empty", ["nftables"], indirect=True)
+@pytest.mark.parametrize("flushed", [[], ["services"], ["tcp-endpoints"]], ids=str)
+def test_a_poll_finds_a_flushed_map_although_a_sync_has_since_added_to_it(
+    node: Node, flushed: list[str]
+) -> None:
+    node.namespace.run(["nft", "add table ip other"])
+    for name in flushed:
+        node.namespace.run(["nft", f"flush map ip onenth {name}"])
+    node.store.put_service(decoded.service("new", "10.96.0.99"))
+    node.store.put_slice(decoded.endpoint_slice("10.64.9.1", "10.64.9.2", service="new"))
+    node.call(lambda: node.syncer.sync(node.store))
+
+    assert [drift.chain for drift in node.call(node.syncer.poll)] == flushed
 
 
 def test_an_audit_finds_removed_rules_and_a_full_sync_restores_them(node: Node) -> None:

@@ -82,7 +82,7 @@ class DesiredTable:
         services: The content of each Service that has ports in this family and isn't quarantined.
         quarantined: The Services whose rules the kernel rejected. They compile to nothing.
         total_endpoints: The number of endpoints, ready or not, summed over all Service ports.
-        filled: For each map, how many Services have elements in it.
+        map_sizes: For each map, how many elements the Services have in it.
         no_local_internal: The number of Service ports whose internal traffic is dropped because the
             traffic policy is Local and only other nodes have endpoints.
         no_local_external: The same for external traffic.
@@ -94,7 +94,7 @@ class DesiredTable:
         self.quarantined: AbstractSet[Key] = set()
         self.total_endpoints = 0
         self.no_local_internal = self.no_local_external = 0
-        self.filled: Counter[str] = Counter()
+        self.map_sizes: Counter[str] = Counter()
         self._map_numbers = MapNumbers()
         self._size = 0  # total rules and elements of all Services, including shared objects
         self._restarts = 0  # how often ``restart_round_robins`` has been called
@@ -166,7 +166,7 @@ class DesiredTable:
         self._size += count * content.size
         self.no_local_internal += count * content.no_local_internal
         self.no_local_external += count * content.no_local_external
-        self.filled.update({name: count for name, keys in content.elements.items() if keys})
+        self.map_sizes.update({name: count * len(keys) for name, keys in content.elements.items()})
         for item in content.shared:
             was_used = item in self._shared
             self._was_used.setdefault(item, was_used)

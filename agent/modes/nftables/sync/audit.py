@@ -40,11 +40,24 @@ class Audit(TableChecks):
         self._fixed_chains: Mapping[str, ChainOutline] = {}  # just after they were written
         #: What syncs have changed since ``check_all`` started its listing, or None if it hasn't.
         self._rewritten: list[TableContent] | None = None
+        self._added = Counter[str]()  # at most this many elements, to each map, since the last poll
 
     def record_sync(self) -> None:
         """Note what is about to be written, which a running listing may or may not show."""
         if self._rewritten is not None:
             self._rewritten += self._rules.changed_content()
+
+    def record_additions(self) -> None:
+        """Note the elements that a partial sync may add, which would hide a flush of their map."""
+        for key in self._rules.services.keys() & self._rules.pending:
+            elements = self._rules.services[key].elements
+            self._added.update({name: len(keys) for name, keys in elements.items()})
+
+    def poll(self) -> list[Drift]:
+        """Check the outline and the maps, if another program has committed a change."""
+        drift = super().poll()
+        self._added.clear()
+        return drift
 
     def record_fixed_chains(self) -> None:
         """Note the handles of the fixed chains' rules, which any rewrite changes.
@@ -73,10 +86,15 @@ class Audit(TableChecks):
             return drift
 
         rewritten = [name for name, _ in outline.chains.items() - self._fixed_chains.items()]
-        filled = (name for name in declarations(node.family) if self._rules.filled[name])
-        flushed = filter(self._kernel.is_empty, filled)
+        flushed = filter(self._is_flushed, declarations(node.family))
         drift += (Drift(self._table, name, "changed") for name in (*sorted(rewritten), *flushed))
         return unique(drift)
+
+    def _is_flushed(self, name: str) -> bool:
+        """Return whether a map lacks elements, and has no more than we have just added to it."""
+        count = min(self._rules.map_sizes[name], self._added[name] + 1)
+        # A dump can miss an element while the kernel resizes the map, so try twice.
+        return count > 0 and not any(self._kernel.has_elements(name, count) for _ in range(2))
 
     def _compare_sizes(self) -> list[Drift]:
         content = self._rules.content()

@@ -77,8 +77,8 @@ class FakeNft:
     def outline(self, _chains: object) -> TableOutline:
         return TableOutline(1, {})
 
-    def is_empty(self, _name: str) -> bool:
-        return True
+    def has_elements(self, _name: str, _count: int) -> bool:
+        return False
 
     def sizes(self, _sets: object) -> Counter[str]:
         return Counter()
