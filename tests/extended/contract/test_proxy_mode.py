@@ -218,13 +218,15 @@ def test_a_stalled_listing_does_not_delay_syncs(node: Node) -> None:
 
 
 @pytest.mark.parametrize("empty", ["nftables"], indirect=True)
-@pytest.mark.parametrize("flushed", [[], ["services"], ["tcp-endpoints"]], ids=str)
+@pytest.mark.parametrize(
+    "flushed", [[], ["services"], ["tcp-endpoints"], ["cluster-ips"], ["node-port-ips"]], ids=str
+)
 def test_a_poll_finds_a_flushed_map_although_a_sync_has_since_added_to_it(
     node: Node, flushed: list[str]
 ) -> None:
     node.namespace.run(["nft", "add table ip other"])
     for name in flushed:
-        node.namespace.run(["nft", f"flush map ip onenth {name}"])
+        node.namespace.run(["nft", f"flush {'set' if '-ips' in name else 'map'} ip onenth {name}"])
     node.store.put_service(decoded.service("new", "10.96.0.99"))
     node.store.put_slice(decoded.endpoint_slice("10.64.9.1", "10.64.9.2", service="new"))
     node.call(lambda: node.syncer.sync(node.store))

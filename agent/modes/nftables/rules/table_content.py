@@ -82,7 +82,7 @@ class DesiredTable:
         services: The content of each Service that has ports in this family and isn't quarantined.
         quarantined: The Services whose rules the kernel rejected. They compile to nothing.
         total_endpoints: The number of endpoints, ready or not, summed over all Service ports.
-        map_sizes: For each map, how many elements the Services have in it.
+        map_sizes: For each set or map, how many elements the Services have in it.
         no_local_internal: The number of Service ports whose internal traffic is dropped because the
             traffic policy is Local and only other nodes have endpoints.
         no_local_external: The same for external traffic.
@@ -175,6 +175,8 @@ class DesiredTable:
                 del self._shared[item]
             if was_used != (item in self._shared):
                 self._size += count * self._shared_size(item)
+                if not isinstance(item, EntryChain | str):
+                    self.map_sizes[item[0]] += count
 
     def _shared_size(self, item: Shared) -> int:
         """Return how many rules and elements a shared object contributes to the table."""

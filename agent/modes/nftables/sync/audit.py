@@ -1,8 +1,8 @@
 """Compare onenth's nftables table with the content that was last written to it.
 
-Polls check the outline of the fixed chains, and that no map has been flushed. Audits count the
-chains, rules and elements. Only ``onenth verify`` compares their content, because that takes a
-listing by nft, which is slow and starts over after every commit.
+Polls check the outline of the fixed chains, and that no fixed set or map has been flushed. Audits
+count the chains, rules and elements. Only ``onenth verify`` compares their content, because that
+takes a listing by nft, which is slow and starts over after every commit.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from agent.modes.nftables.rules.chains import TABLE, base_chains, declarations
+from agent.modes.nftables.rules.chains import TABLE, base_chains
 from agent.nft.listing import Listing, canonical
 from agent.sync.drift import Drift, TableChecks
 from agent.text import unique
@@ -49,9 +49,8 @@ class Audit(TableChecks):
 
     def record_additions(self) -> None:
         """Note the elements that a partial sync may add, which would hide a flush of their map."""
-        for key in self._rules.services.keys() & self._rules.pending:
-            elements = self._rules.services[key].elements
-            self._added.update({name: len(keys) for name, keys in elements.items()})
+        _, new = self._rules.changed_content()
+        self._added.update({name: len(keys) for name, keys in new.elements.items()})
 
     def poll(self) -> list[Drift]:
         """Check the outline and the maps, if another program has committed a change."""
@@ -86,13 +85,17 @@ class Audit(TableChecks):
             return drift
 
         rewritten = [name for name, _ in outline.chains.items() - self._fixed_chains.items()]
-        flushed = filter(self._is_flushed, declarations(node.family))
+        sizes = {
+            name: len(keys) + self._rules.map_sizes[name]  # only NODE_PORT_IPS has fixed elements
+            for name, keys in self._rules.content(services=()).elements.items()
+        }
+        flushed = (name for name, size in sizes.items() if self._is_flushed(name, size))
         drift += (Drift(self._table, name, "changed") for name in (*sorted(rewritten), *flushed))
         return unique(drift)
 
-    def _is_flushed(self, name: str) -> bool:
-        """Return whether a map lacks elements, and has no more than we have just added to it."""
-        count = min(self._rules.map_sizes[name], self._added[name] + 1)
+    def _is_flushed(self, name: str, size: int) -> bool:
+        """Return whether a set or map is below ``size``, and has no more than we just added."""
+        count = min(size, self._added[name] + 1)
         # A dump can miss an element while the kernel resizes the map, so try twice.
         return count > 0 and not any(self._kernel.has_elements(name, count) for _ in range(2))
 
