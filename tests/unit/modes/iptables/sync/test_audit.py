@@ -174,6 +174,24 @@ def with_flushed_endpoints() -> IptablesNode:
     return node
 
 
+def test_only_a_full_audit_reads_a_huge_branch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agent.modes.iptables.rules.dispatch.MAX_DEPTH", 1)
+    node = IptablesNode(layout="tree")
+    ports = [{"name": f"p{n}", "port": n} for n in range(1, 12)]
+    for number in (1, 2):
+        ips = [f"100.64.{number}.{n}" for n in range(100)]
+        node.put(f"wide{number}", number, externalIPs=ips, ports=ports)
+    node.put("decoy", 3, externalIPs=["200.0.0.1"])  # uses up the only level
+    node.sync()
+    (huge,) = [name for name, rules in node.kernel.texts("filter").items() if len(rules) == 2200]
+
+    node.audit()
+    by_audit = ("filter", huge) in node.kernel.reads
+    list(node.syncer.audit_all())
+
+    assert (by_audit, ("filter", huge) in node.kernel.reads) == (False, True)
+
+
 def test_successive_samples_cover_all_services() -> None:
     """Each audit samples 48% of the 300 chains, which is 72 Services."""
     node = with_flushed_endpoints()
