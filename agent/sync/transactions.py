@@ -45,15 +45,16 @@ class Step(NamedTuple, Generic[T]):
 
 
 class TransactionWriter:
-    """Groups steps into transactions of up to ``batch_characters``, or fewer if that fails.
+    """Groups steps into transactions of up to ``batch_characters()``, or fewer if that fails.
 
     Attributes:
         error: The most recent error that made the transactions smaller, or None.
     """
 
-    def __init__(self, batch_characters: float = math.inf) -> None:
+    def __init__(self, batch_characters: Callable[[], float] = lambda: math.inf) -> None:
         self.error: RestoreError | None = None
-        self._batch_characters = self._initial_batch_characters = batch_characters
+        self._preferred_characters = batch_characters
+        self._batch_characters = math.inf  # the limit that failures have imposed
         self._step_characters = math.inf  # longer steps are replaced with their parts
 
     def write(self, steps: Iterable[Step[T]], commit: Callable[[list[T]], None]) -> None:
@@ -79,22 +80,22 @@ class TransactionWriter:
     def batches(self, steps: Iterable[Step[T]]) -> Iterator[list[Step[T]]]:
         """Group steps, in order, up to the current limit. A longer step gets its own batch."""
         batch: list[Step[T]] = []
-        characters = 0
+        room = 0.0
         for step in steps:
-            if batch and characters + step.characters > self._batch_characters:
+            if batch and step.characters > room:
                 yield batch
                 batch = []
-                characters = 0
+            if not batch:
+                room = min(self._preferred_characters(), self._batch_characters)
             batch.append(step)
-            characters += step.characters
+            room -= step.characters
         if batch:
             yield batch
 
     def sync_succeeded(self) -> None:
         """Lift a limit that is so low that the failures must have had another cause than size."""
         if self.error and self._batch_characters < SAFE_CHARS[self.error.kind]:
-            self._batch_characters = self._initial_batch_characters
-            self._step_characters = math.inf
+            self._batch_characters = self._step_characters = math.inf
 
     def _split(self, steps: Iterable[Step[T]]) -> Iterator[Step[T]]:
         for step in steps:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar
 from agent.kernel.ruleset import Ruleset
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool, installed
-from agent.modes.iptables.kernel.iptables import BATCH_SIZES, Iptables
+from agent.modes.iptables.kernel.iptables import BATCH_CHARS, Iptables
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.modes.nftables.kernel.program import Nft
@@ -182,7 +182,10 @@ class NoKernel:
     """A kernel stub that discards all rules, to measure the CPU time of the agent alone."""
 
     is_legacy = False
-    batch_characters = BATCH_SIZES[Backend.NFT]
+
+    def batch_characters(self) -> float:
+        """Return the batch size of iptables-nft on a quiet node."""
+        return BATCH_CHARS
 
     def restore(self, text: str) -> None:
         """Discard the input."""

@@ -74,7 +74,7 @@ def transactions(requests: Iterable[Request]) -> Iterator[list[Request]]:
     A change of a few hundred elements is therefore atomic, but a larger one can fail halfway.
     """
     steps = (Step(request, len(request.body)) for request in requests)
-    for batch in TransactionWriter(_MAX_TRANSACTION_BYTES).batches(steps):
+    for batch in TransactionWriter(lambda: _MAX_TRANSACTION_BYTES).batches(steps):
         yield [step.update for step in batch]
 
 

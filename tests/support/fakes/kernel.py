@@ -51,7 +51,7 @@ class FakeKernel:
     def __init__(self, family: Family = Family.V4, *, batch_characters: float = math.inf) -> None:
         """Start with only the empty built-in chains."""
         self.family = family
-        self.batch_characters = batch_characters
+        self.batch_characters = lambda: batch_characters
         self.inputs: list[str] = []
         self.on_commit: Callable[[str], None] = lambda _table: None
         self.faults: list[re.Pattern[str]] = []

@@ -19,6 +19,7 @@ from agent.errors import (
     ToolTimeoutError,
 )
 from agent.kernel.netlink import NetlinkSocket
+from agent.kernel.ruleset import Ruleset
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool
 from agent.modes.iptables.kernel.iptables import Iptables, probe
 from agent.modes.iptables.kernel.save_by_chain import UNREADABLE
@@ -65,6 +66,25 @@ def test_restored_rules_are_read_back(iptables: Iptables, namespace: Namespace) 
     assert iptables.chain("nat", "PREROUTING") == []
     lines = [line for line in saved if line.startswith((":ONE", ":TWO", "-A"))]
     assert sorted(lines) == [rule, ":ONE - [0:0]", ":TWO - [0:0]"]
+
+
+def test_batches_are_smaller_for_a_second_after_another_program_commits(
+    namespace: Namespace,
+) -> None:
+    ruleset = Ruleset()
+    tool = installed_tool(Backend.NFT)
+    iptables = Iptables(tool, Family.V4, runner=NamespaceRunner(namespace), ruleset=ruleset)
+
+    def size_at(now: float) -> float:
+        with mock.patch("agent.modes.iptables.kernel.iptables.time", monotonic=lambda: now):
+            return namespace.call(iptables.batch_characters)
+
+    sizes = [size_at(0.0), size_at(1.0)]
+    namespace.run(["nft", "add table ip other"])
+    sizes += [size_at(5.0), size_at(5.9), size_at(6.0)]
+    ruleset.close()
+
+    assert sizes == [250_000, 1_000_000, 250_000, 250_000, 1_000_000]
 
 
 @pytest.mark.parametrize("missing", ["A", "C", "E", "ACE"])

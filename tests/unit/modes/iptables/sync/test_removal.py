@@ -109,7 +109,7 @@ def test_cleanup_never_leaves_a_partial_service() -> None:
 def test_cleanup_in_batches_removes_everything() -> None:
     with mock.patch.multiple(dispatch, MAX_CHAIN_RULES=1, MAX_INLINE_RULES=0):
         kernel, before = kernels_with_and_without_proxy("tree", services=10)
-    kernel.batch_characters = 200
+    kernel.batch_characters = lambda: 200
     kernel.inputs.clear()
     clean(kernel)
 
