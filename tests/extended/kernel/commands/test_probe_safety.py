@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -61,6 +63,16 @@ def run_with(node: Node, prefix: Sequence[str], *arguments: str) -> tuple[str, i
 
 def scratch_interfaces(node: Node) -> list[str]:
     return [name for _, name in node.namespace.call(socket.if_nameindex) if "onenth" in name]
+
+
+def stop_with_interface(node: Node, pid: int) -> bool:
+    """Stop a child process if it has a scratch interface, which it then can't delete anymore."""
+    os.kill(pid, signal.SIGSTOP)
+    os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+    has_interface = bool(scratch_interfaces(node))
+    if not has_interface:
+        os.kill(pid, signal.SIGCONT)
+    return has_interface
 
 
 def is_api_change(line: dict[str, Any]) -> bool:
@@ -255,7 +267,7 @@ def test_the_interface_of_a_killed_run_is_removed(node: Node, command: Sequence[
     with node.namespace.popen(argv, stdout=subprocess.DEVNULL) as process:
         # Wait for the second round, which keeps its interface during the pause.
         until(lambda: " -c 4 " in iptables(node, "-v -S FORWARD 1"))
-        until(lambda: bool(scratch_interfaces(node)))
+        until(lambda: stop_with_interface(node, process.pid))
         process.kill()
     assert scratch_interfaces(node)
 
