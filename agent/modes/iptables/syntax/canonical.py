@@ -17,7 +17,7 @@ from agent.modes.iptables.syntax.tokenizer import tokens
 from agent.state.addresses import canonical_addresses
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
 #: An option with its arguments, and with its ``!`` if it is negated: ``("!", "-s", "10.0.0.1")``.
 Option = tuple[str, ...]
@@ -89,31 +89,34 @@ def _split(words: Sequence[str]) -> list[Option]:
     return options
 
 
-def _respell(option: Option) -> Option:  # noqa: C901, PLR0911  a flat switch
+def _respell(option: Option) -> Option:
     """Return an option in its standard spelling. Raises ValueError if it has a malformed number."""
     match option:
         case ["!", *negated]:
             return "!", *_respell(tuple(negated))
-        case ["-s" | "-d" as name, cidr]:
-            return name, _normalize_cidr(cidr)
-        case ["-p", protocol]:
-            return "-p", _PROTOCOL_NAMES.get(protocol, protocol)
-        case ["--ctstate", states]:
-            return "--ctstate", *sorted(states.split(","))
-        case ["--probability", probability] if one_in := denominator(probability):
-            return "--probability", f"1/{one_in}"
-        case ["--packet", _]:
-            return ("--packet",)  # its value is only where round robin starts
-        case ["--mark" | "--set-xmark" as name, mark_and_mask]:
-            return name, *(hex(int(number, 0)) for number in mark_and_mask.split("/"))
         case ["--or-mark", mark]:
-            return _respell(("--set-xmark", f"{mark}/{mark}"))
+            return "--set-xmark", _normalize_mark(f"{mark}/{mark}")
         case ["--xor-mark", mark]:
-            return _respell(("--set-xmark", f"{mark}/0"))
-        case ["--to-destination", destination] if destination.startswith("["):
-            address, _, port = destination[1:].partition("]")
-            return "--to-destination", f"[{_normalize_cidr(address)}]{port}"
+            return "--set-xmark", _normalize_mark(f"{mark}/0")
+        case [name, argument] if name in _NORMALIZERS:
+            return name, _NORMALIZERS[name](argument)
     return option
+
+
+def _normalize_mark(mark_and_mask: str) -> str:
+    return "/".join(hex(int(number, 0)) for number in mark_and_mask.split("/"))
+
+
+def _normalize_probability(probability: str) -> str:
+    one_in = denominator(probability)
+    return f"1/{one_in}" if one_in else probability
+
+
+def _normalize_destination(destination: str) -> str:
+    if not destination.startswith("["):
+        return destination
+    address, _, port = destination[1:].partition("]")
+    return f"[{_normalize_cidr(address)}]{port}"
 
 
 def _normalize_cidr(cidr: str) -> str:
@@ -121,3 +124,17 @@ def _normalize_cidr(cidr: str) -> str:
     if ":" not in cidr:
         return cidr.removesuffix("/32").removesuffix("/255.255.255.255")
     return canonical_addresses(cidr).removesuffix("/128")
+
+
+#: For each option whose argument has several spellings, a function that returns the standard one.
+_NORMALIZERS: dict[str, Callable[[str], str]] = {
+    "-s": _normalize_cidr,
+    "-d": _normalize_cidr,
+    "-p": lambda protocol: _PROTOCOL_NAMES.get(protocol, protocol),
+    "--ctstate": lambda states: ",".join(sorted(states.split(","))),
+    "--probability": _normalize_probability,
+    "--packet": lambda _: "0",  # its value is only where round robin starts
+    "--mark": _normalize_mark,
+    "--set-xmark": _normalize_mark,
+    "--to-destination": _normalize_destination,
+}
