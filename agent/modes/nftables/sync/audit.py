@@ -77,8 +77,8 @@ class Audit(TableChecks):
         yield find_drift(self._rules, listing.result(), self._table, ignored=rewritten)
 
     def _compare_outline(self) -> list[Drift]:
-        node = self._rules.node
-        counts = {name: len(chain.rules) for name, chain in base_chains(node).items()}
+        fixed = self._rules.content(services=())
+        counts = {name: len(chain.rules) for name, chain in fixed.chains.items()}
         outline = self._kernel.outline(counts)
         drift = outline.drift(self._table, self.handle, counts)
         if drift and drift[0].chain is None:
@@ -87,7 +87,7 @@ class Audit(TableChecks):
         rewritten = [name for name, _ in outline.chains.items() - self._fixed_chains.items()]
         sizes = {
             name: len(keys) + self._rules.map_sizes[name]  # only NODE_PORT_IPS has fixed elements
-            for name, keys in self._rules.content(services=()).elements.items()
+            for name, keys in fixed.elements.items()
         }
         flushed = (name for name, size in sizes.items() if self._is_flushed(name, size))
         drift += (Drift(self._table, name, "changed") for name in (*sorted(rewritten), *flushed))
