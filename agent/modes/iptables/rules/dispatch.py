@@ -25,15 +25,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from agent.cluster.objects import Key
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.service_chains import DispatchChain, DispatchRule
-from agent.modes.iptables.syntax.rule import (
-    Destination,
-    DestinationPort,
-    DestinationPorts,
-    Jump,
-    Match,
-    Protocol,
-    Rule,
-)
+from agent.modes.iptables.syntax.rule import protocol_match, rule
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, KeysView
@@ -156,8 +148,8 @@ class Dispatch:
     def _make_entries(
         self, owner: Owner, rules: tuple[DispatchRule, ...]
     ) -> Iterator[tuple[DispatchChain, _SortedRule]]:
-        for position, rule in enumerate(rules):
-            yield rule.place, _SortedRule(self._key(rule), owner, position, (owner, rule.text))
+        for position, item in enumerate(rules):
+            yield item.place, _SortedRule(self._key(item), owner, position, (owner, item.text))
 
     def take_changed(self) -> set[ChainId]:
         """Return the chains that were added, changed or removed since the last call."""
@@ -188,11 +180,11 @@ class Dispatch:
             if chain_table == table
         )
 
-    def _key(self, rule: DispatchRule) -> int:
+    def _key(self, item: DispatchRule) -> int:
         if not self.is_tree:
             return 0
-        number = int(ipaddress.ip_address(rule.address)) if rule.address else _NO_ADDRESS
-        return (number << _DIGIT_BITS | _PROTOCOLS.index(rule.protocol)) << _PORT_BITS | rule.port
+        number = int(ipaddress.ip_address(item.address)) if item.address else _NO_ADDRESS
+        return (number << _DIGIT_BITS | _PROTOCOLS.index(item.protocol)) << _PORT_BITS | item.port
 
     def _build(self) -> dict[ChainId, _Chain]:
         """Rebuild the chains whose rules changed since the last build, and return every chain."""
@@ -290,9 +282,9 @@ def _jump(place: DispatchChain, address_bits: int, keys: range, depth: int) -> t
 
     # Decode the prefix into matches. A partial IP becomes a CIDR, and a partial port a port range.
     port_bits = max(bits - address_bits - _DIGIT_BITS, 0)
-    matches: list[Match] = []
+    matches = []
     if bits > address_bits:
-        matches.append(Protocol(_PROTOCOLS[value >> port_bits & (1 << _DIGIT_BITS) - 1]))
+        matches.append(protocol_match(_PROTOCOLS[value >> port_bits & (1 << _DIGIT_BITS) - 1]))
     if address_bits:
         length = min(bits, address_bits)
         number = value >> (bits - length) << (address_bits - length)
@@ -300,10 +292,10 @@ def _jump(place: DispatchChain, address_bits: int, keys: range, depth: int) -> t
         cidr = str(address_type(number))
         if length < address_bits:
             cidr += f"/{length}"
-        matches.append(Destination(cidr))
+        matches.append(f"-d {cidr}")
     if port_bits:
         width = _PORT_BITS - port_bits
         first = (value & (1 << port_bits) - 1) << width
         last = first + (1 << width) - 1
-        matches.append(DestinationPorts(first, last) if width else DestinationPort(first))
-    return (place.table, name), Rule(tuple(matches), Jump(name)).text()
+        matches.append(f"--dport {first}:{last}" if width else f"--dport {first}")
+    return (place.table, name), rule(*matches, to=name)

@@ -26,26 +26,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.modes.iptables.rules import chain_names
-from agent.modes.iptables.syntax.rule import (
-    ACCEPT,
-    DROP,
-    REJECT,
-    AddressType,
-    Comment,
-    Destination,
-    DestinationPort,
-    Dnat,
-    InInterface,
-    Jump,
-    Match,
-    Nfacct,
-    Nth,
-    Protocol,
-    Recent,
-    Source,
-    Statistic,
-    rule,
-)
+from agent.modes.iptables.rules.chain_names import MARK_MASQ
+from agent.modes.iptables.syntax.rule import comment, protocol_match, rule
 from agent.state.addresses import contains
 from agent.state.model import (
     COUNTER_LOCALHOST,
@@ -58,11 +40,10 @@ from agent.state.model import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from agent.state.topology import Selection
 
-_TO_MARK = Jump(chain_names.MARK_MASQ)
 #: (chain name, rules), where each rule is iptables-restore text without the ``-A CHAIN`` prefix.
 NamedRules = tuple[str, tuple[str, ...]]
 
@@ -141,7 +122,7 @@ class _Compiler:
         self.has_external_endpoints = usable and (bool(selection.local) or not port.external_local)
         self.internal_chain = self.svl if port.internal_local else self.svc
         self.restricted = usable and bool(port.load_balancer_ips and port.source_ranges)
-        self.protocol = Protocol(port.protocol)
+        self.protocol = protocol_match(port.protocol)
         self.dispatch: list[DispatchRule] = []
         self.round_robins: list[str] = []
 
@@ -162,84 +143,71 @@ class _Compiler:
     def _add_dispatch_rules(self) -> None:
         port = self.port
         if port.cluster_ip and self.has_internal_endpoints:
-            to = Jump(self.internal_chain)
-            self._add(
-                place=DispatchChain.NAT_SERVICES,
-                comment=f"{self.name} cluster IP",
-                address=port.cluster_ip,
-                target=to,
-            )
+            target = self.internal_chain
+            self._add(DispatchChain.NAT_SERVICES, port.cluster_ip, "cluster IP", target)
         elif port.cluster_ip:
-            self._add(DispatchChain.SERVICES, *self._no_endpoints_rule(port.cluster_ip))
+            self._add(DispatchChain.SERVICES, port.cluster_ip, *self._no_endpoints_verdict())
 
         for address in port.external_ips:
             self._add_external(address, "external IP", self.ext)
         for address in port.load_balancer_ips:
             self._add_external(address, "loadbalancer IP", self.fw if self.restricted else self.ext)
             if self.restricted:
-                comment = f"{self.name} traffic not accepted by {self.fw}"
-                self._add(
-                    place=DispatchChain.FIREWALL, comment=comment, address=address, target=DROP
-                )
+                what = f"traffic not accepted by {self.fw}"
+                self._add(DispatchChain.FIREWALL, address, what, "DROP")
 
         if port.node_port:
             self._add_node_port(port.node_port)
         if number := port.health_check_node_port:
-            what = Comment(f"{self.name} health check node port")
-            text = rule(what, Protocol("tcp"), DestinationPort(number), to=ACCEPT).text()
+            note = comment(f"{self.name} health check node port")
+            text = rule(note, protocol_match("tcp"), f"--dport {number}", to="ACCEPT")
             self._append(DispatchChain.NODEPORTS, ("tcp", "", number), text)
 
-    def _add(self, place: DispatchChain, comment: str, address: str, target: Jump) -> None:
-        text = rule(Comment(comment), *self._destination_matches(address), to=target).text()
+    def _add(self, place: DispatchChain, address: str, what: str, target: str) -> None:
+        text = rule(comment(f"{self.name} {what}"), self._destination_match(address), to=target)
         self._append(place, (self.port.protocol, address, self.port.port), text)
 
     def _append(self, place: DispatchChain, destination: SocketAddress, text: str) -> None:
         protocol, address, port = destination
         self.dispatch.append(DispatchRule(place, address, protocol, port, text))
 
-    def _destination_matches(self, address: str) -> tuple[Match, ...]:
-        return self.protocol, Destination(address), DestinationPort(self.port.port)
+    def _destination_match(self, address: str) -> str:
+        return f"{self.protocol} -d {address} --dport {self.port.port}"
 
-    def _no_endpoints_rule(self, address: str) -> tuple[str, str, Jump]:
-        """Return ``(comment, address, target)`` for a rule that blocks traffic with no endpoint.
+    def _no_endpoints_verdict(self) -> tuple[str, str]:
+        """Return ``(reason, target)`` for a rule that blocks traffic with no endpoint.
 
         The target is REJECT if the port has no usable endpoints at all. It is DROP if the traffic
         policy is Local and all usable endpoints are on other nodes.
         """
         if self.selection.usable:
-            return f"{self.name} has no local endpoints", address, DROP
-        return f"{self.name} has no endpoints", address, REJECT
+            return "has no local endpoints", "DROP"
+        return "has no endpoints", "REJECT"
 
     def _add_external(self, address: str, what: str, chain: str) -> None:
         if self.selection.usable:
-            self._add(
-                place=DispatchChain.NAT_SERVICES,
-                comment=f"{self.name} {what}",
-                address=address,
-                target=Jump(chain),
-            )
+            self._add(DispatchChain.NAT_SERVICES, address, what, chain)
         if not self.has_external_endpoints:
-            self._add(DispatchChain.EXTERNAL, *self._no_endpoints_rule(address))
+            self._add(DispatchChain.EXTERNAL, address, *self._no_endpoints_verdict())
 
     def _add_node_port(self, number: int) -> None:
-        to_port = DestinationPort(number)
+        to_port = f"--dport {number}"
 
-        def add(place: DispatchChain, comment: str, *matches: Match, to: Jump) -> None:
-            text = rule(Comment(comment), *matches, to=to).text()
-            self._append(place, (self.port.protocol, "", number), text)
+        def add(place: DispatchChain, *matches: str, to: str) -> None:
+            self._append(place, (self.port.protocol, "", number), rule(*matches, to=to))
 
         if self.selection.usable:
-            chain = Jump(self.ext)
+            note = comment(self.name)
             place = DispatchChain.NAT_NODEPORTS
             if self.node.localhost_node_ports and self.node.count_localhost:
-                loopback = Destination("127.0.0.0/8")
-                count = Nfacct(COUNTER_LOCALHOST)
-                add(place, self.name, self.protocol, loopback, to_port, count, to=chain)
-            add(place, self.name, self.protocol, to_port, to=chain)
+                count = f"-m nfacct --nfacct-name {COUNTER_LOCALHOST}"
+                add(place, note, self.protocol, "-d 127.0.0.0/8", to_port, count, to=self.ext)
+            add(place, note, self.protocol, to_port, to=self.ext)
         if not self.has_external_endpoints:
-            comment, _, target = self._no_endpoints_rule("")
-            to_node = AddressType("dst"), self.protocol, to_port
-            add(DispatchChain.EXTERNAL, comment, *to_node, to=target)
+            reason, target = self._no_endpoints_verdict()
+            note = comment(f"{self.name} {reason}")
+            to_node = "-m addrtype --dst-type LOCAL"
+            add(DispatchChain.EXTERNAL, note, to_node, self.protocol, to_port, to=target)
 
     # Chains ------------------------------------------------------------------------------
 
@@ -267,50 +235,43 @@ class _Compiler:
         guaranteed if the client is a local pod, so all other clients are masqueraded. With
         ``masquerade_all``, every client is masqueraded.
         """
-        non_local = self._local_match(negated=True)
-        if not self.port.cluster_ip or not (self.node.masquerade_all or non_local):
+        local_pods = self._local_match()
+        if not self.port.cluster_ip or not (self.node.masquerade_all or local_pods):
             return []
-        matches = (non_local,) if non_local and not self.node.masquerade_all else ()
-        comment = Comment(f"{self.name} cluster IP")
-        return [
-            rule(
-                comment, *self._destination_matches(self.port.cluster_ip), *matches, to=_TO_MARK
-            ).text()
-        ]
+        note = comment(f"{self.name} cluster IP")
+        clients = "" if self.node.masquerade_all else f"! {local_pods}"
+        return [rule(note, self._destination_match(self.port.cluster_ip), clients, to=MARK_MASQ)]
 
-    def _local_match(self, *, negated: bool) -> Match | None:
-        """Return a match for traffic from local pods or, if ``negated``, for all other traffic.
-
-        Returns None if local traffic detection (``detectLocalMode``) isn't in effect.
-        """
+    def _local_match(self) -> str | None:
+        """Return a match for traffic from local pods, or None without ``detectLocalMode``."""
         value = self.node.detect_value
         match self.node.detect_local:
             case DetectLocal.CIDR:
-                return Source(value, negated)
+                return f"-s {value}"
             case DetectLocal.BRIDGE:
-                return InInterface(value, negated)
+                return f"-i {value}"
             case DetectLocal.PREFIX:
-                return InInterface(f"{value}+", negated)
+                return f"-i {value}+"
             case None:
                 return None
 
     def _external_chain(self) -> list[str]:
         rules: list[str] = []
 
-        def add(what: str, *matches: Match, to: Jump) -> None:
-            comment = Comment(f"{what} for {self.name} external destinations")
-            rules.append(rule(comment, *matches, to=to).text())
+        def add(what: str, *matches: str, to: str) -> None:
+            note = comment(f"{what} for {self.name} external destinations")
+            rules.append(rule(note, *matches, to=to))
 
-        from_node = AddressType("src")
+        from_node = "-m addrtype --src-type LOCAL"
         if not self.port.external_local:
-            add("masquerade traffic", to=_TO_MARK)
+            add("masquerade traffic", to=MARK_MASQ)
         else:
-            if local_pods := self._local_match(negated=False):
-                add("pod traffic", local_pods, to=Jump(self.svc))
-            add("masquerade LOCAL traffic", from_node, to=_TO_MARK)
-            add("route LOCAL traffic", from_node, to=Jump(self.svc))
+            if local_pods := self._local_match():
+                add("pod traffic", local_pods, to=self.svc)
+            add("masquerade LOCAL traffic", from_node, to=MARK_MASQ)
+            add("route LOCAL traffic", from_node, to=self.svc)
         if self.has_external_endpoints:
-            rules.append(rule(to=Jump(self.svl if self.port.external_local else self.svc)).text())
+            rules.append(rule(to=self.svl if self.port.external_local else self.svc))
         return rules
 
     def _firewall_chain(self) -> list[str]:
@@ -318,7 +279,7 @@ class _Compiler:
 
         Other packets aren't DNATed, and are then dropped in the filter table.
         """
-        comment = Comment(f"{self.name} loadbalancer IP")
+        note = comment(f"{self.name} loadbalancer IP")
         allowed = list(self.port.source_ranges)
         # When this node connects to a load balancer IP that is assigned to one of its interfaces,
         # the source address is that IP rather than the node IP. So if the node IP is an allowed
@@ -326,49 +287,59 @@ class _Compiler:
         if self.node.ip and any(contains(cidr, self.node.ip) for cidr in allowed):
             allowed += self.port.load_balancer_ips
         rest = f"other traffic to {self.name} will be dropped by {chain_names.PROXY_FIREWALL}"
-        rules = [rule(comment, Source(cidr), to=Jump(self.ext)).text() for cidr in allowed]
-        return [*rules, rule(Comment(rest), to=None).text()]
+        rules = [rule(note, f"-s {cidr}", to=self.ext) for cidr in allowed]
+        return [*rules, comment(rest)]
 
     # Endpoints ---------------------------------------------------------------------------
 
     def _balance(self, chain: str, endpoints: Sequence[Endpoint]) -> list[str]:
         """Return the rules that pick an endpoint: session affinity first, then load balancing."""
-        share: type[Statistic | Nth] = Statistic
+        share = _random_share
         if self.port.algorithm is Algorithm.ROUND_ROBIN and len(endpoints) > 1:
             self.round_robins.append(chain)
-            share = Nth
+            share = _round_robin_share
         return self._affinity(endpoints) + self._cascade(endpoints, share)
 
-    def _cascade(self, endpoints: Sequence[Endpoint], share: type[Statistic | Nth]) -> list[str]:
+    def _cascade(self, endpoints: Sequence[Endpoint], share: Callable[[int], str]) -> list[str]:
         """Return the rules that give each of n endpoints 1/n of the connections."""
         rules = []
         for index, endpoint in enumerate(endpoints):
             remaining = len(endpoints) - index
-            matches = [share(one_in=remaining)] if remaining > 1 else []
-            to_endpoint = Jump(self.sep[endpoint.address])
-            rules.append(rule(*self._comment(endpoint), *matches, to=to_endpoint).text())
+            statistic = share(remaining) if remaining > 1 else ""
+            rules.append(rule(self._comment(endpoint), statistic, to=self.sep[endpoint.address]))
         return rules
 
     def _affinity(self, endpoints: Sequence[Endpoint]) -> list[str]:
         """Return the session affinity rules, if any, which send a client to its last endpoint."""
-        if not self.port.affinity_seconds:
+        seconds = self.port.affinity_seconds
+        if not seconds:
             return []
         rules = []
         for endpoint in endpoints:
             chain = self.sep[endpoint.address]
-            is_known = Recent(chain, self.port.affinity_seconds)
-            rules.append(rule(*self._comment(endpoint), is_known, to=Jump(chain)).text())
+            is_known = f"-m recent --name {chain} --rcheck --seconds {seconds} --reap"
+            rules.append(rule(self._comment(endpoint), is_known, to=chain))
         return rules
 
-    def _comment(self, endpoint: Endpoint) -> list[Comment]:
-        return [Comment(f"{self.name} -> {endpoint.address}")] if self.comments else []
+    def _comment(self, endpoint: Endpoint) -> str:
+        return comment(f"{self.name} -> {endpoint.address}") if self.comments else ""
 
     def _endpoint_chain(self, endpoint: Endpoint) -> NamedRules:
         chain = self.sep[endpoint.address]
-        comment = [Comment(self.name)] if self.comments else []
-        remember = [Recent(chain)] if self.port.affinity_seconds else []
+        note = comment(self.name) if self.comments else ""
+        remember = f"-m recent --name {chain} --set" if self.port.affinity_seconds else ""
         # Masquerade hairpin traffic. Otherwise, a pod that is load-balanced to itself would reply
         # to itself directly, and the DNAT would never be reversed.
-        hairpin = rule(*comment, Source(endpoint.ip), to=_TO_MARK)
-        dnat = rule(*comment, *remember, self.protocol, to=Dnat(endpoint.address))
-        return chain, (hairpin.text(), dnat.text())
+        hairpin = rule(note, f"-s {endpoint.ip}", to=MARK_MASQ)
+        dnat = rule(note, remember, self.protocol, to=f"DNAT --to-destination {endpoint.address}")
+        return chain, (hairpin, dnat)
+
+
+def _random_share(one_in: int) -> str:
+    """Match with a probability of ``1 / one_in``, written with ten decimals as in kube-proxy."""
+    return f"-m statistic --mode random --probability {1 / one_in:.10f}"
+
+
+def _round_robin_share(one_in: int) -> str:
+    """Match exactly one in every ``one_in`` connections. ``--packet`` is set at each write."""
+    return f"-m statistic --mode nth --every {one_in} --packet 0"

@@ -54,7 +54,7 @@ def write_steps(
         if chain[0] == table:
             yield _shared_step(chain, rules.shared(chain))
 
-    if lines := [f"-I {jump.source} {jump.rule.text()}" for jump in jumps if jump.table == table]:
+    if lines := [f"-I {jump.source} {jump.rule}" for jump in jumps if jump.table == table]:
         yield _step(TableUpdate(table, lines=lines))
 
 

@@ -1,1 +1,1 @@
-"""A data model for iptables rules, and conversion to and from the iptables-save format."""
+"""The text of iptables rules: building it, comparing it, and parsing iptables-save output."""

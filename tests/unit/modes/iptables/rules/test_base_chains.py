@@ -31,7 +31,7 @@ def node(family: Family = V4, **fields: Any) -> NodeConfig:
 
 def static_rules(config: NodeConfig, table: str, chain: str) -> list[str]:
     """Return the rules that a static chain has with the given node configuration, as strings."""
-    return [rule.text() for rule in static_chains(config)[table, chain]]
+    return static_chains(config)[table, chain]
 
 
 def test_jumps_from_built_in_chains_match_kube_proxy() -> None:
@@ -43,7 +43,7 @@ def test_jumps_from_built_in_chains_match_kube_proxy() -> None:
     forward = '"kubernetes forwarding rules" -j KUBE-FORWARD'
     post = '"kubernetes postrouting rules" -j KUBE-POSTROUTING'
 
-    assert sorted((jump.table, jump.source, jump.rule.text()) for jump in JUMPS) == sorted(
+    assert sorted((jump.table, jump.source, jump.rule) for jump in JUMPS) == sorted(
         [
             ("filter", "INPUT", f"{new} {external}"),
             ("filter", "FORWARD", f"{new} {external}"),
@@ -64,7 +64,7 @@ def test_jumps_from_built_in_chains_match_kube_proxy() -> None:
 def test_jump_targets_always_exist() -> None:
     """Every target is among the ``BASE_CHAINS``, which are created even without any Services."""
     for jump in JUMPS:
-        target = jump.rule.text().rpartition("-j ")[2]
+        target = jump.rule.rpartition("-j ")[2]
         assert target in BASE_CHAINS[jump.table]
     assert set(CANARY_TABLES) == {"mangle", "nat", "filter"}
 
@@ -172,6 +172,6 @@ def test_node_port_jumps_match_the_configured_addresses(
 
     IPv4 loopback IPs are included only if localhost node ports are enabled. ``::1`` never is.
     """
-    assert [rule.text() for rule in node_port_jumps(config)] == [
+    assert node_port_jumps(config) == [
         f"{LAST_RULE_COMMENT} {match} -j KUBE-NODEPORTS" for match in expected
     ]

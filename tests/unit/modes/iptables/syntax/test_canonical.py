@@ -17,8 +17,8 @@ from agent.modes.iptables.rules.base_chains import (
     node_port_jumps,
     static_chains,
 )
-from agent.modes.iptables.syntax import rule as rules
 from agent.modes.iptables.syntax.canonical import canonical, equal
+from agent.modes.iptables.syntax.rule import comment, protocol_match, rule
 from agent.state.addresses import canonical_addresses
 from agent.state.model import DetectLocal, Family, NodeConfig
 from tests.parity.written import load_written
@@ -30,7 +30,6 @@ from tests.support.parity_cases import build
 
 if TYPE_CHECKING:
     from agent.modes.iptables.rules.ruleset import RuleSet
-    from agent.modes.iptables.syntax.rule import Match, Rule, Target
 
 # Rules that onenth generates ------------------------------------------------------------------
 
@@ -39,71 +38,69 @@ NAMES = st.builds("{}/{}:{}".format, LABELS, LABELS, LABELS)
 CHAINS = st.from_regex(r"KUBE-(SVC|SEP|EXT|FW|SVL)-[A-Z2-7]{16}", fullmatch=True)
 V4 = st.ip_addresses(v=4).map(str)
 V6 = st.ip_addresses(v=6).map(str).map(canonical_addresses)
-CIDRS = st.one_of(
-    V4,
-    V6,
-    st.tuples(st.integers(1, 223), st.integers(8, 31)).map(lambda t: f"{t[0]}.0.0.0/{t[1]}"),
-    st.integers(32, 127).map("2001:db8::/{}".format),
-)
+CIDRS = {
+    4: V4 | st.builds("{}.0.0.0/{}".format, st.integers(1, 223), st.integers(8, 31)),
+    6: V6 | st.integers(32, 127).map("2001:db8::/{}".format),
+}
 INTERFACES = st.from_regex(r"[a-z][a-z0-9]{0,12}\+?", fullmatch=True)
 PORTS = st.integers(1, 65535)
-MARKS = st.integers(0, 31).map(lambda bit: 1 << bit)
+MARKS = st.integers(0, 31).map(lambda bit: f"{1 << bit:#08x}")
 CONNTRACK_STATES = st.sampled_from(
     ["INVALID", "NEW", "RELATED,ESTABLISHED", "RELATED,ESTABLISHED,DNAT"]
 )
 COMMENTS = st.one_of(NAMES, st.builds("{} {}".format, NAMES, st.sampled_from(["-> x", "has no y"])))
-INDEPENDENT_MATCHES: list[st.SearchStrategy[Match]] = [
-    st.builds(rules.Comment, COMMENTS),
-    st.builds(rules.Source, CIDRS, st.booleans()),
-    st.builds(rules.Destination, CIDRS, st.booleans()),
-    st.builds(rules.InInterface, INTERFACES, st.booleans()),
-    st.builds(rules.AddressType, st.sampled_from(["src", "dst"])),
-    st.builds(rules.Mark, MARKS, st.booleans()),
-    st.builds(rules.ConntrackState, CONNTRACK_STATES, st.booleans()),
-    st.builds(rules.Recent, CHAINS, st.integers(0, 86400)),
-    st.builds(rules.Statistic, st.integers(2, 20_000)),
-    st.builds(rules.Nfacct, st.sampled_from(["ct_state_invalid_dropped_pkts", "other"])),
-]
-PROTOCOLS = st.builds(rules.Protocol, st.sampled_from(["tcp", "udp", "sctp"]))
-DESTINATIONS = st.one_of(
-    st.builds("{}:{}".format, V4, PORTS), st.builds("[{}]:{}".format, V6, PORTS)
-)
-TARGETS: st.SearchStrategy[Target | None] = st.one_of(
-    st.none(),
-    st.builds(
-        rules.Jump, st.one_of(CHAINS, st.sampled_from(["DROP", "REJECT", "ACCEPT", "RETURN"]))
+NOT = st.sampled_from(["", "! "])
+INDEPENDENT_MATCHES = [
+    COMMENTS.map(comment),
+    st.builds("{}-i {}".format, NOT, INTERFACES),
+    st.sampled_from(["src", "dst"]).map("-m addrtype --{}-type LOCAL".format),
+    st.builds("-m mark {0}--mark {1}/{1}".format, NOT, MARKS),
+    st.builds("-m conntrack {}--ctstate {}".format, NOT, CONNTRACK_STATES),
+    CHAINS.map("-m recent --name {} --set".format)
+    | st.builds(
+        "-m recent --name {} --rcheck --seconds {} --reap".format, CHAINS, st.integers(1, 86400)
     ),
-    st.builds(rules.Dnat, DESTINATIONS),
-    st.builds(rules.SetMark, st.sampled_from(["or", "xor"]), MARKS),
-    st.builds(rules.Masquerade, st.booleans()),
+    st.integers(2, 20_000).map(lambda n: f"-m statistic --mode random --probability {1 / n:.10f}"),
+    st.sampled_from(["ct_state_invalid_dropped_pkts", "other"]).map(
+        "-m nfacct --nfacct-name {}".format
+    ),
+]
+PROTOCOLS = st.sampled_from(["tcp", "udp", "sctp"]).map(protocol_match)
+DNAT_TARGETS = {
+    4: st.builds("DNAT --to-destination {}:{}".format, V4, PORTS),
+    6: st.builds("DNAT --to-destination [{}]:{}".format, V6, PORTS),
+}
+TARGETS = st.one_of(
+    st.none(),
+    CHAINS,
+    st.sampled_from(["DROP", "REJECT", "ACCEPT", "RETURN"]),
+    st.builds("MARK --{}-mark {}".format, st.sampled_from(["or", "xor"]), MARKS),
+    st.sampled_from(["MASQUERADE", "MASQUERADE --random-fully"]),
 )
 
 
 @st.composite
-def any_rule(draw: st.DrawFn) -> Rule:
+def any_rule(draw: st.DrawFn, family: int) -> str:
     """Generate a rule with at most one match of each kind, and a port only after a protocol."""
-    matches = [draw(strategy) for strategy in INDEPENDENT_MATCHES if draw(st.booleans())]
+    addresses = [st.builds("{}{} {}".format, NOT, st.just(o), CIDRS[family]) for o in ("-s", "-d")]
+    matches = [draw(kind) for kind in (*addresses, *INDEPENDENT_MATCHES) if draw(st.booleans())]
+    targets = TARGETS
     if draw(st.booleans()):
         matches.append(draw(PROTOCOLS))
+        targets |= DNAT_TARGETS[family]
         if draw(st.booleans()):
-            matches.append(draw(st.builds(rules.DestinationPort, PORTS)))
-    return rules.Rule(tuple(matches), draw(TARGETS))
+            matches.append(f"--dport {draw(PORTS)}")
+    target = draw(targets)
+    return rule(*matches, to=target) if target else " ".join(matches)
 
 
-@given(any_rule())
-def test_rule_printed_by_the_kernel_equals_the_written_rule(rule: Rule) -> None:
+@pytest.mark.parametrize("family", [4, 6])
+@given(data=st.data())
+def test_rule_printed_by_the_kernel_equals_the_written_rule(
+    family: int, data: st.DataObject
+) -> None:
     """Like iptables, the fake kernel reorders matches, adds defaults and rounds probabilities."""
-    text = rule.text()
-    family = 6 if any(":" in m.cidr for m in rule.matches if hasattr(m, "cidr")) else 4
-    if isinstance(rule.target, rules.Dnat):
-        family = 6 if "[" in text else 4
-    cidrs = [m.cidr for m in rule.matches if isinstance(m, rules.Source | rules.Destination)]
-    if any((":" in cidr) != (family == 6) for cidr in cidrs):
-        return
-    if isinstance(rule.target, rules.Dnat) and "-p " not in text:
-        return
-    if any(cidr in {"0.0.0.0/0", "::/0"} for cidr in cidrs):
-        return
+    text = data.draw(any_rule(family))
     printed = kernel_parse(words(text), family).text()
 
     assert equal([text], [printed])
@@ -122,8 +119,8 @@ def generated_rules() -> list[str]:
         for detect in (None, *DetectLocal):
             node = NodeConfig(family, NODE, detect_local=detect, localhost_node_ports=True)
             chains = static_chains(node).values()
-            texts |= {rule.text() for chain in chains for rule in [*chain, *node_port_jumps(node)]}
-    return sorted(texts | {jump.rule.text() for jump in JUMPS + KUBELET_JUMPS})
+            texts |= {text for chain in chains for text in [*chain, *node_port_jumps(node)]}
+    return sorted(texts | {jump.rule for jump in JUMPS + KUBELET_JUMPS})
 
 
 def rule_texts(ruleset: RuleSet) -> set[str]:
