@@ -12,6 +12,7 @@ path from the root to that rule.
 
 The tree's depth is limited, and a branch's name includes its depth. A chain therefore only ever
 jumps one level down, even while the kernel holds a mix of old and new branches during an update.
+A group that is still very long at that limit is divided among several branches, called *pages*.
 """
 
 from __future__ import annotations
@@ -46,6 +47,9 @@ MAX_INLINE_RULES = 2
 #: KUBE-SERVICES is one, and a Service's chains need up to five (FW, EXT, SVC, SEP and MARK-MASQ),
 #: which leaves three for other programs that jump to our chains.
 MAX_DEPTH = 6
+#: The length of a page. On nft, the time to read a chain grows with the square of its length, so
+#: without pages, a tenant could make every audit hold up the syncs.
+MAX_PAGE_RULES = 500
 #: An ordinary Service port has at most this many dispatch rules, but one can have thousands.
 _MAX_TYPICAL_PORT_RULES = 10
 #: The bits in one hex digit of a key. The protocol takes up exactly one digit.
@@ -92,6 +96,11 @@ class _Chain(NamedTuple):
     rules: OwnedRules
     targets: list[ChainId]
     depth: int = 0
+
+    def jump_to(self, branch: ChainId, matches: str) -> None:
+        """Append a rule that sends the matching packets to a branch."""
+        self.rules.append((None, rule(matches, to=branch[1])))
+        self.targets.append(branch)
 
 
 class Dispatch:
@@ -241,9 +250,13 @@ class Dispatch:
             if group.stop - group.start <= MAX_INLINE_RULES:
                 chain.rules.extend([entry.rule for entry in entries[group.start : group.stop]])
                 continue
-            target, jump = _jump(place, address_bits, group.keys, depth)
-            chain.rules.append((None, jump))
-            chain.targets.append(target)
+            target, matches = _branch(place, address_bits, group.keys, depth)
+            if depth == MAX_DEPTH and group.stop - group.start > MAX_PAGE_RULES:
+                for page, rules in _pages(target, entries[group.start : group.stop]):
+                    chain.jump_to(page, matches)
+                    built[page] = _Chain(rules, [], depth)
+                continue
+            chain.jump_to(target, matches)
             if target not in self._chains or self._has_changed(place, group.keys):
                 built[target] = _Chain([], [], depth)
                 built |= self._fill(built[target], place, address_bits, group.start, group.stop)
@@ -267,9 +280,24 @@ def _split(entries: list[_SortedRule], start: int, stop: int) -> Iterator[_Group
         start = end
 
 
+def _pages(branch: ChainId, entries: list[_SortedRule]) -> Iterator[tuple[ChainId, OwnedRules]]:
+    """Divide a branch's rules into pages, and yield the ID and the rules of each.
+
+    A page is named after its content, so it never changes. If a rule could move between two pages
+    that are written in separate transactions, packets would miss it in between.
+    """
+    table, name = branch
+    for start in range(0, len(entries), MAX_PAGE_RULES):
+        rules = [entry.rule for entry in entries[start : start + MAX_PAGE_RULES]]
+        content = "\n".join(text for _, text in rules)
+        yield (table, chain_names.tree_chain(name, content)), rules
+
+
 @functools.lru_cache(maxsize=8192)
-def _jump(place: DispatchChain, address_bits: int, keys: range, depth: int) -> tuple[ChainId, str]:
-    """Return the ID of the branch for ``keys``, which share a prefix, and the rule to jump to it.
+def _branch(
+    place: DispatchChain, address_bits: int, keys: range, depth: int
+) -> tuple[ChainId, str]:
+    """Return the ID of the branch for ``keys``, which share a prefix, and the matches for them.
 
     ``address_bits`` is the width of the IP in the keys. Node port rules have no IP, so it is 0.
     """
@@ -298,4 +326,4 @@ def _jump(place: DispatchChain, address_bits: int, keys: range, depth: int) -> t
         first = (value & (1 << port_bits) - 1) << width
         last = first + (1 << width) - 1
         matches.append(f"--dport {first}:{last}" if width else f"--dport {first}")
-    return (place.table, name), rule(*matches, to=name)
+    return (place.table, name), " ".join(matches)

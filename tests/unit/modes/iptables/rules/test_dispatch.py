@@ -350,3 +350,35 @@ def test_a_branch_never_changes_its_depth() -> None:
     after = depths(tree(DispatchChain.NAT_SERVICES, *DEEP))
 
     assert all(before[chain] == after[chain] for chain in before.keys() & after)
+
+
+def crowded() -> Dispatch:
+    """Return ``DEEP`` with 1,200 ports instead of 40, which all end up at the maximum depth."""
+    ports = (("17.17.17.17", port) for port in range(2, 1202))
+    return tree(DispatchChain.NAT_SERVICES, *ports, *DEEP[40:])
+
+
+def pages(dispatch: Dispatch) -> dict[ChainId, OwnedRules]:
+    return {chain: dispatch.rules(chain) for chain, depth in depths(dispatch).items() if depth == 6}
+
+
+def test_a_long_branch_at_the_maximum_depth_is_divided_into_pages() -> None:
+    """The last page also gets the two IPs that differ only in the last two hex digits."""
+    assert [len(rules) for rules in pages(crowded()).values()] == [500, 500, 202]
+
+
+def test_every_page_gets_the_packets_for_the_whole_branch() -> None:
+    dispatch = crowded()
+    (parent,) = (chain for chain, depth in depths(dispatch).items() if depth == 5)
+
+    assert matches(dispatch.rules(parent)).count("-d 17.17.17.0/24") == 3
+
+
+def test_pages_whose_rules_shift_are_replaced_with_new_ones() -> None:
+    """Rewriting them one after another would briefly hide the rules that move between them."""
+    dispatch = crowded()
+    before = pages(dispatch)
+    dispatch.take_changed()
+    dispatch.put(owner("first"), (make_rule("first", "17.17.17.17", port=1),))
+
+    assert before.keys() <= dispatch.take_changed() - dispatch.chains()

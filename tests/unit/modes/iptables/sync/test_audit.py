@@ -174,7 +174,8 @@ def with_flushed_endpoints() -> IptablesNode:
     return node
 
 
-def test_only_a_full_audit_reads_a_huge_branch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_finds_a_flush_of_a_crowded_branch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The 2,200 rules make four pages of 500, and one of 200."""
     monkeypatch.setattr("agent.modes.iptables.rules.dispatch.MAX_DEPTH", 1)
     node = IptablesNode(layout="tree")
     ports = [{"name": f"p{n}", "port": n} for n in range(1, 12)]
@@ -183,13 +184,10 @@ def test_only_a_full_audit_reads_a_huge_branch(monkeypatch: pytest.MonkeyPatch) 
         node.put(f"wide{number}", number, externalIPs=ips, ports=ports)
     node.put("decoy", 3, externalIPs=["200.0.0.1"])  # uses up the only level
     node.sync()
-    (huge,) = [name for name, rules in node.kernel.texts("filter").items() if len(rules) == 2200]
+    (last,) = [name for name, rules in node.kernel.texts("filter").items() if len(rules) == 200]
+    node.kernel.tamper("filter", f"-F {last}")
 
-    node.audit()
-    by_audit = ("filter", huge) in node.kernel.reads
-    list(node.syncer.audit_all())
-
-    assert (by_audit, ("filter", huge) in node.kernel.reads) == (False, True)
+    assert [(drift.chain, drift.what) for drift in node.audit()] == [(last, "changed")]
 
 
 def test_successive_samples_cover_all_services() -> None:
