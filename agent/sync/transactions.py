@@ -70,7 +70,8 @@ class TransactionWriter:
             except RestoreError as error:
                 error.suspects = _suspects(batch, error.kind)
                 can_shrink = len(batch) > 1 or batch[0].parts is not None
-                if error.suspects or error.kind not in SAFE_CHARS or not can_shrink:
+                smaller_may_work = can_shrink and error.kind in SAFE_CHARS
+                if error.suspects or not smaller_may_work:
                     raise
                 self._shrink(batch, error)
                 if error.kind is RestoreErrorKind.TOO_SLOW:
@@ -118,7 +119,8 @@ def _suspects(batch: Sequence[Step[T]], kind: RestoreErrorKind) -> set[Key]:
     """Return the Services that may have caused a transaction to fail.
 
     Any of its Services may have a rule that the kernel rejects. A Service is only to blame for the
-    size or the duration if it had the transaction to itself.
+    size or the duration if it had the transaction to itself. If that was too large and had several
+    steps, they are tried separately first. After a timeout, that would take too long.
     """
     services = {key for step in batch for key in step.services}
     is_alone = len(services) == 1 and all(step.services for step in batch)

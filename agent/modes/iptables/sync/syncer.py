@@ -180,13 +180,14 @@ class IptablesSyncer(FamilySyncer):
         stamp = f'-m comment --comment "onenth write {secrets.token_hex(8)}"'
         stamps = self._audit.stamps
         deletions = [f"-D {CANARY} {old}" for old in stamps]
-        if stamps:
+        if stamps:  # flushing the canary would hide that one of them has gone missing
             update.chains.pop(CANARY, None)
-        else:
+        else:  # a full sync has just begun, and rewrites everything anyway
             update.chains[CANARY] = ()
 
         # To delete a rule, iptables-nft reads every chain in its input, and starts over whenever
         # another program commits. That may never end, so deletions get their own transaction.
+        # It keeps the latest stamp, so that a flush before the next transaction is still noticed.
         if self._kernel.is_legacy:
             update.lines += deletions
             stamps = []
