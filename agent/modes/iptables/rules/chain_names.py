@@ -62,7 +62,7 @@ def tree_chain(root: str, path: str) -> str:
     and the branch's depth. For example, 10.96.0.0/16 directly below the root is
     ``address a60/16 depth 1``, because the bytes 10 and 96 are 0x0a60.
 
-    For a page of a branch, ``root`` is the branch's name, and ``path`` is the page's rules.
+    For a page of a branch, ``root`` is the branch's name, and ``path`` its position and rules.
     """
     return TREE + service_hash(root, path)[:_TREE_HASH_CHARS]
 

@@ -50,6 +50,8 @@ MAX_DEPTH = 6
 #: The length of a page. On nft, the time to read a chain grows with the square of its length, so
 #: without pages, a tenant could make every audit hold up the syncs.
 MAX_PAGE_RULES = 500
+#: A branch that leads to this share of its root's rules is part of the tree's *trunk*.
+_TRUNK_SHARE = 1 / 8
 #: An ordinary Service port has at most this many dispatch rules, but one can have thousands.
 _MAX_TYPICAL_PORT_RULES = 10
 #: The bits in one hex digit of a key. The protocol takes up exactly one digit.
@@ -117,6 +119,8 @@ class Dispatch:
         }
         self._owners: dict[Owner, tuple[DispatchRule, ...]] = {}
         self._chains: dict[ChainId, _Chain] = {}
+        #: For each branch, its root and how many rules it leads to.
+        self._branch_sizes: dict[ChainId, tuple[DispatchChain, int]] = {}
         #: Keys of the rules that were added or removed since the chains were built.
         self._outdated: dict[DispatchChain, list[int]] = {place: [] for place in DispatchChain}
         self._changed: set[ChainId] = set()
@@ -170,6 +174,15 @@ class Dispatch:
     def chains(self) -> KeysView[ChainId]:
         """Return the IDs of all root chains, even empty ones, and of their branches."""
         return self._build().keys()
+
+    def trunk(self) -> list[ChainId]:
+        """Return the few branches that a large share of the Services depend on."""
+        built = self._build()
+        return [
+            chain
+            for chain, (place, size) in self._branch_sizes.items()
+            if size >= _TRUNK_SHARE * len(self._entries[place]) and built[chain].targets
+        ]
 
     def in_write_order(self, chains: Iterable[ChainId]) -> list[ChainId]:
         """Pick out the root and branch chains, and sort them so that jump targets come first."""
@@ -227,6 +240,7 @@ class Dispatch:
             if (name := old_targets.pop()) not in needed:
                 self._changed.add(name)
                 old_targets += self._chains.pop(name).targets
+                self._branch_sizes.pop(name, None)
 
     def _fill(
         self, chain: _Chain, place: DispatchChain, address_bits: int, start: int, stop: int
@@ -260,6 +274,7 @@ class Dispatch:
             if target not in self._chains or self._has_changed(place, group.keys):
                 built[target] = _Chain([], [], depth)
                 built |= self._fill(built[target], place, address_bits, group.start, group.stop)
+                self._branch_sizes[target] = place, group.stop - group.start
         return built
 
     def _has_changed(self, place: DispatchChain, keys: range) -> bool:
@@ -283,14 +298,14 @@ def _split(entries: list[_SortedRule], start: int, stop: int) -> Iterator[_Group
 def _pages(branch: ChainId, entries: list[_SortedRule]) -> Iterator[tuple[ChainId, OwnedRules]]:
     """Divide a branch's rules into pages, and yield the ID and the rules of each.
 
-    A page is named after its content, so it never changes. If a rule could move between two pages
-    that are written in separate transactions, packets would miss it in between.
+    A page is named after its position and content, so it never changes. If a rule could move
+    between two pages that are written in separate transactions, packets would miss it in between.
     """
     table, name = branch
     for start in range(0, len(entries), MAX_PAGE_RULES):
         rules = [entry.rule for entry in entries[start : start + MAX_PAGE_RULES]]
         content = "\n".join(text for _, text in rules)
-        yield (table, chain_names.tree_chain(name, content)), rules
+        yield (table, chain_names.tree_chain(name, f"{start} {content}")), rules
 
 
 @functools.lru_cache(maxsize=8192)

@@ -367,6 +367,14 @@ def test_a_long_branch_at_the_maximum_depth_is_divided_into_pages() -> None:
     assert [len(rules) for rules in pages(crowded()).values()] == [500, 500, 202]
 
 
+def test_pages_with_the_same_rules_are_separate_chains() -> None:
+    """The API server accepts a Service that lists the same external IP any number of times."""
+    dispatch = tree(DispatchChain.NAT_SERVICES, *DEEP[40:])
+    dispatch.put(owner("twins"), (make_rule("twin", "17.17.17.17"),) * 1500)
+
+    assert [len(rules) for rules in pages(dispatch).values()] == [500, 500, 500, 2]
+
+
 def test_every_page_gets_the_packets_for_the_whole_branch() -> None:
     dispatch = crowded()
     (parent,) = (chain for chain, depth in depths(dispatch).items() if depth == 5)

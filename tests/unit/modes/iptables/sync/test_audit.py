@@ -190,6 +190,18 @@ def test_audit_finds_a_flush_of_a_crowded_branch(monkeypatch: pytest.MonkeyPatch
     assert [(drift.chain, drift.what) for drift in node.audit()] == [(last, "changed")]
 
 
+def test_a_poll_finds_a_flush_of_the_branch_that_holds_all_cluster_ips() -> None:
+    """One distant IP moves all the others from the root chain into a branch."""
+    node = IptablesNode(100, layout="tree")
+    node.put("distant", 101, "10.0.0.1", externalIPs=["203.0.113.1"])
+    node.sync()
+    (jump,) = (rule for rule in node.kernel.texts("nat")["KUBE-SERVICES"] if "TREE" in rule)
+    branch = jump.split()[-1]
+    node.kernel.tamper("nat", f"-F {branch}")
+
+    assert node.syncer.poll() == [Drift("nat", branch, "changed")]
+
+
 def test_successive_samples_cover_all_services() -> None:
     """Each audit samples 48% of the 300 chains, which is 72 Services."""
     node = with_flushed_endpoints()
