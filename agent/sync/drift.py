@@ -4,7 +4,7 @@ Drift comes from other programs, such as a firewall that flushes a table when it
 look for it. Both see only what is in the kernel now, so one that fails or is skipped loses nothing.
 
 - A *poll* runs twice a second, if another program has committed a change. It checks only the chains
-  that all Services depend on, which is enough to notice a flush.
+  that many Services depend on, which is enough to notice a flush.
 - An *audit* runs every sync period, and checks a sample of everything else. A *round* is a series
   of audits that together cover all rules. After a clean round, audits pause until the next commit.
 
@@ -20,9 +20,12 @@ import msgspec
 from agent.cluster.objects import Key
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
 _MIN_SAMPLE_SIZE = 100
+#: How many nftables elements a check may read between two syncs. That takes about a second, and the
+#: time grows with the square of their number, so a tenant's Services could make it minutes.
+MAX_AUDITED_ELEMENTS = 100_000
 
 
 class Drift(msgspec.Struct, frozen=True):
@@ -101,14 +104,15 @@ class TableChecks:
         commits: Shows whether there can be anything new to find.
         check_outline: The cheap check, for polls and for every audit.
         check_contents: The expensive check. The kernel can't list a part of a map, so instead of
-            checking a sample each time, the last audit of each round checks everything.
+            checking a sample each time, the last audit of each round checks everything. It
+            works in slices, and yields the drift in each.
     """
 
     def __init__(
         self,
         commits: Commits,
         check_outline: Callable[[], list[Drift]],
-        check_contents: Callable[[], list[Drift]],
+        check_contents: Callable[[], Iterable[list[Drift]]],
     ) -> None:
         self._commits = commits
         self._check_outline = check_outline
@@ -126,15 +130,18 @@ class TableChecks:
         self._polled = None if drift else commits
         return drift
 
-    def audit(self, services: int) -> list[Drift]:
-        """Run the next audit of a table that holds this many Services."""
+    def audit(self, services: int) -> Iterator[list[Drift]]:
+        """Run the next audit of a table with this many Services, until a slice has drift."""
         commits = self._commits.total()
         if commits is not None and commits == self._audited:
-            return []
+            return
         self._progress += sample_size(services)
         drift = self._check_outline()
         if not drift and self._progress >= services:
-            drift = self._check_contents()
+            for drift in self._check_contents():
+                if drift:
+                    break
+                yield drift
             self._progress = 0
             self._audited = None if drift else commits
-        return drift
+        yield drift

@@ -48,6 +48,12 @@ class FailoverTable:
         with NetlinkSocket() as sock:
             return {(name, key) for name in sets.STATIC_SETS for key in self._set(name).read(sock)}
 
+    def has(self, element: Element) -> bool:
+        """Return whether a static set has an element."""
+        name, key = element
+        with NetlinkSocket() as sock:
+            return key in self._set(name).expirations(sock, [key])
+
     def _set(self, name: str) -> NftSet:
         return NftSet(self.family, FAILOVER_TABLE, name, *sets.STATIC_SETS[name])
 

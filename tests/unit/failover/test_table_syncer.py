@@ -125,6 +125,9 @@ class FakeTable:
     def elements(self) -> set[Element]:
         return set(self.present)
 
+    def has(self, element: Element) -> bool:
+        return element in self.present
+
     def overflows(self) -> dict[str, int]:
         return dict(self.counters)
 
@@ -229,6 +232,15 @@ def test_a_deleted_element_is_restored_by_the_next_audit(harness: Harness) -> No
     harness.table.foreign_commits += 1
     harness.advance(AUDIT_PERIOD + 2)
     assert harness.is_complete()
+
+
+def test_a_huge_table_is_audited_for_flushed_sets_without_reading_them(harness: Harness) -> None:
+    harness.table.present = {item for item in harness.table.present if item[0] != "retry-tcp"}
+
+    with mock.patch.object(harness.table, "elements", side_effect=KernelError("timed out")):
+        drift = harness.syncer.find_drift(max_elements=1)
+
+    assert [item.chain for item in drift] == ["retry-tcp"]
 
 
 def test_failed_check_causes_no_rewrite(harness: Harness) -> None:

@@ -56,7 +56,9 @@ class Table:
     def __init__(self) -> None:
         self.own = self.others = 0
         self.runs = Counter[str]()
-        self.checks = TableChecks(self, lambda: self._run("outline"), lambda: self._run("contents"))
+        self.checks = TableChecks(
+            self, lambda: self._run("outline"), lambda: [self._run("contents")]
+        )
 
     def total(self) -> int:
         return self.own + self.others
@@ -84,7 +86,7 @@ def test_the_contents_are_checked_once_per_round(services: int, rounds: int) -> 
     """The samples are 100%, 42% and 10%, so a round takes 1, 3 and 10 audits."""
     table = Table()
     for table.own in range(30):
-        table.checks.audit(services)
+        list(table.checks.audit(services))
 
     assert table.runs == {"outline": 30, "contents": rounds}
 
@@ -92,6 +94,6 @@ def test_the_contents_are_checked_once_per_round(services: int, rounds: int) -> 
 def test_a_quiet_table_is_audited_for_only_one_round() -> None:
     table = Table()
     for _ in range(30):
-        table.checks.audit(1000)
+        list(table.checks.audit(1000))
 
     assert table.runs == {"outline": 3, "contents": 1}

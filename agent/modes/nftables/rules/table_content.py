@@ -82,7 +82,6 @@ class DesiredTable:
         services: The content of each Service that has ports in this family and isn't quarantined.
         quarantined: The Services whose rules the kernel rejected. They compile to nothing.
         total_endpoints: The number of endpoints, ready or not, summed over all Service ports.
-        map_sizes: For each set or map, how many elements the Services have in it.
         no_local_internal: The number of Service ports whose internal traffic is dropped because the
             traffic policy is Local and only other nodes have endpoints.
         no_local_external: The same for external traffic.
@@ -94,7 +93,7 @@ class DesiredTable:
         self.quarantined: AbstractSet[Key] = set()
         self.total_endpoints = 0
         self.no_local_internal = self.no_local_external = 0
-        self.map_sizes: Counter[str] = Counter()
+        self._map_sizes = Counter[str]()  # how many elements the Services have in each set or map
         self._map_numbers = MapNumbers()
         self._size = 0  # total rules and elements of all Services, including shared objects
         self._restarts = 0  # how often ``restart_round_robins`` has been called
@@ -166,7 +165,7 @@ class DesiredTable:
         self._size += count * content.size
         self.no_local_internal += count * content.no_local_internal
         self.no_local_external += count * content.no_local_external
-        self.map_sizes.update({name: count * len(keys) for name, keys in content.elements.items()})
+        self._map_sizes.update({name: count * len(keys) for name, keys in content.elements.items()})
         for item in content.shared:
             was_used = item in self._shared
             self._was_used.setdefault(item, was_used)
@@ -176,7 +175,7 @@ class DesiredTable:
             if was_used != (item in self._shared):
                 self._size += count * self._shared_size(item)
                 if not isinstance(item, EntryChain | str):
-                    self.map_sizes[item[0]] += count
+                    self._map_sizes[item[0]] += count
 
     def _shared_size(self, item: Shared) -> int:
         """Return how many rules and elements a shared object contributes to the table."""
@@ -210,11 +209,12 @@ class DesiredTable:
         self._add_shared(content, shared)
         for service in chosen:
             content.add(service)
-
-        localhost = self.node.localhost_node_ports
-        ips = [ip for ip in self.node.node_port_ips or () if localhost or not is_loopback(ip)]
-        content.elements[chains.NODE_PORT_IPS] = dict.fromkeys(ips, "")
+        content.elements[chains.NODE_PORT_IPS] = dict.fromkeys(self._node_port_ips(), "")
         return content
+
+    def _node_port_ips(self) -> list[str]:
+        localhost = self.node.localhost_node_ports
+        return [ip for ip in self.node.node_port_ips or () if localhost or not is_loopback(ip)]
 
     def _add_shared(self, content: TableContent, items: Iterable[Shared]) -> None:
         for item in items:
@@ -303,6 +303,23 @@ class DesiredTable:
                     yield name
 
     # Statistics
+
+    def shared_rule_counts(self) -> dict[str, int]:
+        """Return the number of rules in each fixed chain, and in each shared entry chain."""
+        entries = [item for item in self._shared if isinstance(item, EntryChain) and not item.owner]
+        fixed = {name: len(chain.rules) for name, chain in base_chains(self.node).items()}
+        return fixed | {chain.name: self._shared_size(chain) for chain in entries}
+
+    def own_rule_counts(self, service: Key) -> dict[str, int]:
+        """Return the number of rules in each chain that only this Service uses."""
+        content = self.services.get(service, _NO_CONTENT)
+        entries = [item for item in content.shared if isinstance(item, EntryChain) and item.owner]
+        own = {name: len(rules) for name, rules in content.chains.items()}
+        return own | {chain.name: self._shared_size(chain) for chain in entries}
+
+    def set_size(self, name: str) -> int:
+        """Return the number of elements in a set or map, other than an affinity set."""
+        return len(self._node_port_ips()) if name == chains.NODE_PORT_IPS else self._map_sizes[name]
 
     def counts(self) -> dict[str, int]:
         """Return ``{table name: number of rules and elements}``, with a single entry."""

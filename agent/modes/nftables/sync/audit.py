@@ -1,8 +1,8 @@
 """Compare onenth's nftables table with the content that was last written to it.
 
-Polls check the outline of the fixed chains, and that no fixed set or map has been flushed. Audits
-count the chains, rules and elements. Only ``onenth verify`` compares their content, because that
-takes a listing by nft, which is slow and starts over after every commit.
+Polls check the outline of the fixed and shared chains, and that no fixed set or map has been
+flushed. Audits count the chains, rules and elements. Only ``onenth verify`` compares their content,
+because that takes a listing by nft, which is slow and starts over after every commit.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from agent.modes.nftables.rules.chains import TABLE, base_chains
+from agent.modes.nftables.rules.chains import TABLE, base_chains, declarations
 from agent.nft.listing import Listing, canonical
-from agent.sync.drift import Drift, TableChecks
+from agent.sync.drift import MAX_AUDITED_ELEMENTS, Drift, TableChecks
 from agent.text import unique
 
 if TYPE_CHECKING:
@@ -49,8 +49,9 @@ class Audit(TableChecks):
 
     def record_additions(self) -> None:
         """Note the elements that a partial sync may add, which would hide a flush of their map."""
-        _, new = self._rules.changed_content()
-        self._added.update({name: len(keys) for name, keys in new.elements.items()})
+        old, new = self._rules.changed_content()
+        for name, elements in new.elements.items():
+            self._added[name] += len(elements.keys() - old.elements.get(name, {}).keys())
 
     def poll(self) -> list[Drift]:
         """Check the outline and the maps, if another program has committed a change."""
@@ -77,43 +78,40 @@ class Audit(TableChecks):
         yield find_drift(self._rules, listing.result(), self._table, ignored=rewritten)
 
     def _compare_outline(self) -> list[Drift]:
-        fixed = self._rules.content(services=())
-        counts = {name: len(chain.rules) for name, chain in fixed.chains.items()}
+        counts = self._rules.shared_rule_counts()
         outline = self._kernel.outline(counts)
         drift = outline.drift(self._table, self.handle, counts)
         if drift and drift[0].chain is None:
             return drift
 
-        rewritten = [name for name, _ in outline.chains.items() - self._fixed_chains.items()]
-        sizes = {
-            name: len(keys) + self._rules.map_sizes[name]  # only NODE_PORT_IPS has fixed elements
-            for name, keys in fixed.elements.items()
-        }
-        flushed = (name for name, size in sizes.items() if self._is_flushed(name, size))
-        drift += (Drift(self._table, name, "changed") for name in (*sorted(rewritten), *flushed))
-        return unique(drift)
+        rewritten = outline.chains.items() - self._fixed_chains.items()
+        changed = sorted(name for name, _ in rewritten if name in self._fixed_chains)
+        changed += filter(self._is_flushed, declarations(self._rules.node.family))
+        return unique(drift + [Drift(self._table, name, "changed") for name in changed])
 
-    def _is_flushed(self, name: str, size: int) -> bool:
-        """Return whether a set or map is below ``size``, and has no more than we just added."""
-        count = min(size, self._added[name] + 1)
-        # A dump can miss an element while the kernel resizes the map, so try twice.
-        return count > 0 and not any(self._kernel.has_elements(name, count) for _ in range(2))
+    def _is_flushed(self, name: str) -> bool:
+        """Return whether a set or map is below its size, and has no more than we just added."""
+        limit = min(self._rules.set_size(name), self._added[name] + 1, MAX_AUDITED_ELEMENTS)
+        return limit > 0 and self._is_miscounted(name, limit)
 
-    def _compare_sizes(self) -> list[Drift]:
+    def _is_miscounted(self, name: str, limit: int) -> bool:
+        """Return whether a set or map has the wrong size, counting no further than ``limit``."""
+        expected = min(self._rules.set_size(name), limit)
+        # A dump can miss an element while the kernel resizes the map, so confirm any difference.
+        return all(self._kernel.set_size(name, limit) != expected for _ in range(2))
+
+    def _compare_sizes(self) -> Iterator[list[Drift]]:
+        """Look for stray chains, then count what polls don't. Syncs may run between the slices."""
         content = self._rules.content()
-        expected = Counter({name: len(chain.rules) for name, chain in content.chains.items()})
-        expected.update({name: len(keys) for name, keys in content.elements.items()})
-
-        def miscounted() -> set[str]:
-            actual = self._kernel.sizes(content.elements.keys())
-            return {name for name in expected | actual if expected[name] != actual[name]}
-
-        # A dump can miss an element while the kernel resizes its set, so confirm any difference.
-        if names := miscounted():
-            names &= miscounted()
         strays = self._kernel.existing().chains - content.chains.keys()
-        drift = [Drift(self._table, name, "stray") for name in sorted(strays)]
-        return drift + [Drift(self._table, name, "changed") for name in sorted(names - strays)]
+        yield [Drift(self._table, name, "stray") for name in sorted(strays)]
+
+        for name in content.elements:
+            is_changed = self._is_miscounted(name, MAX_AUDITED_ELEMENTS)
+            yield [Drift(self._table, name, "changed")] if is_changed else []
+        for service in list(self._rules.services):
+            if counts := self._rules.own_rule_counts(service):
+                yield self._kernel.outline(counts).drift(self._table, self.handle, counts)
 
 
 def find_drift(

@@ -169,3 +169,36 @@ def test_a_flushed_map_is_refilled_without_an_audit(host: Host) -> None:
     host.namespace.run(["nft", "flush map ip onenth tcp-endpoints"])
 
     agent.wait_rules("10.0.0.1", table="onenth", chain="tcp-endpoints")
+
+
+def test_a_flushed_entry_chain_is_refilled_without_an_audit(host: Host) -> None:
+    """All TCP Services with one endpoint share this chain."""
+    agent = start_agent(host, NFTABLES, NO_AUDITS)
+    intact = agent.tables()
+
+    host.namespace.run(["nft", "flush chain ip onenth tcp-cluster-1"])
+
+    until(lambda: agent.tables() == intact, what=agent.recent_log)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "command"),
+    [
+        ("random", "add element ip onenth tcp-endpoints { 10.96.0.1 . 80 . 1 : 10.0.0.9 . 80 }"),
+        ("round-robin", "flush map ip onenth map-0-tcp-endpoints"),
+        ("round-robin", "flush chain ip onenth tcp-cluster-1-map-0-default/web/tcp//round-robin"),
+        ("source-hash", "flush chain ip onenth everywhere-default/web/tcp/"),
+    ],
+)
+def test_an_audit_counts_a_services_own_rules_and_elements(
+    host: Host, algorithm: str, command: str
+) -> None:
+    web = service("web", "10.96.0.1")
+    web["metadata"]["annotations"] = {"onenth.dev/algorithm": algorithm}
+    host.api.put(web, endpoint_slice("web", "10.0.0.1"))
+    agent = host.agent("--iptables-sync-period", "200ms", backend=NFTABLES).start()
+    intact = agent.tables()
+
+    host.namespace.run(["nft", command])
+
+    until(lambda: agent.tables() == intact, what=agent.recent_log)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.kernel.nftables_netlink import active_table_handle, read_counter
+import pytest
+
+from agent.kernel.nftables_netlink import active_table_handle, read_counter, set_size
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -28,3 +30,16 @@ def test_a_counter_is_summed_over_the_families(namespace: Namespace) -> None:
 
     assert namespace.call(read_counter, Family, "t", "c") == 7
     assert namespace.call(read_counter, Family, "t", "unknown") is None
+
+
+@pytest.mark.parametrize(
+    ("name", "limit", "expected"), [("s", 5000, 3000), ("s", 2000, 2000), ("unknown", 1, 0)]
+)
+def test_elements_are_counted_up_to_a_limit(
+    namespace: Namespace, name: str, limit: int, expected: int
+) -> None:
+    ports = ", ".join(map(str, range(3000)))
+    table = f"table ip t {{ set s {{ type inet_service; elements = {{ {ports} }}; }}; }}"
+    namespace.run(["nft", "-f", "-"], stdin=f"{table}\n")
+
+    assert namespace.call(set_size, Family.V4, "t", name, limit) == expected

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections import Counter
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 from unittest import mock
@@ -77,11 +76,8 @@ class FakeNft:
     def outline(self, _chains: object) -> TableOutline:
         return TableOutline(1, {})
 
-    def has_elements(self, _name: str, _count: int) -> bool:
-        return False
-
-    def sizes(self, _sets: object) -> Counter[str]:
-        return Counter()
+    def set_size(self, _name: str, _limit: int) -> int:
+        return 0
 
 
 class NftablesNode:
