@@ -77,6 +77,8 @@ def _loses_failed_changes_nftables() -> None:
             raise
 
     _replace(NftablesSyncer, "sync", forgetful)
+    # Unless audits happen to be paused, one of them would restore the lost changes.
+    _replace(NftablesSyncer, "audit", lambda _self: iter(()))
 
 
 def _clears_before_relist() -> None:
