@@ -50,8 +50,6 @@ MAX_DEPTH = 6
 #: The length of a page. On nft, the time to read a chain grows with the square of its length, so
 #: without pages, a tenant could make every audit hold up the syncs.
 MAX_PAGE_RULES = 500
-#: A branch that leads to this share of its root's rules is part of the tree's *trunk*.
-_TRUNK_SHARE = 1 / 8
 #: An ordinary Service port has at most this many dispatch rules, but one can have thousands.
 _MAX_TYPICAL_PORT_RULES = 10
 #: The bits in one hex digit of a key. The protocol takes up exactly one digit.
@@ -119,8 +117,8 @@ class Dispatch:
         }
         self._owners: dict[Owner, tuple[DispatchRule, ...]] = {}
         self._chains: dict[ChainId, _Chain] = {}
-        #: For each branch, its root and how many rules it leads to.
-        self._branch_sizes: dict[ChainId, tuple[DispatchChain, int]] = {}
+        #: The keys that each branch and page covers.
+        self._branch_keys: dict[ChainId, range] = {}
         #: Keys of the rules that were added or removed since the chains were built.
         self._outdated: dict[DispatchChain, list[int]] = {place: [] for place in DispatchChain}
         self._changed: set[ChainId] = set()
@@ -176,13 +174,13 @@ class Dispatch:
         return self._build().keys()
 
     def trunk(self) -> list[ChainId]:
-        """Return the few branches that a large share of the Services depend on."""
-        built = self._build()
-        return [
-            chain
-            for chain, (place, size) in self._branch_sizes.items()
-            if size >= _TRUNK_SHARE * len(self._entries[place]) and built[chain].targets
-        ]
+        """Return the nat branches that lead to one cluster IP, and so any that all of them use."""
+        self._build()
+        rules = (item for rules in self._owners.values() for item in rules)
+        first = next((item for item in rules if item.place is DispatchChain.NAT_SERVICES), None)
+        key = self._key(first) if first else -1
+        branches = self._branch_keys.items()
+        return [chain for chain, keys in branches if key in keys and chain[0] == "nat"]
 
     def in_write_order(self, chains: Iterable[ChainId]) -> list[ChainId]:
         """Pick out the root and branch chains, and sort them so that jump targets come first."""
@@ -240,7 +238,7 @@ class Dispatch:
             if (name := old_targets.pop()) not in needed:
                 self._changed.add(name)
                 old_targets += self._chains.pop(name).targets
-                self._branch_sizes.pop(name, None)
+                del self._branch_keys[name]
 
     def _fill(
         self, chain: _Chain, place: DispatchChain, address_bits: int, start: int, stop: int
@@ -266,15 +264,16 @@ class Dispatch:
                 continue
             target, matches = _branch(place, address_bits, group.keys, depth)
             if depth == MAX_DEPTH and group.stop - group.start > MAX_PAGE_RULES:
-                for page, rules in _pages(target, entries[group.start : group.stop]):
+                for page, part in _pages(target, entries[group.start : group.stop]):
                     chain.jump_to(page, matches)
-                    built[page] = _Chain(rules, [], depth)
+                    built[page] = _Chain([entry.rule for entry in part], [], depth)
+                    self._branch_keys[page] = range(part[0].key, part[-1].key + 1)
                 continue
             chain.jump_to(target, matches)
+            self._branch_keys[target] = group.keys
             if target not in self._chains or self._has_changed(place, group.keys):
                 built[target] = _Chain([], [], depth)
                 built |= self._fill(built[target], place, address_bits, group.start, group.stop)
-                self._branch_sizes[target] = place, group.stop - group.start
         return built
 
     def _has_changed(self, place: DispatchChain, keys: range) -> bool:
@@ -295,7 +294,9 @@ def _split(entries: list[_SortedRule], start: int, stop: int) -> Iterator[_Group
         start = end
 
 
-def _pages(branch: ChainId, entries: list[_SortedRule]) -> Iterator[tuple[ChainId, OwnedRules]]:
+def _pages(
+    branch: ChainId, entries: list[_SortedRule]
+) -> Iterator[tuple[ChainId, list[_SortedRule]]]:
     """Divide a branch's rules into pages, and yield the ID and the rules of each.
 
     A page is named after its position and content, so it never changes. If a rule could move
@@ -303,9 +304,9 @@ def _pages(branch: ChainId, entries: list[_SortedRule]) -> Iterator[tuple[ChainI
     """
     table, name = branch
     for start in range(0, len(entries), MAX_PAGE_RULES):
-        rules = [entry.rule for entry in entries[start : start + MAX_PAGE_RULES]]
-        content = "\n".join(text for _, text in rules)
-        yield (table, chain_names.tree_chain(name, f"{start} {content}")), rules
+        part = entries[start : start + MAX_PAGE_RULES]
+        content = "\n".join(entry.rule[1] for entry in part)
+        yield (table, chain_names.tree_chain(name, f"{start} {content}")), part
 
 
 @functools.lru_cache(maxsize=8192)

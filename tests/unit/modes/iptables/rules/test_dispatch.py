@@ -375,6 +375,15 @@ def test_pages_with_the_same_rules_are_separate_chains() -> None:
     assert [len(rules) for rules in pages(dispatch).values()] == [500, 500, 500, 2]
 
 
+def test_the_trunk_leads_to_the_page_with_the_first_services_rule() -> None:
+    dispatch = crowded()
+    levels = depths(dispatch)
+    trunk = sorted(dispatch.trunk(), key=levels.__getitem__)
+
+    assert [levels[chain] for chain in trunk] == [1, 2, 3, 4, 5, 6]
+    assert (owner("s00"), "rule 0") in dispatch.rules(trunk[-1])
+
+
 def test_every_page_gets_the_packets_for_the_whole_branch() -> None:
     dispatch = crowded()
     (parent,) = (chain for chain, depth in depths(dispatch).items() if depth == 5)
