@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 _MIN_POLL_INTERVAL_SECONDS = 0.4
 #: After a slow poll, as of a large iptables-legacy table, the next waits this many times as long.
 _POLL_PAUSE_FACTOR = 4
+#: How long an audit may keep starting slices before a sync gets its turn.
+_AUDIT_TURN_SECONDS = 0.05
 
 
 @dataclass(eq=False, kw_only=True)
@@ -75,7 +77,7 @@ class FamilyLoop:
         return min(self.scheduler.sync_at(), self.scheduler.audit_at)
 
     def step(self) -> None:
-        """Run a poll, a slice of an audit and a sync, if they are due. Failures become events."""
+        """Run a poll, part of an audit and a sync, if they are due. Failures become events."""
         if self.scheduler.audit_at <= self.clock():
             self.scheduler.audited()
             self._audit = self._audit or self._run_audit()
@@ -83,7 +85,8 @@ class FamilyLoop:
                 self._update_conflict()
         if self.can_check and self._poll_at <= self.clock():
             self._poll()
-        if self.can_check and self._audit:
+        turn_ends_at = self.clock() + _AUDIT_TURN_SECONDS
+        while self.can_check and self._audit and self.clock() < turn_ends_at:
             next(self._audit, None)
         if self.scheduler.sync_at() <= self.clock():
             self.sync()

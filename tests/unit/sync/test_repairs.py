@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from agent.sync.events import Audited, ConflictChanged, DestinationsChanged, Synced
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, ControllerHarness, upsert
@@ -103,11 +105,25 @@ def test_a_failed_check_is_retried_instead_of_causing_a_sync() -> None:
     assert syncs == [0, 1, 1, 1]
 
 
-def test_a_sync_does_not_wait_for_the_rest_of_an_audit() -> None:
+@pytest.mark.parametrize(
+    ("read_seconds", "expected"),
+    [(0.1, [Synced, Audited]), (0.001, [Audited, Synced])],
+    ids=["slow", "quick"],
+)
+def test_a_sync_waits_for_the_rest_of_an_audit_only_if_that_is_quick(
+    monkeypatch: pytest.MonkeyPatch, read_seconds: float, expected: list[type]
+) -> None:
     """The sample of these 501 chains has 230, which makes two slices."""
     harness = ControllerHarness()
     ips = [f"10.0.{number // 250}.{number % 250 + 1}" for number in range(500)]
     harness.list_all(cluster.service(), cluster.endpoint_slice(*ips))
+    read_chains = harness.kernels[V4].read_chains
+
+    def read_slowly(table: str, names: list[str]) -> dict[str, list[str]]:
+        harness.now += read_seconds
+        return read_chains(table, names)
+
+    monkeypatch.setattr(harness.kernels[V4], "read_chains", read_slowly)
     harness.notes.events.clear()
     harness.now += 30
     harness.handle(upsert(cluster.service("other", "10.96.0.2")))
@@ -115,4 +131,4 @@ def test_a_sync_does_not_wait_for_the_rest_of_an_audit() -> None:
     order = [
         type(e) for e in harness.notes.events if type(e) in {Audited, Synced} and e.family is V4
     ]
-    assert order == [Synced, Audited]
+    assert order == expected
