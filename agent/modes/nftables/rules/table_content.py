@@ -79,7 +79,8 @@ class DesiredTable:
 
     Attributes:
         node: The node configuration that the rules are compiled for.
-        services: The content of each Service that has ports in this family and isn't quarantined.
+        services: The content of each Service that has ports in this family and isn't quarantined,
+            in the order in which they were last compiled.
         quarantined: The Services whose rules the kernel rejected. They compile to nothing.
         total_endpoints: The number of endpoints, ready or not, summed over all Service ports.
         no_local_internal: The number of Service ports whose internal traffic is dropped because the
@@ -316,6 +317,16 @@ class DesiredTable:
         entries = [item for item in content.shared if isinstance(item, EntryChain) and item.owner]
         own = {name: len(rules) for name, rules in content.chains.items()}
         return own | {chain.name: self._shared_size(chain) for chain in entries}
+
+    def oldest_key(self, name: str) -> str:
+        """Return a key in a set or map, preferring the Service that changed longest ago, or ""."""
+        if name == chains.NODE_PORT_IPS:
+            return next(iter(self._node_port_ips()), "")
+        if not self._map_sizes[name]:
+            return ""
+        own = (key for content in self.services.values() for key in content.elements.get(name, ()))
+        shared = (item[1] for item in self._shared if isinstance(item, tuple) and item[0] == name)
+        return next(own, "") or next(shared)
 
     def set_size(self, name: str) -> int:
         """Return the number of elements in a set or map, other than an affinity set."""

@@ -7,16 +7,15 @@ because that takes a listing by nft, which is slow and starts over after every c
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING
 
-from agent.modes.nftables.rules.chains import TABLE, base_chains, declarations
+from agent.modes.nftables.rules.chains import TABLE, declarations
 from agent.nft.listing import Listing, canonical
 from agent.sync.drift import MAX_AUDITED_ELEMENTS, Drift, TableChecks
 from agent.text import unique
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator
 
     from agent.cluster.objects import Key
     from agent.modes.nftables.rules.table_content import DesiredTable, TableContent
@@ -37,34 +36,21 @@ class Audit(TableChecks):
         self._kernel = kernel
         self._rules = rules
         self._table = f"{rules.node.family.nft_name} {TABLE}"
-        self._fixed_chains: Mapping[str, ChainOutline] = {}  # just after they were written
+        self._fixed_chains: dict[str, ChainOutline] = {}  # just after they were written
         #: What syncs have changed since ``check_all`` started its listing, or None if it hasn't.
         self._rewritten: list[TableContent] | None = None
-        self._added = Counter[str]()  # at most this many elements, to each map, since the last poll
 
     def record_sync(self) -> None:
         """Note what is about to be written, which a running listing may or may not show."""
         if self._rewritten is not None:
             self._rewritten += self._rules.changed_content()
 
-    def record_additions(self) -> None:
-        """Note the elements that a partial sync may add, which would hide a flush of their map."""
-        old, new = self._rules.changed_content()
-        for name, elements in new.elements.items():
-            self._added[name] += len(elements.keys() - old.elements.get(name, {}).keys())
-
-    def poll(self) -> list[Drift]:
-        """Check the outline and the maps, if another program has committed a change."""
-        drift = super().poll()
-        self._added.clear()
-        return drift
-
-    def record_fixed_chains(self) -> None:
-        """Note the handles of the fixed chains' rules, which any rewrite changes.
+    def record_fixed_chains(self, names: Iterable[str]) -> None:
+        """Note the rule handles of fixed chains that were just written. Any rewrite changes them.
 
         Counts alone wouldn't show a second agent, or a saved copy that is loaded into the table.
         """
-        self._fixed_chains = self._kernel.outline(base_chains(self._rules.node)).chains
+        self._fixed_chains |= self._kernel.outline(names).chains
 
     def check_all(self) -> Iterator[list[Drift] | None]:
         """Compare every rule and element, and yield None while waiting for the listing."""
@@ -90,12 +76,12 @@ class Audit(TableChecks):
         return unique(drift + [Drift(self._table, name, "changed") for name in changed])
 
     def _is_flushed(self, name: str) -> bool:
-        """Return whether a set or map is below its size, and has no more than we just added."""
-        limit = min(self._rules.set_size(name), self._added[name] + 1, MAX_AUDITED_ELEMENTS)
-        return limit > 0 and self._is_miscounted(name, limit)
+        """Return whether a set or map has lost an old element. A sync may have added new ones."""
+        key = self._rules.oldest_key(name)
+        return bool(key) and not self._kernel.has_element(name, key)
 
-    def _is_miscounted(self, name: str, limit: int) -> bool:
-        """Return whether a set or map has the wrong size, counting no further than ``limit``."""
+    def _is_miscounted(self, name: str) -> bool:
+        limit = MAX_AUDITED_ELEMENTS
         expected = min(self._rules.set_size(name), limit)
         # A dump can miss an element while the kernel resizes the map, so confirm any difference.
         return all(self._kernel.set_size(name, limit) != expected for _ in range(2))
@@ -107,8 +93,7 @@ class Audit(TableChecks):
         yield [Drift(self._table, name, "stray") for name in sorted(strays)]
 
         for name in content.elements:
-            is_changed = self._is_miscounted(name, MAX_AUDITED_ELEMENTS)
-            yield [Drift(self._table, name, "changed")] if is_changed else []
+            yield [Drift(self._table, name, "changed")] if self._is_miscounted(name) else []
         for service in list(self._rules.services):
             if counts := self._rules.own_rule_counts(service):
                 yield self._kernel.outline(counts).drift(self._table, self.handle, counts)

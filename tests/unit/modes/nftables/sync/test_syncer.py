@@ -76,6 +76,9 @@ class FakeNft:
     def outline(self, _chains: object) -> TableOutline:
         return TableOutline(1, {})
 
+    def has_element(self, _name: str, _key: str) -> bool:
+        return False
+
     def set_size(self, _name: str, _limit: int) -> int:
         return 0
 
