@@ -176,7 +176,7 @@ class Dispatch:
     def trunk(self) -> list[ChainId]:
         """Return the nat branches that lead to one cluster IP, and so any that all of them use."""
         self._build()
-        rules = (item for rules in self._owners.values() for item in rules)
+        rules = (item for rules in self._owners.values() for item in rules if item.is_cluster_ip)
         first = next((item for item in rules if item.place is DispatchChain.NAT_SERVICES), None)
         key = self._key(first) if first else -1
         branches = self._branch_keys.items()

@@ -71,6 +71,7 @@ class DispatchRule(msgspec.Struct, frozen=True, gc=False):
     protocol: str
     port: int
     text: str
+    is_cluster_ip: bool = False
 
 
 class CompiledServicePort(msgspec.Struct, frozen=True, gc=False):
@@ -169,7 +170,8 @@ class _Compiler:
 
     def _append(self, place: DispatchChain, destination: SocketAddress, text: str) -> None:
         protocol, address, port = destination
-        self.dispatch.append(DispatchRule(place, address, protocol, port, text))
+        is_cluster_ip = bool(address) and address == self.port.cluster_ip
+        self.dispatch.append(DispatchRule(place, address, protocol, port, text, is_cluster_ip))
 
     def _destination_match(self, address: str) -> str:
         return f"{self.protocol} -d {address} --dport {self.port.port}"

@@ -52,7 +52,7 @@ def make_rule(
     port: int = 80,
     protocol: str = "tcp",
 ) -> DispatchRule:
-    return DispatchRule(place, address, protocol, port, text)
+    return DispatchRule(place, address, protocol, port, text, is_cluster_ip=bool(address))
 
 
 @pytest.fixture(params=[False, True], ids=["flat", "tree"])

@@ -6,7 +6,7 @@ import pytest
 
 from agent.errors import ReadError
 from agent.sync.drift import Drift
-from tests.support.decoded import endpoint_slice, key
+from tests.support.decoded import endpoint, endpoint_slice, key
 from tests.support.fakes.iptables_node import SEP, SVC, IptablesNode
 
 CANARY = "KUBE-PROXY-CANARY"
@@ -194,6 +194,22 @@ def test_a_poll_finds_a_flush_of_the_branch_that_holds_all_cluster_ips() -> None
     """One distant IP moves all the others from the root chain into a branch."""
     node = IptablesNode(100, layout="tree")
     node.put("distant", 101, "10.0.0.1", externalIPs=["203.0.113.1"])
+    node.sync()
+    (jump,) = (rule for rule in node.kernel.texts("nat")["KUBE-SERVICES"] if "TREE" in rule)
+    branch = jump.split()[-1]
+    node.kernel.tamper("nat", f"-F {branch}")
+
+    assert node.syncer.poll() == [Drift("nat", branch, "changed")]
+
+
+def test_a_service_with_only_an_external_ip_in_nat_does_not_divert_polls() -> None:
+    """Its cluster IP has no local endpoints, so the rule for that is in the filter table."""
+    node = IptablesNode(layout="tree")
+    node.put("first", 101, externalIPs=["203.0.113.1"], internalTrafficPolicy="Local")
+    node.store.put_slice(endpoint_slice(endpoint("10.0.0.1", node="other"), service="first"))
+    node.sync()
+    for number in range(1, 41):
+        node.put(f"later{number}", number, "10.0.0.1")
     node.sync()
     (jump,) = (rule for rule in node.kernel.texts("nat")["KUBE-SERVICES"] if "TREE" in rule)
     branch = jump.split()[-1]
