@@ -60,7 +60,8 @@ def write_steps(
 
 def unused_chains(rules: RuleSet, chains: ChainOwners) -> list[ChainId]:
     """Return those of ``chains`` that the agent should delete, because nothing needs them."""
-    unused = chains.keys() - rules.chains(set(filter(None, chains.values()))).keys()
+    needed = rules.own_chains(set(filter(None, chains.values())))
+    unused = (chain for chain in chains if chain not in needed and not rules.is_shared(chain))
     return sorted(chain for chain in unused if chain_names.is_deletable(chain[1]))
 
 
