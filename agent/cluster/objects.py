@@ -80,6 +80,7 @@ class Struct(msgspec.Struct, frozen=True, rename="camel", gc=False):
 class Meta(Struct, frozen=True):
     name: str = ""
     namespace: str | None = None
+    uid: str | None = None
     resource_version: str = ""
     labels: dict[str, str] | None = None
     annotations: dict[str, str] | None = None

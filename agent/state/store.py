@@ -63,6 +63,8 @@ class ServiceRecord:
 
     def __init__(self, key: Key, ejection: Ejection = NO_EJECTION) -> None:
         self.key = key
+        #: The Service object's UID, which Events need. Empty if it has none, as in a manifest.
+        self.uid = ""
         #: The generation of the last change, or 0 if this record has never affected any rules.
         self.stamp = 0
         #: The generation of the last change to each IP family's rules.
@@ -236,9 +238,9 @@ class Store:
         created = service.metadata.creation_timestamp or ""
         reserved = proxy_ips(service, self._policy)
         claims = claims_of(itertools.chain(*ports.values()), created, reserved)
-        return self._set_declared_ports(
-            key=key_of(service), ports=ports, claims=claims, problems=problems
-        )
+        key = key_of(service)
+        self._get_or_create_record(key).uid = service.metadata.uid or ""
+        return self._set_declared_ports(key=key, ports=ports, claims=claims, problems=problems)
 
     def delete_service(self, key: Key) -> StoreChange:
         """Delete a Service if it exists, releasing its addresses but keeping its slices."""
