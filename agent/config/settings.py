@@ -351,10 +351,10 @@ class Config:
         "--failover",
         "How to handle failing endpoints. `retry` selects an endpoint again when a TCP connection "
         "attempt is refused or gets no reply. `eject` also keeps new connections away from dead "
-        "nodes, and resets a connection whose data has gone unacknowledged for 10 s after "
-        "Kubernetes removed its endpoint. `full` also resets all connections to a dead node, and "
-        "moves sticky sessions and UDP flows. A Service can lower its level with the "
-        "`onenth.dev/failover` annotation.",
+        "nodes, and resets a connection whose data has gone unacknowledged for 10 s once its "
+        "endpoint is terminating or gone. `full` also resets all connections to a dead node, and "
+        "moves sticky sessions and UDP flows. With the `onenth.dev/failover` annotation, a Service "
+        "can lower its level, or raise `eject` to `full`.",
         "eject",
     )
     ip_families: tuple[Family, ...] = setting(

@@ -184,4 +184,5 @@ class ResetPolicy:
         return endpoint is not None and dead.covers(endpoint)
 
     def _level(self, destination: Destination) -> FailoverLevel:
-        return min(destination.port.failover, self._node_level)
+        requested = destination.port.failover
+        return self._node_level if requested is None else min(requested, self._node_level)

@@ -108,7 +108,7 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
     external_local: bool = False  # externalTrafficPolicy is Local, and external traffic is possible
     internal_local: bool = False  # internalTrafficPolicy is Local
     health_check_node_port: int = 0
-    failover: FailoverLevel = FailoverLevel.FULL  # the highest level that the Service allows
+    failover: FailoverLevel | None = None  # the level that the Service asks for, if any
     algorithm: Algorithm = Algorithm.RANDOM
     #: Whether another Service has one of this node's IPs as its own address, and takes precedence
     #: there for the node port's number. The node port is still served on the node's other IPs.
@@ -138,7 +138,7 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
         With session affinity, ``EJECT`` is reduced to ``RETRY``. Dropping an unreachable node's
         endpoints would move the clients that are pinned to them, which only ``FULL`` may do.
         """
-        level = min(self.failover, node_level)
+        level = node_level if self.failover is None else min(self.failover, node_level)
         would_break_affinity = level is FailoverLevel.EJECT and self.affinity_seconds
         return FailoverLevel.RETRY if would_break_affinity else level
 

@@ -200,14 +200,10 @@ def _check_enum_fields(service: Service, report: ReportProblem) -> None:
                 report(f"{what} {text[:80]!r} is unknown")
 
 
-def _failover_level(service: Service) -> FailoverLevel:
-    """Parse the Service's ``onenth.dev/failover`` annotation.
-
-    The annotation limits what onenth may do to route around dead endpoints. If it is missing or
-    invalid, the result is ``FULL``, meaning no limit.
-    """
+def _failover_level(service: Service) -> FailoverLevel | None:
+    """Parse the ``onenth.dev/failover`` annotation. Return None if it is missing or invalid."""
     text = (service.metadata.annotations or {}).get(ANNOTATION_FAILOVER, "")
-    return FAILOVER_LEVELS.get(text, FailoverLevel.FULL)
+    return FAILOVER_LEVELS.get(text)
 
 
 def _check_annotations(service: Service) -> Iterator[str]:

@@ -72,7 +72,7 @@ def test_unknown_annotation_value_is_reported_and_ignored() -> None:
     (problem,) = record.problems
     assert problem.event == "InvalidAnnotation"
     assert f"unknown value '{'x' * 40}'; use none, retry, eject" in problem.text
-    assert record.service_ports(Family.V4)[0].failover is FailoverLevel.FULL
+    assert record.service_ports(Family.V4)[0].failover is None
 
 
 def test_endpoint_is_restored_when_the_other_endpoints_are_removed() -> None:
