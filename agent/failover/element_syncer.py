@@ -107,7 +107,8 @@ class ElementSyncer:
             held = {key for key, _ in _source_ranges(change.before) - _source_ranges(change.after)}
             self._held_until |= dict.fromkeys(held, math.inf)
             if written := self._written.get(change.service):
-                stale = stale_alternates(written, change.after) | _alternates_at(held, written)
+                stale = stale_alternates(written, change.after, self._level)
+                stale |= _alternates_at(held, written)
                 self._written[change.service] = tuple(set(written) - stale)
                 removed |= stale
         if removed:

@@ -52,8 +52,8 @@ def service_elements(
 
     Args:
         destinations: The Service ports, with their endpoints.
-        level: The node's ``failover`` setting, such as ``retry`` or ``eject``. A Service can opt
-            for a lower level.
+        level: The node's ``failover`` setting, such as ``retry`` or ``eject``. A Service's
+            annotation can override it.
         current: The current alternates, from ``alternates.by_destination``. Valid ones are kept.
         index: Provides the node's IPs and name. The name seeds the choice of alternates, so that
             nodes don't all send their retries to the same endpoints.
@@ -93,17 +93,18 @@ def restricted_keys(destination: Destination, node_ips: Collection[str]) -> list
 
 
 def stale_alternates(
-    written: Iterable[Element], destinations: Iterable[Destination]
+    written: Iterable[Element], destinations: Iterable[Destination], level: FailoverLevel
 ) -> set[Element]:
     """Return the alternate map elements that a change to a Service invalidates.
 
     ``written`` holds the Service's current elements, and ``destinations`` its ports after the
-    change.
+    change. ``level`` is the node's ``failover`` setting.
     """
     stale = {element for element in written if element[0] in sets.ALTERNATE_MAPS}
     current = alternates.by_destination(stale)
     for destination in destinations if stale else ():
-        if destination.port.protocol == "tcp":
+        retry_sets, _ = _set_names(destination, level)
+        if retry_sets:
             for key, pool, _ in _address_pools(destination, ""):
                 stale.difference_update(pool.keep(key, current.get(key, {})))
     return stale
@@ -112,6 +113,9 @@ def stale_alternates(
 def _set_names(destination: Destination, node_level: FailoverLevel) -> tuple[list[str], list[str]]:
     """Return ``(retry set names, ejection set names)`` in which to list a Service port."""
     port = destination.port
+    if port.pins_clients_on(node_level):
+        return [], []
+
     level = port.failover_on(node_level)
     retry_sets = []
     if level >= FailoverLevel.RETRY and port.protocol == "tcp":

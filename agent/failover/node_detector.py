@@ -17,9 +17,9 @@ probe was in flight. If none did, this node considers itself *cut off* from the 
 witnesses, a brief failure of its own link would eject and then restore every node, rewriting every
 Service's rules twice.
 
-With ``failover`` set to ``full``, an ejected node is *confirmed dead*, and loses its connections,
-once it has failed every probe for five seconds. In a cluster of any size, each of those probes
-needs a witness.
+While any Service is at the level ``full``, an ejected node is *confirmed dead*, and loses that
+Service's connections, once it has failed every probe for five seconds. In a cluster of any size,
+each of those probes needs a witness.
 """
 
 from __future__ import annotations
@@ -244,7 +244,7 @@ class NodeDetector:
 
     Args:
         peers: The other nodes and their endpoints, in both IP families.
-        confirms_deaths: Whether to seek the witnesses that ``confirmed_dead`` requires.
+        confirms_deaths: Returns whether to confirm deaths, which takes extra probes of witnesses.
         start_probe: Starts probing an IP address. Returns False if too many probes are in flight.
         start_witness: Like ``start_probe``, but may use capacity that is reserved for witnesses.
         has_replied: Returns whether any of the given endpoint IPs has responded to a client since
@@ -260,7 +260,7 @@ class NodeDetector:
         self,
         peers: NodePeers,
         *,
-        confirms_deaths: bool,
+        confirms_deaths: Callable[[], bool],
         start_probe: Callable[[str], bool],
         start_witness: Callable[[str], bool],
         has_replied: Callable[[Collection[str], float], bool | None],
@@ -330,7 +330,7 @@ class NodeDetector:
         if has_changed:
             self._count_nodes()
 
-        if self._is_large_cluster or self._confirms_deaths:
+        if self._is_large_cluster or self._confirms_deaths():
             self._seek_witnesses(nodes, suspects, has_reply=ProbeResult.REPLIED in results.values())
         self._schedule_probes(nodes, suspects)
         return has_changed
@@ -400,9 +400,9 @@ class NodeDetector:
             if not node.is_ip_confirmed:
                 node.try_next_address()
 
-        if self._confirms_deaths:
-            has_failed = result is ProbeResult.NO_REPLY
-            node.update_confirmation(now, has_witnessed_failure=has_failed and probe.is_witnessed)
+        # Even if no Service is at ``full`` anymore, a reply must withdraw an earlier confirmation.
+        has_failed = result is ProbeResult.NO_REPLY and probe.is_witnessed
+        node.update_confirmation(now, has_witnessed_failure=has_failed and self._confirms_deaths())
 
     def _classify_reply(self, node: _Node, unresponsive: Mapping[str, float]) -> _Event:
         if node.state not in _RECOVERING:
@@ -458,7 +458,7 @@ class NodeDetector:
             if probe.steps <= _WITNESS_STEPS and has_reply:
                 probe.is_witnessed = True
             is_unconfirmed = node.state.is_dead and not node.is_confirmed_dead
-            needs_witness = probe.is_decisive or (self._confirms_deaths and is_unconfirmed)
+            needs_witness = probe.is_decisive or (is_unconfirmed and self._confirms_deaths())
             if needs_witness and probe.steps < _WITNESS_STEPS and not probe.is_witnessed:
                 waited.append(probe.steps)
         if waited:

@@ -1,14 +1,15 @@
 """Decide which established TCP connections to reset.
 
 A connection is *stalled* if its client has sent data that the endpoint hasn't acknowledged. An
-endpoint is *abandoned* if Kubernetes has removed it or marked it unready, and its Service port has
-another ready endpoint. Most abandoned endpoints are healthy pods that are draining, so nothing is
-reset until a connection has been stalled on one for ten seconds, with no reply to any client. The
-client's other connections share that timer, so that its pool waits only once. Other clients don't,
-because a client that a NetworkPolicy denies can stall on a healthy pod.
+endpoint is *abandoned* if it is gone, or terminating and no longer serving, and its Service port
+has another ready endpoint. Most abandoned endpoints are healthy pods that are draining, so nothing
+is reset until a connection has been stalled on one for ten seconds, with no reply to any client.
+The client's other connections share that timer, so that its pool waits only once. Other clients
+don't, because a client that a NetworkPolicy denies can stall on a healthy pod.
 
-With ``failover`` set to ``full``, all connections to a node are reset as well, once
-``agent.failover.node_detector`` has confirmed that the node is dead.
+A Service at the level ``full`` prefers a quick recovery to its sessions. Its unready endpoints are
+abandoned too, and all of its connections to a node are reset once ``agent.failover.node_detector``
+has confirmed that the node is dead.
 """
 
 from __future__ import annotations
@@ -155,11 +156,7 @@ class StallTimer:
 
 
 class ResetPolicy:
-    """Decides which endpoints of a Service port can lose their connections.
-
-    A Service's annotation can lower ``node_level``. Session affinity doesn't, as it does for
-    ejection, because a dead endpoint has no sessions left to preserve.
-    """
+    """Decides which endpoints of a Service port can lose their connections."""
 
     def __init__(self, node_level: FailoverLevel, removed: RemovedEndpoints) -> None:
         self._node_level = node_level
@@ -167,7 +164,11 @@ class ResetPolicy:
 
     def is_abandoned(self, destination: Destination, ip: str) -> bool:
         """Return whether stalled connections from a Service port to ``ip`` may be reset."""
-        if self._level(destination) < FailoverLevel.EJECT or destination.serving_endpoint(ip):
+        level = destination.port.failover_on(self._node_level)
+        if level < FailoverLevel.EJECT or destination.serving_endpoint(ip):
+            return False
+        # A pod that is merely unready may only be cut off, and come back with its sessions.
+        if level < FailoverLevel.FULL and not destination.is_terminating_or_gone(ip):
             return False
         # With no ready endpoint to reconnect to, the client's best chance is to keep waiting.
         return any(endpoint.ready for endpoint in destination.selected)
@@ -178,11 +179,7 @@ class ResetPolicy:
         ``dead`` holds the nodes that are confirmed dead. Only the Service's own endpoints say where
         ``ip`` runs, because any tenant's EndpointSlice can list any IP with any ``nodeName``.
         """
-        if self._level(destination) < FailoverLevel.FULL:
+        if destination.port.failover_on(self._node_level) < FailoverLevel.FULL:
             return False
         endpoint = destination.listed_endpoint(ip) or self._removed.get(destination.port, ip)
         return endpoint is not None and dead.covers(endpoint)
-
-    def _level(self, destination: Destination) -> FailoverLevel:
-        requested = destination.port.failover
-        return self._node_level if requested is None else min(requested, self._node_level)

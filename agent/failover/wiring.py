@@ -39,13 +39,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
     from agent.cluster.client import Client
-    from agent.cluster.objects import Node
+    from agent.cluster.objects import Key, Node
     from agent.config.settings import Config
     from agent.failover.sets import SetKey
     from agent.kernel.ruleset import Ruleset
     from agent.kernel.subprocess_runner import Runner
     from agent.kernel.worker import Worker
     from agent.serve.metrics import Metrics
+    from agent.state.destinations import Destination
     from agent.sync.events import ReportEvent, SyncEvent, WorkerEvent
 
 
@@ -73,7 +74,7 @@ class FailoverComponents:
         report: ReportEvent,
         submit: Callable[[WorkerEvent | None], None],
     ) -> None:
-        level = config.failover_level
+        self._level = level = config.failover_level
         self._metrics = metrics
         self._wake = functools.partial(submit, None)
 
@@ -92,7 +93,7 @@ class FailoverComponents:
         }
 
         self._ejects = level >= FailoverLevel.EJECT
-        self._is_full = level is FailoverLevel.FULL
+        self._full_services: set[tuple[Family, Key]] = set()
         self._directory = NodeDirectory(client)
         self._peers = NodePeers(
             node_settings(config).name, self._directory, time.monotonic, LocalIPs().read
@@ -137,12 +138,7 @@ class FailoverComponents:
             return
         self._syncers[event.family].update(event)
         if self._ejects:
-            removed_ips = self._removed.record(event.changes) if self._is_full else ()
-            self._peers.endpoints.update(event.family, event.changes)
-            self._detector.update(removed_ips)
-            self._resetters[event.family].destinations = event.destinations
-            if any(change.after and not change.before for change in event.changes):
-                self._resetters[event.family].wake()
+            self._update_workers(event)
 
     def step(self) -> None:
         """Do the next batch of work on the failover tables: updating or repairing them.
@@ -173,6 +169,31 @@ class FailoverComponents:
     def fast_open_connections(self, family: Family) -> Collection[SetKey]:
         """Return the TCP Fast Open connections whose SYN carried data and has had no reply yet."""
         return fast_open_connections(family)
+
+    def _update_workers(self, event: DestinationsChanged) -> None:
+        """Tell the threads that probe nodes and reset connections about a sync."""
+        at_full = [change for change in event.changes if self._resets_on_death(change.after)]
+        self._full_services -= {(event.family, change.service) for change in event.changes}
+        self._full_services |= {(event.family, change.service) for change in at_full}
+
+        removed_ips = self._removed.record(at_full)
+        self._peers.endpoints.update(event.family, event.changes)
+        self._detector.confirms_deaths = bool(self._full_services)
+        self._detector.update(removed_ips)
+
+        resetter = self._resetters[event.family]
+        resetter.destinations = event.destinations
+        if any(change.before and not self._resets_on_death(change.before) for change in at_full):
+            resetter.rescan()
+        if any(change.after and not change.before for change in event.changes):
+            resetter.wake()
+
+    def _resets_on_death(self, destinations: Iterable[Destination]) -> bool:
+        """Return whether a Service with these ports loses its connections to a dead node."""
+        return any(
+            destination.port.failover_on(self._level) is FailoverLevel.FULL
+            for destination in destinations
+        )
 
     def _can_reset(self, family: Family) -> bool:
         return self._syncers[family].can_reset

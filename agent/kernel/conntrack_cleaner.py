@@ -134,9 +134,10 @@ class UdpCleaner(_Cleaner):
     cluster IP is stale. A flow to any other address may have been translated by another program, so
     it is only stale if it leads to an endpoint that a Service has just had at that address.
 
-    An ejected node may be back in seconds, so flows to it are kept unless the ``failover`` setting,
-    ``level``, is ``full``. DNS is the exception: its flows are over once the reply arrives, so an
-    entry would only send a later query from the same source port to the ejected endpoint.
+    An ejected node may be back in seconds, so flows to it are kept unless their Service is at
+    ``full``, by its annotation or by the node's ``level``. DNS is the exception: its flows are over
+    once the reply arrives, so an entry would only send a later query from the same source port to
+    the ejected endpoint.
     """
 
     def __init__(self, measure: Measure, level: FailoverLevel) -> None:

@@ -71,8 +71,7 @@ class Ejection(NamedTuple):
     Attributes:
         nodes: The names of the nodes whose endpoints are ejected.
         ips: Additional endpoint IPs to eject, such as those nodes' own IPs.
-        level: This node's failover level. Services with session affinity are only affected at
-            ``FULL``, because ejection moves their clients to different endpoints.
+        level: This node's failover level, from which each Service port derives its own.
     """
 
     nodes: frozenset[str] = frozenset()
@@ -89,10 +88,10 @@ class Ejection(NamedTuple):
     def ejected_ips(self, port: ServicePort, endpoints: tuple[Endpoint, ...]) -> frozenset[str]:
         """Return the IPs to eject from a Service port, given all of its endpoints.
 
-        The set is empty if the node's or the Service's failover level doesn't allow ejection, or if
-        no suitable endpoint would be left to take over.
+        The set is empty if the port's failover level or session affinity doesn't allow ejection, or
+        if no suitable endpoint would be left to take over.
         """
-        if port.failover_on(self.level) < FailoverLevel.EJECT:
+        if port.failover_on(self.level) < FailoverLevel.EJECT or port.pins_clients_on(self.level):
             return frozenset()
         covered = filter(self.covers, endpoints)
         ips = frozenset(endpoint.ip for endpoint in covered if endpoint.ready or endpoint.serving)

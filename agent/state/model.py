@@ -68,8 +68,8 @@ class FailoverLevel(enum.IntEnum):
     """The values of the ``failover`` setting. Each level includes the lower ones.
 
     ``RETRY`` retries failed connection attempts. ``EJECT`` stops using the endpoints on unreachable
-    nodes, and resets stalled connections to endpoints that Kubernetes has removed or marked not
-    ready. ``FULL`` resets all connections to a dead node, and moves sticky sessions and UDP flows.
+    nodes, and resets stalled connections to endpoints that are terminating or gone. ``FULL`` resets
+    all connections to a dead node, and moves sticky sessions and UDP flows.
     """
 
     NONE = 0
@@ -133,14 +133,23 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
         return [(self.protocol, ip, self.port) for ip in self.addresses] + node_port
 
     def failover_on(self, node_level: FailoverLevel) -> FailoverLevel:
-        """Return the effective failover level: the lower of the Service's and the node's.
+        """Return the port's effective failover level on a node whose setting is ``node_level``.
 
-        With session affinity, ``EJECT`` is reduced to ``RETRY``. Dropping an unreachable node's
-        endpoints would move the clients that are pinned to them, which only ``FULL`` may do.
+        A Service can lower the level on any node, and raise ``EJECT`` to ``FULL``. The levels below
+        ``EJECT`` are ceilings, because such a node's agent neither probes nor resets anything.
         """
-        level = node_level if self.failover is None else min(self.failover, node_level)
-        would_break_affinity = level is FailoverLevel.EJECT and self.affinity_seconds
-        return FailoverLevel.RETRY if would_break_affinity else level
+        if self.failover is None:
+            return node_level
+        ceiling = FailoverLevel.FULL if node_level is FailoverLevel.EJECT else node_level
+        return min(self.failover, ceiling)
+
+    def pins_clients_on(self, node_level: FailoverLevel) -> bool:
+        """Return whether session affinity rules out retries and ejection for this port.
+
+        Both would take a client away from an endpoint that is still ready, which only ``FULL`` may
+        do. Resets still apply, as an endpoint that is going away has no sessions left to preserve.
+        """
+        return bool(self.affinity_seconds) and self.failover_on(node_level) < FailoverLevel.FULL
 
     @property
     def externally_accessible(self) -> bool:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.testbed.namespaces import is_in_user_namespace
-from tests.support.netns.endpoints import RESET
+from tests.support.netns.endpoints import REFUSED, RESET
 from tests.support.netns.failover_cluster import FailoverCluster
 from tests.support.netns.running import NFTABLES
 
@@ -34,6 +34,15 @@ def test_a_refused_connection_is_retried_on_another_endpoint(cluster: FailoverCl
     service = cluster.service([refusing, healthy])
 
     assert cluster.outcomes(service, COUNT) == {healthy.ip: COUNT}
+
+
+def test_a_sticky_client_reaches_its_own_pod_or_none(cluster: FailoverCluster) -> None:
+    endpoints = {endpoint.ip: endpoint for endpoint in cluster.endpoints(2)}
+    service = cluster.service(list(endpoints.values()), sessionAffinity="ClientIP")
+    (own,) = cluster.outcomes(service, 1)
+    endpoints[own].refuse()
+
+    assert cluster.outcomes(service, COUNT) == {REFUSED: COUNT}
 
 
 def test_a_dead_node_gets_no_connections_until_it_recovers(cluster: FailoverCluster) -> None:

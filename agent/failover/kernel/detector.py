@@ -21,7 +21,6 @@ from agent.failover.node_detector import NodeDetector
 from agent.kernel.netlink import PersistentSocket
 from agent.kernel.worker import Worker
 from agent.state.ejection import NO_EJECTION, Ejection
-from agent.state.model import FailoverLevel
 from agent.sync.events import NodesProbed
 from agent.sync.rate_limit import RateLimit
 
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from agent.failover.nodes.peers import NodePeers
-    from agent.state.model import Family
+    from agent.state.model import FailoverLevel, Family
 
 #: How long an endpoint must be unresponsive before its node is probed.
 _MIN_UNRESPONSIVE_SECONDS = 0.1
@@ -54,6 +53,7 @@ class DetectorThread(Worker):
         count_probe: Called with the target IP of each probe.
 
     Attributes:
+        confirms_deaths: Whether ``confirmed_dead`` is needed. Any thread may set this.
         confirmed_dead: The nodes whose connections should be reset. Any thread may read this.
     """
 
@@ -67,6 +67,7 @@ class DetectorThread(Worker):
         count_probe: Callable[[str], None],
     ) -> None:
         super().__init__("probes", _READ_FAILED_EVENT)
+        self.confirms_deaths = False
         self.confirmed_dead = NO_EJECTION
         self._level = level
         self._peers = peers
@@ -74,7 +75,7 @@ class DetectorThread(Worker):
         self._prober = Prober(count_probe)
         self._detector = NodeDetector(
             peers,
-            confirms_deaths=level is FailoverLevel.FULL,
+            confirms_deaths=lambda: self.confirms_deaths,
             start_probe=self._prober.start,
             start_witness=functools.partial(self._prober.start, is_witness=True),
             has_replied=self._has_replied,

@@ -73,6 +73,7 @@ class Endpoint:
         zone: The zone in its topology hints, if any.
         is_terminating: Whether its EndpointSlice lists it as terminating and serving, but not
             ready.
+        is_unready: Whether it is listed as neither ready nor serving, even if it is terminating.
         syns: The number of SYNs received, by destination port, including those that ``filter``
             drops.
         connects: The sequence numbers of those SYNs. A retransmitted SYN keeps its number, so there
@@ -88,6 +89,7 @@ class Endpoint:
     node: str
     zone: str = ""
     is_terminating: bool = False
+    is_unready: bool = False
     syns: collections.Counter[int] = dataclasses.field(default_factory=collections.Counter)
     connects: set[int] = dataclasses.field(default_factory=set)
     pings: int = 0

@@ -285,6 +285,13 @@ class FailoverCluster(contextlib.ExitStack):
         self.api.put({**obj, "spec": obj["spec"] | spec})
         self.settle()
 
+    def set_failover(self, service: Service, level: str) -> None:
+        """Replace a Service's annotations with one that asks for ``level``, or with none."""
+        obj = self._objects[service]
+        annotations = {"onenth.dev/failover": level} if level else {}
+        self.api.put({**obj, "metadata": obj["metadata"] | {"annotations": annotations}})
+        self.settle()
+
     def set_endpoints(self, service: Service, endpoints: Sequence[Endpoint]) -> None:
         """Replace the endpoints of a Service, and wait for its rules."""
         self.api.put(
@@ -469,8 +476,12 @@ def add_ece_flag(namespace: Namespace, match: str) -> None:
 
 def _slice_entry(endpoint: Endpoint) -> dict[str, Any]:
     entry = objects.endpoint(endpoint.ip, endpoint.node)
-    if endpoint.is_terminating:
-        entry["conditions"] = {"ready": False, "serving": True, "terminating": True}
+    if endpoint.is_terminating or endpoint.is_unready:
+        entry["conditions"] = {
+            "ready": False,
+            "serving": not endpoint.is_unready,
+            "terminating": endpoint.is_terminating,
+        }
     if endpoint.zone:
         entry["hints"] = {"forZones": [{"name": endpoint.zone}]}
     return entry

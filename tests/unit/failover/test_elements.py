@@ -19,10 +19,11 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from msgspec.structs import replace
 
-from agent.failover.elements import add_commands, all_elements
+from agent.failover.elements import add_commands, all_elements, service_elements, stale_alternates
 from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
-from agent.state.model import FailoverLevel, Family
+from agent.state.model import Algorithm, FailoverLevel, Family
 from tests.support import decoded
 from tests.support.destinations import A, B, C, IndexedStore, local
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 MANY_IPS = [f"10.1.1.{number}" for number in range(1, 101)]
 RETRY = FailoverLevel.RETRY
 EJECT = FailoverLevel.EJECT
+STICKY: dict[str, Any] = {"sessionAffinity": "ClientIP"}
 
 
 def elements(level: FailoverLevel, *endpoints: Any, **service: Any) -> set[Element]:
@@ -50,6 +52,7 @@ def alternates(written: Iterable[Element], ip: str = "10.96.0.1") -> dict[str, o
     [
         (RETRY, {}, ["retry-tcp"]),
         (RETRY, {"failover": "eject"}, ["retry-tcp"]),
+        (RETRY, {"failover": "full"}, ["retry-tcp"]),
         (RETRY, {"failover": "none"}, []),
         (RETRY, {"protocol": "UDP"}, []),
         (EJECT, {}, ["retry-tcp", "eject-tcp"]),
@@ -61,8 +64,38 @@ def alternates(written: Iterable[Element], ip: str = "10.96.0.1") -> dict[str, o
 def test_set_membership_depends_on_the_failover_level_and_protocol(
     level: FailoverLevel, service: dict[str, str], sets: list[str]
 ) -> None:
-    """A Service's failover annotation can lower the node's level, but can't raise it."""
     assert elements(level, A, B, **service) == {(name, ("10.96.0.1", 80)) for name in sets}
+
+
+@pytest.mark.parametrize("algorithm", list(Algorithm))
+@pytest.mark.parametrize(
+    ("level", "annotation"),
+    [(RETRY, ""), (RETRY, "full"), (EJECT, ""), (EJECT, "retry"), (FailoverLevel.FULL, "eject")],
+)
+def test_sticky_service_has_no_elements_below_full(
+    level: FailoverLevel, annotation: str, algorithm: Algorithm
+) -> None:
+    indexed = IndexedStore()
+    indexed.put(A, B, type="NodePort", node_port=30080, failover=annotation, **STICKY)
+    (destination,) = indexed.destinations
+    destination = replace(destination, port=replace(destination.port, algorithm=algorithm))
+    assert service_elements([destination], level, {}, index=indexed.destinations) == set()
+
+
+def test_raised_sticky_service_has_the_same_elements_as_on_a_node_at_full() -> None:
+    raised = all_elements(IndexedStore().put(A, B, failover="full", **STICKY).destinations, EJECT)
+    plain = IndexedStore().put(A, B, **STICKY).destinations
+    assert raised == all_elements(plain, FailoverLevel.FULL) != set()
+
+
+@pytest.mark.parametrize("change", [STICKY, {"failover": "none"}])
+def test_alternates_are_stale_as_soon_as_a_service_loses_its_retries(
+    change: dict[str, Any],
+) -> None:
+    indexed = IndexedStore()
+    written = all_elements(indexed.put(A, B).destinations, EJECT)
+    stale = stale_alternates(written, indexed.put(A, B, **change).destinations, EJECT)
+    assert alternates(stale) == alternates(written) != {}
 
 
 def test_destination_needs_two_usable_endpoints_to_get_retries() -> None:

@@ -55,6 +55,7 @@ class Network(PeersHarness):
     def __init__(self, *, confirms_deaths: bool = False) -> None:
         super().__init__(red=RED, blue=BLUE)
         self.put(on("red", A), on("red", B), on("blue", C))
+        self.confirms_deaths = confirms_deaths
         self.unreachable: set[str] = set()
         self.unresponsive: Collection[str] | None = ()
         self.unresponsive_seconds = STEP
@@ -66,7 +67,7 @@ class Network(PeersHarness):
         self._running: dict[str, float] = {}
         self.detector = NodeDetector(
             self.peers,
-            confirms_deaths=confirms_deaths,
+            confirms_deaths=lambda: self.confirms_deaths,
             start_probe=self._start,
             start_witness=self._start_witness,
             has_replied=self._has_replied,
@@ -505,6 +506,22 @@ def test_node_is_confirmed_dead_after_failing_probes_for_five_seconds(full: Netw
 def test_default_level_confirms_no_deaths_and_needs_no_witness(ejected: Network) -> None:
     ejected.run(30)
     assert (ejected.detector.confirmed_dead(), ejected.probes[BLUE]) == ([], 1)
+
+
+def test_death_is_confirmed_once_a_service_is_raised_to_full(ejected: Network) -> None:
+    ejected.run(30)
+    ejected.confirms_deaths = True
+    ejected.run(8)
+    assert ejected.detector.confirmed_dead() == ["red"]
+
+
+def test_confirmation_is_withdrawn_even_after_the_last_service_has_left_full(full: Network) -> None:
+    full.kill_red()
+    full.run(10)
+    full.confirms_deaths = False
+    full.unreachable = set()
+    full.run(1.5)
+    assert full.detector.confirmed_dead() == []
 
 
 def test_confirmed_death_needs_no_more_witnesses(full: Network) -> None:

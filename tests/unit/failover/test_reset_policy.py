@@ -10,12 +10,15 @@ from agent.failover.nodes.endpoints import NodeEndpoints
 from agent.failover.nodes.removed_endpoints import RemovedEndpoints
 from agent.failover.reset_policy import ResetPolicy, Stall, StallTimer, TimerKey
 from agent.state.ejection import Ejection
+from agent.state.limits import MAX_SERVICE_ENDPOINTS
 from agent.state.model import FailoverLevel
 from tests.support.clock import Clock
+from tests.support.decoded import endpoint_slice
 from tests.support.destinations import WEB, A, B, IndexedStore, on
 
 DRAINING = {"ready": False, "serving": True, "terminating": True}
 UNREADY = {"ready": False, "serving": False}
+TERMINATED = {**UNREADY, "terminating": True}
 RED_IS_DEAD = Ejection(frozenset({"red"}), frozenset({"192.0.2.2"}))
 CLIENT = "10.1.9.9"
 FIRST, SECOND = ((CLIENT, port, "10.96.0.1", 80) for port in (40001, 40002))
@@ -48,7 +51,7 @@ class Services(IndexedStore):
     ("endpoints", "options", "expected"),
     [
         pytest.param([B], {}, True, id="removed"),
-        pytest.param([on("red", A, **UNREADY), B], {}, True, id="unready"),
+        pytest.param([on("red", A, **TERMINATED), B], {}, True, id="terminating"),
         pytest.param([B], {"sessionAffinity": "ClientIP"}, True, id="affinity"),
         pytest.param([A, B], {}, False, id="ready"),
         pytest.param([on("red", A, **DRAINING), B], {}, False, id="still-serving"),
@@ -63,6 +66,39 @@ def test_endpoint_is_abandoned_once_removed_and_replaced(
     services = Services(level)
     services.put(*endpoints, **options)
     assert services.is_abandoned(A) is expected
+
+
+@pytest.mark.parametrize(
+    ("level", "annotation", "expected"),
+    [
+        (FailoverLevel.EJECT, "", False),
+        (FailoverLevel.FULL, "eject", False),
+        (FailoverLevel.EJECT, "full", True),
+        (FailoverLevel.FULL, "", True),
+    ],
+)
+def test_unready_endpoint_is_abandoned_only_at_full(
+    level: FailoverLevel, annotation: str, *, expected: bool
+) -> None:
+    services = Services(level)
+    services.put(on("red", A, **UNREADY), B, failover=annotation)
+    assert services.is_abandoned(A) is expected
+
+
+def test_unready_endpoint_is_not_abandoned_if_its_ip_is_terminating_on_another_port() -> None:
+    services = Services(FailoverLevel.EJECT)
+    services.put(on("red", A, **TERMINATED), B)
+    ports = [{"name": "http", "port": 9090}]
+    services.store.put_slice(endpoint_slice(on("red", A, **UNREADY), name="other", ports=ports))
+    services.sync()
+    assert not services.is_abandoned(A)
+
+
+def test_unready_endpoint_past_the_size_limit_is_not_mistaken_for_a_removed_one() -> None:
+    services = Services(FailoverLevel.EJECT)
+    ready = (f"10.2.{number // 256}.{number % 256}" for number in range(MAX_SERVICE_ENDPOINTS))
+    services.put(on("red", A, **UNREADY), *ready)
+    assert not services.is_abandoned(A)
 
 
 def test_ejected_endpoint_is_not_abandoned() -> None:
@@ -80,7 +116,9 @@ def test_ejected_endpoint_is_not_abandoned() -> None:
         pytest.param(FailoverLevel.FULL, [on("red", A, **UNREADY), B], "", True, id="unready"),
         pytest.param(FailoverLevel.FULL, [on("blue", A), on("red", B)], "", False, id="other-node"),
         pytest.param(FailoverLevel.FULL, [on("red", A), B], "eject", False, id="lowered"),
-        pytest.param(FailoverLevel.EJECT, [on("red", A), B], "full", False, id="not-raised"),
+        pytest.param(FailoverLevel.EJECT, [on("red", A), B], "full", True, id="raised"),
+        pytest.param(FailoverLevel.EJECT, [on("red", A), B], "", False, id="default"),
+        pytest.param(FailoverLevel.EJECT, [on("red", A), B], "Full", False, id="invalid"),
     ],
 )
 def test_only_level_full_resets_all_connections_to_a_dead_node(

@@ -65,6 +65,40 @@ def test_annotation_can_forbid_ejection(annotation: str, expected: list[str]) ->
     assert ejected_ips([A, B], [A], failover=annotation) == set(expected)
 
 
+@pytest.mark.parametrize(
+    ("annotation", "expected"), [("", []), ("eject", []), ("Full", []), ("full", [A])]
+)
+def test_sticky_service_is_ejected_from_only_at_full(annotation: str, expected: list[str]) -> None:
+    ejected = ejected_ips([A, B], [A], failover=annotation, sessionAffinity="ClientIP")
+    assert ejected == set(expected)
+
+
+def test_sticky_service_gets_its_endpoint_back_when_the_annotation_is_removed() -> None:
+    indexed = IndexedStore()
+    indexed.put(A, B, failover="full", sessionAffinity="ClientIP")
+    indexed.eject([A])
+    (change,) = indexed.put(A, B, sessionAffinity="ClientIP").changes
+    assert (change.before[0].ejected, change.after[0].ejected) == ({A}, set())
+
+
+@pytest.mark.parametrize(
+    ("annotation", "expected"),
+    [
+        ("", "none retry eject full"),
+        ("FULL", "none retry eject full"),
+        ("none", "none none none none"),
+        ("retry", "none retry retry retry"),
+        ("eject", "none retry eject eject"),
+        ("full", "none retry full full"),
+    ],
+)
+def test_annotation_lowers_any_node_level_but_raises_only_eject(
+    annotation: str, expected: str
+) -> None:
+    (destination,) = IndexedStore().put(A, failover=annotation).destinations
+    assert [str(destination.port.failover_on(level)) for level in FailoverLevel] == expected.split()
+
+
 def test_unknown_annotation_value_is_reported_and_ignored() -> None:
     indexed = IndexedStore()
     indexed.put(A, failover="x" * 50)

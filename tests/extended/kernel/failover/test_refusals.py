@@ -128,11 +128,10 @@ def nudge_makes_linux_retransmit_its_syn_early(cluster: FailoverCluster, family:
     until(retransmits_early)
 
 
-@scenarios.add({"sessionAffinity": "ClientIP"}, everywhere=True)
-@scenarios.add({"algorithm": "source-hash"})
-def sticky_client_always_gets_the_same_alternate(cluster: FailoverCluster, **options: Any) -> None:
+@scenarios.add()
+def hashed_client_always_gets_the_same_alternate(cluster: FailoverCluster) -> None:
     endpoints = cluster.endpoints(8)
-    service = cluster.service(endpoints, **options)
+    service = cluster.service(endpoints, algorithm="source-hash")
     own, _ = connect_once(cluster, service)
     refuse(endpoint for endpoint in endpoints if endpoint.ip == own)
     (other,) = cluster.outcomes(service, COUNT)
@@ -179,7 +178,7 @@ def refusal_reaches_the_client_after_a_time_wait_retransmission(
     therefore delay the client by a full second, so the rules must let the refusal through.
     """
     endpoints = cluster.endpoints(2, family)
-    service = cluster.service(endpoints, sessionAffinity="ClientIP")
+    service = cluster.service(endpoints, algorithm="source-hash")
     port = 20_000 + family
     cluster.leave_in_time_wait(service, source_port=port)
     refuse(endpoints)
@@ -279,11 +278,12 @@ def steering_avoids_endpoints_that_have_refused(cluster: FailoverCluster) -> Non
 def unresponsive_alternate_is_tried_only_once(cluster: FailoverCluster) -> None:
     """With one refusing, one dead and one healthy endpoint, the client's fourth SYN succeeds.
 
-    Session affinity sends the first and third SYNs to the refusing endpoint. The second is steered
-    to the dead one, so the fourth must be steered to the healthy one.
+    Load balancing sends the first and third SYNs to the refusing endpoint. The second is steered to
+    the dead one, so the fourth must be steered to the healthy one.
     """
     endpoints = cluster.endpoints(3)
-    service = cluster.service(endpoints, sessionAffinity="ClientIP")
+    service = cluster.service(endpoints)
+    cluster.select(service, endpoints[0])
     by_ip = {endpoint.ip: endpoint for endpoint in endpoints}
     by_ip.pop(connect_once(cluster, service)[0]).refuse()
     by_ip.pop(connect_once(cluster, service)[0]).die()

@@ -114,6 +114,32 @@ def stalled_connection_is_reset_and_an_idle_one_survives(
         assert idle.peers() == [dead.ip]
 
 
+@scenarios.add(everywhere=True)
+def connection_to_an_unready_endpoint_survives_until_it_is_terminating(
+    cluster: FailoverCluster,
+) -> None:
+    cut_off, successor = cluster.endpoints(2)
+    service = cluster.service([cut_off])
+    with cluster.connect(service, 1) as clients:
+        clients.wait()
+        cut_off.die()
+        cut_off.is_unready = True
+        cluster.set_endpoints(service, [cut_off, successor])
+        clients.expect(clients.sockets, ask=True)
+        wait_out_a_reset(cluster)
+        assert clients.wait(1) == {PENDING: 1}
+
+        cut_off.is_terminating = True
+        cluster.set_endpoints(service, [cut_off, successor])
+        assert clients.wait() == {RESET: 1}
+
+
+@scenarios.add()
+def session_affinity_does_not_prevent_a_reset(cluster: FailoverCluster) -> None:
+    (dead,) = cluster.endpoints(1)
+    stall_until_reset(cluster, cluster.service([dead], sessionAffinity="ClientIP"), dead)
+
+
 @scenarios.add(*FAMILIES, everywhere=True)
 def pool_waits_only_once(cluster: FailoverCluster, family: int) -> None:
     """A connection that is used after the first reset overtakes one that needs the full wait."""

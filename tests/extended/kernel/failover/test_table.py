@@ -316,16 +316,16 @@ def test_full_set_never_causes_an_unmasqueraded_retry() -> None:
     """
     with FailoverCluster(NFTABLES, "retry") as cluster:
         refusing, silent = cluster.endpoints(2), cluster.endpoints(2)
-        sticky = cluster.service(refusing, sessionAffinity="ClientIP")
+        hashed = cluster.service(refusing, algorithm="source-hash")
         round_robin = cluster.service(silent, algorithm="round-robin")
         path = "external node-port"
-        (own,) = cluster.outcomes(sticky, 1, path)
+        (own,) = cluster.outcomes(hashed, 1, path)
         next(endpoint for endpoint in refusing if endpoint.ip == own).refuse()
         present = cluster.node.call(FailoverTable(Family.V4).elements)
         cluster.agent.stop()  # or the agent would undo the test's changes to the table
 
         fill_sets(cluster, present, ["steer-masqueraded"])
-        assert cluster.outcomes(sticky, 1, path) == {REFUSED: 1}
+        assert cluster.outcomes(hashed, 1, path) == {REFUSED: 1}
 
         source = f"ip saddr {CLIENT_IPS[V4]}"
         unmasqueraded = count_packets(silent[0].namespace, "prerouting", source)
