@@ -261,6 +261,7 @@ def test_init_writes_sysctls_only_if_privileged(docker: Docker, container: str) 
     command = (
         "run", "--rm", "--network", f"container:{container}", "--read-only",
         "--env", "ONENTH_CONNTRACK_MAX_PER_CORE=0",
+        "--env", "ONENTH_IPTABLES_LOCALHOST_NODEPORTS=true",
     )  # fmt: skip
     name = "net/ipv4/conf/all/route_localnet"
     # Start with route_localnet off. A new network namespace can inherit a 1 from the host.

@@ -7,7 +7,7 @@ a KubeProxyConfiguration they are only reported, because kube-proxy tolerates th
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 import yaml
@@ -36,6 +36,8 @@ _ZERO_MEANS_UNSET = (
     *("logging.flushFrequency", "logging.options.", "udpIdleTimeout", "windowsRunAsService"),
 )
 _LOCALHOST = "iptables.localhostNodePorts"
+#: Keys that kube-proxy lacks, so that an empty value is no placeholder. This one allows nothing.
+_EMPTY_IS_A_VALUE = ("allowedExternalIPs",)
 #: Settings that appear in both the iptables and nftables sections of a KubeProxyConfiguration.
 _PER_MODE_SETTINGS = ("masqueradeAll", "masqueradeBit", "minSyncPeriod", "syncPeriod")
 
@@ -71,12 +73,24 @@ class _StringLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ign
         super().flatten_mapping(node)
 
 
-def read_file(file: Path) -> tuple[dict[str, str], list[str]]:
-    """Return a file's settings, and a message for each part of the file that has no effect.
+class FileContent(NamedTuple):
+    """What a configuration file says.
 
-    The settings map dotted keys to unparsed strings, as in ``{"iptables.syncPeriod": "30s"}``.
-    Only known keys are returned: onenth's settings and, for a KubeProxyConfiguration, the
-    ``ipvs.*`` keys and the feature gate that onenth can translate.
+    Attributes:
+        values: Maps dotted keys to unparsed strings, as in ``{"iptables.syncPeriod": "30s"}``. It
+            only has known keys: onenth's settings and, for a KubeProxyConfiguration, the ``ipvs.*``
+            keys and the feature gate that onenth can translate.
+        ignored: A message for each part of the file that has no effect.
+        is_kube_proxy: Whether the file is a KubeProxyConfiguration.
+    """
+
+    values: dict[str, str]
+    ignored: list[str]
+    is_kube_proxy: bool = False
+
+
+def read_file(file: Path) -> FileContent:
+    """Read a configuration file. One that is empty, or only has comments, sets nothing.
 
     Raises:
         click.UsageError: The file is unreadable or invalid.
@@ -90,12 +104,12 @@ def read_file(file: Path) -> tuple[dict[str, str], list[str]]:
 
     if kube_proxy:
         values, ignored = _kube_proxy_values(values)
-        return values, skipped + ignored
+        return FileContent(values, skipped + ignored, is_kube_proxy=True)
     if skipped:
         raise click.UsageError(f"invalid configuration file {file}: remove {skipped[0]}")
     if unknown := [key + suggestion(key, SETTINGS) for key in values if key not in SETTINGS]:
         raise click.UsageError(f"unknown keys in configuration file {file}: {', '.join(unknown)}")
-    return values, []
+    return FileContent(values, [])
 
 
 def _first_document(text: str) -> tuple[Any, list[str]]:
@@ -175,4 +189,5 @@ def _flatten(section: dict[Any, Any], prefix: str) -> Iterator[tuple[str, str]]:
 def _is_unset(key: str, value: str) -> bool:
     """Return whether a value in a KubeProxyConfiguration means the same as no value."""
     zero_is_unset = key.startswith(_ZERO_MEANS_UNSET)
-    return not value or (zero_is_unset and _ZERO.fullmatch(value) is not None)
+    is_empty = not value and key not in _EMPTY_IS_A_VALUE
+    return is_empty or (zero_is_unset and _ZERO.fullmatch(value) is not None)

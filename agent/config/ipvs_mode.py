@@ -13,7 +13,7 @@ import click
 from agent.config.click_options import SETTINGS
 from agent.config.settings import MODE_ALGORITHMS
 from agent.state.model import Algorithm
-from agent.state.node import ALL, is_explicit_loopback
+from agent.state.node import ALL
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -90,8 +90,6 @@ class IpvsTranslation:
         self._replace_default("algorithm", _ALGORITHMS[_DEFAULT_SCHEDULER].value, source)
         # ipvs mode serves node ports on all addresses except loopback.
         self._replace_default("nodePortAddresses", (ALL,), source)
-        localhost = is_explicit_loopback(self._values["nodePortAddresses"])
-        self._replace_default("iptables.localhostNodePorts", localhost, source)
 
     def _replace_default(self, key: str, value: object, source: Source) -> None:
         if self._sources[key] == "default":

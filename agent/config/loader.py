@@ -36,9 +36,10 @@ from agent.config.click_options import (
     build,
     variable_suggestion,
 )
-from agent.config.config_file import ONENTH, read_file
+from agent.config.config_file import ONENTH, FileContent, read_file
+from agent.config.exposure import apply_external_ip_defaults, apply_localhost_default
 from agent.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslation, IpvsValue
-from agent.config.settings import IPVS, MODE_ALGORITHMS, NONE
+from agent.config.settings import IPVS, MODE_ALGORITHMS
 from agent.config.unused_settings import unused_settings
 from agent.config.value_types import as_text
 from agent.state.addresses import WILDCARDS, split_endpoint
@@ -46,7 +47,7 @@ from agent.state.model import Family
 from agent.text import normalize_flag, without_userinfo
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator
 
     from agent.config.click_options import Source
     from agent.config.settings import Config
@@ -70,7 +71,6 @@ _SERVICE_LINK = re.compile(
 _IPV6_DEFAULTS = {"healthzBindAddress": "[::]:10256", "metricsBindAddress": "[::1]:10249"}
 _KUBECONFIG = "clientConnection.kubeconfig"
 _MANIFESTS = "manifests"
-_EXTERNAL_IPS = "allowedExternalIPs"
 _POLL_INTERVAL_SECONDS = 1.0
 
 
@@ -171,7 +171,8 @@ def _load_file_defaults(
     context: click.Context, _option: click.Parameter, file: pathlib.Path | None
 ) -> pathlib.Path | None:
     """Handle ``--config`` by making the file's values the defaults of the other options."""
-    values, _ = context.meta[_FILE_CONTENT_KEY] = read_file(file) if file else ({}, [])
+    content = context.meta[_FILE_CONTENT_KEY] = read_file(file) if file else FileContent({}, [])
+    values = content.values
     context.default_map = {SETTINGS[key].name: values[key] for key in values.keys() & SETTINGS}
     return file
 
@@ -217,14 +218,16 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
             values[f"{server}BindAddress"] = ""
             sources[f"{server}BindAddress"] = "flag"
 
-    file_values, ignored_in_file = context.meta[_FILE_CONTENT_KEY]
+    file: FileContent = context.meta[_FILE_CONTENT_KEY]
+    file_values = file.values
+    gate_notes = apply_external_ip_defaults(context.params["feature_gates"], file, values, sources)
     ignored = [
-        *ignored_in_file,
+        *file.ignored,
         *_overridden_file_values(context, file_values, sources),
-        *_unused_variables(context, sources),
+        *_unused_variables(context, values, sources),
         *_flags_without_effect(context),
         *_choose_object_source(values, sources),
-        *_apply_feature_gates(context.params["feature_gates"], file_values, values, sources),
+        *gate_notes,
     ]
 
     # To see whether the user asked for ipvs, check the original value in ``context.meta``. In
@@ -246,6 +249,8 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
         translation.apply(ipvs_values, sources["mode"] if is_ipvs else "file")
     else:
         ignored += [f"{value}: only used in ipvs mode" for value in ipvs_values.values()]
+
+    apply_localhost_default(file, values, sources, is_ipvs=is_ipvs)
 
     has_fallback = is_ipvs and ipvs_replacement != FALLBACK_MODE
     _check_conflicts(values)
@@ -284,7 +289,9 @@ def _overridden_file_values(
             yield f"{key}: {without_userinfo(in_file)} (file): overridden by {override}"
 
 
-def _unused_variables(context: click.Context, sources: dict[str, Source]) -> Iterator[str]:
+def _unused_variables(
+    context: click.Context, values: dict[str, Any], sources: dict[str, Source]
+) -> Iterator[str]:
     """Describe each environment variable that has no effect.
 
     A variable has no effect if a flag overrides it, or if it is empty. An empty variable doesn't
@@ -293,7 +300,7 @@ def _unused_variables(context: click.Context, sources: dict[str, Source]) -> Ite
     for key, setting in SETTINGS.items():
         name = setting.envvar[0]
         text = os.environ.get(name)
-        if text == "" and (value := context.params[setting.name]):
+        if text == "" and (value := values[key]):
             yield f"{name}=: an empty value is treated as unset, so {key} is {as_text(value)}"
         elif (
             text
@@ -330,40 +337,6 @@ def _flags_without_effect(context: click.Context) -> Iterator[str]:
         address = context.params[f"{server}_bind_address"]
         if port and not address.endswith(f":{port}"):
             yield f"--{server}-port={port}: only used if --{server}-bind-address has no port"
-
-
-def _apply_feature_gates(
-    flags: Sequence[str],
-    file_values: dict[str, str],
-    values: dict[str, Any],
-    sources: dict[str, Source],
-) -> list[str]:
-    """Disallow all external IPs in ``values`` if kube-proxy's feature gate for them is off.
-
-    ``flags`` holds the values of ``--feature-gates``, which override the file. Returns a message
-    for each value that has no effect.
-    """
-    gate = kube_proxy_flags.EXTERNAL_IPS_GATE
-    text = file_values.get(kube_proxy_flags.EXTERNAL_IPS_GATE_KEY, "true")
-    source: Source = "file"
-    ignored = []
-    for entry in filter(None, ",".join(flags).split(",")):
-        name, _, value = entry.partition("=")
-        if name.strip() == gate:
-            text, source = value, "flag"
-        else:
-            ignored.append(f"--feature-gates={entry}: not supported by onenth")
-
-    try:
-        is_allowed = click.BOOL(text)
-    except click.BadParameter as error:
-        raise click.BadParameter(error.message, param_hint=f"feature gate {gate}") from error
-    if not is_allowed:
-        if values[_EXTERNAL_IPS] not in {(), (NONE,)}:
-            ignored.append(f"{_EXTERNAL_IPS}: overridden by feature gate {gate}=false")
-        values[_EXTERNAL_IPS] = (NONE,)
-        sources[_EXTERNAL_IPS] = source
-    return ignored
 
 
 def _choose_object_source(values: dict[str, Any], sources: dict[str, Source]) -> list[str]:

@@ -132,8 +132,10 @@ class IPTables:
     )
     localhost_node_ports: bool = setting(
         "--iptables-localhost-nodeports",
-        "Serve node ports on 127.0.0.1 (never on ::1), if `nodePortAddresses` includes it.",
-        "true",
+        "Serve node ports on 127.0.0.1 (never on ::1), if `nodePortAddresses` includes it. This "
+        "turns on the `route_localnet` sysctl. Defaults to `true` if `nodePortAddresses` lists "
+        "`localhost` or a loopback CIDR, and with a KubeProxyConfiguration for iptables mode.",
+        "false",
     )
     sync_period: float = setting(
         "--iptables-sync-period",
@@ -306,22 +308,24 @@ class Config:
         "--nodeport-addresses",
         "Node IPs on which to serve node ports: any combination of CIDRs, `primary` (the node's "
         "main IP in each family), `localhost` and `all`. Default: `all`, or `primary` in nftables "
-        "mode, where `primary,localhost` adds 127.0.0.1. Listing only one family's CIDRs leaves "
+        "mode. Add `localhost` to either for 127.0.0.1. Listing only one family's CIDRs leaves "
         "the other unrestricted. New IPs are picked up within `iptables.syncPeriod`.",
         type=cidrs_and_keywords(PRIMARY, LOCALHOST, ALL),
     )
     allowed_external_ips: tuple[str, ...] = setting(
         "--allowed-external-ips",
-        "CIDRs allowed in a Service's `externalIPs`, or `none`. Other IPs are logged and ignored. "
-        "If unset or empty, all IPs are allowed.",
-        type=cidrs(keyword=NONE),
+        "CIDRs allowed in a Service's `externalIPs`, or `all` or `none`. Other IPs are reported "
+        "and ignored. An empty list allows none. Defaults to `all` with a KubeProxyConfiguration.",
+        NONE,
+        cidrs(ALL, NONE),
         key="allowedExternalIPs",
+        means_default=("",),
     )
     allowed_load_balancer_ips: tuple[str, ...] = setting(
         "--allowed-load-balancer-ips",
-        "CIDRs allowed in a Service's `status.loadBalancer`, or `none`. Other IPs are logged and "
-        "ignored. If unset or empty, all IPs are allowed.",
-        type=cidrs(keyword=NONE),
+        "CIDRs allowed in a Service's `status.loadBalancer`, or `all` or `none`. Other IPs are "
+        "reported and ignored. If unset or empty, all IPs are allowed.",
+        type=cidrs(ALL, NONE),
         key="allowedLoadBalancerIPs",
     )
     mode: Literal["iptables", "nftables"] = setting(
@@ -433,7 +437,7 @@ def address_policy(config: Config, api_server: Iterable[tuple[str, int]] = ()) -
     own_ports = [split_endpoint(address)[1] for address in servers]
     return AddressPolicy(
         external=_allowed_cidrs(config.allowed_external_ips),
-        load_balancer=_allowed_cidrs(config.allowed_load_balancer_ips),
+        load_balancer=_allowed_cidrs(config.allowed_load_balancer_ips or (ALL,)),
         host_ports=frozenset({_SSH_PORT, _KUBELET_PORT, *own_ports}),
         api_server=frozenset(api_server),
     )
@@ -445,9 +449,5 @@ def algorithm_policy(config: Config) -> AlgorithmPolicy:
 
 
 def _allowed_cidrs(configured: tuple[str, ...]) -> tuple[str, ...] | None:
-    """Return an allowlist's CIDRs.
-
-    The keyword ``none`` yields an empty tuple (allow nothing). An unset allowlist yields None
-    (allow everything).
-    """
-    return tuple(cidr for cidr in configured if cidr != NONE) if configured else None
+    """Return an allowlist's CIDRs: an empty tuple for ``none``, and None for ``all``."""
+    return None if ALL in configured else tuple(cidr for cidr in configured if cidr != NONE)

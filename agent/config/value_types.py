@@ -191,16 +191,18 @@ def host_port(default_port: int, port_option: str) -> ValueType:
     return _HostPort(read, port_option)
 
 
-def cidrs(*, keyword: str = "") -> ValueType:
+def cidrs(*keywords: str) -> ValueType:
     """Return a parameter type that parses comma-separated CIDRs into a tuple.
 
-    ``keyword`` is a value, such as ``none``, that is accepted in place of the whole list.
+    Each of ``keywords``, such as ``none``, is accepted in place of the whole list.
     """
+    expected = 'a CIDR such as "10.244.0.0/16"'
+    if keywords:
+        expected += f" ({' or '.join(keywords)} can replace the whole list)"
 
     def read(text: str) -> tuple[str, ...]:
-        if keyword and text == keyword:
-            return (keyword,)
-        expected = 'a CIDR such as "10.244.0.0/16"'
+        if text in keywords:
+            return (text,)
         return tuple(_parse(parse_cidr, word, expected)[1] for word in _split_commas(text))
 
     return ValueType("CIDRs", read, is_list=True)

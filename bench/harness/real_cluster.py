@@ -22,7 +22,7 @@ from bench.harness import objects
 from bench.harness.daemon import TUNABLES
 from bench.harness.empty_testbed import TIMEOUT, EmptyTestbed
 from tests.support import programs
-from tests.support.netns.running import fetch
+from tests.support.netns.running import LOCALHOST_NODE_PORTS, fetch
 from tests.support.real_api_server import PORT, RealApiServer
 
 if TYPE_CHECKING:
@@ -150,6 +150,7 @@ class RealCluster:
         """Return the command line that runs a proxy. In iptables mode, it uses the nft backend."""
         if proxy == ONENTH:
             argv = [sys.executable, "-m", "agent", "run", "--iptables-backend=nft"]
+            argv += ["--allowed-external-ips=all", LOCALHOST_NODE_PORTS]  # kube-proxy's defaults
         else:
             argv = [programs.require(KUBE_PROXY), "--v=2", "--profiling"]  # for collect_garbage
         # Don't change the host-wide conntrack limit.

@@ -21,6 +21,8 @@ SYNC_PERIOD = 10
 def agent_objects(overlay: str, settings: Mapping[str, str], image: str) -> list[Object]:
     """Return the objects that deploy the agent, with its metrics exposed on the node's IPs.
 
+    External IPs are allowed, as the upstream conformance tests require.
+
     Args:
         overlay: The name of a directory in deploy/overlays.
         settings: ``ONENTH_*`` environment variables, which override the overlay's.
@@ -30,6 +32,7 @@ def agent_objects(overlay: str, settings: Mapping[str, str], image: str) -> list
     variables = {
         "ONENTH_IPTABLES_SYNC_PERIOD": f"{SYNC_PERIOD}s",
         "ONENTH_METRICS_BIND_ADDRESS": f"0.0.0.0:{METRICS_PORT}",
+        "ONENTH_ALLOWED_EXTERNAL_IPS": "all",
         **settings,
     }
     for container in containers(objects):

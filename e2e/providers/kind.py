@@ -136,7 +136,9 @@ class KindCluster(Cluster):
         directory.mkdir(exist_ok=True)
         config = directory / "config.yaml"
         failover = f"failover: {setup.failover}\n" if setup.failover else ""
-        config.write_text(f"mode: {setup.mode}\n{failover}", "utf-8")
+        # An upstream conformance test expects iptables mode to serve node ports on 127.0.0.1.
+        localhost = "iptables: {localhostNodePorts: true}\n" if setup.mode == "iptables" else ""
+        config.write_text(f"mode: {setup.mode}\n{failover}{localhost}", "utf-8")
         # Make the kubelet use ``setup.backend`` by shadowing the node's iptables with a wrapper
         # script. The agent needs no setting, because it detects the kubelet's backend.
         script = directory / "iptables"

@@ -129,14 +129,15 @@ def test_write_config_to_produces_a_file_equivalent_to_the_flags(tmp_path: Path)
         ("nftables", "primary,localhost", ("127.0.0.1", "192.0.2.1"), True),
         ("nftables", "127.0.0.1/32", ("127.0.0.1",), True),
         ("nftables", "primary,198.51.100.0/24", ("192.0.2.1", "198.51.100.1"), False),
-        ("iptables", "primary,all", None, True),
+        ("iptables", "primary,all", None, False),
+        ("iptables", "all,localhost", None, True),
         ("iptables", "localhost", ("127.0.0.1",), True),
     ],
 )
 def test_node_port_address_keywords_can_be_combined(
     mode: str, value: str, addresses: tuple[str, ...] | None, *, localhost: bool
 ) -> None:
-    """nftables mode serves node ports on 127.0.0.1 only if loopback is listed explicitly.
+    """Node ports are served on 127.0.0.1 only if loopback is listed explicitly.
 
     ``addresses`` is None if node ports aren't restricted to specific IPs.
     """

@@ -20,7 +20,10 @@ COMMON = {
     "clientConnection.kubeconfig": "/var/lib/kube-proxy/kubeconfig.conf",
     "clusterCIDR": "10.244.0.0/16",
     "hostnameOverride": NODE,
+    "allowedExternalIPs": "all",
 }
+#: What kube-proxy does in iptables mode only.
+LOCALHOST = {"iptables.localhostNodePorts": "true"}
 
 
 @functools.cache
@@ -43,10 +46,10 @@ def load_in(container: str, files: dict[str, str], values: str = "") -> LoadedCo
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
-        pytest.param("", {}, id="kubeadm"),
+        pytest.param("", LOCALHOST, id="kubeadm"),
         pytest.param(
             KIND + "mode: iptables",
-            {"conntrack.maxPerCore": "0", "iptables.minSyncPeriod": "1s"},
+            {"conntrack.maxPerCore": "0", "iptables.minSyncPeriod": "1s"} | LOCALHOST,
             id="kind",
         ),
         pytest.param(
@@ -61,7 +64,6 @@ def load_in(container: str, files: dict[str, str], values: str = "") -> LoadedCo
                 "mode": "nftables",
                 "algorithm": "round-robin",
                 "nodePortAddresses": "all",
-                "iptables.localhostNodePorts": "false",
             },
             id="kind-ipvs",
         ),
@@ -72,13 +74,16 @@ def load_in(container: str, files: dict[str, str], values: str = "") -> LoadedCo
                 "conntrack.tcpEstablishedTimeout": "0s",
                 "conntrack.tcpCloseWaitTimeout": "0s",
                 "metricsBindAddress": "0.0.0.0:10249",
+                **LOCALHOST,
             },
             id="minikube",
         ),
-        pytest.param("logging: {format: text}", {"logging.format": "text"}, id="log-format"),
+        pytest.param(
+            "logging: {format: text}", {"logging.format": "text"} | LOCALHOST, id="log-format"
+        ),
         # A working cluster can have a bogus hostnameOverride in this file, because kubeadm
         # overrides it with a kube-proxy flag. The chart must likewise ignore the file's value.
-        pytest.param("hostnameOverride: $(NODE_NAME)", {}, id="placeholder-node-name"),
+        pytest.param("hostnameOverride: $(NODE_NAME)", LOCALHOST, id="placeholder-node-name"),
     ],
 )
 def test_the_file_determines_the_settings(

@@ -44,7 +44,14 @@ from tests.long.faults.traffic import INTERVAL
 from tests.support import objects
 from tests.support.kubeconfig import single_context
 from tests.support.netns.busy_neighbor import busy_neighbor
-from tests.support.netns.running import NFTABLES, RunningAgent, iptables, serve_api, tables
+from tests.support.netns.running import (
+    LOCALHOST_NODE_PORTS,
+    NFTABLES,
+    RunningAgent,
+    iptables,
+    serve_api,
+    tables,
+)
 from tests.support.wait import DEADLINE
 
 if TYPE_CHECKING:
@@ -206,6 +213,7 @@ class Run:
             *("--iptables-sync-period", f"{PERIOD}s"),
             *("--api-read-timeout", f"{READ_TIMEOUT:g}s"),
             *("--ip-families", named if len(self.families) == 1 else "auto"),
+            *([] if self.backend == NFTABLES else [LOCALHOST_NODE_PORTS]),
         ]
         environment = {
             "FAULTS_BREAK": self._bug,
@@ -496,7 +504,7 @@ class Run:
 
 
 def _node_settings(backend: str) -> NodeSettings:
-    """Return the agent's node name, cluster CIDRs and the node port defaults of its proxy mode."""
+    """Return the agent's node name, cluster CIDRs and node port settings."""
     nftables = backend == NFTABLES
     return NodeSettings(
         name=objects.NODE,

@@ -19,7 +19,7 @@ from agent.testbed.namespaces import Namespace, NamespaceError
 from agent.testbed.testbed import Testbed
 from tests.support import programs
 from tests.support.netns.requirements import skip_reason
-from tests.support.netns.running import BACKENDS, NFTABLES, Host
+from tests.support.netns.running import BACKENDS, LOCALHOST_NODE_PORTS, NFTABLES, Host
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.paths import ROOT
 
@@ -130,7 +130,8 @@ def clusters() -> Iterator[Callable[[str, str], SmallCluster]]:
 
         @functools.cache
         def get(backend: str, layout: str) -> SmallCluster:
-            return stack.enter_context(SmallCluster(backend, "--dispatch", layout))
+            localhost = [LOCALHOST_NODE_PORTS] if backend in BACKENDS else []
+            return stack.enter_context(SmallCluster(backend, "--dispatch", layout, *localhost))
 
         yield get
 

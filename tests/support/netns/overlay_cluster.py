@@ -32,7 +32,7 @@ from tests.support.fakes.exec_cluster import ExecCluster, FakeNode
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.neighbors import Neighbors
-from tests.support.netns.running import RunningAgent, serve_api
+from tests.support.netns.running import ALL_EXTERNAL_IPS, RunningAgent, serve_api
 from tests.support.scene import EXTERNAL, NODES, node_ip
 from tests.support.wait import DEADLINE
 
@@ -203,6 +203,7 @@ class OverlayCluster(contextlib.ExitStack):
                 f"--proxy-mode={scene.mode}",
                 f"--node-name=n{number}",
                 f"--manifests={self._manifests}",
+                "--allowed-external-ips=all",
             )
             rules = onenth("render", *options, "--cluster-cidr", ",".join(_POD_CIDRS)).stdout
             restore = f"{'iptables' if family == 'IPv4' else 'ip6tables'}-{scene.backend}-restore"
@@ -233,6 +234,7 @@ class OverlayCluster(contextlib.ExitStack):
             "ONENTH_MANIFESTS": str(self._manifests),
             "ONENTH_CLUSTER_CIDR": ",".join(_POD_CIDRS),
             "ONENTH_PROXY_MODE": scene.mode,
+            **ALL_EXTERNAL_IPS,
         }
 
     def _node(self, scene: Scene, number: int) -> FakeNode:

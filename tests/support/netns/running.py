@@ -48,6 +48,10 @@ _ENDPOINT_INDEX = re.compile(r" \. \d+ (counter packets \d+ bytes \d+ )?: ")
 WRITE_STAMP = re.compile(r'-A KUBE-PROXY-CANARY -m comment --comment "onenth write \w+"')
 #: The node IPs of the single-namespace node that ``Host`` sets up.
 HOST_IPS = ("192.0.2.10", "2001:db8::10")
+#: The environment variable that makes the agent serve external IPs, which it ignores by default.
+ALL_EXTERNAL_IPS = {"ONENTH_ALLOWED_EXTERNAL_IPS": "all"}
+#: The flag that makes iptables mode serve node ports on 127.0.0.1, and turn on route_localnet.
+LOCALHOST_NODE_PORTS = "--iptables-localhost-nodeports=true"
 #: Rules as ``{table: {chain: [rule, ...]}}``, without their ``-A CHAIN`` prefix.
 Tables = dict[str, dict[str, list[str]]]
 
@@ -120,6 +124,7 @@ class RunningAgent:
         node: str = NODE,
         module: str = "agent",
         new_interpreter: bool = False,
+        allow_external_ips: bool = True,
     ) -> None:
         """Prepare the command line. Call ``start`` or ``launch`` to run the agent.
 
@@ -135,6 +140,8 @@ class RunningAgent:
             module: The module to run with ``python -m``.
             new_interpreter: Start a new interpreter instead of forking one that has already
                 imported the agent. Implied by ``prefix`` or a non-default ``module``.
+            allow_external_ips: Allow all external IPs, so that a test which has some exercises
+                their rules. Pass False to test the agent's default, or a configuration file's.
         """
         self._is_forked = not (new_interpreter or prefix or module != "agent")
         self._module = module
@@ -142,7 +149,7 @@ class RunningAgent:
         self.backend = backend
         self._directory = directory
         self._prefix = list(prefix)
-        self._environment = environment or {}
+        self._environment = (ALL_EXTERNAL_IPS if allow_external_ips else {}) | (environment or {})
         self._flags = [*flags]
         if backend == NFTABLES:
             self._flags = ["--proxy-mode", NFTABLES, *self._flags]

@@ -24,9 +24,10 @@ WEB: dict[str, Any] = {
 WEB_RULE_PREFIX = '-A KUBE-SERVICES -m comment --comment "shop/web:http'
 
 
-def render(*paths: Path, strict: bool = False) -> Result:
+def render(*paths: Path, strict: bool = False, allow_external_ips: bool = True) -> Result:
     """Run ``onenth render`` for IPv4 on the given manifest files."""
     flags = [f"--manifests={path}" for path in paths] + ["--strict"] * strict
+    flags += ["--allowed-external-ips=all"] * allow_external_ips
     return CliRunner().invoke(cli, ["render", "--family", "IPv4", "--node-name", "n", *flags])
 
 
@@ -125,6 +126,14 @@ def test_an_ignored_annotation_is_a_warning(tmp_path: Path, name: str, warning: 
     (line,) = result.stderr.splitlines()
     assert result.exit_code == 0
     assert warning in line
+
+
+def test_external_ips_and_localhost_get_no_rules_by_default(tmp_path: Path) -> None:
+    path = write(tmp_path / "all.yaml", changed("spec.externalIPs", ["192.0.2.1"]))
+    rules = render(path, allow_external_ips=False).stdout
+
+    assert "192.0.2.1" not in rules
+    assert "--dst-type LOCAL ! -d 127.0.0.0/8" in rules
 
 
 def test_an_address_conflict_is_a_warning(tmp_path: Path) -> None:

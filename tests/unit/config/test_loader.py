@@ -38,14 +38,13 @@ def _write(tmp_path: Path) -> Callable[[str], str]:
 
 
 def test_defaults_match_kube_proxy() -> None:
-    """The exception is minSyncPeriod, which defaults to ``auto`` in onenth."""
+    """The exceptions are minSyncPeriod, and the two settings in ``test_exposure``."""
     config = load().config
     assert config.healthz_bind_address == "0.0.0.0:10256"
     assert config.metrics_bind_address == "127.0.0.1:10249"
     assert config.detect_local_mode == "ClusterCIDR"
     assert (config.iptables.sync_period, config.iptables.min_sync_period) == (30.0, "auto")
     assert config.iptables.masquerade_bit == 14
-    assert config.iptables.localhost_node_ports is True
     assert (config.conntrack.max_per_core, config.conntrack.min) == (32768, 131072)
     assert config.conntrack.tcp_established_timeout == 86400.0
     assert config.conntrack.tcp_close_wait_timeout == 3600.0
@@ -109,13 +108,13 @@ NON_DEFAULT_VALUES = {
     "detectLocal.bridgeInterface": "br0",
     "detectLocal.interfaceNamePrefix": "veth",
     "nodePortAddresses": "primary",
-    "allowedExternalIPs": "none",
+    "allowedExternalIPs": "all",
     "allowedLoadBalancerIPs": "203.0.113.0/24",
     "mode": "nftables",
     "iptables.backend": "legacy",
     "iptables.masqueradeBit": "3",
     "iptables.masqueradeAll": "true",
-    "iptables.localhostNodePorts": "false",
+    "iptables.localhostNodePorts": "true",
     "iptables.syncPeriod": "7s",
     "iptables.minSyncPeriod": "7s",
     "dispatch": "tree",

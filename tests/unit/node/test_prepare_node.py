@@ -24,6 +24,7 @@ _FLAGS = (
     "--conntrack-tcp-timeout-established=0s",
     "--conntrack-tcp-timeout-close-wait=0s",
     "--conntrack-tcp-be-liberal",
+    "--iptables-localhost-nodeports",
 )
 _LIBERAL = "net/netfilter/nf_conntrack_tcp_be_liberal"
 

@@ -167,7 +167,7 @@ class Cluster:
         argv += [f"--cache-dir={self._directory}", "services,endpointslices,nodes", "-o", "json"]
         path = self._directory / "objects.json"
         path.write_text(self.api.namespace.run(argv).stdout, "utf-8")
-        return self._onenth("render", "--manifests", str(path))
+        return self._onenth("render", "--manifests", str(path), "--allowed-external-ips=all")
 
     def _onenth(self, *arguments: str) -> str:
         done = run_onenth(self.api.namespace, *arguments)

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.commands import onenth
 from tests.support.netns.other_programs import restore
-from tests.support.netns.running import BACKENDS, Host, RunningAgent, iptables
+from tests.support.netns.running import BACKENDS, LOCALHOST_NODE_PORTS, Host, RunningAgent, iptables
 from tests.support.netns.shim import Shim
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import stays, until
@@ -347,7 +347,7 @@ def test_rules_omit_the_counter_if_the_kernel_rejects_the_nfacct_match(
     )
     shim = Shim(tmp_path)
     shim.refuse("-m nfacct" if both else "localhost_nps_accepted_pkts")
-    agent = host.agent(prefix=shim.prefix).start()
+    agent = host.agent(LOCALHOST_NODE_PORTS, prefix=shim.prefix).start()
     invalid = agent.tables()["filter"]["KUBE-FORWARD"][0]
     name = "kubeproxy_iptables_ct_state_invalid_dropped_packets_total"
 

@@ -18,7 +18,15 @@ from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.fakes.apiserver import Fault
 from tests.support.netns.connections import no_connection_fails
-from tests.support.netns.running import BACKENDS, Host, RunningAgent, iptables, serve_api, tables
+from tests.support.netns.running import (
+    BACKENDS,
+    LOCALHOST_NODE_PORTS,
+    Host,
+    RunningAgent,
+    iptables,
+    serve_api,
+    tables,
+)
 from tests.support.netns.shim import Shim, without_iptables
 from tests.support.objects import NODE, endpoint, endpoint_slice, port, service
 from tests.support.wait import stays, until
@@ -152,7 +160,7 @@ def test_invalid_configuration_leaves_the_kernel_unchanged(
     host: Host, flags: list[str], node: str, message: str
 ) -> None:
     """The agent exits with status 2 before it writes any sysctl, nfacct counter or rule."""
-    agent = host.agent(*flags, source=None, node=node, backend="")
+    agent = host.agent(*flags, LOCALHOST_NODE_PORTS, source=None, node=node, backend="")
     status, output = run_until_exit(agent)
     localnet = host.namespace.call(Path("/proc/sys", ROUTE_LOCALNET).read_text)
 

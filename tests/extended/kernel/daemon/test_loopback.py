@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.netns.running import BACKENDS, Host, iptables, nftables_objects, tables
+from tests.support.netns.running import (
+    BACKENDS,
+    LOCALHOST_NODE_PORTS,
+    Host,
+    iptables,
+    nftables_objects,
+    tables,
+)
 from tests.support.netns.shim import Shim
 from tests.support.wait import until
 
@@ -53,7 +60,7 @@ def test_loopback_firewall_rule_exists_before_the_first_sync(
                  "-j", "DROP")  # fmt: skip
         iptables(host.namespace, backend, "-A", "INPUT", "-j", "KUBE-FIREWALL")
     host.api.stall()
-    agent = host.agent(backend=backend).launch()
+    agent = host.agent(LOCALHOST_NODE_PORTS, backend=backend).launch()
     agent.wait_logged("kernel setting changed", name=ROUTE_LOCALNET)
 
     chains = tables(host.namespace, backend)["filter"]
@@ -74,7 +81,7 @@ def test_route_localnet_stays_off_if_the_firewall_rule_is_rejected(
     """The agent logs why it left the sysctl alone, and still becomes ready."""
     shim = Shim(tmp_path)
     shim.refuse("block incoming localnet")
-    agent = host.agent(prefix=shim.prefix).start()
+    agent = host.agent(LOCALHOST_NODE_PORTS, prefix=shim.prefix).start()
 
     assert read_route_localnet(host) == "0"
     (line,) = agent.logged("cannot change kernel setting", name=ROUTE_LOCALNET)
@@ -85,7 +92,9 @@ def run_init(namespace: Namespace, backend: str, *prefix: str) -> str:
     """Run ``onenth init``, and return its output about route_localnet as one line."""
     argv = [*prefix, sys.executable, "-m", "agent", "init", "--iptables-backend", backend]
     zero = ("max-per-core", "tcp-timeout-established", "tcp-timeout-close-wait")
-    done = namespace.run([*argv, *(f"--conntrack-{option}=0" for option in zero)])
+    done = namespace.run(
+        [*argv, LOCALHOST_NODE_PORTS, *(f"--conntrack-{option}=0" for option in zero)]
+    )
     output = " ".join(done.stdout.split())
     return output[output.index(ROUTE_LOCALNET) :]
 

@@ -18,7 +18,15 @@ from tests.long.faults.tools import Tools
 from tests.support import objects
 from tests.support.netns.connections import DialTarget, dial
 from tests.support.netns.other_programs import restore
-from tests.support.netns.running import BACKENDS, HOST_IPS, NFTABLES, Host, RunningAgent, serve_api
+from tests.support.netns.running import (
+    BACKENDS,
+    HOST_IPS,
+    LOCALHOST_NODE_PORTS,
+    NFTABLES,
+    Host,
+    RunningAgent,
+    serve_api,
+)
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import until
 
@@ -146,9 +154,10 @@ def test_deleted_node_is_reported_and_rules_keep_its_addresses(host: Host) -> No
 @pytest.mark.parametrize(
     ("flags", "needed"),
     [
-        ((), True),
-        (("--nodeport-addresses", "192.0.2.0/24"), False),
-        (("--iptables-localhost-nodeports=false",), False),
+        ((), False),
+        ((LOCALHOST_NODE_PORTS,), True),
+        (("--nodeport-addresses", "primary,localhost"), True),
+        ((LOCALHOST_NODE_PORTS, "--nodeport-addresses", "192.0.2.0/24"), False),
     ],
 )
 def test_route_localnet_is_set_only_for_localhost_node_ports(
@@ -183,10 +192,10 @@ def test_loopback_firewall_rule_stays_while_route_localnet_is_set(host: Host) ->
     then stay as well, to keep neighbors from reaching loopback services.
     """
     put_node_port_service(host)
-    agent = host.agent().start()
+    agent = host.agent(LOCALHOST_NODE_PORTS).start()
     guarded = agent.tables()["filter"]
     agent.stop()
-    agent = host.agent("--iptables-localhost-nodeports=false").start()
+    agent = host.agent().start()
     after = agent.tables()
 
     assert "! -d 127.0.0.0/8" in after["nat"]["KUBE-SERVICES"][-1]
@@ -217,7 +226,9 @@ def test_neighbors_cannot_reach_loopback_services(tmp_path: Path, backend: str) 
         attack = {"loopback": DialTarget("127.0.0.1", 9999, source=CLIENT_IPS[0])}
         until(lambda: dial(testbed.client, attack)["loopback"] != "refused")
         before = dial(testbed.client, attack)["loopback"]
-        agent = RunningAgent(testbed.node, tmp_path, api, backend=backend).start()
+        agent = RunningAgent(
+            testbed.node, tmp_path, api, LOCALHOST_NODE_PORTS, backend=backend
+        ).start()
         guarded = dataclasses.replace(attack["loopback"], may_be_dropped=True)
         after = dial(testbed.client, {"loopback": guarded})["loopback"]
         own = dial(testbed.node, {"own": DialTarget("127.0.0.1", NODE_PORT)})["own"]
@@ -251,8 +262,7 @@ def test_loopback_is_protected_if_another_program_turned_route_localnet_on(
         route_client_loopback_to_node(testbed)
         testbed.node.run(["nft", translation])
         testbed.node.write_sysctl("net/ipv4/conf/all/route_localnet", 1)
-        flag = "--iptables-localhost-nodeports=false"
-        RunningAgent(testbed.node, tmp_path, api, flag, backend=backend).start().stop()
+        RunningAgent(testbed.node, tmp_path, api, backend=backend).start().stop()
         before = dial(testbed.client, attack)
         testbed.node.call(clean, None, dry_run=False)
         after = dial(testbed.client, attack)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.netns.running import BACKENDS
+from tests.support.netns.running import BACKENDS, LOCALHOST_NODE_PORTS
 from tests.support.objects import endpoint, endpoint_slice, port, service
 from tests.support.wait import until
 
@@ -35,7 +35,9 @@ def test_two_rejected_services_are_quarantined_and_all_others_work(
         host.api.put(
             service(f"s{n}", f"10.96.1.{n}"), endpoint_slice(f"s{n}", endpoint(f"10.0.1.{n}"))
         )
-    agent = host.agent("--iptables-sync-period", "1h", backend=backend).start()
+    agent = host.agent(
+        "--iptables-sync-period", "1h", LOCALHOST_NODE_PORTS, backend=backend
+    ).start()
     # The one-hour sync period keeps the agent from recreating the counter during the test.
     host.namespace.run(["nfacct", "delete", COUNTER])
     for n in (1, 2):

@@ -91,7 +91,7 @@ def test_only_warning_explains_why_failover_is_unavailable(node: Node) -> None:
         ("explain default/web", "1/2"),
         ("top --once", "default/web"),
         ("cleanup --leftovers", "nothing to remove"),
-        ("init --conntrack-max-per-core 0", "route_localnet"),
+        ("init --conntrack-max-per-core 0 --iptables-localhost-nodeports", "route_localnet"),
         ("version", "legacy"),
     ],
 )

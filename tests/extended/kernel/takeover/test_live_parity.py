@@ -112,7 +112,9 @@ def both_proxies(
         kube_proxy = KubeProxy(
             first.namespace, directory, first.api, backend=backend, settings=settings
         )
-        onenth = second.agent("--config", str(kube_proxy.config), backend=backend, node="")
+        onenth = second.agent(
+            "--config", str(kube_proxy.config), backend=backend, node="", allow_external_ips=False
+        )
         with contextlib.closing(kube_proxy.launch()):
             onenth.start()
             kube_proxy.wait_ready()
