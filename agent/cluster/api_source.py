@@ -19,6 +19,8 @@ and eventually converges with the server. "Version" below means ``resourceVersio
   To cover that case, every lost connection also leads to a relist. After a long outage, we relist
   at once. After a short one, we resume the watch and relist at a random time minutes later, so that
   the nodes don't all relist together when a load balancer resets their connections.
+- An overloaded server may reject lists and still admit watches. As long as we have a version to
+  watch from, a throttled version check or relist is put off until the next watch has ended.
 
 ServiceCIDRs can be watched too. If the first list of them is forbidden or unsupported, an empty
 list is delivered, so that the consumer doesn't wait for it.
@@ -84,6 +86,10 @@ _NORMAL_END_SHARE = 0.9
 _BACKOFF_FACTOR = 1.5
 #: After this many failures in a row (about 25 s of backoff), relist instead of resuming the watch.
 _LONG_OUTAGE_FAILURES = 6
+#: The statuses with which an overloaded server, or a proxy in front of it, turns down a list.
+_OVERLOADED = frozenset(
+    {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT}
+)
 #: What to do about a response with this status, if it persists.
 _REMEDIES: dict[int, str] = {
     HTTPStatus.UNAUTHORIZED: "replace the kubeconfig's or service account's token or certificate",
@@ -220,8 +226,18 @@ class _Reflector:
         self._version = ""
         #: Whether the next watch resumes one that didn't end normally.
         self._is_resuming = False
-        #: Monotonic time of the relist scheduled after a lost connection, or infinity if none.
+        #: Whether the server may have been restored since we last got a version from a list.
+        self._is_version_suspect = False
+        #: Monotonic time of the relist scheduled after a failure, or infinity if none.
         self._relist_at = math.inf
+        #: Whether the latest request was for a full list.
+        self._is_listing = False
+        #: The monotonic time until which the server has asked us not to list.
+        self._throttled_until = -math.inf
+
+    @property
+    def _is_list_due(self) -> bool:
+        return not self._version or time.monotonic() >= self._relist_at
 
     def run(self) -> None:
         """Run the thread's main loop."""
@@ -231,19 +247,33 @@ class _Reflector:
             except ApiError as error:
                 if not self._source.stopping.is_set():
                     self._recover(error)
-                self._is_resuming = True
+                self._is_resuming = self._is_version_suspect = True
 
     def _list_and_watch(self) -> None:
         """Run one watch, after a list if one is due. Raise ApiError unless it ends normally."""
-        if time.monotonic() >= self._relist_at:
-            self._version = ""
         if not self._version:
             self._list()
-        elif self._is_resuming:
-            self._check_version()
+        elif time.monotonic() >= self._throttled_until:
+            self._take_precautions()
+        self._is_listing = False
         self._watch()
         self._is_resuming = False
         self._observer.watch_ended(self.kind, WatchEndReason.CLOSED)
+
+    def _take_precautions(self) -> None:
+        """Relist or check the version if that is due, unless the server is too busy for it."""
+        self._is_listing = self._is_list_due
+        try:
+            if self._is_listing:
+                self._list()
+            elif self._is_version_suspect:
+                self._check_version()
+        except StatusError as error:
+            if error.status not in _OVERLOADED:
+                raise
+            self._throttled_until = time.monotonic() + error.retry_after
+            self._observer.list_failed(self.kind)
+            self._log.warning("list throttled, watching without it", error=str(error))
 
     def _recover(self, error: ApiError) -> None:
         """Decide whether to resume the watch or to relist, and wait before doing so."""
@@ -262,12 +292,15 @@ class _Reflector:
                 # A restarted server rejects old versions. It is back, so relist promptly.
                 self._backoff.reset()
                 self._version = ""
+            case ApiError(is_resumable=True) | StatusError(watch_end=WatchEndReason.ERROR):
+                self._relist_at = -math.inf  # keep the version, in case the list is throttled
             case _:
                 self._version = ""  # resuming could hit the same error forever
         self._back_off(event, error)
 
     def _list(self) -> None:
         """Fetch all objects of this kind, and deliver them as a single event."""
+        self._is_listing = True
         self._is_resuming = False
         started = time.monotonic()
         connect_timeout, read_timeout = self._timeouts
@@ -280,6 +313,7 @@ class _Reflector:
         self._source.put(ListReplaced(self.kind, tuple(listed.objects), tuple(listed.rejected)))
         self._version = listed.version
         self._relist_at = math.inf
+        self._is_version_suspect = False
 
         self._observer.listed(self.kind, len(listed.objects), seconds)
         self._log.info(
@@ -297,6 +331,7 @@ class _Reflector:
         # Versions of one resource are comparable integers (KEP-5504).
         if f"{current}{self._version}".isdecimal() and int(current) < int(self._version):
             raise VersionAheadError(self._version, current)
+        self._is_version_suspect = False
 
     def _watch(self) -> None:
         """Open a watch, and deliver its events until the server ends it at the requested time.
@@ -354,7 +389,7 @@ class _Reflector:
 
     def _count_error(self, error: ApiError) -> str:
         """Tell the observer which request ended in an error, and return the log event for that."""
-        if not self._version:
+        if self._is_listing:
             self._observer.list_failed(self.kind)
             return "list failed"
         self._observer.watch_ended(self.kind, error.watch_end)
@@ -378,7 +413,7 @@ class _Reflector:
         )
         self._observer.retrying(self.kind, error)
         report = self._log.error if error.is_denied else self._log.warning
-        report(event, **_describe(error), retry_in=round(delay, 3), relist=not self._version)
+        report(event, **_describe(error), retry_in=round(delay, 3), relist=self._is_list_due)
         self._source.stopping.wait(delay)
 
 

@@ -518,3 +518,57 @@ def test_list_that_exceeds_the_buffer_limit_is_retried(
     sink.wait(lambda: sink.names() == {"s"})
 
     assert sink.lists() == 1
+
+
+def _throttle_lists(server: FakeAPIServer, status: int = 429, retry_after: str = "") -> None:
+    server.fail(Fault(status=status, retry_after=retry_after), verb="list", times=None)
+
+
+@pytest.mark.parametrize("status", [429, 503, 504])
+@pytest.mark.parametrize("relist_delay", [0.0, 600.0], ids=["relist", "version check"])
+def test_a_throttled_list_does_not_keep_a_watch_from_resuming(
+    server: FakeAPIServer, source: Start, status: int, relist_delay: float
+) -> None:
+    _, sink = source(relist_min=relist_delay, relist_max=relist_delay)
+    _wait_for_watch(server, sink)
+    _throttle_lists(server, status)
+    server.cut()
+    server.put(service("s", "10.96.0.1"))
+
+    sink.wait(lambda: sink.names() == {"s"})
+    assert sink.lists() == 1
+
+
+@pytest.mark.parametrize("fault", [Fault(cut=True), Fault(status=500)], ids=["lost", "error"])
+def test_a_throttled_list_does_not_keep_a_watch_from_resuming_after_a_long_outage(
+    server: FakeAPIServer, source: Start, fault: Fault
+) -> None:
+    _, sink = source()
+    _wait_for_watch(server, sink)
+    _throttle_lists(server)
+    server.fail(fault, verb="watch", plural="services", times=10)
+    server.cut()
+    server.put(service("s", "10.96.0.1"))
+
+    sink.wait(lambda: sink.names() == {"s"})
+
+
+def test_a_throttled_relist_is_made_up_for(server: FakeAPIServer, source: Start) -> None:
+    _, sink = source(relist_min=0.0, relist_max=0.0, read_timeout=2.0)
+    _wait_for_watch(server, sink)
+    server.fail(Fault(status=429), verb="list", plural="services")
+    server.cut()
+
+    sink.wait(lambda: sink.lists() == 2)
+
+
+def test_no_list_is_sent_before_the_retry_after_delay(
+    server: FakeAPIServer, source: Start, observer: RecordingObserver
+) -> None:
+    _, sink = source(read_timeout=2.0)
+    _wait_for_watch(server, sink)
+    _throttle_lists(server, retry_after="300")
+    server.cut()
+
+    sink.wait(lambda: observer.started.count(Kind.SERVICE) >= 3)
+    assert len(server.seen("list", "services")) == 2
