@@ -23,12 +23,12 @@ from prometheus_client.registry import Collector
 from agent import logs
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
 #: A callback that reads a metric. It returns a number, or None to omit the metric from the scrape.
 #: For a metric with labels, it returns a number per series: ``{("IPv4",): 3, ("IPv6",): 0}``.
 Reader = Callable[[], float | Mapping[tuple[str, ...], float] | None]
-M = TypeVar("M", Counter, Gauge, Histogram)
+M = TypeVar("M", bound=Counter | Gauge | Histogram)
 
 #: Default histogram buckets, doubling from 1 ms to about 16 s. They match the buckets of
 #: kube-proxy's sync duration metric.
@@ -74,6 +74,21 @@ class ScrapedMetric(Collector):
         yield family
 
 
+class _GoHistogram(Histogram):
+    """A histogram that labels whole-number buckets as Go's client does: ``le="1"``, not ``"1.0"``.
+
+    Prometheus 2 stores the label verbatim, so queries written for kube-proxy depend on this.
+    """
+
+    def collect(self) -> Iterable[Metric]:
+        families = list(super().collect())
+        for family in families:
+            for sample in family.samples:
+                if "le" in sample.labels:
+                    sample.labels["le"] = sample.labels["le"].removesuffix(".0")
+        return families
+
+
 class MetricSet:
     """Base class for a group of metrics in their own registry, alongside the process metrics.
 
@@ -108,7 +123,7 @@ class MetricSet:
         **labels: Sequence[str],
     ) -> Histogram:
         self.declarations.append(Declaration("histogram", name, text, labels=tuple(labels)))
-        histogram = Histogram(name, text, labels, buckets=buckets, registry=self.registry)
+        histogram = _GoHistogram(name, text, labels, buckets=buckets, registry=self.registry)
         return _initialize_series(histogram, labels)
 
     def _scraped_counter(self, name: str, text: str, labels: tuple[str, ...] = ()) -> ScrapedMetric:

@@ -246,3 +246,12 @@ def test_process_metrics_are_exported_without_creation_times(metrics: Metrics) -
     for name in ("process_resident_memory_bytes", "process_open_fds", "python_info"):
         assert f"\n{name}" in text
     assert "_created" not in text
+
+
+def test_whole_number_buckets_have_kube_proxys_labels() -> None:
+    name = "kubeproxy_network_programming_duration_seconds_bucket"
+    samples = [s for family in Metrics([Family.V4]).registry.collect() for s in family.samples]
+    bounds = [sample.labels["le"] for sample in samples if sample.name == name]
+
+    assert bounds[:5] == ["0", "0.25", "0.5", "1", "2"]
+    assert bounds[-2:] == ["300", "+Inf"]
