@@ -21,6 +21,7 @@ from agent.config.loader import settings_options
 from agent.kernel.local_http import LocalHttpError, fetch, local_url
 from agent.serve.agent_status import (
     UNANSWERED_ADVICE,
+    UNRECOGNIZED_PODS_ADVICE,
     FamilyStatus,
     LoggedEvent,
     OtherNodes,
@@ -128,7 +129,7 @@ def _family_lines(family: FamilyStatus) -> Iterator[str]:
     dispatch = _DISPATCH_DESCRIPTIONS.get(family.dispatch, family.dispatch)
     yield from _field("  dispatch", dispatch or "no rules yet")
     yield from _field("  node address", family.node_ip or "none")
-    yield from _field("  pod traffic", family.pod_detection)
+    yield from _pod_traffic_lines(family)
     yield from _failover_lines(family)
     yield from _field("  last sync", family.last_sync or "never")
     yield from _field("  last audit", family.last_audit or "never")
@@ -152,6 +153,13 @@ def _family_lines(family: FamilyStatus) -> Iterator[str]:
         yield from _field("  quarantined", f"{item.service} until {item.retry_at}: {item.reason}")
     for service, reason in family.oversized.items():
         yield from _field("  oversized", f"{service} is partially served: {reason}")
+
+
+def _pod_traffic_lines(family: FamilyStatus) -> Iterator[str]:
+    yield from _field("  pod traffic", family.pod_detection)
+    if family.unreachable_from_pods:
+        names = abbreviate_list(family.unreachable_from_pods, _MAX_SHOWN)
+        yield from _field("  affected", f"{names}: {UNRECOGNIZED_PODS_ADVICE}")
 
 
 def _failover_lines(family: FamilyStatus) -> Iterator[str]:

@@ -1,8 +1,8 @@
 """Report problems that need an operator's attention as Kubernetes Events.
 
-Every agent finds the same problems in a Service's spec. They all give such an Event the same name,
-so the API server stores the first one and rejects the others until it expires, by default after an
-hour.
+An Event about a Service goes to that Service's namespace. Many agents can find the same problem.
+They all give its Event the same name, so the API server stores the first one and rejects the others
+until it expires, by default after an hour.
 
 Fields: https://kubernetes.io/docs/reference/kubernetes-api/cluster-resources/event-v1/
 """
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
 log = logs.get(component=__name__)
 
-#: The namespace in which kubectl expects Events about Nodes, and the only one that we may write to.
-_NAMESPACE = "default"
+#: The namespace in which kubectl expects Events about Nodes.
+_NODE_NAMESPACE = "default"
 _MAX_NOTE_BYTES = 1024  # enforced by the API server
 #: Within this sliding window, duplicates are dropped and at most ``_MAX_EVENTS`` Events are sent.
 _WINDOW_SECONDS = 600.0
@@ -51,13 +51,17 @@ class NodeEvent(msgspec.Struct, frozen=True):
     action: str  # what the agent was doing, in CamelCase
     note: str  # the human-readable message
     service: Key | None = None  # the affected Service, if any
-    is_cluster_wide: bool = False  # the problem is in the Service's spec, rather than on this node
+    uid: str = ""  # that Service's UID, by which ``kubectl describe`` selects Events
+    #: Tells the Service's problems with this ``reason`` apart. Unlike ``note``, it must be the same
+    #: on every node.
+    problem: str = ""
 
-    def is_duplicate_of(self, other: NodeEvent) -> bool:
-        """Compare two Events. Notes about a Service don't count, as its owner can vary them."""
-        if self.service is None:
-            return self == other
-        return (self.reason, self.service) == (other.reason, other.service)
+    @property
+    def identity(self) -> str:
+        """A digest that is the same for Events that report the same thing."""
+        subject = f"{self.service} {self.uid} {self.problem}" if self.service else self.note
+        text = f"{self.reason} {subject}"
+        return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:32]
 
 
 class EventRecorder:
@@ -69,7 +73,9 @@ class EventRecorder:
         self._client = client
         self._node_name = node_name
         self._clock = clock
-        self._sent: dict[NodeEvent, float] = {}
+        #: The time and Service of each Event in the current window, by its identity.
+        self._sent: dict[str, tuple[float, Key | None]] = {}
+        self._first_denial = threading.Lock()  # never released: only one thread gets to log
 
     def record(self, event: NodeEvent) -> None:
         """Send an Event in the background, unless it is a recent duplicate or exceeds a rate limit.
@@ -77,10 +83,13 @@ class EventRecorder:
         A failed request is logged and not retried.
         """
         now = self._clock()
-        self._sent = {old: at for old, at in self._sent.items() if now - at < _WINDOW_SECONDS}
-        is_duplicate = any(map(event.is_duplicate_of, self._sent))
-        if self._client and not is_duplicate and self._is_within_limits(event):
-            self._sent[event] = now
+        self._sent = {
+            identity: (at, service)
+            for identity, (at, service) in self._sent.items()
+            if now - at < _WINDOW_SECONDS
+        }
+        if self._client and self._is_within_limits(event) and event.identity not in self._sent:
+            self._sent[event.identity] = now, event.service
             arguments = (self._client, event)
             threading.Thread(target=self._send, args=arguments, name="event", daemon=True).start()
 
@@ -89,7 +98,7 @@ class EventRecorder:
             return False
         if event.service is None:
             return True
-        namespaces = [sent.service.namespace for sent in self._sent if sent.service]
+        namespaces = [service.namespace for _, service in self._sent.values() if service]
         if len(namespaces) >= _MAX_SERVICE_EVENTS:
             return False
         return namespaces.count(event.service.namespace) < _MAX_EVENTS_PER_NAMESPACE
@@ -99,39 +108,52 @@ class EventRecorder:
         try:
             client.create_event(body, timeouts=(_TIMEOUT_SECONDS, _TIMEOUT_SECONDS))
         except ApiError as error:  # don't retry: logs and metrics report the same problem
-            already_exists = isinstance(error, StatusError) and error.status == HTTPStatus.CONFLICT
-            if not already_exists:
-                log.warning("cannot send Event", reason=event.reason, error=str(error))
+            self._log_failure(event, error)
+
+    def _log_failure(self, event: NodeEvent, error: ApiError) -> None:
+        status = error.status if isinstance(error, StatusError) else 0
+        # The API server also responds with 403 in a namespace that is being deleted.
+        if status == HTTPStatus.CONFLICT or "because it is being terminated" in str(error):
+            return
+        if status != HTTPStatus.FORBIDDEN:
+            log.warning("cannot send Event", reason=event.reason, error=str(error))
+        elif self._first_denial.acquire(blocking=False):
+            log.warning(
+                "cannot send Event",
+                reason=event.reason,
+                error=str(error),
+                remedy="grant the agent create on events.events.k8s.io in all namespaces;"
+                " further denials are not logged",
+            )
 
 
 def make_event(event: NodeEvent, node_name: str, now: dt.datetime) -> dict[str, Any]:
     """Build an ``events.k8s.io/v1`` Event, truncating long fields to fit the API's limits."""
-    body: dict[str, Any] = {
+    if service := event.service:
+        metadata = {"name": f"onenth.{event.identity}", "namespace": service.namespace}
+        regarding = {
+            "kind": "Service",
+            "namespace": service.namespace,
+            "name": service.name,
+            "uid": event.uid,
+        }
+    else:
+        name = f"{node_name[:200].rstrip('-.')}.{uuid.uuid4().hex[:16]}"
+        metadata = {"name": name, "namespace": _NODE_NAMESPACE}
+        # Like the kubelet, put the node's name in ``uid``. ``kubectl describe node`` looks for
+        # Events whose ``uid`` is the node's name.
+        regarding = {"kind": "Node", "name": node_name, "uid": node_name}
+
+    return {
         "apiVersion": "events.k8s.io/v1",
         "kind": "Event",
-        "metadata": {"name": _event_name(event, node_name), "namespace": _NAMESPACE},
+        "metadata": metadata,
         "eventTime": now.isoformat(timespec="microseconds").replace("+00:00", "Z"),
         "reportingController": "onenth.dev/agent",
         "reportingInstance": f"onenth-{node_name}"[:128],
         "action": event.action,
         "reason": event.reason,
         "type": "Warning",
-        # Like the kubelet, put the node's name in ``uid``. ``kubectl describe node`` looks for
-        # Events whose ``uid`` is the node's name.
-        "regarding": {"apiVersion": "v1", "kind": "Node", "name": node_name, "uid": node_name},
+        "regarding": {"apiVersion": "v1", **regarding},
         "note": event.note.encode()[:_MAX_NOTE_BYTES].decode(errors="ignore"),
     }
-    if event.service is not None:
-        service = {"namespace": event.service.namespace, "name": event.service.name}
-        role = "regarding" if event.is_cluster_wide else "related"
-        body[role] = {"apiVersion": "v1", "kind": "Service", **service}
-    return body
-
-
-def _event_name(event: NodeEvent, node_name: str) -> str:
-    """Return a name that is the same for the same problem of a Service, and otherwise unique."""
-    prefix = "onenth" if event.is_cluster_wide else node_name[:200].rstrip("-.")
-    if event.service is None:
-        return f"{prefix}.{uuid.uuid4().hex[:16]}"
-    digest = hashlib.sha256(f"{event.reason} {event.service}".encode()).hexdigest()
-    return f"{prefix}.{digest[:32]}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import enum
+import heapq
 from collections import Counter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -28,7 +29,12 @@ UNANSWERED_ADVICE = (
     "a node that has never replied to a probe cannot be ejected;"
     " allow ping or TCP port 10250 between nodes"
 )
-#: How many quarantined Services, and how many oversized ones, the status lists per IP family.
+#: Shown alongside the Services in ``FamilyStatus.unreachable_from_pods``.
+UNRECOGNIZED_PODS_ADVICE = (
+    "pods are not recognized, so externalTrafficPolicy: Local drops their connections on nodes"
+    " without an endpoint; set clusterCIDR or detectLocalMode"
+)
+#: How many Services the status lists for each kind of problem and IP family.
 _MAX_LISTED_SERVICES = 100
 #: How many invalid objects the status lists.
 _MAX_LISTED_OBJECTS = 100
@@ -111,6 +117,8 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     contested: bool = False  # another program keeps changing onenth's rules
     quarantined: tuple[QuarantinedService, ...] = ()
     oversized: dict[str, str] = {}  # Services that exceed a size limit, with the reason
+    #: Services with ``externalTrafficPolicy: Local``, if traffic from pods isn't detected.
+    unreachable_from_pods: tuple[str, ...] = ()
     kernel_problems: tuple[str, ...] = ()  # kernel settings and missing routes that affect traffic
     failover: str = ""  # the agent's ``failover`` setting: none, retry, eject or full
     failover_pending: bool = False  # the first write of the failover table hasn't finished
@@ -136,6 +144,11 @@ class FamilyStatus(msgspec.Struct, rename="camel"):
     def set_oversized(self, reasons: Mapping[Key, str]) -> None:
         """Record up to 100 oversized Services, sorted by namespace and name."""
         self.oversized = {str(key): reasons[key] for key in sorted(reasons)[:_MAX_LISTED_SERVICES]}
+
+    def set_unreachable_from_pods(self, services: Collection[Key]) -> None:
+        """Record up to 100 affected Services, sorted by namespace and name."""
+        first = heapq.nsmallest(_MAX_LISTED_SERVICES, services)
+        self.unreachable_from_pods = tuple(map(str, first))
 
     def set_quarantined(self, entries: Mapping[Key, QuarantineEntry], clock_offset: float) -> None:
         """Record up to 100 quarantined Services, sorted by namespace and name.
@@ -207,7 +220,7 @@ class InvalidObjects:
         self._counts: Counter[Kind] = Counter()
         self._log = logs.get()
 
-    def update(self, kind: Kind, key: Key | None, reasons: Sequence[str], event: str = "") -> bool:
+    def update(self, kind: Kind, key: Key | None, reasons: Sequence[str], event: str = "") -> None:
         """Replace the recorded problems of one object, and log a warning for each new one.
 
         Args:
@@ -215,9 +228,6 @@ class InvalidObjects:
             key: The object's namespace and name, or None if they are unknown.
             reasons: All of its current problems; empty if it is now valid or has been deleted.
             event: The log message for the warnings.
-
-        Returns:
-            Whether any of the reasons is new.
         """
         known = self._reasons.pop((kind, key), [])
         reasons = [reason[:MAX_ERROR_CHARS] for reason in reasons]
@@ -235,7 +245,6 @@ class InvalidObjects:
         if bool(known) != bool(reasons):
             self._counts[kind] += 1 if reasons else -1
             self._on_count_change(kind, self._counts[kind])
-        return bool(new)
 
     def keep(self, kind: Kind, invalid: Collection[Key | None]) -> None:
         """Keep tracking the objects in ``invalid``, and forget all other objects of this kind."""
@@ -285,12 +294,17 @@ def summarize(
         return Summary(AgentState.STARTING, "Starting")
     if any(family.pending_seconds is not None for family in families):
         return Summary(AgentState.HEALTHY, "Changes are pending")
+    return Summary(AgentState.HEALTHY, _healthy_text(families, ignored))
+
+
+def _healthy_text(families: Sequence[FamilyStatus], ignored: Sequence[str]) -> str:
+    if any(family.unreachable_from_pods for family in families):
+        return "Healthy, but pods are not recognized, which affects Local Services"
     if ignored:
-        text = (
+        return (
             f"Healthy: {ignored[0]} syncs are failing, but no Service has an {ignored[0]} address"
         )
-        return Summary(AgentState.HEALTHY, text)
-    return Summary(AgentState.HEALTHY, "Healthy: rules are up to date")
+    return "Healthy: rules are up to date"
 
 
 def family_remedy(failing: str) -> str:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _KINDS = tuple(kind.value for kind in REQUIRED_KINDS)
 _WATCH_ENDS = tuple(end.value for end in WatchEndReason)
 #: Upper bounds of histogram buckets, in seconds.
-_PROGRAMMING_BUCKETS = (0.25, 0.5, *range(1, 60), *range(60, 120, 5), *range(120, 301, 30))
+_PROGRAMMING_BUCKETS = (0, 0.25, 0.5, *range(1, 60), *range(60, 120, 5), *range(120, 301, 30))
 _LIST_BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0)
 _REQUEST_BUCKETS = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
 _RESTORE_FAILURES = "kubeproxy_sync_proxy_rules_iptables_restore_failures_total"
@@ -268,6 +268,11 @@ class Metrics(MetricSet):
         self.oversized_services = self._gauge(
             "onenth_oversized_services",
             "Number of Services that exceed a size limit and are only partially served.",
+            ip_family=self._families,
+        )
+        self.unreachable_from_pods = self._gauge(
+            "onenth_unreachable_local_services",
+            "Number of Services with externalTrafficPolicy: Local while pods are not recognized.",
             ip_family=self._families,
         )
 

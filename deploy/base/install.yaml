@@ -29,6 +29,10 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
     verbs: [list, watch]
+  # An Event about a Service goes in that Service's namespace.
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -42,40 +46,6 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
   name: onenth
-subjects:
-  - kind: ServiceAccount
-    name: "onenth"
-    namespace: "kube-system"
----
-# The agent records Events on its Node. Nodes are cluster-scoped, so their Events go in the
-# "default" namespace.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: onenth-events
-  namespace: default
-  labels:
-    app.kubernetes.io/instance: onenth
-    app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.1.0
-rules:
-  - apiGroups: [events.k8s.io]
-    resources: [events]
-    verbs: [create]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: onenth-events
-  namespace: default
-  labels:
-    app.kubernetes.io/instance: onenth
-    app.kubernetes.io/name: onenth
-    app.kubernetes.io/version: 0.1.0
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: onenth-events
 subjects:
   - kind: ServiceAccount
     name: "onenth"

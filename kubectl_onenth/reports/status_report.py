@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import __version__
-from agent.serve.agent_status import UNANSWERED_ADVICE, AgentState, Status
+from agent.serve.agent_status import UNANSWERED_ADVICE, UNRECOGNIZED_PODS_ADVICE, AgentState, Status
 from agent.text import abbreviate_list, truncate
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,
@@ -53,7 +53,7 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
         quarantined: The number of Services whose rules the kernel rejected.
         ejected: The number of other nodes that this node considers unreachable and avoids.
         problems: Why the node is not healthy.
-        notes: Reasons why failover works only partially. They don't make the node unhealthy.
+        notes: Limitations, such as those of failover. They don't make the node unhealthy.
     """
 
     node: str
@@ -149,6 +149,8 @@ def _with_status(row: NodeRow, status: Status) -> NodeRow:
 
 
 def _notes(status: Status) -> Iterator[str]:
+    if local := {name for family in status.families for name in family.unreachable_from_pods}:
+        yield f"{abbreviate_list(sorted(local))}: {UNRECOGNIZED_PODS_ADVICE}"
     limitations = {family.failover_limitation for family in status.families}
     for limitation in sorted(limitations - {""}):
         yield f"failover is limited: {limitation}"

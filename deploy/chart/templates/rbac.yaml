@@ -15,6 +15,12 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
     verbs: [list, watch]
+  {{- if not .Values.observe }}
+  # An Event about a Service goes in that Service's namespace.
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [create]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -29,34 +35,4 @@ subjects:
   - kind: ServiceAccount
     name: {{ .Values.serviceAccount.name | quote }}
     namespace: {{ include "onenth.namespace" . | quote }}
-{{- if not .Values.observe }}
----
-# The agent records Events on its Node. Nodes are cluster-scoped, so their Events go in the
-# "default" namespace.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: onenth-events
-  namespace: default
-  {{- include "onenth.metadata" (dict "root" .) | nindent 2 }}
-rules:
-  - apiGroups: [events.k8s.io]
-    resources: [events]
-    verbs: [create]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: onenth-events
-  namespace: default
-  {{- include "onenth.metadata" (dict "root" .) | nindent 2 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: onenth-events
-subjects:
-  - kind: ServiceAccount
-    name: {{ .Values.serviceAccount.name | quote }}
-    namespace: {{ include "onenth.namespace" . | quote }}
-{{- end }}
 {{- end }}

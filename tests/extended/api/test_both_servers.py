@@ -15,13 +15,11 @@ from unittest import mock
 
 import msgspec
 import pytest
-import structlog.testing
 import yaml
 
 from agent.cluster.api_source import ApiSource
 from agent.cluster.client import Client, make_client
-from agent.cluster.event_recorder import EventRecorder, NodeEvent
-from agent.cluster.objects import LABEL_PROXY_NAME, Key, Kind
+from agent.cluster.objects import LABEL_PROXY_NAME, Kind
 from agent.cluster.source import Deleted, Upserted, WatchEndReason
 from agent.failover.nodes.directory import NodeDirectory
 from agent.testbed.namespaces import Namespace, owned_name
@@ -445,19 +443,3 @@ def test_node_directory_has_one_ip_per_worker_and_all_control_plane_ips(
     assert directory.addresses["control"] == ("198.51.100.200", "2001:db8::c")
     assert directory.addresses["worker-7"] == ("198.51.100.7",)
     assert directory.addresses["without-address"] == ()
-
-
-@pytest.mark.parametrize("server", [pytest.param("real", marks=pytest.mark.root)], indirect=True)
-def test_two_nodes_store_one_event_for_a_problem_in_a_spec(server: RealServer) -> None:
-    """The Event is in ``default`` although its Service isn't, and the conflict isn't an error."""
-    api = server.api
-    client = make_client(str(api.kubeconfig("admin")))
-    event = NodeEvent("Odd", "ReadService", "A problem.", Key("shop", "web"), is_cluster_wide=True)
-    with structlog.testing.capture_logs() as lines:
-        for name in ("node-a", "node-b"):
-            api.namespace.call(EventRecorder(client, name)._send, client, event)
-    selector = "fieldSelector=reportingComponent=onenth.dev/agent"
-    response = api.request("GET", f"/api/v1/namespaces/default/events?{selector}")
-
-    assert [item["involvedObject"]["name"] for item in response.json()["items"]] == ["web"]
-    assert lines == []

@@ -219,8 +219,8 @@ def test_pods_and_bindings_use_the_named_service_account() -> None:
 
     assert objects["ServiceAccount/proxy"]["metadata"]["annotations"] == {"role": "reader"}
     assert pod_template(values)["spec"]["serviceAccountName"] == "proxy"
-    for binding in ("ClusterRoleBinding/onenth", "RoleBinding/onenth-events"):
-        assert [subject["name"] for subject in objects[binding]["subjects"]] == ["proxy"]
+    subjects = objects["ClusterRoleBinding/onenth"]["subjects"]
+    assert [subject["name"] for subject in subjects] == ["proxy"]
 
 
 def test_roles_and_the_service_account_can_be_left_out() -> None:

@@ -25,16 +25,16 @@ if TYPE_CHECKING:
     from tests.support.fakes.handler import Request
 
 RBAC = list(yaml.safe_load_all((DEPLOY / "base/install.yaml").read_text("utf-8")))
-#: ``(verb, API group, resource, namespace)``. An empty namespace means cluster-wide.
-Permission = tuple[str, str, str, str]
+#: ``(verb, API group, resource)``.
+Permission = tuple[str, str, str]
 NODE_NAME = "node-1"
 
 
 def granted_permissions() -> set[Permission]:
     return {
-        (verb, group, resource, role["metadata"].get("namespace", ""))
+        (verb, group, resource)
         for role in RBAC
-        if role["kind"] in {"ClusterRole", "Role"}
+        if role["kind"] == "ClusterRole"
         for rule in role["rules"]
         for verb in rule["verbs"]
         for group in rule["apiGroups"]
@@ -45,8 +45,7 @@ def granted_permissions() -> set[Permission]:
 def required_permission(request: Request) -> Permission:
     parts = request.path.strip("/").split("/")
     group = "" if parts[0] == "api" else parts[1]
-    namespace = parts[parts.index("namespaces") + 1] if "namespaces" in parts else ""
-    return request.verb, group, request.plural, namespace
+    return request.verb, group, request.plural
 
 
 @pytest.fixture(name="namespace")

@@ -26,8 +26,8 @@ class ReportingHarness(ControllerHarness):
         has_rules: What the health checks find if they look for Service rules in the kernel.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
         self.notices: list[NodeEvent] = []
         self.has_rules = False
         self._metrics = Metrics(Family)
@@ -45,6 +45,7 @@ class ReportingHarness(ControllerHarness):
             facts=FACTS,
             mode="iptables",
             node="node-a",
+            store=self.store,
         )
 
     def publish(self, event: SyncEvent) -> None:

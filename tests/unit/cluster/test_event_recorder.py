@@ -16,24 +16,22 @@ from tests.support.wait import DEADLINE
 
 EVENT_TIME = dt.datetime(2026, 1, 2, 3, 4, 5, 678, tzinfo=dt.UTC)
 SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
-EVENT = NodeEvent("ServiceQuarantined", "Sync", "It was refused.", Key("shop", "web"))
+EVENT = NodeEvent("ServiceQuarantined", "Sync", "It was refused.", Key("shop", "web"), "uid-1")
 
 
-def test_an_event_is_about_the_node_and_names_the_service() -> None:
-    """The Event must satisfy the API schema and show up in ``kubectl describe node``."""
+def test_an_event_about_a_service_is_in_its_namespace() -> None:
     event = make_event(EVENT, "node-1", EVENT_TIME)
     kubernetes_validate.validate(event, "1.36", strict=True)
 
     assert event["apiVersion"] == "events.k8s.io/v1"
-    assert event["metadata"]["namespace"] == "default"
+    assert event["metadata"]["namespace"] == "shop"
     assert event["eventTime"] == "2026-01-02T03:04:05.000678Z"
     assert (event["type"], event["reason"], event["action"]) == (
         "Warning",
         "ServiceQuarantined",
         "Sync",
     )
-    assert (event["regarding"]["kind"], event["regarding"]["name"]) == ("Node", "node-1")
-    assert (event["related"]["namespace"], event["related"]["name"]) == ("shop", "web")
+    assert (event["regarding"]["kind"], event["regarding"]["uid"]) == ("Service", "uid-1")
     assert event["note"] == "It was refused."
 
 
@@ -52,25 +50,16 @@ def test_the_event_name_is_a_valid_dns_subdomain(node: str) -> None:
 
     The result must be valid even if the cut comes right after a "-" or a ".".
     """
-    name = make_event(EVENT, node, EVENT_TIME)["metadata"]["name"]
+    name = make_event(NodeEvent("A", "B", "C"), node, EVENT_TIME)["metadata"]["name"]
 
     assert SUBDOMAIN.fullmatch(name)
     assert len(name) <= 253
 
 
-@pytest.mark.parametrize(("is_cluster_wide", "count"), [(True, 2), (False, 4)])
-def test_events_about_a_service_share_a_name_whatever_their_notes(
-    *, is_cluster_wide: bool, count: int
-) -> None:
-    """Two nodes report two Services. A problem on a node gets a separate name for each node."""
-    events = [
-        NodeEvent("A", "B", note, Key("shop", name), is_cluster_wide)
-        for name in ("web", "api")
-        for note in ("first", "second")
-    ]
-    bodies = [make_event(event, node, EVENT_TIME) for event in events for node in ("a", "b")]
+def test_a_node_event_is_in_the_default_namespace() -> None:
+    event = make_event(NodeEvent("A", "B", "C"), "node-1", EVENT_TIME)
 
-    assert len({body["metadata"]["name"] for body in bodies}) == count
+    assert (event["metadata"]["namespace"], event["regarding"]["uid"]) == ("default", "node-1")
 
 
 def test_events_are_deduplicated_and_rate_limited() -> None:

@@ -84,7 +84,7 @@ def test_metrics_follow_the_naming_and_help_conventions() -> None:
 
 
 def test_histogram_buckets_match_kube_proxy(metrics: Metrics) -> None:
-    """Sync buckets double from 1 ms to 16 s. Network programming buckets span 250 ms to 5 min."""
+    """Sync buckets double from 1 ms to 16 s. Network programming buckets span 0 to 5 min."""
     text = generate_latest(metrics.registry).decode()
     sync = [
         line.split('le="')[1].split('"')[0]
@@ -99,8 +99,9 @@ def test_histogram_buckets_match_kube_proxy(metrics: Metrics) -> None:
         for line in text.splitlines()
         if line.startswith('kubeproxy_network_programming_duration_seconds_bucket{ip_family="IPv4"')
     ]
-    assert len(programming) == 2 + 59 + 12 + 7 + 1
-    assert programming[-2:] == ["300.0", "+Inf"]
+    assert len(programming) == 3 + 59 + 12 + 7 + 1
+    assert programming[:5] == ["0", "0.25", "0.5", "1", "2"]
+    assert programming[-2:] == ["300", "+Inf"]
 
 
 @pytest.mark.parametrize(("kind", "failures"), [("broken", 1), ("too large", 0)])
@@ -246,12 +247,3 @@ def test_process_metrics_are_exported_without_creation_times(metrics: Metrics) -
     for name in ("process_resident_memory_bytes", "process_open_fds", "python_info"):
         assert f"\n{name}" in text
     assert "_created" not in text
-
-
-def test_whole_number_buckets_have_kube_proxys_labels() -> None:
-    name = "kubeproxy_network_programming_duration_seconds_bucket"
-    samples = [s for family in Metrics([Family.V4]).registry.collect() for s in family.samples]
-    bounds = [sample.labels["le"] for sample in samples if sample.name == name]
-
-    assert bounds[:5] == ["0", "0.25", "0.5", "1", "2"]
-    assert bounds[-2:] == ["300", "+Inf"]

@@ -404,9 +404,9 @@ def test_problems_of_one_kind_share_a_cluster_wide_event(harness: ReportingHarne
     ]
     harness.reporter.observe(ObjectChecked(Kind.SERVICE, key, problems))
 
-    assert [(notice.note, notice.is_cluster_wide) for notice in harness.notices] == [
-        ("Service shop/odd: first; second", True),
-        ("Service shop/odd: third", False),
+    assert [notice.note for notice in harness.notices] == [
+        "Service shop/odd: first; second",
+        "Service shop/odd: third",
     ]
 
 
@@ -415,15 +415,13 @@ def test_a_problem_with_a_long_message_gets_one_event(harness: ReportingHarness)
 
     The reporter keeps only the first 500 characters of each message.
     """
-    reasons: list[str] = []
-    harness.reporter.create_event = lambda event: reasons.append(event.reason)
     key = cluster.key("odd")
     checked = ObjectChecked(Kind.SERVICE, key, [Problem(key, "x" * 600, "InvalidAnnotation")])
 
     harness.reporter.observe(checked)
     harness.reporter.observe(checked)
 
-    assert reasons == ["InvalidAnnotation"]
+    assert [notice.reason for notice in harness.notices] == ["InvalidAnnotation"]
 
 
 def test_a_deleted_invalid_object_is_not_logged_as_valid(harness: ReportingHarness) -> None:
@@ -439,7 +437,7 @@ def test_a_bind_failure_is_recorded_under_the_lock(harness: ReportingHarness) ->
     """The HTTP server's thread reports bind failures while other threads may read the status."""
     reporter = harness.reporter
     was_locked: list[bool] = []
-    reporter.create_event = lambda _: was_locked.append(reporter._lock.locked())
+    reporter._service_events._create_event = lambda _: was_locked.append(reporter._lock.locked())
 
     reporter.port_failed(Listener(cluster.key("web"), "", 32000), "Address already in use")
 
