@@ -299,7 +299,7 @@ case "$purpose" in
     install_required_packages
     install_plugin
     ;;
-  lint) # mypy also checks the tests, so it needs their libraries
+  lint)
     install_required_packages
     install_conda_packages "${linters[@]}"
     install_for_checks --group lint --group test-all
