@@ -78,7 +78,8 @@ def test_sticky_service_gets_its_endpoint_back_when_the_annotation_is_removed() 
     indexed.put(A, B, failover="full", sessionAffinity="ClientIP")
     indexed.eject([A])
     (change,) = indexed.put(A, B, sessionAffinity="ClientIP").changes
-    assert (change.before[0].ejected, change.after[0].ejected) == ({A}, set())
+    assert change.before[0].ejected == {A}
+    assert not change.after[0].ejected
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,9 @@ Nothing listens in the tests' network namespace, so every reply comes from the k
 from __future__ import annotations
 
 import contextlib
+import errno
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 from scapy.layers.inet import ICMP, IP
@@ -99,6 +101,13 @@ def test_ping_that_this_node_drops_is_inconclusive(namespace: Namespace) -> None
     namespace.run(["nft", f"table inet egress {{ {chain}; }}"])
     ips = "127.0.0.1", "::1"
     assert probe_results(namespace, "accept", *ips) == dict.fromkeys(ips, ProbeResult.NOT_SENT)
+
+
+def test_probe_whose_sockets_cannot_be_polled_is_inconclusive(namespace: Namespace) -> None:
+    with mock.patch("agent.failover.kernel.prober.select") as select:
+        select.poll().poll.side_effect = OSError(errno.EINVAL, "Invalid argument")
+        results = probe_results(namespace, "drop", "127.0.0.1")
+    assert results == {"127.0.0.1": ProbeResult.NOT_SENT}
 
 
 def test_dropped_pings_are_logged_once_even_if_tcp_gets_a_reply(namespace: Namespace) -> None:
