@@ -104,21 +104,8 @@ def targets(scenarios: Mapping[str, Sequence[Scenario]]) -> list[Target]:
     """Return the targets that apply to the scenarios that ran."""
     found = []
     if runs := scenarios.get("power-failure"):
-        after_removal = [
-            _recovery_seconds(run, "eject") - run["seconds"]["endpoint removal"] for run in runs
-        ]
-        found += [
-            Target(
-                "Power failure, `eject`: seconds from endpoint removal until HTTP/2 recovers",
-                after_removal,
-                15,
-            ),
-            Target(
-                "Power failure, `full`, no other client: seconds until HTTP/2 recovers",
-                [_recovery_seconds(run, "full") for run in runs],
-                10,
-            ),
-        ]
+        name = "Power failure, `full`, no other client: seconds until HTTP/2 recovers"
+        found.append(Target(name, [_recovery_seconds(run, "full") for run in runs], 10))
     if runs := scenarios.get("reboot"):
         for outcomes in (["failed"], ["failed", "slow"]):
             name = f"Reboot, `eject`: {' or '.join(outcomes)} new connections, relative to `none`"

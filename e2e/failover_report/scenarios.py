@@ -115,7 +115,8 @@ def reboot(run: Run) -> Scenario:
 def power_failure(run: Run) -> Scenario:
     """Turn a node off for good, and time how long HTTP/2 takes to recover.
 
-    At ``full``, HTTP/2 is the only client, so no new connection helps the agent to notice.
+    At ``full``, HTTP/2 is the only client, so no new connection helps the agent to notice. Below
+    that level it can't recover, because the scenario ends before Kubernetes evicts the pods.
     """
     cluster, victim = run.testbed.cluster, run.testbed.victim.name
     servers, load = _prepare(run.testbed, http2_only={"full"})
