@@ -2,12 +2,12 @@
 
 Each level includes the previous ones. ``none`` disables failover. ``retry`` selects an endpoint
 again when a SYN is refused or unanswered. ``eject`` stops using a dead node's endpoints before
-Kubernetes notices the failure, and resets their stalled connections once Kubernetes removes them.
-``full`` resets all of their connections, without waiting for the removal.
+Kubernetes notices the failure, and resets their stalled connections once they are terminating or
+gone. ``full`` resets all of their connections, without waiting for Kubernetes.
 
 onenth's agents run at their default level, unless pytest's ``--failover`` option overrides it. The
-tests create a Service for the agents' level and for each lower level, all selecting the same four
-pods. Clients on an iptables node and an nftables node connect to all the Services concurrently. A
+tests create a Service for each level that those agents allow, all selecting the same four pods.
+Clients on an iptables node and an nftables node connect to all the Services concurrently. A
 *stream* is the traffic from one client to one Service in one IP family.
 
 The measurements are written to failover.json in the artifacts directory. With ``--kube-proxy``, the
@@ -28,6 +28,7 @@ import pytest
 
 from agent.config.click_options import default_config
 from agent.state.model import FAILOVER_LEVELS
+from e2e.framework import http2
 from e2e.framework.connection_streams import (
     LONG_TIMEOUT,
     SHORT_TIMEOUT,
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 
     from e2e.framework.cluster import Cluster
     from e2e.framework.connection_streams import Stream
+    from e2e.framework.docker import Docker
     from e2e.framework.host import Host
     from e2e.framework.services import Service
     from e2e.framework.workloads import Workload
@@ -55,10 +57,14 @@ if TYPE_CHECKING:
 LEVELS = tuple(FAILOVER_LEVELS)
 PORTS = (ServicePort(80, name="web"), ServicePort(53, protocol="UDP", name="dns"))
 ENDPOINTS = 4
+HTTP2_ENDPOINTS = 3
 ROLLOUTS = 6
 SECONDS_AFTER_REMOVAL = 110
+#: How long a dead node's endpoints stay unready before they are gone. This outlasts a reset's wait.
+UNREADY_SECONDS = 30
+PARTITION_SECONDS = 90
 EJECTION_SECONDS = 3
-RESET_AFTER_REMOVAL_SECONDS = 15
+RESET_AFTER_GONE_SECONDS = 15
 RESET_AFTER_FAILURE_SECONDS = 10
 #: Slack added to each time limit, because a process on a busy machine can stall for this long.
 SLACK_SECONDS = 10
@@ -83,7 +89,7 @@ class Results:
             by_level = self.figures[scenario].setdefault(stream.family, {})
             by_level.setdefault(stream.service, collections.Counter()).update(stream.counts)
 
-    def add_seconds(self, scenario: str, stream: Stream, seconds: float) -> None:
+    def add_seconds(self, scenario: str, stream: Stream | http2.Session, seconds: float) -> None:
         """Record a duration for a scenario, keeping the longest across clients."""
         by_level = self.figures[scenario].setdefault(stream.family, {})
         by_level[stream.service] = max(round(seconds, 1), by_level.get(stream.service, 0))
@@ -97,7 +103,8 @@ class NodeFailure:
         dead_pods: The names of the endpoint pods on the failed node.
         cut_off: When the node was disconnected.
         noticed: When Kubernetes marked the node as not ready.
-        removed: When its endpoints were gone from the client nodes' rules.
+        removed: When its unready endpoints were removed from the client nodes' rules.
+        gone: When they began to leave the EndpointSlices.
     """
 
     streams: list[Stream]
@@ -105,6 +112,7 @@ class NodeFailure:
     cut_off: float
     noticed: float
     removed: float
+    gone: float
 
 
 @pytest.fixture(scope="module", name="results")
@@ -118,20 +126,23 @@ def _results(pytestconfig: pytest.Config) -> Iterator[Results]:
 
 
 @pytest.fixture(scope="module", name="levels")
-def _levels(cluster: Cluster, pytestconfig: pytest.Config) -> Iterator[tuple[str, ...]]:
-    """The failover levels to compare, lowest first.
+def _levels(cluster: Cluster, pytestconfig: pytest.Config) -> Iterator[dict[str, str]]:
+    """Map the failover levels to compare, lowest first, to the annotation that selects each.
 
-    With ``--kube-proxy``, this replaces the agents with kube-proxy and yields ``("kube-proxy",)``.
+    The agents' own level needs no annotation, and maps to "".
+
+    With ``--kube-proxy``, this replaces the agents with kube-proxy as the only "level".
     """
     if not pytestconfig.getoption("--kube-proxy"):
-        highest = pytestconfig.getoption("--failover") or default_config().failover
-        yield LEVELS[: LEVELS.index(highest) + 1]
+        own = pytestconfig.getoption("--failover") or default_config().failover
+        allowed = LEVELS if own == "eject" else LEVELS[: LEVELS.index(own) + 1]
+        yield {level: "" if level == own else level for level in allowed}
         return
     with cluster.agents.removed():
         for node in cluster.nodes:
             node.run("onenth", "cleanup")
         with kube_proxy(cluster, "iptables"):
-            yield ("kube-proxy",)
+            yield {"kube-proxy": ""}
 
 
 @pytest.fixture(scope="module", name="client_nodes")
@@ -166,23 +177,30 @@ def _web(cluster: Cluster) -> Workload:
 
 
 @pytest.fixture(scope="module", name="services")
-def _services(cluster: Cluster, web: Workload, levels: tuple[str, ...]) -> dict[str, Service]:
+def _services(cluster: Cluster, web: Workload, levels: dict[str, str]) -> dict[str, Service]:
     """One TCP Service for the web pods per failover level, keyed by level."""
-    return expose_at_each_level(cluster, web, levels, cluster.nodes[:2], PORTS[:1])
+    return expose_and_wait(cluster, web, levels, cluster.nodes[:2], PORTS[:1])
 
 
-def expose_at_each_level(
+def expose_at_levels(
+    workload: Workload, levels: dict[str, str], ports: Sequence[ServicePort]
+) -> dict[str, Service]:
+    """Create a Service for each level, with the annotation that ``levels`` maps it to."""
+    return {
+        level: expose(workload, ports, {"onenth.dev/failover": annotation} if annotation else {})
+        for level, annotation in levels.items()
+    }
+
+
+def expose_and_wait(
     cluster: Cluster,
     workload: Workload,
-    levels: Sequence[str],
+    levels: dict[str, str],
     nodes: list[Host],
     ports: Sequence[ServicePort],
 ) -> dict[str, Service]:
     """Create a Service for each level, and wait until ``nodes`` have its rules."""
-    services = {
-        level: expose(workload, ports, {"onenth.dev/failover": level}) for level in levels[:-1]
-    }
-    services[levels[-1]] = expose(workload, ports)  # no annotation: uses the agents' level
+    services = expose_at_levels(workload, levels, ports)
     for service in services.values():
         wait_programmed(cluster, service, ENDPOINTS, nodes)
     return services
@@ -240,12 +258,13 @@ def test_new_connections_avoid_a_killed_server(
 
 @pytest.fixture(scope="module", name="failure")
 def _failure(
-    cluster: Cluster, clients: list[Host], client_nodes: list[Host], levels: tuple[str, ...]
+    cluster: Cluster, clients: list[Host], client_nodes: list[Host], levels: dict[str, str]
 ) -> NodeFailure:
     """Disconnect a worker that hosts half of the endpoints, and return the recorded traffic.
 
-    Recording continues for ``SECONDS_AFTER_REMOVAL`` after Kubernetes removes those endpoints. The
-    worker is then reconnected, and is serving again by the time this returns.
+    Recording continues for ``SECONDS_AFTER_REMOVAL`` after Kubernetes marks those endpoints
+    unready. After ``UNREADY_SECONDS`` of that, their pods leave the Services. The worker is then
+    reconnected, and is serving again by the time this returns.
     """
     if not isinstance(cluster, KindCluster):
         pytest.skip("disconnecting a node needs --provider kind")
@@ -254,8 +273,10 @@ def _failure(
     dying = cluster.workload("dying", ENDPOINTS // 2, [node])
     both = dataclasses.replace(living, name="both", selector="group=both")
     dead_pods, all_pods = dying.pod_names(), dying.pod_names() | living.pod_names()
-    cluster.kubectl("-n", NAMESPACE, "label", "pods", *all_pods, both.selector)
-    services = expose_at_each_level(cluster, both, levels, client_nodes, PORTS)
+    label_pods = functools.partial(cluster.kubectl, "-n", NAMESPACE, "label", "pods")
+    label_pods(*all_pods, both.selector)
+    services = expose_and_wait(cluster, both, levels, client_nodes, PORTS)
+    lowest = next(iter(services.values()))
 
     with cluster.default_node_grace_period():
         try:
@@ -266,17 +287,21 @@ def _failure(
                 noticed = time.time()
                 # To tell when Kubernetes removes the dead endpoints, watch the Service without
                 # failover. At higher levels, ejection can drop them from the rules sooner.
-                wait_programmed(cluster, services[levels[0]], ENDPOINTS // 2, client_nodes)
+                wait_programmed(cluster, lowest, ENDPOINTS // 2, client_nodes)
                 removed = time.time()
-                time.sleep(SECONDS_AFTER_REMOVAL)
+                time.sleep(UNREADY_SECONDS)
+                gone = time.time()
+                label_pods(*dead_pods, "group-")
+                time.sleep(SECONDS_AFTER_REMOVAL - UNREADY_SECONDS)
         finally:
             cluster.reconnect(node.name)
             cluster.wait_node(node, ready="True")
 
+    label_pods(*dead_pods, both.selector)
     for client in clients:
-        answering = functools.partial(responders, client, services[levels[-1]])
+        answering = functools.partial(responders, client, [*services.values()][-1])
         wait_equal(f"{client.name} reaches all endpoints again", answering, all_pods)
-    return NodeFailure(streams, dead_pods, cut_off, noticed, removed)
+    return NodeFailure(streams, dead_pods, cut_off, noticed, removed, gone)
 
 
 def responders(client: Host, service: Service) -> set[str]:
@@ -345,11 +370,11 @@ def test_connections_to_dead_pods_are_reset_if_busy_at_eject_and_always_at_full(
         assert ended == (dead if stream.service in resetting else []), stream
 
 
-def test_resets_follow_the_removal_at_eject_and_the_failure_at_full(
+def test_resets_wait_until_the_endpoint_is_gone_at_eject_but_not_at_full(
     failure: NodeFailure, results: Results
 ) -> None:
     windows = {
-        "eject": (failure.noticed, failure.removed + RESET_AFTER_REMOVAL_SECONDS),
+        "eject": (failure.gone, failure.gone + RESET_AFTER_GONE_SECONDS),
         "full": (failure.cut_off, failure.cut_off + RESET_AFTER_FAILURE_SECONDS),
     }
     for stream in streams_to(failure.streams, *windows):
@@ -359,3 +384,97 @@ def test_resets_follow_the_removal_at_eject_and_the_failure_at_full(
         results.add_seconds("seconds until the last reset", stream, max(ends) - failure.cut_off)
         assert min(ends) >= earliest, stream
         assert max(ends) <= latest + SLACK_SECONDS, stream
+
+
+@dataclasses.dataclass(frozen=True)
+class Http2Setup:
+    """HTTP/2 clients, and Services that have two of their three pods on ``victim``.
+
+    Attributes:
+        services: A Service at ``eject`` and one at ``full``, keyed by level.
+        doomed: The names of the pods on ``victim``.
+    """
+
+    cluster: KindCluster
+    clients: list[Host]
+    services: dict[str, Service]
+    victim: Host
+    doomed: set[str]
+
+    def affected(self, sessions: list[http2.Session], level: str) -> list[http2.Session]:
+        """Return the sessions of one Service that began on ``victim``."""
+        found = [s for s in sessions if s.service == level and s.first_server in self.doomed]
+        streams = len(self.clients) * len(self.cluster.families)
+        assert len({(session.node, session.family) for session in found}) == streams
+        return found
+
+
+@pytest.fixture(scope="module", name="http2_setup")
+def _http2_setup(
+    request: pytest.FixtureRequest,
+    cluster: Cluster,
+    client_nodes: list[Host],
+    levels: dict[str, str],
+) -> Http2Setup:
+    if not isinstance(cluster, KindCluster):
+        pytest.skip("disconnecting a node needs --provider kind")
+    if "full" not in levels:
+        pytest.skip("these agents don't allow the level full")
+    docker: Docker = request.getfixturevalue("docker")
+    http2.load_image(docker, cluster)
+
+    victim = cluster.nodes[1]
+    clients = http2.deploy(cluster, "curl", len(client_nodes), client_nodes).pods()
+    living = http2.deploy(cluster, "nginx-living", 1, client_nodes[:1])
+    doomed = http2.deploy(cluster, "nginx-doomed", 2, [victim]).pod_names()
+    both = dataclasses.replace(living, name="nginx", selector="group=nginx")
+    cluster.kubectl("-n", NAMESPACE, "label", "pods", *living.pod_names(), *doomed, both.selector)
+    wanted = {level: levels[level] for level in ("eject", "full")}
+    return Http2Setup(cluster, clients, expose_at_levels(both, wanted, PORTS[:1]), victim, doomed)
+
+
+def test_http2_sessions_survive_a_partition_beside_a_service_at_full(
+    http2_setup: Http2Setup, client_nodes: list[Host]
+) -> None:
+    """The partition lasts long enough for Kubernetes to mark the node's pods unready."""
+    cluster, victim = http2_setup.cluster, http2_setup.victim
+    for service in http2_setup.services.values():
+        wait_programmed(cluster, service, HTTP2_ENDPOINTS, client_nodes)
+
+    with (
+        cluster.default_node_grace_period(),
+        http2.sessions_from(http2_setup.clients, http2_setup.services) as sessions,
+    ):
+        try:
+            cluster.cut_off(victim.name)
+            heal_at = time.monotonic() + PARTITION_SECONDS
+            unready = ("--for=condition=Ready=False", "--timeout=-1s")
+            cluster.kubectl("-n", NAMESPACE, "wait", *unready, "pods", *http2_setup.doomed)
+            time.sleep(max(UNREADY_SECONDS, heal_at - time.monotonic()))
+        finally:
+            cluster.reconnect(victim.name)
+            cluster.wait_node(victim, ready="True")
+
+    assert all(session.reconnected_at for session in http2_setup.affected(sessions, "full"))
+    assert [s for s in http2_setup.affected(sessions, "eject") if s.reconnected_at] == []
+
+
+def test_http2_clients_of_a_service_at_full_recover_within_ten_seconds_of_a_power_failure(
+    http2_setup: Http2Setup, client_nodes: list[Host], results: Results
+) -> None:
+    """No client opens a new connection that could help the agents to notice the failure."""
+    cluster, service = http2_setup.cluster, http2_setup.services["full"]
+    wait_programmed(cluster, service, HTTP2_ENDPOINTS, client_nodes)
+
+    try:
+        with http2.sessions_from(http2_setup.clients, {"full": service}) as sessions:
+            failed_at = time.time()
+            cluster.power_off(http2_setup.victim.name)
+    finally:
+        cluster.restart_node(http2_setup.victim)
+
+    for session in http2_setup.affected(sessions, "full"):
+        assert session.reconnected_at, session
+        seconds = session.reconnected_at - failed_at
+        results.add_seconds("seconds until HTTP/2 recovers", session, seconds)
+        assert seconds <= RESET_AFTER_FAILURE_SECONDS, session
