@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.state.ejection import Ejection
-from agent.state.model import Family
+from agent.state.model import FailoverLevel, Family
 from tests.support import decoded
 from tests.support.destinations import A, B, C, D, IndexedStore, local, on
 
