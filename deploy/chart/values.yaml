@@ -29,8 +29,10 @@ migration:
 # API server URL that the nodes can reach directly, such as https://192.0.2.10:6443. The API
 # server's cluster IP only works if another Service proxy is running.
 apiServer: ""
-# Comma-separated pod CIDRs, at most one per IP family. If none is configured, all traffic is
-# treated as external.
+# Comma-separated pod CIDRs, at most one per IP family, by which the agent tells pods from external
+# clients. A first install needs this, kubeProxyConfig.configMap or settings.ONENTH_DETECT_LOCAL_MODE.
+# To do without, set it to "none": on nodes without an endpoint, pods then can't reach a load balancer
+# that has externalTrafficPolicy: Local.
 clusterCIDR: ""
 # Load-balancing algorithm: random (the default), round-robin or source-hash
 # (docs/concepts/modes-and-algorithms.md).
@@ -47,6 +49,11 @@ observe: false
 cleanup: false
 # Any other settings, as a map of the ONENTH_* environment variables in
 # docs/reference/configuration.md.
+#
+# Services' externalIPs are ignored and node ports aren't served on 127.0.0.1, except with
+# kubeProxyConfig, which keeps kube-proxy's behavior. Either way, these two settings take precedence:
+#   ONENTH_ALLOWED_EXTERNAL_IPS: none  # or all, or comma-separated CIDRs
+#   ONENTH_IPTABLES_LOCALHOST_NODEPORTS: false
 #
 # The probes and the PodMonitor pick up the ports in ONENTH_HEALTHZ_BIND_ADDRESS and
 # ONENTH_METRICS_BIND_ADDRESS, but not the IPs. If the health server doesn't listen on 127.0.0.1,
@@ -118,7 +125,7 @@ podLabels: {}
 podAnnotations: {}
 
 rbac:
-  # Create the agent's roles and bind them to its service account.
+  # Create the agent's ClusterRole and bind it to its service account.
   create: true
 serviceAccount:
   # If false, the service account named below must already exist.

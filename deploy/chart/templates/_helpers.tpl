@@ -183,7 +183,7 @@ that file isn't used.
 {{- $_ := set $settings "ONENTH_CONNTRACK_TCP_TIMEOUT_ESTABLISHED" "0s" }}
 {{- end }}
 {{- with .Values.apiServer }}{{ $_ := set $settings "ONENTH_API_SERVER" . }}{{ end }}
-{{- with .Values.clusterCIDR }}{{ $_ := set $settings "ONENTH_CLUSTER_CIDR" . }}{{ end }}
+{{- with .Values.clusterCIDR }}{{ if ne . "none" }}{{ $_ := set $settings "ONENTH_CLUSTER_CIDR" . }}{{ end }}{{ end }}
 {{- with .Values.algorithm }}{{ $_ := set $settings "ONENTH_ALGORITHM" . }}{{ end }}
 {{- with .Values.failover }}{{ $_ := set $settings "ONENTH_FAILOVER" . }}{{ end }}
 {{- range $name, $value := .Values.settings }}
@@ -213,4 +213,16 @@ agent to check that the mode supports the algorithm.
 {{- fail "algorithm source-hash is not supported in iptables mode: set settings.ONENTH_PROXY_MODE to nftables, or algorithm to random or round-robin" }}
 {{- end }}
 {{- toYaml $settings }}
+{{- end }}
+
+{{- /*
+Non-empty if nothing tells the agent how to recognize pods, and the user hasn't opted out with
+clusterCIDR=none. A configuration file counts, whatever it contains.
+*/ -}}
+{{- define "onenth.lacksPodDetection" -}}
+{{- $variables := dict }}
+{{- range include "onenth.env" . | fromYamlArray }}{{ $_ := set $variables .name (or .value .valueFrom) }}{{ end }}
+{{- $mode := $variables.ONENTH_DETECT_LOCAL_MODE | default "ClusterCIDR" | toString }}
+{{- $isChosen := or .Values.clusterCIDR $variables.ONENTH_CLUSTER_CIDR $variables.ONENTH_CONFIG (ne $mode "ClusterCIDR") }}
+{{- if not (or $isChosen .Values.observe) }}true{{ end }}
 {{- end }}

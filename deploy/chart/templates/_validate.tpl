@@ -167,3 +167,18 @@ Fail if observe mode would replace agents that serve some nodes, either now or i
   {{- end }}
 {{- end }}
 {{- end }}
+
+{{- /*
+Fail if a first install doesn't say how to recognize pods. Without a cluster ("helm template",
+Argo CD), every upgrade looks like an install, so the check is skipped. Adopting agents that are
+already running counts as an upgrade too.
+*/ -}}
+{{- define "onenth.validatePodDetection" -}}
+{{- if and .Release.IsInstall (include "onenth.lacksPodDetection" .) }}
+  {{- $namespace := include "onenth.namespace" . }}
+  {{- $hasCluster := lookup "apps/v1" "DaemonSet" $namespace "" }}
+  {{- if and $hasCluster (not (lookup "apps/v1" "DaemonSet" $namespace "onenth")) }}
+    {{- fail "clusterCIDR is not set, so the agent would take pods for external clients, and drop their connections to load balancers with externalTrafficPolicy: Local. Set clusterCIDR to the pod CIDR, or set kubeProxyConfig.configMap or settings.ONENTH_DETECT_LOCAL_MODE. To install without recognizing pods, set clusterCIDR=none" }}
+  {{- end }}
+{{- end }}
+{{- end }}

@@ -7,6 +7,7 @@
 {{- if and .Values.observe .Values.monitoring.enabled }}
 {{- fail "monitoring.enabled can't be combined with observe, because idle pods serve no metrics: set one of them to false" }}
 {{- end }}
+{{- include "onenth.validatePodDetection" . }}
 {{- $variables := dict }}
 {{- range include "onenth.env" . | fromYamlArray }}{{ $_ := set $variables .name (.value | default "") }}{{ end }}
 {{- $healthzPort := get $variables "ONENTH_HEALTHZ_BIND_ADDRESS" | include "onenth.port" | default 10256 }}

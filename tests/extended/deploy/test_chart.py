@@ -166,7 +166,7 @@ def test_each_value_is_rendered_into_the_right_field() -> None:
     assert pod_template(objects)["metadata"]["labels"]["c"] == "d"
     places = [obj["metadata"].get("namespace") for obj in objects if obj["kind"] != "ClusterRole"]
     subjects = [subject["namespace"] for obj in objects for subject in obj.get("subjects", ())]
-    assert set(places) == {"proxies", "default", None}
+    assert set(places) == {"proxies", None}
     assert set(subjects) == {"proxies"}
 
 

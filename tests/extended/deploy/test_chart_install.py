@@ -31,6 +31,7 @@ pytestmark = pytest.mark.root
 GITOPS_PAGE = "docs/install/gitops.md"
 #: Values that collide with keys the chart sets itself, to expose any duplicate YAML keys.
 VALUES = """
+clusterCIDR: 10.244.0.0/16
 monitoring: {enabled: true, labels: {app.kubernetes.io/instance: stack}}
 nodeSelector: {kubernetes.io/os: linux}
 commonLabels: {app.kubernetes.io/component: network}
@@ -167,7 +168,8 @@ def test_an_upgrade_cannot_change_the_tag_of_a_pinned_image(api: RealApiServer) 
     old, new = ("sha256:" + digit * 64 for digit in "12")
     run(
         api,
-        f"helm install pinned {helm.CHART} {helm.IMAGE} -n kube-system --set image.digest={old}",
+        f"helm install pinned {helm.CHART} {helm.IMAGE} -n kube-system --set image.digest={old}"
+        " --set clusterCIDR=none",
     )
     upgrade = f"helm upgrade pinned {helm.CHART} -n kube-system --reset-then-reuse-values"
 
@@ -175,6 +177,53 @@ def test_an_upgrade_cannot_change_the_tag_of_a_pinned_image(api: RealApiServer) 
         run(api, f"{upgrade} --set image.tag=9.0.0")
     run(api, f"{upgrade} --set failover=retry")
     run(api, f"{upgrade} --set image.tag=9.0.0,image.digest={new}")
+
+
+FIRST_INSTALL = f"helm install first {helm.CHART} {helm.IMAGE} -n kube-system --dry-run=server -f -"
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        "",
+        "settings: {ONENTH_CLUSTER_CIDR: ''}",
+        "settings: {ONENTH_DETECT_LOCAL_MODE: ClusterCIDR}",
+    ],
+)
+def test_a_first_install_must_say_how_to_recognize_pods(server: RealApiServer, values: str) -> None:
+    with pytest.raises(NamespaceError, match="clusterCIDR is not set"):
+        run(server, FIRST_INSTALL, values)
+
+
+@pytest.mark.usefixtures("config_map")
+@pytest.mark.parametrize(
+    "values",
+    [
+        "clusterCIDR: 10.244.0.0/16",
+        "clusterCIDR: none",
+        "kubeProxyConfig: {configMap: copy}",
+        "settings: {ONENTH_DETECT_LOCAL_MODE: NodeCIDR}",
+        "extraEnv: [{name: ONENTH_CLUSTER_CIDR, valueFrom: {configMapKeyRef: {name: a, key: b}}}]",
+        "observe: true",
+        "cleanup: true",
+    ],
+)
+def test_a_first_install_accepts_any_explicit_choice(server: RealApiServer, values: str) -> None:
+    assert "clusterCIDR is not set" not in run(server, FIRST_INSTALL, values)
+
+
+def test_an_upgrade_without_a_cluster_cidr_only_gets_a_note(api: RealApiServer) -> None:
+    options = f"{helm.CHART} {helm.IMAGE} -n kube-system"
+    run(api, f"helm install older {options} --set clusterCIDR=none")
+    assert "ONENTH_CLUSTER_CIDR" not in json.dumps(daemonset(api))
+
+    assert "Note: clusterCIDR" in run(api, f"helm upgrade older {options} --reset-values")
+
+
+def test_helm_adopts_running_agents_without_a_cluster_cidr(api: RealApiServer) -> None:
+    run(api, "kubectl apply -f -", helm.manifests(""))
+
+    assert "Note: clusterCIDR" in run(api, f"{FIRST_INSTALL} --take-ownership")
 
 
 @pytest.fixture(name="config_map", scope="module")

@@ -169,3 +169,15 @@ def test_the_notes_warn_only_if_nothing_locates_the_api_server(values: str, *, w
     out = helm.dry_run_install(values)
 
     assert ("WARNING" in out.partition("NOTES:")[2]) is warns
+
+
+@pytest.mark.parametrize("container", ["init", "onenth"])
+def test_values_close_what_kube_proxys_configuration_leaves_open(container: str) -> None:
+    values = """settings:
+      ONENTH_ALLOWED_EXTERNAL_IPS: none
+      ONENTH_IPTABLES_LOCALHOST_NODEPORTS: false
+    """
+    config = load_in(container, kube_proxy_files(), values).config
+
+    assert config.allowed_external_ips == ("none",)
+    assert not config.iptables.localhost_node_ports

@@ -185,3 +185,8 @@ def test_cleanup_runs_with_the_agents_privileges_on_the_same_nodes() -> None:
         assert spec[key] == agents[key]
     assert done["image"] == agent["image"]
     assert done["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+
+
+@pytest.mark.parametrize("directory", ["overlays/kind", "overlays/minikube"])
+def test_an_overlay_lets_the_agent_recognize_pods(directory: str) -> None:
+    assert "10.244.0.0/16" in load_config(environment(directory)).cluster_cidr
