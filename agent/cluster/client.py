@@ -114,7 +114,7 @@ def make_client(
         SourceError: The credentials can't be loaded, or the server or proxy URL is invalid.
     """
     if kubeconfig:
-        load = functools.partial(read_kubeconfig, Path(kubeconfig))
+        load = functools.partial(read_kubeconfig, Path(kubeconfig), api_server, service_account)
     else:
         load = functools.partial(read_service_account, service_account, api_server)
     return Client(load, api_server, tls_server_name)

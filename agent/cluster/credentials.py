@@ -1,6 +1,7 @@
 """Load the API server's URL and credentials from a kubeconfig or the pod's service account.
 
-Kubeconfigs are loaded by the official ``kubernetes`` client, with four changes:
+We don't use the official client's loader, which refreshes OIDC tokens without saving them or
+verifying the provider's certificate. In addition:
 
 - A token file is reread before each request, because the kubelet rotates the token every hour.
 - Exec plugins are run by our ``exec_plugin`` module, which adds a timeout and reports failures.
@@ -11,43 +12,33 @@ Kubeconfigs are loaded by the official ``kubernetes`` client, with four changes:
 
 from __future__ import annotations
 
+import base64
 import contextlib
-import functools
 import os
 import ssl
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import msgspec
-import yaml
 from kubernetes.client import Configuration
-from kubernetes.config.kube_config import KubeConfigLoader
 
 from agent import logs
 from agent.cluster.exec_plugin import run_plugin
-from agent.cluster.manifest_parser import KubernetesLoader
+from agent.cluster.kubeconfig import NOT_A_KUBECONFIG, Fields, Selection, directory_of, read_files
 from agent.cluster.source import SourceError
 from agent.cluster.tls import client_context
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
 
 log = logs.get(component=__name__)
 
 #: Where Kubernetes puts a pod's credentials.
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-_read_once = functools.cache(Path.read_bytes)
 _BEARER = "BearerToken"
 #: client-go skips the exec plugin if the kubeconfig's user has any of these fields.
 _STATIC_CREDENTIALS = frozenset(
     {"token", "tokenFile", "username", "client-certificate", "client-certificate-data"}
 )
-#: The cluster and user fields that provide a certificate or key without naming a file.
-_INLINE_CERTIFICATES = frozenset(
-    {"certificate-authority-data", "client-certificate-data", "client-key-data", "exec"}
-)
+_REFRESH_REMEDY = "Run any kubectl command to refresh the auth-provider's token"
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -57,133 +48,154 @@ class Credentials(msgspec.Struct, frozen=True):
         configuration: The official client's settings, including the server URL, token and proxy.
         tls: Holds the trusted CAs and the client certificate, if any.
         headers: Impersonation headers for every request, as (name, value) pairs. Names can repeat.
+        refresh_remedy: What the user has to do once the token expires, if we can't renew it.
     """
 
     configuration: Configuration
     tls: ssl.SSLContext
     headers: tuple[tuple[str, str], ...] = ()
+    refresh_remedy: str = ""
 
 
-def read_kubeconfig(path: Path) -> Credentials:
+def read_kubeconfig(path: Path, api_server: str, service_account: Path) -> Credentials:
     """Return the credentials for a kubeconfig's current context, running an exec plugin if needed.
+
+    ``api_server``, if set, stands in for a missing server URL. As in client-go, an empty kubeconfig
+    in a pod selects the ``service_account``.
 
     Raises:
         SourceError: The kubeconfig or a file that it refers to is missing or invalid, or the exec
             plugin failed.
     """
-    # If the kubeconfig is a symlink, the paths in it are relative to the link, not to its target.
-    directory = Path(os.path.abspath(path)).parent  # noqa: PTH100  resolve() would follow symlinks
     try:
-        return load_credentials(parse_kubeconfig(path), directory)
+        config = read_files([path])
+        if any(config) or not os.environ.get("KUBERNETES_SERVICE_HOST"):
+            selection = config.select(config.current_context)
+            user = config.contexts.get(config.current_context, {}).get("user")
+            if user and user not in config.users:
+                log.warning("kubeconfig user not found, connecting anonymously", user=user)
+            return load_credentials(selection, directory_of(path), api_server=api_server)
     except OSError as error:
         raise SourceError(f"cannot read kubeconfig {path}: {error}") from error
     except Exception as error:
-        # Field types aren't validated, so a malformed kubeconfig can raise almost anything.
+        # Not all field types are validated, so a malformed kubeconfig can raise almost anything.
         reason = str(error) or repr(error)
+        if reason == NOT_A_KUBECONFIG:
+            reason += "; pass manifests with --manifests"
         raise SourceError(f"kubeconfig {path} is invalid: {reason}") from error
+    return read_service_account(service_account, api_server)
 
 
-def parse_kubeconfig(path: Path) -> Any:
-    """Parse a kubeconfig as JSON or YAML. Like client-go, use only the first YAML document.
+def load_credentials(
+    selection: Selection, directory: Path, *, api_server: str = "", can_prompt: bool = False
+) -> Credentials:
+    """Return the credentials for a kubeconfig's cluster and user.
 
-    JSON is tried first because it may contain tabs that YAML rejects. A regular file is reread on
-    every call, to pick up new credentials. A pipe can be read only once, so its content is cached.
-
-    Returns None for an empty file. Raises OSError or ``yaml.YAMLError`` on failure.
-    """
-    is_regular = path.is_file() and path.parent not in {Path("/dev"), Path("/dev/fd")}
-    data = path.read_bytes() if is_regular else _read_once(path)
-    with contextlib.suppress(msgspec.DecodeError):
-        return msgspec.json.decode(data)
-    return next(yaml.load_all(data, KubernetesLoader), None)
-
-
-def load_credentials(content: Any, directory: Path, *, can_prompt: bool = False) -> Credentials:
-    """Return the credentials for the current context of an already parsed kubeconfig.
-
-    Field types aren't validated, so callers must be prepared for any exception.
+    Not all field types are validated, so callers must be prepared for any exception.
 
     Args:
-        content: The result of ``parse_kubeconfig``. It is modified in place.
-        directory: The base for relative paths in the kubeconfig.
+        selection: The cluster and the user.
+        directory: An exec plugin's working directory.
+        api_server: The URL that the caller will use instead of the cluster's, if any.
         can_prompt: Whether an exec plugin, if one has to be run, may interact with the user.
     """
-    if not isinstance(content, dict) or content.get("kind", "Config") != "Config":
-        raise ValueError("it is not a kubeconfig; pass manifests with --manifests")
-    _drop_empty_fields(content)
+    cluster, user, _ = selection
+    configuration = _new_configuration()
+    configuration.host = _server_url(cluster.get("server") or api_server)
+    configuration.tls_server_name = cluster.get("tls-server-name")
+    configuration.proxy = cluster.get("proxy-url", "")
+    configuration.verify_ssl = not _skips_verification(cluster)
 
-    with _certificate_directory(content) as temporary:
-        loader = KubeConfigLoader(
-            content, config_base_path=str(directory), temp_file_path=temporary
-        )
-        context = loader.current_context["context"]
-        user = _find_entry(content, "user", context.get("user"))
-        plugin = user.pop("exec", None)
-        if plugin is not None and _STATIC_CREDENTIALS.isdisjoint(user):
-            cluster = _find_entry(content, "cluster", context["cluster"])
-            user |= run_plugin(plugin, cluster, directory, can_prompt=can_prompt)
+    if "exec" in user and _STATIC_CREDENTIALS.isdisjoint(user):
+        user = user | run_plugin(user["exec"], cluster, directory, can_prompt=can_prompt)
+    refresh_remedy = _set_authorization(configuration, user)
 
-        configuration = _new_configuration()
-        loader.load_and_set(configuration)
-        tls = _load_certificates(configuration, user, directory)
+    urls = (api_server or configuration.host, configuration.proxy)
+    uses_tls = any(url.lower().startswith("https:") for url in urls)
+    tls = _load_certificates(cluster | user if uses_tls else {}, verify=configuration.verify_ssl)
+    return Credentials(configuration, tls, _impersonation_headers(user), refresh_remedy)
 
-    configuration.host = _server_url(configuration.host)
-    if "tokenFile" in user:
-        _use_token_file(configuration, directory / user["tokenFile"])
-    token = configuration.api_key.get(_BEARER, "")
-    if not (token.isascii() and token.isprintable()):  # it has to be valid in an HTTP header
+
+def _skips_verification(cluster: Fields) -> bool:
+    value = cluster.get("insecure-skip-tls-verify", False)
+    if value in ("y", "Y", "n", "N"):  # booleans in Go's YAML parser, but not in PyYAML
+        return value in ("y", "Y")
+    if not isinstance(value, bool):
+        raise TypeError(f"insecure-skip-tls-verify is {value!r}; use true or false, without quotes")
+    return value
+
+
+def _set_authorization(configuration: Configuration, user: Fields) -> str:
+    """Set the user's Authorization header, if any. Return ``Credentials.refresh_remedy``."""
+    header = remedy = ""
+    if "token" in user:
+        header = f"Bearer {user['token']}"
+    elif "username" in user:
+        pair = f"{user['username']}:{user.get('password', '')}"
+        header = f"Basic {base64.b64encode(pair.encode()).decode()}"
+    elif "auth-provider" in user and "tokenFile" not in user:
+        header, remedy = f"Bearer {_stored_token(user['auth-provider'])}", _REFRESH_REMEDY
+
+    if not (header.isascii() and header.isprintable()):
         raise ValueError("the user's token contains a newline or a special character")
-    return Credentials(configuration, tls, _impersonation_headers(user))
+    if header:
+        configuration.api_key[_BEARER] = header
+    if "tokenFile" in user:
+        _use_token_file(configuration, Path(user["tokenFile"]))
+    return remedy
 
 
-def _drop_empty_fields(content: dict[str, Any]) -> None:
-    """Remove the empty fields of every cluster and user, which client-go treats as absent."""
-    for kind in ("cluster", "user"):
-        for entry in content.get(f"{kind}s") or ():
-            fields = (entry.get(kind) or {}).items()
-            entry[kind] = {name: value for name, value in fields if value not in ("", None)}
+def _stored_token(provider: Fields) -> str:
+    """Return the token that kubectl last saved for an ``auth-provider``.
 
-
-def _certificate_directory(content: dict[str, Any]) -> AbstractContextManager[str | None]:
-    """Create a temporary directory if KubeConfigLoader may have to write out a certificate.
-
-    It does that for certificates that are embedded in the kubeconfig or come from an exec plugin.
-    Other kubeconfigs get no directory, so that they work on a read-only filesystem.
+    A refresh token is often valid only once, so using it here would log kubectl out.
     """
-    for kind in ("cluster", "user"):
-        for entry in content.get(f"{kind}s") or ():
-            if not _INLINE_CERTIFICATES.isdisjoint(entry[kind]):
-                return tempfile.TemporaryDirectory()
-    return contextlib.nullcontext()
-
-
-def _load_certificates(
-    configuration: Configuration, user: dict[str, Any], directory: Path
-) -> ssl.SSLContext:
-    """Move the certificates that ``configuration`` refers to into a new SSL context."""
-    key = user.get("client-key") or user.get("client-certificate")
-    tls = client_context(
-        configuration.ssl_ca_cert,
-        configuration.cert_file,
-        configuration.key_file,
-        key_name=str(directory / key) if key else "client-key-data",
-        verify=configuration.verify_ssl,
+    name = provider.get("name")
+    field = "id-token" if name == "oidc" else "access-token"
+    if token := provider.get("config", {}).get(field):
+        return str(token)
+    raise ValueError(
+        f"the auth-provider {name!r} has no {field}. {_REFRESH_REMEDY}, or use an exec plugin"
     )
 
-    # Clear the paths, which may point into the temporary directory. Also remove KubeConfigLoader's
-    # refresh hook, which would restore them and overwrite ``configuration.host``.
-    configuration.ssl_ca_cert = configuration.cert_file = configuration.key_file = None
-    configuration.refresh_api_key_hook = None
-    return tls
+
+def _load_certificates(fields: Fields, *, verify: bool) -> ssl.SSLContext:
+    """Load the certificates in a cluster's and a user's fields. Embedded ones take precedence."""
+    with contextlib.ExitStack() as temporary_files:
+
+        def as_file(name: str) -> str | None:
+            if f"{name}-data" not in fields:
+                return fields.get(name)
+            try:
+                data = base64.b64decode(fields[f"{name}-data"])
+            except ValueError as error:
+                raise ValueError(f"{name}-data is not valid base64") from error
+            path = Path(
+                temporary_files.enter_context(tempfile.TemporaryDirectory()), f"{name}-data"
+            )
+            path.write_bytes(data)
+            return str(path)
+
+        ca = as_file("certificate-authority")
+        certificate = as_file("client-certificate")
+        key = as_file("client-key") if certificate else None
+        for file in filter(None, (certificate, key)):
+            Path(file).stat()  # OpenSSL's error wouldn't name a missing file
+        key_name = fields.get("client-key") or fields.get("client-certificate", "client-key-data")
+        return client_context(ca, certificate, key, key_name=key_name, verify=verify)
 
 
 def _server_url(server: str) -> str:
     if not server:
-        raise ValueError("the cluster has no server")
-    return server if "://" in server else f"https://{server}"  # client-go also accepts host:port
+        raise ValueError(
+            "it selects no server; check current-context, and that the context's cluster exists"
+        )
+    scheme, separator, rest = server.partition("://")
+    # client-go also accepts host:port.
+    return f"{scheme.lower()}://{rest}" if separator else f"https://{server}"
 
 
-def _impersonation_headers(user: dict[str, Any]) -> tuple[tuple[str, str], ...]:
+def _impersonation_headers(user: Fields) -> tuple[tuple[str, str], ...]:
     """Return the headers for a kubeconfig user's ``as`` and ``as-*`` fields.
 
     https://kubernetes.io/docs/reference/access-authn-authz/authentication/#user-impersonation
@@ -200,20 +212,6 @@ def _impersonation_headers(user: dict[str, Any]) -> tuple[tuple[str, str], ...]:
         for name, values in fields.items()
         for value in filter(None, values)
     )
-
-
-def _find_entry(content: dict[str, Any], kind: str, name: str | None) -> dict[str, Any]:
-    """Return the fields of the kubeconfig's user or cluster called ``name``.
-
-    Returns {} if ``name`` is empty or None, as it is when a context has no user.
-    """
-    if not name:
-        return {}
-    for entry in content.get(f"{kind}s") or ():
-        if entry["name"] == name:
-            fields: dict[str, Any] = entry[kind]
-            return fields
-    raise ValueError(f"there is no {kind} {name!r}")
 
 
 def read_service_account(directory: Path, api_server: str) -> Credentials:
@@ -256,7 +254,10 @@ def _new_configuration() -> Configuration:
 
 
 def _use_token_file(configuration: Configuration, path: Path) -> None:
-    """Read the bearer token from ``path``, both now and before every request."""
+    """Read the bearer token from ``path``, both now and before every request.
+
+    If that fails, a token that is already set stays in use.
+    """
 
     def refresh(configuration: Configuration) -> None:
         try:
@@ -264,7 +265,8 @@ def _use_token_file(configuration: Configuration, path: Path) -> None:
         except SourceError as error:
             log.warning("cannot read token, using the previous one", error=str(error))
 
-    configuration.api_key[_BEARER] = f"Bearer {_read_token(path)}"
+    if _BEARER not in configuration.api_key:
+        configuration.api_key[_BEARER] = f"Bearer {_read_token(path)}"
     configuration.refresh_api_key_hook = refresh  # type: ignore[assignment]  # declared as None
 
 

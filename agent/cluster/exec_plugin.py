@@ -71,11 +71,13 @@ def _environment(
 ) -> dict[str, str]:
     spec: dict[str, Any] = {"interactive": is_interactive}
     if plugin.get("provideClusterInfo"):
-        extensions = {item["name"]: item["extension"] for item in cluster.get("extensions") or ()}
+        extensions = {
+            item.get("name"): item.get("extension") for item in cluster.get("extensions", ())
+        }
         config = extensions.get("client.authentication.k8s.io/exec")
         spec["cluster"] = cluster | {"config": config}
     request = {"apiVersion": plugin.get("apiVersion"), "kind": "ExecCredential", "spec": spec}
-    variables = {item["name"]: item["value"] for item in plugin.get("env") or ()}
+    variables = {item["name"]: item.get("value", "") for item in plugin.get("env") or ()}
     return os.environ | variables | {"KUBERNETES_EXEC_INFO": json.dumps(request)}
 
 

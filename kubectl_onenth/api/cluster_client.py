@@ -221,4 +221,6 @@ class ClusterClient(Client):
         remedy = "Check that 'kubectl get nodes' works with the same options."
         if isinstance(error, StatusError):
             remedy = _REMEDIES.get(error.status, "")
+            if remedy == LOGIN_REMEDY and (refresh := self._api.credentials.refresh_remedy):
+                remedy = f"{refresh}, and try again."
         return f"{truncate(str(error))}. {remedy}"

@@ -196,22 +196,21 @@ _CLUSTER = "clusters: [{name: c, cluster: {server: 'http://h'}}]\n"
 #: Each case is the file's content (None for no file) and a string expected in the error.
 _BAD_KUBECONFIGS = {
     "missing": (None, "No such file"),
-    "empty": ("", "not a kubeconfig"),
+    "empty": ("", "selects no server"),
     "syntax": ("a: ]", "line 1"),
-    "no text": ("a: \x01", "unacceptable character"),
+    "no text": ("a: \x01", "invalid YAML"),
     "manifests": (f"{_SERVICE}---\n{_SERVICE}", "pass manifests with --manifests"),
     "manifest": (_SERVICE, "not a kubeconfig; pass manifests with --manifests"),
     "text": ("just text", "not a kubeconfig"),
     "no context": ("{}", "current-context"),
     "unknown context": (
         "{current-context: nope, clusters: [{}], contexts: [{name: a}, {name: b}]}",
-        "name nope in kube-config/contexts",
+        "no context 'nope'",
     ),
     "unknown cluster": (
         _CONTEXT + "clusters: [{name: d}]" + _USERS,
-        "name c in kube-config/clusters",
+        "the context's cluster exists",
     ),
-    "unknown user": (_CONTEXT + _CLUSTER, "there is no user 'u'"),
     "no list": ("{current-context: x, contexts: 7}", "is invalid"),
     "no server": (_CONTEXT + "clusters: [{name: c, cluster: {}}]" + _USERS, "no server"),
     "token of two lines": (
