@@ -18,6 +18,7 @@ from agent.cli.common import (
     print_result,
 )
 from agent.config.loader import settings_options
+from agent.kernel.agent_socket import ask_status
 from agent.kernel.local_http import LocalHttpError, fetch, local_url
 from agent.serve.agent_status import (
     UNANSWERED_ADVICE,
@@ -27,6 +28,7 @@ from agent.serve.agent_status import (
     OtherNodes,
     Status,
     family_remedy,
+    status_address,
 )
 from agent.text import abbreviate_list, pluralize, wrap_paragraph
 
@@ -64,6 +66,26 @@ def agent_url(address: str, setting: str) -> str:
         raise LocalHttpError(
             f"{error}, so the server may not be the agent; identify the process with ss -ltnp, or"
             " use --url to query it anyway"
+        ) from error
+
+
+def _fetch_status(url: str, metrics_address: str, timeout: float) -> tuple[int, bytes]:
+    """Get the status from ``url`` or, if that is empty, from the agent on this node."""
+    if url:
+        return fetch(url, "/statusz", timeout)
+    if metrics_address:
+        url = agent_url(status_address(metrics_address), "metricsBindAddress")
+        return fetch(url, "/statusz", timeout)
+    try:
+        return http.HTTPStatus.OK, ask_status(timeout)
+    except PermissionError as error:
+        raise LocalHttpError(
+            "metricsBindAddress is empty, so reading the status takes CAP_NET_ADMIN; run as root"
+        ) from error
+    except OSError as error:
+        raise LocalHttpError(
+            "metricsBindAddress is empty, and no agent with that setting responds; check that it"
+            " is running, or use --url"
         ) from error
 
 
@@ -244,8 +266,7 @@ def status(
             click.echo(body.decode(errors="replace").rstrip())
             sys.exit(0 if code == http.HTTPStatus.OK else EXIT_RUNTIME_ERROR)
 
-        url = url or agent_url(config.metrics_bind_address, "metricsBindAddress")
-        code, body = fetch(url, "/statusz", timeout)
+        code, body = _fetch_status(url, config.metrics_bind_address, timeout)
         lines = as_text(decode(code, body))
     except LocalHttpError as error:
         raise Failure(str(error), EXIT_RUNTIME_ERROR if probe else EXIT_CANNOT_INSPECT) from error

@@ -7,12 +7,15 @@ container, needs no volume, and disappears even if the agent crashes.
 Unlike with an abstract Unix socket, the kernel requires CAP_NET_ADMIN both to join the group and to
 send a datagram to another process's socket (netlink(7)). A process that can't change the node's
 rules can therefore neither send requests nor pose as the agent, even if it runs as user 0.
+
+An agent without a metrics server offers its status in the same way, on a second socket.
 """
 
 from __future__ import annotations
 
 import contextlib
 import socket
+import threading
 import time
 import zlib
 from typing import TYPE_CHECKING
@@ -21,12 +24,13 @@ from agent import logs
 from agent.kernel.listeners import list_listeners, socket_rows
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
 _NETLINK_NETFILTER = 12
 #: Bitmask for multicast group 32, the highest that /proc shows. The kernel uses groups 1 to 9
 #: (linux/nfnetlink.h).
 _GROUP_MASK = 1 << 31
+_STATUS_GROUP_MASK = 1 << 30
 #: kube-proxy's default metrics and health check ports.
 _KUBE_PROXY_PORTS = (10249, 10256)
 _REQUEST = b"audit"
@@ -52,6 +56,24 @@ def announce() -> Iterator[socket.socket | None]:
         yield member
 
 
+def serve_status(status: Callable[[], bytes]) -> None:
+    """Answer ``ask_status`` on a background thread, for as long as the process runs."""
+
+    def answer(server: socket.socket) -> None:
+        while True:
+            with contextlib.suppress(OSError):  # ENOBUFS, if requests were dropped
+                _, (port, _) = server.recvfrom(len(_REQUEST))
+                send_reply(server, [port], status())
+
+    try:
+        server = _open_socket()
+        server.bind((0, _STATUS_GROUP_MASK))
+    except OSError as error:
+        logs.get().warning("cannot offer the status without a metrics server", error=str(error))
+        return
+    threading.Thread(target=answer, args=[server], name="status", daemon=True).start()
+
+
 def take_requests(member: socket.socket) -> set[int]:
     """Return the netlink port IDs of the clients that have sent a request since the last call."""
     clients = set()
@@ -67,22 +89,31 @@ def send_reply(member: socket.socket, clients: Iterable[int], reply: bytes) -> N
     datagram = zlib.compress(reply)
     for port in clients:
         try:
-            member.sendto(datagram, (port, 0))
+            member.sendto(datagram, socket.MSG_DONTWAIT, (port, 0))
         except OSError as error:
-            logs.get().info("cannot send the audit's result", error=str(error))
+            logs.get().info("cannot reply to a local client", error=str(error))
 
 
 def ask_agent(timeout: float) -> bytes:
-    """Send a request to the agent, and wait up to ``timeout`` seconds for its reply.
+    """Ask the agent for an audit, and wait up to ``timeout`` seconds for its reply.
 
     Raises:
         ConnectionRefusedError: No agent is running, or it exited before replying.
         PermissionError: This process doesn't have CAP_NET_ADMIN.
         TimeoutError: The agent didn't reply in time.
     """
+    return _ask(_GROUP_MASK, timeout)
+
+
+def ask_status(timeout: float) -> bytes:
+    """Like ``ask_agent``, but get the status of an agent that has no metrics server."""
+    return _ask(_STATUS_GROUP_MASK, timeout)
+
+
+def _ask(group_mask: int, timeout: float) -> bytes:
     deadline = time.monotonic() + timeout
     # /proc can skip a socket if another one is closed during the read, so a miss isn't proof.
-    agent = min(_agent_ports() or _agent_ports(), default=None)
+    agent = min(_agent_ports(group_mask) or _agent_ports(group_mask), default=None)
     if agent is None:
         raise ConnectionRefusedError
     with _open_socket() as client:
@@ -92,21 +123,21 @@ def ask_agent(timeout: float) -> bytes:
         while time.monotonic() < deadline:
             with contextlib.suppress(TimeoutError):
                 return zlib.decompress(client.recv(_MAX_REPLY_BYTES))
-            if agent not in _agent_ports():
+            if agent not in _agent_ports(group_mask):
                 client.send(_REQUEST)  # fails if the agent is really gone
     raise TimeoutError
 
 
 def agent_is_running() -> bool:
     """Return whether any process in this network namespace is inside an ``announce`` block."""
-    return bool(_agent_ports())
+    return bool(_agent_ports(_GROUP_MASK))
 
 
-def _agent_ports() -> set[int]:
+def _agent_ports(group_mask: int) -> set[int]:
     return {
         int(port)
         for _, protocol, port, groups, *_ in socket_rows("netlink")
-        if int(protocol) == _NETLINK_NETFILTER and int(groups, 16) == _GROUP_MASK
+        if int(protocol) == _NETLINK_NETFILTER and int(groups, 16) == group_mask
     }
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import datetime as dt
 import enum
 import heapq
+import ipaddress
 from collections import Counter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
 from agent import logs
+from agent.state.addresses import split_endpoint
 from agent.state.model import DetectLocal, Family, NodeConfig
 from agent.text import pluralize
 
@@ -359,6 +361,16 @@ def _failover_problem(families: Sequence[FamilyStatus]) -> str:
     if any(family.failover_full_sets for family in families):
         return "Services work, but some connections get no failover because its sets are full"
     return ""
+
+
+def status_address(metrics_address: str) -> str:
+    """Return the ``ip:port`` at which loopback clients find the status page.
+
+    That is the metrics address itself, unless the metrics server doesn't listen on loopback.
+    """
+    host, port = split_endpoint(metrics_address)
+    ip = ipaddress.ip_address(host)
+    return metrics_address if ip.is_loopback or ip.is_unspecified else f"127.0.0.1:{port}"
 
 
 def rfc3339(timestamp: float, precision: str = "seconds") -> str:

@@ -1,8 +1,11 @@
 """HTTP handlers for the status page, ``/statusz``, and the data that it displays.
 
+The status names the Services of all namespaces, so it is served only to loopback clients such as
+kubectl port-forward. Having one of the node's other addresses isn't enough, because a pod's
+connection can be masqueraded or proxied to get one.
+
 The page shows connection counts from ``onenth top``, which runs on demand in a low-priority child
-process so that it doesn't delay rule updates. Its output lists every Service and endpoint, so it is
-served only to loopback clients such as kubectl port-forward.
+process so that it doesn't delay rule updates.
 """
 
 from __future__ import annotations
@@ -47,9 +50,21 @@ _ALLOWED_HOST = re.compile(r"(localhost|[0-9.]+|\[[0-9a-f:.]+\])?(:[0-9]+)?", re
 def status_routes(status: Callable[[], Status]) -> dict[str, Handler]:
     """Map each URL path to its handler. ``status`` returns the agent's current status."""
     return {
-        "/statusz": _page_handler(status),
-        "/statusz/connections": _TopRunner().connections,
+        "/statusz": _loopback_only(_page_handler(status)),
+        "/statusz/connections": _loopback_only(_TopRunner().connections),
     }
+
+
+def _loopback_only(handler: Handler) -> Handler:
+    async def handle(request: web.Request) -> web.StreamResponse:
+        client = (request.remote or "").removeprefix("::ffff:")
+        if not client or not ipaddress.ip_address(client).is_loopback:
+            return text(403, "only available from localhost; use 127.0.0.1 or kubectl port-forward")
+        if not _ALLOWED_HOST.fullmatch(header(request, hdrs.HOST)):
+            return text(403, "Host header not allowed; use http://127.0.0.1 or http://localhost")
+        return await handler(request)
+
+    return handle
 
 
 def _page_handler(status: Callable[[], Status]) -> Handler:
@@ -85,12 +100,6 @@ class _TopRunner:
 
     async def connections(self, request: web.Request) -> web.Response:
         """Respond with the JSON output of ``onenth top``, which is briefly cached."""
-        client = (request.remote or "").removeprefix("::ffff:")
-        if not client or not ipaddress.ip_address(client).is_loopback:
-            return text(403, "only available from localhost; use kubectl port-forward")
-        if not _ALLOWED_HOST.fullmatch(header(request, hdrs.HOST)):
-            return text(403, "Host header not allowed; use http://127.0.0.1 or http://localhost")
-
         async with self._lock:
             started = time.monotonic()
             if started >= self._expires_at:

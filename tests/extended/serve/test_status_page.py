@@ -45,7 +45,9 @@ def test_the_page_loads_no_external_resources() -> None:
 
     The script may send requests to the agent, but nowhere else.
     """
-    response = get_response("/statusz", "192.0.2.1", accept="text/html,application/xhtml+xml")
+    response = get_response(
+        "/statusz", "127.0.0.1", host="localhost", accept="text/html,application/xhtml+xml"
+    )
     page = response.text
 
     digest = r"'sha256-[\w+/]{43}='"
@@ -58,19 +60,21 @@ def test_the_page_loads_no_external_resources() -> None:
     assert not re.search(r"(src|href)=|url\(|@import|innerHTML", page)
 
 
-def test_remote_clients_cannot_read_rules() -> None:
-    """This path runs a command that reveals all Services and uses the node's CPU."""
-    assert get_response("/statusz/connections", "192.0.2.1").status == 403
+@pytest.mark.parametrize("path", ["/statusz", "/statusz/connections"])
+@pytest.mark.parametrize("client", ["192.0.2.1", "::ffff:192.0.2.1", "2001:db8::1"])
+def test_remote_clients_cannot_read_the_status(path: str, client: str) -> None:
+    assert get_response(path, client, host="localhost").status == 403
 
 
-def test_a_website_cannot_read_rules() -> None:
+@pytest.mark.parametrize("path", ["/statusz", "/statusz/connections"])
+def test_a_website_cannot_read_the_status(path: str) -> None:
     """The Host header check prevents DNS rebinding.
 
     A malicious site could point its domain at 127.0.0.1 and reach the agent through the browser of
     someone who is running ``kubectl port-forward``.
     """
     for host in ("example.com:10249", "localhost.example.com", "127.0.0.1.example.com:10249"):
-        assert get_response("/statusz/connections", "127.0.0.1", host=host).status == 403
+        assert get_response(path, "127.0.0.1", host=host).status == 403
 
 
 def top_row(number: int, name: str = "", shares: tuple[int, ...] = (50, 50)) -> dict[str, Any]:

@@ -168,7 +168,7 @@ DIFFERENCES = {
     "configz": (METRICS, request("GET /configz"), 200, 404),
     "slis": (METRICS, request("GET /metrics/slis"), 200, 404),
     "readyz": (HEALTH, request("GET /readyz"), 404, 200),
-    "statusz": (METRICS, request("GET /statusz"), 404, 200),
+    "statusz": (METRICS, "GET /statusz HTTP/1.0\r\n\r\n", 404, 200),
     "unclean path": (HEALTH, request("GET //healthz"), 301, 404),
     "made-up method": (HEALTH, request("CHECK /healthz"), 200, 400),
     "bare LF": (HEALTH, "GET /healthz HTTP/1.0\n\n", 200, 400),
