@@ -46,7 +46,9 @@ _NOT_CHECKED = "Not checked: DNS, the MTU, rules inside pods, and responses to r
 
 
 def as_text(explanation: Explanation) -> Iterator[str]:
-    """Yield the text output. Everything but the rules is wrapped to 80 columns."""
+    """Yield the text output. Everything but the rules and ignored IPs is wrapped to 80 columns."""
+    if explanation.ignored:
+        yield from (*explanation.ignored, "")
     for port in explanation.ports:
         yield f"{port.destinations[0].service} ({port.family.value}, {explanation.where})"
         yield from (f"  {line}" for line in port.listing)
@@ -191,7 +193,10 @@ def explain(
     except TargetError as error:
         raise Failure(str(error), EXIT_USAGE) from error
     except NoRulesError as error:
-        lines = wrap_paragraph(str(error), len("Error: "), 2)
+        lines = [
+            *error.ignored,
+            *wrap_paragraph(str(error), 2 if error.ignored else len("Error: "), 2),
+        ]
         raise Failure("\n".join(lines).lstrip(), EXIT_FINDINGS) from error
 
     result = {"ok": not explanation.has_fault, **msgspec.to_builtins(explanation)}

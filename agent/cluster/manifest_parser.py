@@ -8,9 +8,19 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 import yaml
+from msgspec import inspect
 
 from agent.cluster.deep_json import decode_json
-from agent.cluster.objects import InvalidObjectError, Key, Kind, Object, decode, identify, key_of
+from agent.cluster.objects import (
+    KIND_TYPES,
+    InvalidObjectError,
+    Key,
+    Kind,
+    Object,
+    decode,
+    identify,
+    key_of,
+)
 from agent.cluster.source import SourceError
 
 if TYPE_CHECKING:
@@ -22,6 +32,7 @@ _API_VERSIONS = {
     "Node": "v1",
     "ServiceCIDR": "networking.k8s.io/v1",
 }
+_SCHEMAS = {kind: inspect.type_info(cls) for kind, cls in KIND_TYPES.items()}
 
 
 class ManifestError(SourceError):
@@ -136,7 +147,7 @@ def _decode_object(path: str, kind: Kind, document: dict[str, Any]) -> ManifestO
         namespace = metadata.get("namespace") or "default"
         metadata["namespace"] = "" if kind in {Kind.NODE, Kind.SERVICE_CIDR} else namespace
     try:
-        obj = decode(kind, document)
+        obj = _decode_with_nulls(kind, document)
     except InvalidObjectError as error:
         return ManifestObject(
             path=path,
@@ -147,3 +158,34 @@ def _decode_object(path: str, kind: Kind, document: dict[str, Any]) -> ManifestO
             is_valid=False,
         )
     return ManifestObject(path=path, kind=kind.value, key=key_of(obj), object=obj)
+
+
+def _decode_with_nulls(kind: Kind, document: dict[str, Any]) -> Object:
+    try:
+        return decode(kind, document)
+    except InvalidObjectError:  # looking for nulls takes longer than decoding, and few have any
+        return decode(kind, _without_nulls(document, _SCHEMAS[kind]))
+
+
+def _without_nulls(value: Any, schema: inspect.Type) -> Any:
+    """Read nulls as the API server does: a null field is unset, and a null item or label is empty.
+
+    A template produces them, as in ``annotations: {owner: }``. Unknown fields are dropped unread.
+    """
+    match schema, value:
+        case inspect.UnionType(types), _:
+            present = next(each for each in types if not isinstance(each, inspect.NoneType))
+            return _without_nulls(value, present)
+        case inspect.StructType(fields=fields), dict():
+            return {
+                field.encode_name: _without_nulls(value[field.encode_name], field.type)
+                for field in fields
+                if value.get(field.encode_name) is not None
+            }
+        case inspect.ListType(item_type), list():
+            return [_without_nulls(item, item_type) for item in value]
+        case inspect.DictType(value_type=value_type), dict():
+            return {key: _without_nulls(item, value_type) for key, item in value.items()}
+        case inspect.StrType() | inspect.StructType(), None:
+            return "" if isinstance(schema, inspect.StrType) else {}
+    return value

@@ -45,7 +45,10 @@ SERVICE_SELECTOR = f"!{LABEL_PROXY_NAME}"
 SLICE_SELECTOR = f"!{LABEL_PROXY_NAME},!{LABEL_HEADLESS}"
 
 
-#: A port number, where 0 means unset.
+#: The API's integers. ``agent.state`` checks their ranges, so that a bad number only costs its own
+#: entry: the API server stores any value as an EndpointSlice's port.
+Int32 = Annotated[int, msgspec.Meta(ge=-(2**31), lt=2**31)]
+#: A valid port number, where 0 means unset.
 Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 
 
@@ -89,14 +92,14 @@ class Meta(Struct, frozen=True):
 
 
 class ServicePortSpec(Struct, frozen=True):
-    port: Port = 0
+    port: Int32 = 0
     name: str | None = None
     protocol: str | None = None
-    node_port: Port | None = None
+    node_port: Int32 | None = None
 
 
 class ClientIPConfig(Struct, frozen=True):
-    timeout_seconds: Annotated[int, msgspec.Meta(ge=1, le=86400)] | None = None
+    timeout_seconds: Int32 | None = None
 
 
 class AffinityConfig(Struct, frozen=True):
@@ -112,7 +115,7 @@ class ServiceSpec(Struct, frozen=True):
     load_balancer_source_ranges: list[str] | None = None
     external_traffic_policy: str | None = None
     internal_traffic_policy: str | None = None
-    health_check_node_port: Port | None = None
+    health_check_node_port: Int32 | None = None
     session_affinity: str | None = None
     session_affinity_config: AffinityConfig | None = None
 
@@ -169,7 +172,7 @@ class SlicePort(Struct, frozen=True):
 
     name: str | None = None
     protocol: str | None = None
-    port: Port | None = None
+    port: Int32 | None = None
 
 
 class EndpointSlice(Struct, frozen=True):

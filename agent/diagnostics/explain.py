@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from agent.diagnostics.ignored_addresses import IgnoredAddresses
 from agent.diagnostics.inspection import add_rules, inspect_node
 from agent.diagnostics.node_matrix import NodeMatrix, Traffic, destination_of, local_pods
 from agent.diagnostics.node_report import NodeReport, NodeRequest, repeated_findings
@@ -28,7 +29,7 @@ from agent.state.model import Family
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from agent.config.settings import Config
     from agent.diagnostics.target import ExplainTarget
@@ -37,7 +38,15 @@ if TYPE_CHECKING:
 
 
 class NoRulesError(Exception):
-    """The node's rules have nothing for the target."""
+    """The node's rules have nothing for the target.
+
+    Attributes:
+        ignored: As in ``Explanation``.
+    """
+
+    def __init__(self, message: str, ignored: Sequence[str] = ()) -> None:
+        super().__init__(message)
+        self.ignored = ignored
 
 
 class PortRules(msgspec.Struct, frozen=True):
@@ -55,6 +64,7 @@ class Explanation(msgspec.Struct, frozen=True):
         where: The proxy mode and backend, such as ``iptables-nft``, or why no rules were read.
         ejected: The endpoint IPs that failover avoids, because their node is unreachable.
         traffic: None without ``--connect``.
+        ignored: A message for each of the target's addresses that the agent gives no rules.
     """
 
     where: str
@@ -62,12 +72,13 @@ class Explanation(msgspec.Struct, frozen=True):
     ejected: list[str]
     findings: tuple[Finding, ...]
     traffic: Traffic | None
+    ignored: list[str] = []
 
     @property
     def has_fault(self) -> bool:
         """Whether some connections certainly fail."""
         rules = (rule for port in self.ports for rule in port.destinations)
-        if not all(rule.endpoints or rule.local_endpoints for rule in rules):
+        if self.ignored or not all(rule.endpoints or rule.local_endpoints for rule in rules):
             return True
         if any(not finding.example_route for finding in self.findings):
             return True
@@ -96,12 +107,17 @@ def explain_target(
     if not isinstance(reader, Absence):
         ports = [port for family in families for port in _find_ports(target, family, reader)]
     destinations = _destinations(target, ports, source)
+    addresses_ignored = IgnoredAddresses(config)
+    ignored = []
+    uses_cluster_ip = target.service and source and source.origin is not Origin.OUTSIDE
+    if not (isinstance(reader, Absence) or uses_cluster_ip):
+        ignored = list(_ignored_messages(target, families, ports, addresses_ignored))
     if not destinations and connect and target.port and families:
         kind = DestinationKind.DIRECT if target.address else DestinationKind.NODE_PORT
         address = target.address, target.port, target.protocol or "tcp"
         destinations = [Destination(kind, families[0], *address)]
     if not destinations:
-        raise _no_rules(target, reader)
+        raise _no_rules(target, reader, ignored, addresses_ignored)
 
     request = NodeRequest(destinations=tuple(destinations), clients=(source,) if source else ())
     findings = add_rules(NodeReport(), request, config, reader).findings
@@ -122,7 +138,7 @@ def explain_target(
     addresses = unique((port.family, rule.address) for port in ports for rule in port.destinations)
     ejected = [ip for family, address in addresses for ip in by_address[family].get(address, ())]
     where = reader.value if isinstance(reader, Absence) else reader.where
-    return Explanation(where, ports, ejected, findings, traffic)
+    return Explanation(where, ports, ejected, findings, traffic, ignored)
 
 
 def _source(client: str) -> Source:
@@ -171,7 +187,39 @@ def _destinations(
     return sorted(destinations, key=lambda destination: destination.is_external)
 
 
-def _no_rules(target: ExplainTarget, reader: RuleReader | Absence) -> Exception:
+def _ignored_messages(
+    target: ExplainTarget,
+    families: Sequence[Family],
+    ports: Iterable[PortRules],
+    addresses: IgnoredAddresses,
+) -> Iterator[str]:
+    """Describe those of the target's addresses that the agent's status lists as ignored."""
+    rules = [rule for port in ports for rule in port.destinations]
+    if not target.service and (not target.address or (rules and target.port)):
+        return
+    served = {
+        rule.address for rule in rules
+    }  # an ignored external IP may be a load balancer IP too
+    numbers = {rule.port for rule in rules}
+    for service, listed in (addresses.reported or {}).items():
+        for each in listed:
+            is_wanted = each.covers(target.address, target.port, target.protocol)
+            if target.service:
+                is_wanted = service == target.service and each.port in {0, *numbers}
+            if (
+                is_wanted
+                and Family.of(each.ip) in families
+                and (each.port or each.ip not in served)
+            ):
+                yield str(each) if target.service else f"{each} (Service {service})"
+
+
+def _no_rules(
+    target: ExplainTarget,
+    reader: RuleReader | Absence,
+    ignored: Sequence[str],
+    addresses: IgnoredAddresses,
+) -> Exception:
     if reader is Absence.KUBE_PROXY:
         return InspectionError(
             f"{reader}, and its rules are not read. Pass IP:PORT and --connect to probe them, or"
@@ -181,4 +229,7 @@ def _no_rules(target: ExplainTarget, reader: RuleReader | Absence) -> Exception:
         return NoRulesError(f"no rules found for {target.text}: {reader}")
 
     hint = "'kubectl onenth explain' checks whether it should have any"
-    return NoRulesError(f"no rules found for {target.text}. {hint}.")
+    if target.address and not ignored:
+        for each in addresses.by_configuration(target.address):
+            hint += f". As a Service's {each.what}, it would be ignored: {each.reason}"
+    return NoRulesError(f"no rules found for {target.text}. {hint}.", ignored)

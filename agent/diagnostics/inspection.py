@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from agent.diagnostics.ignored_addresses import IgnoredAddresses
 from agent.diagnostics.node_report import NodeReport
 from agent.diagnostics.probe.connect import connect
 from agent.diagnostics.probe.model import (
@@ -62,7 +63,21 @@ def inspect_node(request: NodeRequest, config: Config, runner: Runner) -> NodeRe
     report = send_traffic(request, config, runner)
     if not request.destinations:
         return report
-    return add_rules(report, request, config, detect_reader(config, runner))
+    report = add_rules(report, request, config, detect_reader(config, runner))
+    return report if report.absence else _add_ignored(report, request, config)
+
+
+def _add_ignored(report: NodeReport, request: NodeRequest, config: Config) -> NodeReport:
+    """Add the reasons why requested external addresses have no rules. None names a Service."""
+    programmed = {
+        (family, rule.address, rule.port, rule.protocol)
+        for family, rules in report.rules.items()
+        for rule in rules
+    }
+    external = (each for each in request.destinations if each.kind is DestinationKind.EXTERNAL_IP)
+    missing = [each for each in external if each.key not in programmed]
+    ignored = itertools.chain.from_iterable(map(IgnoredAddresses(config).at, missing))
+    return replace(report, ignored=tuple(dict.fromkeys(ignored)))
 
 
 def send_traffic(request: NodeRequest, config: Config, runner: Runner) -> NodeReport:

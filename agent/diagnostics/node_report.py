@@ -14,6 +14,7 @@ from agent.diagnostics.probe.model import Batch, Connection, ProbeReport, Source
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.target import ConnectTarget, Destination
 from agent.node.findings import Finding
+from agent.state.external_addresses import IgnoredAddress
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True):
         rules: The requested destinations that the rules have, by IP family.
         ejected: Maps cluster IPs to the endpoint IPs that failover avoids, because their node is
             unreachable.
+        ignored: Why the agent ignores those requested external addresses that have no rules.
         findings: The routes and sysctls that would break connections to those destinations.
         answers: The results of the DNS queries.
         has_cilium: Whether Cilium runs here. It selects endpoints for pods before the rules can.
@@ -62,6 +64,7 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True):
     absence: Absence | None = None
     rules: dict[Family, list[ProgrammedDestination]] = {}
     ejected: dict[str, list[str]] = {}
+    ignored: tuple[IgnoredAddress, ...] = ()
     findings: tuple[Finding, ...] = ()
     probes: ProbeReport = ProbeReport()
     connections: tuple[Connection, ...] = ()

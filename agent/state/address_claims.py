@@ -20,12 +20,14 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from agent.state.model import Family
+from agent.state.services import ADDRESS_CONFLICT, make_problems
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
     from agent.cluster.objects import Key
     from agent.state.model import ServicePort
+    from agent.state.services import Problem
 
 #: Maximum number of competing Services to recheck when a target gets a new winner, strongest claims
 #: first. Skipping the rest is safe because they lose either way, although their "belongs to Service
@@ -65,7 +67,26 @@ class Claim(NamedTuple):
     service: Key
 
 
+class Conflict(NamedTuple):
+    """A target that a Service claimed, and the other Service that won it."""
+
+    target: ClaimedAddress
+    winner: Key
+
+    def __str__(self) -> str:
+        return f"{self.target} belongs to Service {self.winner}"
+
+
 Claims = dict[ClaimedAddress, Claim]
+
+
+def conflict_problems(key: Key, conflicts: Collection[Conflict]) -> tuple[Problem, ...]:
+    """Describe a Service's conflicts. Only the node learns of winners in other namespaces."""
+    foreign = [each for each in conflicts if each.winner.namespace != key.namespace]
+    public = [str(each) for each in conflicts if each.winner.namespace == key.namespace]
+    public += [f"{each.target} belongs to a Service in another namespace" for each in foreign]
+    details = [replace(each, is_detail=True) for each in make_problems(key, map(str, foreign))]
+    return (*make_problems(key, public, ADDRESS_CONFLICT), *details)
 
 
 def claims_of(
@@ -114,17 +135,9 @@ def _node_placeholder(ip: str) -> str:
 
 
 class AddressClaims:
-    """Tracks the claims of all Services and decides which Service wins each target.
+    """Tracks the claims of all Services and decides which Service wins each target."""
 
-    Args:
-        host_ports: The TCP ports of host daemons such as sshd and the kubelet. A Service that uses
-            one of these ports on a node IP takes the daemon's traffic. This is allowed, but
-            ``host_port_warnings`` reports it.
-    """
-
-    def __init__(self, host_ports: Collection[int] = ()) -> None:
-        self._host_ports = host_ports
-        self._host_ips: frozenset[str] = frozenset()
+    def __init__(self) -> None:
         self._claims: dict[ClaimedAddress, list[Claim]] = {}  # sorted, so the first one wins
         self._node_ips: dict[str, frozenset[str]] = {}
 
@@ -156,26 +169,6 @@ class AddressClaims:
                 overlapping = self._overlapping_claims(target, {_node_placeholder(target.address)})
                 affected.update(claims[0].service for claims in overlapping)
         return affected
-
-    def set_host_ips(self, ips: Collection[str]) -> set[Key]:
-        """Set all of this node's IPs, and return the Services whose warnings need rechecking.
-
-        These IPs are used only by ``host_port_warnings``.
-        """
-        changed = self._host_ips.symmetric_difference(ips)
-        self._host_ips = frozenset(ips)
-        targets = (ClaimedAddress(ip, "tcp", port) for ip in changed for port in self._host_ports)
-        return {self._claims[target][0].service for target in targets if target in self._claims}
-
-    def host_port_warnings(self, ports: Iterable[ServicePort]) -> Iterator[str]:
-        """Yield a warning wherever ``ports`` would take traffic meant for a daemon such as sshd."""
-        for port in ports:
-            if port.protocol == "tcp" and port.port in self._host_ports:
-                for ip in filter(self._host_ips.__contains__, port.addresses):
-                    yield (
-                        f"it intercepts connections to this node's own {ip} port"
-                        f" {port.port}/tcp; remove the address or change the port"
-                    )
 
     def _affected_services(self, target: ClaimedAddress, claim: Claim) -> Iterator[Key]:
         """Yield the Services to recheck when a claim is added or removed.
@@ -211,8 +204,8 @@ class AddressClaims:
             claim = min([claim, *self._claims.get(target._replace(address=node), [])[:1]])
         return claim.service
 
-    def _node_port_conflicts(self, target: ClaimedAddress) -> Iterator[str]:
-        """Yield a message for each node IP at which a stronger claim overrides this node port.
+    def _node_port_conflicts(self, target: ClaimedAddress) -> Iterator[Conflict]:
+        """Yield a conflict for each node IP at which a stronger claim overrides this node port.
 
         Yields nothing if ``target`` isn't a node port.
         """
@@ -220,9 +213,11 @@ class AddressClaims:
             external = target._replace(address=address)
             for claim in self._claims.get(external, [])[:1]:
                 if claim < self._claims[target][0] and claim.rank is not Rank.RESERVED:
-                    yield f"{external} belongs to Service {claim.service}"
+                    yield Conflict(external, claim.service)
 
-    def served(self, ports: tuple[ServicePort, ...]) -> tuple[tuple[ServicePort, ...], list[str]]:
+    def served(
+        self, ports: tuple[ServicePort, ...]
+    ) -> tuple[tuple[ServicePort, ...], list[Conflict]]:
         """Return a Service's ports without the addresses that other Services won.
 
         Args:
@@ -230,19 +225,19 @@ class AddressClaims:
                 registered with ``update``.
 
         Returns:
-            The adjusted ports, and a message for each conflict. If another Service wins a node port
+            The adjusted ports, and the conflicts. If another Service wins a node port
             at particular node IPs only, the node port is kept and ``shares_node_port`` is set.
         """
         service_ports: list[ServicePort] = []
-        conflicts: list[str] = []
+        conflicts: list[Conflict] = []
         for port in ports:
             lost: set[str] = set()
-            overridden: list[str] = []
+            overridden: list[Conflict] = []
             for target, _ in _targets(port):
                 winner = self._winner(target)
                 if winner != port.service:
                     lost.add(target.address)
-                    conflicts.append(f"{target} belongs to Service {winner}")
+                    conflicts.append(Conflict(target, winner))
                 else:
                     overridden += self._node_port_conflicts(target)
 

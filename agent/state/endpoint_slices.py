@@ -7,9 +7,11 @@ conditions. We keep the most usable entry, whereas in kube-proxy the result depe
 from __future__ import annotations
 
 import functools
+import hashlib
 import heapq
 import itertools
 import re
+import zlib
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -31,13 +33,14 @@ from agent.state.model import Endpoint, Family
 from agent.state.services import Problem, ReportProblem, is_dns_label, make_problems, read_port
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
 PortId = tuple[str, str]
 #: Endpoints by port name and protocol.
 Endpoints = dict[PortId, tuple[Endpoint, ...]]
 #: What one slice contributes to a Service port: its endpoints and their target port number.
 _EndpointSource = tuple[tuple[Endpoint, ...], int]
+_PreferenceKey = tuple[bool, bool, bool, int, str]
 #: Maximum number of timestamps that ``PendingTriggerTimes`` buffers between successful syncs. A
 #: full buffer keeps the earliest changes, so that the latency metric includes the longest delays.
 MAX_TRIGGER_TIMES = 1000
@@ -183,18 +186,20 @@ def merge(
     family: Family,
     ports: Collection[PortId],
     limit: int = MAX_SERVICE_ENDPOINTS,
+    node_name: str = "",
 ) -> Endpoints:
     """Merge a Service's slices into the endpoints of each of ``ports``, sorted by address.
 
     Slices of the other IP family are ignored, and ports that no slice lists are omitted.
 
     ``limit`` caps the total number of endpoints across all ports. If the slices exceed it, each
-    port gets an equal share of the cap. Usable endpoints (ready, or serving and terminating) are
-    kept first, starting with those on this node.
+    port gets an equal share of the cap, and at least one. Usable endpoints (ready, or serving and
+    terminating) are kept first, starting with those on this node. Which of the others are kept
+    depends on ``node_name``, so that the nodes together use them all.
     """
     states = [state for state in slices if state.family is family]
     if sum(len(state.ports) + len(state.endpoints) for state in states) > MAX_CANDIDATES:
-        states = _limit_slices(states)
+        states = _limit_slices(states, ports, _hash(node_name))
 
     sources = _group_by_port(states, ports)
     if sum(len(endpoints) for parts in sources.values() for endpoints, _ in parts) <= limit:
@@ -202,30 +207,57 @@ def merge(
 
     # There are too many endpoints. Sort each slice with the preferred endpoints first, so that each
     # port can take its share without scanning the rest.
+    preference = functools.partial(_preference_key, _hash(node_name))
     ordered = [
-        replace(state, endpoints=tuple(sorted(state.endpoints, key=_preference_key)))
-        for state in states
+        replace(state, endpoints=tuple(sorted(state.endpoints, key=preference))) for state in states
     ]
-    share = limit // len(sources)
+    share = max(limit // len(sources), 1)
     return {
-        port: _preferred_endpoints(parts, share)
+        port: _preferred_endpoints(parts, share, preference)
         for port, parts in _group_by_port(ordered, ports).items()
     }
 
 
-def _limit_slices(states: list[SliceState]) -> list[SliceState]:
+def _limit_slices(
+    states: list[SliceState], ports: Collection[PortId], start: int
+) -> list[SliceState]:
     """Select slices until their total count of ports and endpoints reaches ``MAX_CANDIDATES``.
 
     This bounds the work for a huge Service. Slices with local endpoints go first, empty ones last.
+    The order of the others depends on ``start``, which differs between nodes. A later slice
+    contributes one endpoint if it has a port that would otherwise get none.
     """
+
+    def preference(state: SliceState) -> tuple[bool, bool, int]:
+        order = _hash(f"{start} {state.endpoints[0].ip}") if state.endpoints else 0
+        return not state.size, not state.has_local, order
+
     chosen = []
     entries = 0
-    for state in sorted(states, key=lambda state: (not state.size, not state.has_local)):
-        chosen.append(state)
-        entries += len(state.ports) + len(state.endpoints)
-        if entries >= MAX_CANDIDATES:
+    unserved = set(ports)
+    for state in sorted(states, key=preference):
+        is_within_limit = entries < MAX_CANDIDATES
+        if not (is_within_limit or unserved):
             break
+        waiting = unserved.intersection(port[:2] for port in state.ports)
+        usable = _one_usable_endpoint(state, start) if waiting else None
+        if is_within_limit:
+            chosen.append(state)
+            entries += len(state.ports) + len(state.endpoints)
+        elif usable:
+            its_ports = tuple(port for port in state.ports if port[:2] in waiting)
+            chosen.append(replace(state, ports=its_ports, endpoints=(usable,)))
+        if usable:
+            unserved -= waiting
     return chosen
+
+
+def _one_usable_endpoint(state: SliceState, start: int) -> Endpoint | None:
+    """Return a local endpoint if a usable one exists, and else one that depends on ``start``."""
+    first = start % (len(state.endpoints) or 1)
+    local = (endpoint for endpoint in state.endpoints if endpoint.local) if state.has_local else ()
+    candidates = itertools.chain(local, state.endpoints[first:], state.endpoints[:first])
+    return next(filter(_is_usable, candidates), None)
 
 
 def _group_by_port(
@@ -249,21 +281,46 @@ def _all_endpoints(sources: list[_EndpointSource]) -> tuple[Endpoint, ...]:
     return tuple([entries[address] for address in sorted(entries)])
 
 
-def _preferred_endpoints(sources: list[_EndpointSource], limit: int) -> tuple[Endpoint, ...]:
+def _preferred_endpoints(
+    sources: list[_EndpointSource], limit: int, preference: Callable[[Endpoint], _PreferenceKey]
+) -> tuple[Endpoint, ...]:
     """Return up to ``limit`` of a port's highest-priority endpoints, sorted by address.
 
-    Each source must already be sorted by ``_preference_key``.
+    Each source must already be sorted by ``preference``.
     """
-    merged = heapq.merge(*itertools.starmap(_with_port, sources), key=_preference_key)
+    merged = heapq.merge(*itertools.starmap(_with_port, sources), key=preference)
     # Read twice the limit to allow for duplicates: a moving endpoint appears in two slices.
     entries = _deduplicate(itertools.islice(merged, 2 * limit))
     return tuple([entries[address] for address in sorted(itertools.islice(entries, limit))])
 
 
-def _preference_key(endpoint: Endpoint) -> tuple[bool, bool, bool, str]:
+def _preference_key(start: int, endpoint: Endpoint) -> _PreferenceKey:
     """Return a sort key that puts usable endpoints first, then prefers local, then ready ones."""
-    is_usable = endpoint.ready or (endpoint.serving and endpoint.terminating)
-    return not is_usable, not endpoint.local, not endpoint.ready, endpoint.address
+    position = _ring_position(start, endpoint.ip)
+    return (
+        not _is_usable(endpoint),
+        not endpoint.local,
+        not endpoint.ready,
+        position,
+        endpoint.address,
+    )
+
+
+def _is_usable(endpoint: Endpoint) -> bool:
+    return endpoint.ready or (endpoint.serving and endpoint.terminating)
+
+
+def _ring_position(start: int, ip: str) -> int:
+    """Return an IP's distance from a node's starting point, on a ring of 32-bit hashes.
+
+    Each node takes one arc of the ring. As in consistent hashing, an endpoint that comes or goes
+    then changes at most one other endpoint on each node.
+    """
+    return (zlib.crc32(ip.encode()) - start) % (1 << 32)
+
+
+def _hash(text: str) -> int:
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4])
 
 
 def _with_port(endpoints: tuple[Endpoint, ...], number: int) -> Iterable[Endpoint]:

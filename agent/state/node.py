@@ -18,8 +18,8 @@ from agent.state.services import Problem, make_problems
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from agent.state.external_addresses import Parse
     from agent.state.service_cidrs import ServiceCidrs
-    from agent.state.services import Parse
 
 #: The taint that the cluster autoscaler puts on a node that it is about to delete.
 TO_BE_DELETED = "ToBeDeletedByClusterAutoscaler"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,30 +20,39 @@ from agent.cluster.objects import (
     Key,
     key_of,
 )
-from agent.state.addresses import contains, is_loopback, parse_cidr, parse_ip, prefix_length
+from agent.state.addresses import parse_ip
 from agent.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy, choose_algorithm
-from agent.state.limits import MAX_ADDRESSES, MAX_PARSED_ENTRIES, MAX_PORTS, MAX_SOURCE_RANGES
+from agent.state.external_addresses import AddressReader, Allowlist, ingress_of
+from agent.state.limits import MAX_PORTS
 from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, Family, ServicePort
 from agent.text import truncate
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator
 
-    from agent.cluster.objects import Ingress, Service, ServicePortSpec, ServiceSpec, SlicePort
+    from agent.cluster.objects import Service, ServicePortSpec, ServiceSpec, SlicePort
 
 PROTOCOLS = {"TCP": "tcp", "UDP": "udp", "SCTP": "sctp"}
 #: The API's default for ``sessionAffinityConfig.clientIP.timeoutSeconds``.
 AFFINITY_DEFAULT = 10800
 #: The ``reason`` of the Event that reports an unusable onenth annotation.
 INVALID_ANNOTATION = "InvalidAnnotation"
-#: The ``reason`` of the Event that reports a Service that intercepts one of this node's own ports.
+#: The ``reason`` of the Event that reports a Service that asks for one of this node's own ports.
 HOST_PORT_COVERED = "HostPortCovered"
+#: The ``reason`` of the Event that reports an IP that is missing from its allowlist.
+ADDRESS_NOT_ALLOWED = "AddressNotAllowed"
+#: The ``reason`` of the Event that reports the clients that unusable source ranges deny.
+CLIENTS_DENIED = "LoadBalancerClientsDenied"
+#: The ``reason`` of the Event that reports an address that another Service has.
+ADDRESS_CONFLICT = "AddressConflict"
 #: The values that the API allows in enum fields, default first. An unknown value is treated as the
 #: default, except that a load balancer IP with an unknown ``ipMode`` is ignored.
 _TYPES = ("ClusterIP", "NodePort", "LoadBalancer", "ExternalName")
 _POLICIES = ("Cluster", "Local")
 _AFFINITIES = ("None", "ClientIP")
 _MODES = ("VIP", "Proxy")
+_PORT_NUMBERS = range(1, 1 << 16)
+_AFFINITY_SECONDS = range(1, 86_401)
 _MAX_PROBLEMS = 10
 _MAX_PROBLEM_CHARS = 160
 _LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
@@ -55,13 +64,15 @@ class Problem(msgspec.Struct, frozen=True):
     Attributes:
         key: The object's namespace and name.
         text: The message, which doesn't repeat the object's name.
-        event: The ``reason`` of the Kubernetes Event to emit, or "" for no Event.
+        event: The ``reason`` of the Kubernetes Event to emit, or "" for no Event. The Service's
+            owner can read it, so ``text`` must not name an object in another namespace.
     """
 
     key: Key
     text: str
     event: str = ""
     exceeds_limit: bool = False  # the problem is an exceeded size limit, not an invalid value
+    is_detail: bool = False  # it only adds what another problem's Event must not reveal
 
 
 class AddressPolicy(msgspec.Struct, frozen=True):
@@ -72,10 +83,9 @@ class AddressPolicy(msgspec.Struct, frozen=True):
     pods send to an arbitrary IP (CVE-2020-8554).
     """
 
-    external: tuple[str, ...] | None = None
-    load_balancer: tuple[str, ...] | None = None
-    #: The TCP ports of host daemons such as sshd. The agent warns about a Service that uses one of
-    #: these ports on a node IP, because it would intercept the daemon's traffic.
+    external: Allowlist = None
+    load_balancer: Allowlist = None
+    #: The TCP ports of host daemons such as the kubelet; see ``agent.state.protected_ports``.
     host_ports: frozenset[int] = frozenset()
     #: The ``(IP, TCP port)`` pairs at which this node reaches the API server.
     api_server: frozenset[tuple[str, int]] = frozenset()
@@ -84,8 +94,6 @@ class AddressPolicy(msgspec.Struct, frozen=True):
 ANY_ADDRESS = AddressPolicy()
 #: A callback that receives a message about a problem with the object being parsed.
 ReportProblem = Callable[[str], None]
-Parse = Callable[[str], tuple[Family, str] | None]
-T = TypeVar("T")
 
 
 def make_problems(key: Key, texts: Iterable[str], event: str = "") -> tuple[Problem, ...]:
@@ -128,45 +136,15 @@ def service_ports(
     ports = {family: reader.ports(family) for family in reader.cluster_ips}
 
     annotation_texts = filter(None, (choice.problem, *_check_annotations(service)))
-    first_ports = [port for family_ports in ports.values() for port in family_ports[:1]]
-    range_warnings = [text for port in first_ports for text in reader.source_range_warnings(port)]
-    excess = [Problem(key, text, exceeds_limit=True) for text in dict.fromkeys(reader.excess)]
+    addresses = reader.addresses
+    excess = dict.fromkeys((*reader.excess, *addresses.excess))
     return ports, (
-        *make_problems(key, reader.invalid),
-        *excess,
+        *make_problems(key, (*addresses.invalid, *reader.invalid)),
+        *(Problem(key, text, exceeds_limit=True) for text in excess),
         *make_problems(key, annotation_texts, INVALID_ANNOTATION),
-        *make_problems(key, range_warnings, "LoadBalancerOpen"),
+        *make_problems(key, addresses.not_allowed, ADDRESS_NOT_ALLOWED),
+        *make_problems(key, addresses.denied, CLIENTS_DENIED),
     )
-
-
-def proxy_ips(service: Service, policy: AddressPolicy) -> list[str]:
-    """Return the load balancer IPs with ``ipMode: Proxy`` that ``policy`` allows.
-
-    They get no rules, but are reserved so that no other Service can use them as external IPs on
-    the same port. Invalid IPs and those over the size limit are skipped silently.
-    """
-    texts = [ingress.ip or "" for ingress in _ingress(service) if ingress.ip_mode == "Proxy"]
-    limit = MAX_ADDRESSES // min(len(service.spec.ports or ()) or 1, MAX_PORTS)
-    ips = [parsed[1] for parsed in map(parse_ip, texts[:limit]) if parsed]
-    return [ip for ip in ips if _is_allowed(ip, policy.load_balancer)]
-
-
-def _is_allowed(ip: str, ranges: tuple[str, ...] | None) -> bool:
-    return ranges is None or any(contains(cidr, ip) for cidr in ranges)
-
-
-def _api_server_ips(service: Service, policy: AddressPolicy) -> set[str]:
-    """Return the IPs at which this Service's TCP ports would intercept API server traffic.
-
-    The Service may not use these IPs: the agent would be cut off, and wouldn't even see the Service
-    being deleted. ``default/kubernetes`` and Services in kube-system are exempt, because some
-    clusters expose the API server through such a Service.
-    """
-    key = key_of(service)
-    if key.namespace == "kube-system" or key == Key("default", "kubernetes"):
-        return set()
-    ports = {port.port for port in service.spec.ports or () if port.protocol in {None, "TCP"}}
-    return {ip for ip, port in policy.api_server if port in ports}
 
 
 def _is_proxied(service: Service) -> bool:
@@ -193,7 +171,7 @@ def _check_enum_fields(service: Service, report: ReportProblem) -> None:
         ("external traffic policy", _POLICIES, [spec.external_traffic_policy]),
         ("internal traffic policy", _POLICIES, [spec.internal_traffic_policy]),
         ("session affinity", _AFFINITIES, [spec.session_affinity]),
-        ("load balancer IP mode", _MODES, [ingress.ip_mode for ingress in _ingress(service)]),
+        ("load balancer IP mode", _MODES, [ingress.ip_mode for ingress in ingress_of(service)]),
     ):
         for text in texts:
             if text and text not in allowed:
@@ -217,45 +195,36 @@ def _check_annotations(service: Service) -> Iterator[str]:
             yield f"annotation {name[:80]!r} is unknown; use {names}"
 
 
-def _ingress(service: Service) -> Sequence[Ingress]:
-    if service.status is None or service.status.load_balancer is None:
-        return ()
-    return service.status.load_balancer.ingress or ()
-
-
 class _ServiceReader:
-    """Parses one Service. Its IP and CIDR lists are parsed once, up to the size limits.
+    """Parses one Service.
 
     Attributes:
-        invalid: Messages about the parts that are invalid or not allowed.
+        invalid: Messages about the parts that are invalid.
         excess: Messages about the parts that exceed a size limit.
+        addresses: Reads the external IPs, load balancer IPs and source ranges, and has the messages
+            about those.
     """
 
     def __init__(self, service: Service, policy: AddressPolicy, algorithm: Algorithm) -> None:
         self.invalid: list[str] = []
         self.excess: list[str] = []
         self._service = service
-        self._policy = policy
         self._algorithm = algorithm
 
-        spec = service.spec
         _check_enum_fields(service, self.invalid.append)
         self.cluster_ips = _cluster_ips(service, self.invalid.append)
         families = len(self.cluster_ips) or 1
-        self._ports = self._apply_limit(spec.ports or (), MAX_PORTS // families, "ports")
+        ports = service.spec.ports or []
+        self._ports = ports[: MAX_PORTS // families]
+        if len(self._ports) < len(ports):
+            self.excess.append(f"it has {len(ports)} ports, of which {len(self._ports)} are used")
 
-        # Every port needs its own rules for each IP and CIDR, so the size limits are divided by the
-        # number of ports across all families.
-        self._total_ports = families * (len(self._ports) or 1)
-
-        # Only with ipMode VIP do packets arrive still addressed to the load balancer IP (KEP-1860).
-        vips = [vip.ip or "" for vip in _ingress(service) if vip.ip_mode in {None, "VIP"}]
-        self._load_balancer_ips = self._parse(vips, "load balancer IP", parse_ip)
-        ranges = spec.load_balancer_source_ranges or ()
-        self._ranges = self._parse(ranges, "load balancer source range", parse_cidr)
-        self._has_unread_ranges = len(ranges) > MAX_PARSED_ENTRIES
-        self._external = self._parse(spec.external_ips or (), "external IP", parse_ip)
-        self._api_server_ips = _api_server_ips(service, policy)
+        self.addresses = AddressReader(
+            service,
+            total_ports=families * (len(self._ports) or 1),
+            external=policy.external,
+            load_balancer=policy.load_balancer,
+        )
 
     def ports(self, family: Family) -> tuple[ServicePort, ...]:
         """Return the valid ports for an IP family, which must be in ``cluster_ips``."""
@@ -271,58 +240,21 @@ class _ServiceReader:
                     port_name=name,
                     protocol=protocol,
                     port=number,
-                    node_port=spec.node_port or 0,
+                    node_port=self._optional_port(spec.node_port, "node port"),
                 )
         return tuple(ports.values())
-
-    def source_range_warnings(self, port: ServicePort) -> Iterator[str]:
-        """Yield a warning for each way in which ``loadBalancerSourceRanges`` fails to apply.
-
-        As in kube-proxy, there are two cases in which all clients are allowed: the port's IP family
-        has no valid range, or a load balancer IP is also listed as an external IP.
-        """
-        if not self._service.spec.load_balancer_source_ranges:
-            return
-        if any(map(_includes_everyone, self._ranges.values())):
-            return
-
-        family = Family.of(port.cluster_ip).value
-        if port.load_balancer_ips and not port.source_ranges:
-            yield (
-                f"none of its load balancer source ranges can be used for {family}, so its"
-                " load balancer accepts all clients of that IP family"
-            )
-
-        if not port.source_ranges:
-            return
-        external_ips = set(port.external_ips)
-        for ip in port.load_balancer_ips:
-            if ip in external_ips:
-                yield (
-                    f"its load balancer IP {ip} is also one of its externalIPs, so the load"
-                    " balancer source ranges do not apply to it"
-                )
 
     def _base(self, family: Family) -> ServicePort:
         """Return a template with the fields that all of the Service's ports share in a family."""
         spec = self._service.spec
-        policy = self._policy
-        ranges = self._ranges.get(family, [])
-        vips = self._load_balancer_ips.get(family, [])
-
-        # Only the first MAX_PARSED_ENTRIES of loadBalancerSourceRanges are parsed, so we may have
-        # missed all of this family's ranges. An empty list would allow all clients, so fail closed
-        # by not serving the load balancer IPs.
-        if self._has_unread_ranges and not ranges:
-            vips = []
-        if _includes_everyone(ranges):
-            ranges = []
-
+        addresses = self.addresses.in_family(family)
         is_local = spec.external_traffic_policy == "Local"
         is_external = spec.type in {"LoadBalancer", "NodePort"} or bool(spec.external_ips)
         health_check_port = 0
         if spec.type == "LoadBalancer" and is_local:
-            health_check_port = spec.health_check_node_port or 0
+            health_check_port = self._optional_port(
+                spec.health_check_node_port, "health check node port"
+            )
 
         return ServicePort(
             service=key_of(self._service),
@@ -330,14 +262,10 @@ class _ServiceReader:
             protocol="tcp",
             cluster_ip=self.cluster_ips[family],
             port=0,
-            external_ips=self._allowed_ips(
-                self._external.get(family, []), policy.external, "external IP"
-            ),
-            load_balancer_ips=self._allowed_ips(vips, policy.load_balancer, "load balancer IP"),
-            source_ranges=self._apply_limit(
-                ranges, MAX_SOURCE_RANGES // self._total_ports, "source ranges"
-            ),
-            affinity_seconds=_affinity_seconds(spec),
+            external_ips=addresses.external_ips,
+            load_balancer_ips=addresses.load_balancer_ips,
+            source_ranges=addresses.source_ranges,
+            affinity_seconds=_affinity_seconds(spec, self.invalid.append),
             external_local=is_local and is_external,
             internal_local=spec.internal_traffic_policy == "Local",
             health_check_node_port=health_check_port,
@@ -345,46 +273,12 @@ class _ServiceReader:
             algorithm=self._algorithm,
         )
 
-    def _apply_limit(self, items: Sequence[T], limit: int, what: str) -> tuple[T, ...]:
-        """Return the first ``limit`` items and report any excess. ``what`` names the items."""
-        if len(items) > limit:
-            self.excess.append(f"it has {len(items)} {what}, of which {limit} are used")
-        return tuple(items[:limit])
-
-    def _parse(self, texts: Sequence[str], what: str, parse: Parse) -> dict[Family, list[str]]:
-        """Group the valid IPs or CIDRs by family, and report invalid ones unless they are blank."""
-        if len(texts) > MAX_PARSED_ENTRIES:
-            self.excess.append(
-                f"it has {len(texts)} {what}s, of which {MAX_PARSED_ENTRIES} are read"
-            )
-        noun = "an IP address" if parse is parse_ip else "a CIDR"
-        valid: dict[Family, list[str]] = {}
-        for text in texts[:MAX_PARSED_ENTRIES]:
-            if parsed := parse(text):
-                valid.setdefault(parsed[0], []).append(parsed[1])
-            elif text.strip():
-                self.invalid.append(f"{what} {text[:80]!r} is not {noun}")
-        return valid
-
-    def _allowed_ips(
-        self, ips: list[str], ranges: tuple[str, ...] | None, what: str
-    ) -> tuple[str, ...]:
-        """Apply the size limit to ``ips``, then drop and report the IPs that are not allowed."""
-        allowed = []
-        for ip in self._apply_limit(ips, MAX_ADDRESSES // self._total_ports, f"{what}s"):
-            if is_loopback(ip):
-                self.invalid.append(f"{what} {ip} is a loopback address")
-            elif ip in self._api_server_ips:
-                self.invalid.append(f"{what} {ip} would intercept connections to the API server")
-            elif _is_allowed(ip, ranges):
-                allowed.append(ip)
-            else:
-                self.invalid.append(f"{what} {ip} is not allowed by the configuration")
-        return tuple(allowed)
-
-
-def _includes_everyone(ranges: Iterable[str]) -> bool:
-    return any(prefix_length(cidr) == 0 for cidr in ranges)
+    def _optional_port(self, number: int | None, what: str) -> int:
+        """Return a node port's number, or 0 if it is unset or invalid."""
+        if number and number not in _PORT_NUMBERS:
+            self.invalid.append(f"{what} {number} is not between 1 and 65535")
+            return 0
+        return number or 0
 
 
 def read_port(
@@ -402,16 +296,20 @@ def read_port(
         report(f"port {name!r} has unknown protocol {str(spec.protocol)[:80]!r}")
     elif not spec.port:
         report(f"port {name!r} has no number")
+    elif spec.port not in _PORT_NUMBERS:
+        report(f"port {name!r} has number {spec.port}, which is not between 1 and 65535")
     else:
         return name, protocol, spec.port
     return None
 
 
-def _affinity_seconds(spec: ServiceSpec) -> int:
+def _affinity_seconds(spec: ServiceSpec, report: ReportProblem) -> int:
     """Return the session affinity timeout in seconds, or 0 if affinity is off."""
     if spec.session_affinity != "ClientIP":
         return 0
     config = spec.session_affinity_config
-    if config is None or config.client_ip is None:
+    seconds = config.client_ip.timeout_seconds if config and config.client_ip else None
+    if seconds is not None and seconds not in _AFFINITY_SECONDS:
+        report(f"session affinity timeout {seconds} is not between 1 and 86400; using the default")
         return AFFINITY_DEFAULT
-    return config.client_ip.timeout_seconds or AFFINITY_DEFAULT
+    return seconds or AFFINITY_DEFAULT

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from agent.cluster.objects import Key, Kind, key_of
-from agent.state.address_claims import AddressClaims, Claims, claims_of
+from agent.state import limits
+from agent.state.address_claims import AddressClaims, Claims, Conflict, claims_of, conflict_problems
 from agent.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy
 from agent.state.ejection import NO_EJECTION, Ejection
 from agent.state.endpoint_slices import (
@@ -29,18 +30,11 @@ from agent.state.endpoint_slices import (
     merge,
     normalize_slice,
 )
-from agent.state.limits import endpoint_limit
+from agent.state.external_addresses import proxy_ips
 from agent.state.model import Family, NodeConfig, ServicePort
+from agent.state.protected_ports import KUBERNETES_SERVICE, ProtectedPorts
 from agent.state.service_cidrs import ServiceCidrs
-from agent.state.services import (
-    ANY_ADDRESS,
-    HOST_PORT_COVERED,
-    AddressPolicy,
-    Problem,
-    make_problems,
-    proxy_ips,
-    service_ports,
-)
+from agent.state.services import ANY_ADDRESS, AddressPolicy, Problem, service_ports
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -61,8 +55,10 @@ class ServiceRecord:
     Slices can arrive before their Service or outlive it, in which case the record has no ports.
     """
 
-    def __init__(self, key: Key, ejection: Ejection = NO_EJECTION) -> None:
+    def __init__(self, key: Key, ejection: Ejection = NO_EJECTION, node_name: str = "") -> None:
         self.key = key
+        #: This node's name, which decides the endpoints that it keeps if there are too many.
+        self.node_name = node_name
         #: The Service object's UID, which Events need. Empty if it has none, as in a manifest.
         self.uid = ""
         #: The generation of the last change, or 0 if this record has never affected any rules.
@@ -109,23 +105,31 @@ class ServiceRecord:
         if not ports:
             return {}
         slices = (self.slices[name] for name in sorted(self.slices))
-        return merge(slices, family, ports, limit=self._endpoint_limit(family))
+        return merge(slices, family, ports, limit=self._endpoint_limit, node_name=self.node_name)
 
     def endpoint_limit_problem(self, family: Family) -> tuple[str, ...]:
         """Return one message if the Service exceeds the endpoint limit, or else an empty tuple."""
         if not self.service_ports(family):
             return ()
-        limit = self._endpoint_limit(family)
+        limit = self._endpoint_limit
         if self.sizes.get(family, 0) <= limit:
             return ()
         return (
-            f"the Service exceeds the limit of {limit} endpoints times ports; the rest are unused",
+            f"the Service exceeds the limit of {limit} endpoints times ports; each node uses some",
         )
 
-    def _endpoint_limit(self, family: Family) -> int:
-        # A Service with many IPs has a lower limit, because its endpoints cost more to program. Use
-        # ``declared``, so that losing an IP to another Service can't change the limit.
-        return endpoint_limit(self.declared[family][0], len(self.declared))
+    @property
+    def _endpoint_limit(self) -> int:
+        return limits.MAX_SERVICE_ENDPOINTS // len(self.declared)
+
+
+class _ParsedService(NamedTuple):
+    """What the store needs from a Service object. ``claims_of`` describes the last two fields."""
+
+    ports: FamilyPorts
+    problems: tuple[Problem, ...] = ()
+    created: str = ""
+    reserved_ips: Collection[str] = ()
 
 
 class StoreChange(msgspec.Struct, frozen=True):
@@ -174,7 +178,12 @@ class Store:
         self._ejection = NO_EJECTION
         self._policy = policy
         self._algorithms = algorithms
-        self._claims = AddressClaims(policy.host_ports)
+        self._claims = AddressClaims()
+        self._protected = ProtectedPorts(policy)
+        #: The Services that ``_protected`` may adjust, as they were before it did.
+        self._guarded: dict[Key, _ParsedService] = {}
+        #: Services whose problems a slice has changed. A slice's result only has room for its own.
+        self._unreported: set[Key] = set()
         self._records: OrderedDict[Key, ServiceRecord] = OrderedDict()
         #: Maps each slice to its Service, which changes if the slice's service-name label does.
         self._slice_owners: dict[Key, Key] = {}
@@ -234,21 +243,24 @@ class Store:
 
     def put_service(self, service: Service) -> StoreChange:
         """Add or update a Service. Invalid fields are reported in the result, not raised."""
+        key = key_of(service)
         ports, problems = service_ports(service, self._policy, self._algorithms)
         created = service.metadata.creation_timestamp or ""
-        reserved = proxy_ips(service, self._policy)
-        claims = claims_of(itertools.chain(*ports.values()), created, reserved)
-        key = key_of(service)
+        reserved = proxy_ips(service, self._policy.load_balancer)
+        parsed = _ParsedService(ports, problems, created, reserved)
         self._get_or_create_record(key).uid = service.metadata.uid or ""
-        return self._set_declared_ports(key=key, ports=ports, claims=claims, problems=problems)
+        if self._protected.may_affect(itertools.chain(*ports.values())):
+            self._guarded[key] = parsed
+            return self._declare(key, self._guard(key))
+        self._guarded.pop(key, None)
+        return self._declare(key, parsed)
 
     def delete_service(self, key: Key) -> StoreChange:
         """Delete a Service if it exists, releasing its addresses but keeping its slices."""
-        return (
-            self._set_declared_ports(key, {}, {})
-            if key in self._records
-            else StoreChange(problems={key: ()})
-        )
+        self._guarded.pop(key, None)
+        if key not in self._records:
+            return StoreChange(problems={key: ()})
+        return self._declare(key, _ParsedService({}))
 
     def replace_services(self, services: Collection[Service]) -> StoreChange:
         """Add or update the given Services, and delete all others."""
@@ -262,15 +274,37 @@ class Store:
     def set_host_ips(self, ips: Collection[str]) -> StoreChange:
         """Set all of this node's IPs, in both IP families.
 
-        No rule depends on them. They are used to warn about a Service that captures traffic meant
-        for one of the node's own daemons.
+        They decide which ports are protected. The result also has the problems of the Services
+        whose addresses an EndpointSlice has changed since the last call.
         """
-        return self._resolve_addresses(self._claims.set_host_ips(ips))
+        unreported = [key for key in self._unreported if key in self._records]
+        self._unreported.clear()
+        changes = [self._resolve_addresses(unreported)]
+        if self._protected.host_ips != frozenset(ips):
+            self._protected.host_ips = frozenset(ips)
+            changes.append(self._guard_again(self._guarded))
+        return join(changes)
 
-    def _set_declared_ports(
-        self, key: Key, ports: FamilyPorts, claims: Claims, problems: tuple[Problem, ...] = ()
-    ) -> StoreChange:
+    def _guard(self, key: Key) -> _ParsedService:
+        """Return a Service in ``_guarded`` without the addresses that it may not have."""
+        parsed = self._guarded[key]
+        slices = self._records[key].slices.values()
+        ports, problems = self._protected.apply(key, parsed.ports, slices)
+        return parsed._replace(ports=ports, problems=parsed.problems + problems)
+
+    def _guard_again(self, services: Iterable[Key]) -> StoreChange:
+        """Update those of these Services for which ``_guard`` has a different result by now."""
+        changes = []
+        for key in services:
+            record, parsed = self._records[key], self._guard(key)
+            if (parsed.ports, parsed.problems) != (record.declared, record.problems):
+                changes.append(self._declare(key, parsed))
+        return join(changes)
+
+    def _declare(self, key: Key, parsed: _ParsedService) -> StoreChange:
         """Store a Service's declared ports, and resolve conflicts on its old and new addresses."""
+        ports = parsed.ports
+        claims = claims_of(itertools.chain(*ports.values()), parsed.created, parsed.reserved_ips)
         record = self._get_or_create_record(key)
         affected = set[Key]()
         if (ports, claims) != (record.declared, record.claims):
@@ -279,7 +313,7 @@ class Store:
             self._service_counts.update(ports.keys())
             record.declared = ports
             record.claims = claims
-        record.problems = problems
+        record.problems = parsed.problems
         if not ports:
             self._maybe_empty.add(key)
         return self._resolve_addresses({key, *affected})
@@ -292,7 +326,7 @@ class Store:
             record = self._records[key]
             before = record.ports
             record.ports = {}
-            conflicts: list[str] = []
+            conflicts: list[Conflict] = []
             for family, declared in record.declared.items():
                 record.ports[family], lost = self._claims.served(declared)
                 conflicts += lost
@@ -301,12 +335,7 @@ class Store:
             self._stamp(record, changed)
             families |= changed
 
-            covered = self._claims.host_port_warnings(itertools.chain(*record.ports.values()))
-            problems[key] = (
-                *record.problems,
-                *make_problems(key, conflicts, "AddressConflict"),
-                *make_problems(key, covered, HOST_PORT_COVERED),
-            )
+            problems[key] = (*record.problems, *conflict_problems(key, conflicts))
             self._check_size(record)
         return StoreChange(frozenset(families), problems)
 
@@ -357,7 +386,19 @@ class Store:
             part.family for part in (before, state) if part and record.ports.get(part.family)
         }
         self._stamp(record, families)
-        return frozenset(families)
+        return frozenset(families) | self._guard_after_slice(service, state)
+
+    def _guard_after_slice(self, service: Key, state: SliceState | None) -> frozenset[Family]:
+        """Recheck who may have the API server's address, which depends on their endpoints."""
+        services: Iterable[Key] = [service] if service in self._guarded else []
+        if service == KUBERNETES_SERVICE and state:
+            self._protected.add_api_endpoints(state)
+            services = self._guarded
+        if not services:
+            return frozenset()
+        change = self._guard_again(services)
+        self._unreported.update(change.problems)
+        return change.families
 
     # Ejection --------------------------------------------------------------------------
 
@@ -382,7 +423,7 @@ class Store:
     def _get_or_create_record(self, key: Key) -> ServiceRecord:
         """Get or create a Service's record. A new one has stamp 0, so it sorts as the oldest."""
         if key not in self._records:
-            self._records[key] = ServiceRecord(key, self._ejection)
+            self._records[key] = ServiceRecord(key, self._ejection, self.node_name)
             self._records.move_to_end(key, last=False)
         return self._records[key]
 

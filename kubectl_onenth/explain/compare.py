@@ -69,9 +69,19 @@ def _difference(
     if port is None:
         return Difference(DELETED if rule else "")
     if rule is None:
-        return Difference(report.absence or NO_RULES)
+        kind = port.service.address_kind(destination)
+        address = destination.address, destination.port, destination.protocol
+        ignored = (
+            str(each) for each in report.ignored if each.what == kind and each.covers(*address)
+        )
+        return Difference(truncate(next(ignored, report.absence or NO_RULES)))
     if rule.service != destination.service[:MAX_COMMENT] and rule.service != destination.service:
-        return Difference(truncate(f"the rules send traffic for this address to {rule.service}"))
+        # The user may not be allowed to see other namespaces. To look up an IP, they must be.
+        is_visible = (
+            rule.service.partition("/")[0] == port.service.namespace or not facts.target.service
+        )
+        owner = rule.service if is_visible else "a Service in another namespace"
+        return Difference(truncate(f"the rules send traffic for this address to {owner}"))
 
     expected = port.service.expectation(destination, node)
     stale = (rule.endpoints.keys() - expected.endpoints) | (
@@ -80,6 +90,10 @@ def _difference(
     missing = (expected.endpoints - rule.endpoints.keys()) | (
         expected.local_endpoints - rule.local_endpoints.keys()
     )
+    if port.service.record.endpoint_limit_problem(destination.family):
+        # Each node keeps a part of the endpoints, and at least one.
+        stale = {each for each in stale if not port.service.lists_endpoint(split_endpoint(each)[0])}
+        missing = frozenset() if rule.endpoints or rule.local_endpoints else missing
     if ejected := ejected_ips(report, port.service.cluster_ips):
         # With endpoints ejected, topology hints may no longer apply, and terminating endpoints may
         # be all that is left.

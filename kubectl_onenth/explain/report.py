@@ -289,8 +289,8 @@ def _describe_rules(
         text += "" if rule.algorithm is Algorithm.RANDOM else f" ({rule.algorithm})"
 
     intents = [port.service.expectation(destination, node).intent] if port.endpoints else []
-    if ranges := port.service.source_ranges(destination):
-        intents.append(f"loadBalancerSourceRanges allows only {abbreviate_list(ranges)}")
+    if port.service.source_ranges(destination):
+        intents.append(port.service.describe_source_ranges(destination))
     return text + "".join(f" [intended: {intent}]" for intent in intents if intent), False
 
 

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 #: Order matters. The first failure found becomes the report's headline, so checks for root causes
 #: must come before checks for their symptoms. Without a failure, the same goes for notes.
 CHECKS: tuple[Callable[[Facts], Iterable[Conclusion]], ...] = (
+    rules.check_ignored_addresses,
     service.check,
     pods.check,
     rules.check,

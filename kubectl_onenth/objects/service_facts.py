@@ -23,10 +23,12 @@ from agent.cluster.objects import (
 )
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind, matching_ports
 from agent.state.addresses import bracketed, parse_ip
+from agent.state.endpoint_slices import merge
+from agent.state.external_addresses import EXTERNAL_IP, LOAD_BALANCER_IP, NO_CLIENTS
 from agent.state.model import Family
 from agent.state.store import ServiceRecord, Store
 from agent.state.topology import Topology, ready_or_draining, select, topology
-from agent.text import pluralize
+from agent.text import abbreviate_list, pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -36,6 +38,9 @@ if TYPE_CHECKING:
     from agent.state.model import Endpoint, ServicePort
     from kubectl_onenth.objects.nodes import ClusterNode
     from kubectl_onenth.objects.pod_object import PodObject
+
+#: Limit on the endpoints * ports that are read of a Service that has too many for one node.
+_MAX_ENDPOINTS = 200_000
 
 
 class PortSpec(Struct, frozen=True):
@@ -182,9 +187,15 @@ class ServiceFacts:
         self._ports: dict[tuple[Family, str], ServicePort] = {}
         self._endpoints: dict[tuple[Family, str], Sequence[Endpoint]] = {}
         for family in Family:
-            for port, endpoints in self.record.ports_with_endpoints(family):
+            # Past the agent's limit, each node keeps other endpoints, so any of them may be in use.
+            ports = {
+                (port.port_name, port.protocol): port for port in self.record.service_ports(family)
+            }
+            states = (state for _, state in sorted(self.record.slices.items()))
+            endpoints = merge(states, family, ports, _MAX_ENDPOINTS)
+            for port_id, port in ports.items():
                 self._ports[family, port.name] = port
-                self._endpoints[family, port.name] = endpoints
+                self._endpoints[family, port.name] = endpoints.get(port_id, ())
 
     @property
     def is_dns_only(self) -> bool:
@@ -288,6 +299,29 @@ class ServiceFacts:
         """Return the client CIDRs that may use a destination. Empty means no restriction."""
         port = self._ports[destination.family, destination.service]
         return port.source_ranges if destination.address in port.load_balancer_ips else ()
+
+    def denies_everyone(self, destination: Destination) -> bool:
+        """Return whether the Service has source ranges, but none for the destination's family."""
+        return self.source_ranges(destination) == NO_CLIENTS[destination.family]
+
+    def describe_source_ranges(self, destination: Destination) -> str:
+        """Return a clause that says which clients may use a restricted destination."""
+        if self.denies_everyone(destination):
+            family = destination.family.value
+            return (
+                f"loadBalancerSourceRanges has no {family} range, so it allows no {family} client"
+            )
+        ranges = abbreviate_list(self.source_ranges(destination))
+        return f"loadBalancerSourceRanges allows only {ranges}"
+
+    def address_kind(self, destination: Destination) -> str:
+        """Return ``LOAD_BALANCER_IP`` or ``EXTERNAL_IP`` for an external destination."""
+        port = self._ports[destination.family, destination.service]
+        return LOAD_BALANCER_IP if destination.address in port.load_balancer_ips else EXTERNAL_IP
+
+    def lists_endpoint(self, ip: str) -> bool:
+        """Return whether any of the EndpointSlices has this IP."""
+        return ip in self._locations
 
     def local_policy(self, destination: Destination) -> str:
         """Return the traffic policy that is ``Local`` for a destination, or "" if none is."""

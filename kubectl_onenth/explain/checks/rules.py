@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.probe.judge import Verdict
-from agent.text import abbreviate_list
+from agent.state.external_addresses import IgnoredAddress
+from agent.text import abbreviate_list, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text, nodes_text
 from kubectl_onenth.explain.compare import ejected_ips
 from kubectl_onenth.reports.cluster_report import group_nodes
@@ -23,6 +24,14 @@ if TYPE_CHECKING:
     from kubectl_onenth.explain.facts import Facts
 
 _OUT_OF_DATE = "'kubectl onenth status' shows why a node's rules are out of date."
+
+
+def check_ignored_addresses(facts: Facts) -> Iterator[Conclusion]:
+    """Yield the external IPs and load balancer IPs that nodes give no rules on purpose."""
+    pairs = unique((node, each.problem) for (node, _), each in facts.evidence.differences.items())
+    for problem, nodes in group_nodes(pairs).items():
+        if IgnoredAddress.from_message(problem):
+            yield Conclusion(problem, (f"It has no rules on {nodes_text(facts, nodes)}.",))
 
 
 def check(facts: Facts) -> Iterator[Conclusion]:
@@ -60,6 +69,8 @@ def _check_differences(facts: Facts, destination: Destination) -> Iterator[Concl
     differences = facts.evidence.differences
     pairs = ((node, each) for (node, key), each in differences.items() if key == destination)
     for difference, nodes in group_nodes(pairs).items():
+        if IgnoredAddress.from_message(difference.problem):
+            continue
         text = f"the rules are out of date on {nodes_text(facts, nodes)}"
         if difference.problem or difference.stale:
             text = failure_text(facts, destination, "fail", nodes)
@@ -73,9 +84,13 @@ def _check_intent(facts: Facts, destination: Destination) -> Iterator[Conclusion
     if not (port and port.endpoints and destination.has_rules):
         return
     ip = facts.client.ips.get(destination.family)
-    if ip and facts.is_outside_source_ranges(destination):
-        ranges = abbreviate_list(port.service.source_ranges(destination))
-        yield Conclusion(f"loadBalancerSourceRanges allows only {ranges}, not {ip}")
+    if port.service.denies_everyone(destination):
+        # One of two IP families may be closed on purpose.
+        is_needed = ip or {each.family for each in facts.destinations} == {destination.family}
+        severity = Severity.FAULT if is_needed else Severity.NOTE
+        yield Conclusion(port.service.describe_source_ranges(destination), severity=severity)
+    elif ip and facts.is_outside_source_ranges(destination):
+        yield Conclusion(f"{port.service.describe_source_ranges(destination)}, not {ip}")
 
     nodes = facts.translating_nodes(destination)
     lacking = [node.name for node in nodes if facts.lacks_local_endpoint(destination, node)]

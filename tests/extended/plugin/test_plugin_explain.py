@@ -200,11 +200,11 @@ def test_missing_rules_for_a_contested_address_are_attributed_to_its_rightful_ow
 
 
 def test_a_port_beyond_the_size_limit_is_blamed_on_the_limit(cluster: ExecCluster) -> None:
-    ports = [objects.port(number, name=f"p{number}") for number in range(1, 1002)]
+    ports = [objects.port(number, name=f"p{number}") for number in range(1, 5002)]
     huge = objects.service("huge", "10.96.7.7", namespace="shop", ports=ports)
     cluster.reset(healthy_nodes(1), huge)
 
-    assert "it is too large" in kubectl_onenth(cluster, "explain", "huge:p1001").stdout
+    assert "it is too large" in kubectl_onenth(cluster, "explain", "huge:p5001").stdout
 
 
 def test_a_headless_service_passes_without_rules(cluster: ExecCluster) -> None:

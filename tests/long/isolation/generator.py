@@ -103,7 +103,7 @@ def random_shape(seed: int, *, scale: float = 1.0, max_rules: int = 60_000) -> S
         families=families,
         ports=ports,
         protocols=rng.choice([("TCP",), ("UDP",), ("TCP", "UDP")]),
-        has_node_ports=rng.random() < 1 / 2,
+        has_node_ports=rng.random() < 1 / 2 and ports < len(_NODE_PORTS),
         external_ips=none_or_up_to(limits.MAX_ADDRESSES / ports),
         balancer_ips=balancer_ips,
         source_ranges=none_or_up_to(limits.MAX_SOURCE_RANGES / ports) if balancer_ips else 0,
@@ -118,9 +118,7 @@ def random_shape(seed: int, *, scale: float = 1.0, max_rules: int = 60_000) -> S
         name_length=rng.choice([10, 63]),
     )
 
-    has_many_ips = 1 + shape.external_ips + balancer_ips > limits.COSTLY_ADDRESS_THRESHOLD
-    is_costly = has_many_ips or shape.affinity != "None"
-    limit = limits.MAX_COSTLY_ENDPOINTS if is_costly else limits.MAX_SERVICE_ENDPOINTS
+    limit = limits.MAX_SERVICE_ENDPOINTS
     budget = rng.choice([0, up_to(limit), up_to(limit), up_to(limit)])
     shape = dataclasses.replace(shape, endpoints=budget)
     while sum(shape.endpoint_counts()) > budget:

@@ -109,7 +109,7 @@ NO_RANGE = (
     "10.0.0.0", "10.0.0.0/33", "10.0.0.0/-1", "10.0.0.0/", "/24", "10.0.0.0/24/24", "fd00::/129",
     "10.0.0.0/255.0.0.0", "10.0.0.0/ 8 -j DROP", "!10.0.0.0/8",
 )  # fmt: skip
-NO_PORT = (-1, 65536, 2**31, 2**63, 2**64, 10**30)
+NO_PORT = (-1, 65536, 2**31 - 1, -(2**31))
 
 
 class Cases(NamedTuple):
@@ -129,6 +129,7 @@ class Cases(NamedTuple):
 
 _ANY = Cases(QUIET, (), BLANK)
 _ENUM = "is unknown"  # the expected report for an unknown value in an enum field
+_OUT_OF_RANGE = "is not between"
 _BAD_LABEL = "not a DNS label"
 #: The test values for every string, integer and boolean field, by kind and field path.
 FIELD_CASES: dict[Kind, dict[str, Cases]] = {
@@ -137,6 +138,7 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
             _BAD_LABEL, (" ", "\t\n", "Evil", "a.b", "a" * 64, "-a", "a-", "a/b"),
         ),
         "metadata.namespace": Cases(_BAD_LABEL, (*BLANK, "Shop", "a.b", "a" * 64, "a/b")),
+        "metadata.uid": _ANY,
         "metadata.resourceVersion": _ANY,
         "metadata.labels{}": _ANY,
         "metadata.annotations{}": _ANY,
@@ -148,11 +150,11 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
             "cluster IP", (" ", "\t\n", *NO_ADDRESS), ("", "010.096.09.9", "fd00::1")
         ),
         "spec.ports[].name": Cases(_BAD_LABEL, (" ", "\t\n", "HTTP", "a.b", "a" * 64), ("", "alt")),
-        "spec.ports[].port": Cases(REJECTED, (0, *NO_PORT), (1, 65535)),
+        "spec.ports[].port": Cases("number", (0, *NO_PORT), (1, 65535)),
         "spec.ports[].protocol": Cases(
             "unknown protocol", (" ", "\t\n", "tcp", "ICMP", "all"), ("", "SCTP")
         ),
-        "spec.ports[].nodePort": Cases(REJECTED, NO_PORT, (0, 1, 80, 65535)),
+        "spec.ports[].nodePort": Cases(_OUT_OF_RANGE, NO_PORT, (0, 1, 80, 65535)),
         "spec.externalIPs[]": Cases(
             "external IP", NO_ADDRESS,
             (*BLANK, "0.0.0.0", "::", "010.1.1.1", " 10.1.1.1 ", "::ffff:10.1.1.1", "10.96.0.1"),
@@ -162,10 +164,10 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
         ),
         "spec.externalTrafficPolicy": Cases(_ENUM, (" ", "\t\n", "local"), ("", "Cluster")),
         "spec.internalTrafficPolicy": Cases(_ENUM, (" ", "\t\n", "local"), ("", "Local")),
-        "spec.healthCheckNodePort": Cases(REJECTED, NO_PORT, (0, 65535)),
+        "spec.healthCheckNodePort": Cases(_OUT_OF_RANGE, NO_PORT, (0, 65535)),
         "spec.sessionAffinity": Cases(_ENUM, (" ", "\t\n", "clientIP"), ("", "None")),
         "spec.sessionAffinityConfig.clientIP.timeoutSeconds": Cases(
-            REJECTED, (0, 86401, -1, 2**31, 2**63, 10**30), (1, 86400)
+            _OUT_OF_RANGE, (0, 86401, -1, 2**31 - 1), (1, 86400)
         ),
         "status.loadBalancer.ingress[].ip": Cases("load balancer IP", (*NO_ADDRESS, "::1"), BLANK),
         "status.loadBalancer.ingress[].ipMode": Cases(_ENUM, (" ", "\t\n", "vip"), ("", "Proxy")),
@@ -173,6 +175,7 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
     Kind.SLICE: {
         "metadata.name": Cases(QUIET, (), (" ", "\t\n")),
         "metadata.namespace": _ANY,
+        "metadata.uid": _ANY,
         "metadata.resourceVersion": _ANY,
         "metadata.labels{}": Cases(_BAD_LABEL, (" ", "\t\n", "Evil", "a.b"), ("other",)),
         "metadata.annotations{}": Cases(QUIET, (), (*BLANK, "0001-01-01T00:00:00+23:59")),
@@ -190,11 +193,12 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
         "endpoints[].hints.forNodes[].name": _ANY,
         "ports[].name": Cases(_BAD_LABEL, (" ", "\t\n", "HTTP"), ("", "other")),
         "ports[].protocol": Cases("unknown protocol", (" ", "\t\n", "tcp"), ("", "SCTP")),
-        "ports[].port": Cases(REJECTED, NO_PORT, (1, 65535)),
+        "ports[].port": Cases(_OUT_OF_RANGE, NO_PORT, (1, 65535)),
     },
     Kind.NODE: {
         "metadata.name": Cases(QUIET, (), (" ", "\t\n")),
         "metadata.namespace": _ANY,
+        "metadata.uid": _ANY,
         "metadata.resourceVersion": _ANY,
         "metadata.labels{}": _ANY,
         "metadata.annotations{}": _ANY,

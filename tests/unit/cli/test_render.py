@@ -74,7 +74,7 @@ def test_malformed_yaml_exits_with_status_1(tmp_path: Path) -> None:
     ("document", "output"),
     [
         (changed("spec.clusterIP", []), "Service shop/other: Expected"),
-        (changed("spec.ports", [{"port": 99999}]), "Service shop/other: Expected"),
+        (changed("spec.ports", [{"port": 99999}]), "99999, which is not between 1 and 65535"),
         ("just text", "Expected `object`, got `str`"),
     ],
 )

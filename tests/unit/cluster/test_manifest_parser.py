@@ -217,3 +217,23 @@ def test_an_unexpected_value_in_any_field_does_not_affect_other_objects(odd: obj
 
     assert parsed_keys(text)[-1] == "default/good"
     assert Kind.SERVICE.value in {obj.kind for obj in parse(text)}
+
+
+def test_nulls_are_read_as_the_api_server_reads_them() -> None:
+    (parsed,) = parse("""
+kind: Service
+metadata:
+  name: web
+  resourceVersion:
+  labels: {app: , service.kubernetes.io/headless: }
+  annotations: {owner: null}
+spec:
+  clusterIP: 10.96.0.1
+  ports: [{port: 80}, null]
+  loadBalancerSourceRanges: [null]
+""")
+
+    assert isinstance(parsed.object, Service)
+    assert parsed.object.metadata.labels == {"service.kubernetes.io/headless": ""}
+    assert [port.port for port in parsed.object.spec.ports or ()] == [80, 0]
+    assert parsed.object.spec.load_balancer_source_ranges == [""]

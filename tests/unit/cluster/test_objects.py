@@ -193,13 +193,13 @@ def test_unknown_fields_are_skipped() -> None:
 @pytest.mark.parametrize(
     "spec",
     [
-        *({"ports": [{"port": number}]} for number in (-1, 65536, 2**64)),
-        {"ports": [{"port": 80, "nodePort": 65536}]},
-        {"healthCheckNodePort": -5},
-        *({"sessionAffinityConfig": {"clientIP": {"timeoutSeconds": n}}} for n in (0, 86401)),
+        *({"ports": [{"port": number}]} for number in (-(2**31) - 1, 2**31, 2**64)),
+        {"ports": [{"port": 80, "nodePort": 2**31}]},
+        {"healthCheckNodePort": 2**31},
+        {"sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 2**31}}},
     ],
 )
-def test_numbers_outside_the_api_limits_are_rejected(spec: dict[str, Any]) -> None:
+def test_numbers_that_exceed_32_bits_are_rejected(spec: dict[str, Any]) -> None:
     """The API server wouldn't accept these Services either."""
     with pytest.raises(InvalidObjectError, match="Expected `int`"):
         convert(Kind.SERVICE, {"metadata": {"name": "s"}, "spec": spec})

@@ -326,9 +326,9 @@ def test_another_program_that_keeps_changing_rules_is_reported(harness: Reportin
 def test_a_service_over_a_limit_is_reported_as_oversized_until_it_shrinks(
     harness: ReportingHarness,
 ) -> None:
-    """A Service with 2,001 external IPs, one over the limit, is still served on its cluster IP."""
-    ips = [f"198.18.{n // 250}.{n % 250}" for n in range(2001)]
-    reason = "it has 2001 external IPs, of which 2000 are used"
+    """A Service with 10,001 external IPs, one over the limit, is still served on its cluster IP."""
+    ips = [f"198.18.{n // 250}.{n % 250}" for n in range(10001)]
+    reason = "it has 10001 external IPs, of which 10000 are read"
     harness.list_all(cluster.service(externalIPs=ips), cluster.endpoint_slice("10.0.0.1"))
     harness.wait()
 

@@ -235,3 +235,14 @@ def test_a_service_that_intercepts_a_host_daemon_port_is_reported(field: str) ->
     assert before.problems == after.problems == {key("a"): ()}
     assert problem.event == "HostPortCovered"
     assert f"this node's own {NODE_IP} port 22/tcp" in problem.text
+
+
+def test_only_the_node_learns_the_name_of_a_winner_in_another_namespace() -> None:
+    store = Store(NODE)
+    store.put_service(service("secret", "10.96.0.10", namespace="bank"))
+    change = store.put_service(service("a", "10.96.0.2", externalIPs=["10.96.0.10"]))
+
+    assert [(problem.text, problem.event) for problem in change.problems[key("a")]] == [
+        ("10.96.0.10 port 80/tcp belongs to a Service in another namespace", "AddressConflict"),
+        ("10.96.0.10 port 80/tcp belongs to Service bank/secret", ""),
+    ]

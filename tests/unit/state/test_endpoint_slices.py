@@ -379,3 +379,15 @@ def test_loopback_and_link_local_endpoints_are_rejected() -> None:
         "endpoint address 169.254.169.254 is loopback, link-local or unspecified",
         "endpoint address 0.0.0.0 is loopback, link-local or unspecified",
     ]
+
+
+@pytest.mark.parametrize("number", [70000, -1])
+def test_a_port_number_out_of_range_costs_only_that_port(number: int) -> None:
+    """The API server doesn't validate the port numbers of an EndpointSlice."""
+    ports = [{"name": "other", "port": number}, {"name": "http", "port": 8080}]
+    state, (problem,) = normalize_slice(endpoint_slice("10.0.0.1", ports=ports), NODE)
+
+    assert state is not None
+    assert state.ports == (("http", "tcp", 8080),)
+    assert [endpoint.address for endpoint in state.endpoints] == ["10.0.0.1:8080"]
+    assert str(number) in problem.text

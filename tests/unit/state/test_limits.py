@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 FIRST_POD_IP = int(ipaddress.IPv4Address("10.128.0.0"))
 TOO_MANY_ENDPOINTS = (
-    "the Service exceeds the limit of 10000 endpoints times ports; the rest are unused"
+    "the Service exceeds the limit of 10000 endpoints times ports; each node uses some"
 )
 
 
@@ -163,21 +163,21 @@ def test_unready_local_endpoints_do_not_displace_a_ready_remote_one() -> None:
 
 
 def test_ports_beyond_the_limit_are_reported_and_unused() -> None:
-    """The first 1,000 entries of ``spec.ports`` are kept."""
+    """The first 5,000 entries of ``spec.ports`` are kept."""
     state = Store(NODE)
     change = state.put_service(service("big", "10.96.0.2", ports=ports(10_000)))
     record = state.get(key("big"))
     assert record is not None
 
-    assert [p.text for p in change.all_problems()] == ["it has 10000 ports, of which 1000 are used"]
+    assert [p.text for p in change.all_problems()] == ["it has 10000 ports, of which 5000 are used"]
     numbers = [port.port for port in record.service_ports(Family.V4)]
     assert numbers == list(range(1, MAX_PORTS + 1))
 
 
 def test_address_and_source_range_limits_are_divided_among_ports() -> None:
-    """A Service with 1,000 ports keeps 2 external IPs, 2 load balancer IPs and 5 source ranges.
+    """A Service with 1,000 ports keeps 10 external IPs, 10 load balancer IPs and 50 ranges.
 
-    These are the limits (2,000, 2,000 and 5,000) divided by the number of ports. Dropping the
+    These are the limits (10,000, 10,000 and 50,000) divided by the number of ports. Dropping the
     excess source ranges is safe, because doing so can only block more clients.
     """
     many = [f"198.51.{n // 250}.{n % 250}" for n in range(1000)]
@@ -192,12 +192,12 @@ def test_address_and_source_range_limits_are_divided_among_ports() -> None:
     assert record is not None
     port = record.service_ports(Family.V4)[0]
 
-    assert port.external_ips == tuple(many[:2])
-    assert port.load_balancer_ips == tuple(balanced[:2])
-    assert port.source_ranges == tuple(f"{ip}/32" for ip in many[:5])
-    assert [problem.text for problem in change.all_problems()] == [
+    assert port.external_ips == tuple(many[:10])
+    assert port.load_balancer_ips == tuple(balanced[:10])
+    assert port.source_ranges == tuple(f"{ip}/32" for ip in many[:50])
+    assert [problem.text for problem in change.all_problems() if problem.exceeds_limit] == [
         f"it has 1000 {what}, of which {limit} are used"
-        for what, limit in (("external IPs", 2), ("load balancer IPs", 2), ("source ranges", 5))
+        for what, limit in (("external IPs", 10), ("load balancer IPs", 10), ("source ranges", 50))
     ]
 
 
@@ -244,15 +244,11 @@ def test_ports_of_unequal_size_keep_all_endpoints_within_the_limit() -> None:
 @pytest.mark.parametrize(
     "spec", [{"sessionAffinity": "ClientIP"}, {"externalIPs": [f"192.0.2.{n}" for n in range(4)]}]
 )
-def test_affinity_and_many_addresses_lower_the_endpoint_limit(spec: dict[str, Any]) -> None:
-    """With session affinity or more than four IPs, a Service is limited to 2,500 endpoints.
-
-    The limit is lower because each endpoint then needs more and longer rules.
-    """
-    state = store_with_big_service(1, 3000)
+def test_affinity_and_many_addresses_do_not_lower_the_endpoint_limit(spec: dict[str, Any]) -> None:
+    state = store_with_big_service(1, MAX_SERVICE_ENDPOINTS)
     state.put_service(service("big", "10.96.0.2", ports=ports(1), **spec))
 
-    assert len(used_ips(state)["p0", "tcp"]) == 2500
+    assert len(used_ips(state)["p0", "tcp"]) == MAX_SERVICE_ENDPOINTS
 
 
 def test_a_slice_with_local_endpoints_is_read_however_many_slices_there_are() -> None:
@@ -269,17 +265,36 @@ def test_a_slice_with_local_endpoints_is_read_however_many_slices_there_are() ->
     assert str(ipaddress.IPv4Address(FIRST_POD_IP + 90_000)) in used_ips(state)["p0", "tcp"]
 
 
-def test_a_load_balancer_ip_with_unparsed_source_ranges_is_not_served() -> None:
-    """The agent parses only the first 5,000 source ranges, which here are all IPv6.
+def test_past_the_limit_the_nodes_together_use_every_endpoint() -> None:
+    with endpoint_limit(100):
+        stores = [store_with_big_service(1, 150, node=f"node-{number}") for number in range(10)]
+        kept = [used_ips(state)["p0", "tcp"] for state in stores]
 
-    It never sees the IPv4 range that should restrict access to the IPv4 load balancer IP. Serving
-    that IP anyway would open it to all clients.
-    """
-    ranges = [*["fd00::/64"] * 5000, "192.0.2.0/24"]
-    state = Store(NODE)
-    state.put_service(service("big", ingress=["203.0.113.1"], loadBalancerSourceRanges=ranges))
-    record = state.get(key("big"))
-    assert record is not None
+    assert {len(ips) for ips in kept} == {100}
+    assert len(set().union(*kept)) == 150
 
-    assert record.service_ports(Family.V4)[0].addresses == ("10.96.0.1",)
-    assert key("big") in state.oversized
+
+def test_past_the_limit_a_new_endpoint_displaces_at_most_one_other() -> None:
+    with endpoint_limit(100):
+        before, after = (used_ips(store_with_big_service(1, n))["p0", "tcp"] for n in (150, 151))
+
+    assert len(set(before) - set(after)) <= 1
+
+
+def test_nodes_read_different_slices_if_there_are_too_many() -> None:
+    with mock.patch("agent.state.endpoint_slices.MAX_CANDIDATES", 2000):
+        stores = [store_with_big_service(1, 3000, node=f"node-{number}") for number in range(10)]
+        kept = [used_ips(state)["p0", "tcp"] for state in stores]
+
+    assert {len(ips) for ips in kept} == {2000}
+    assert len(set().union(*kept)) == 3000
+
+
+def test_every_port_keeps_an_endpoint_however_many_slices_come_first() -> None:
+    state = store_with_big_service(5)
+    for port in ports(5):
+        entries = endpoints(0, 10, conditions={"ready": False}) + endpoints(10, 1)
+        state.put_slice(endpoint_slice(*entries, service="big", name=port["name"], ports=[port]))
+
+    with endpoint_limit(3), mock.patch("agent.state.endpoint_slices.MAX_CANDIDATES", 20):
+        assert list(used_ips(state).values()) == [["10.128.0.10"]] * 5

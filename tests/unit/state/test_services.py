@@ -211,40 +211,6 @@ def test_source_ranges_are_normalized(
 
 
 @pytest.mark.parametrize(
-    ("ranges", "ips", "exposed"),
-    [
-        (["192.0.2.0", "bogus"], ["203.0.113.1"], ["IPv4"]),
-        (["", " "], ["203.0.113.1"], ["IPv4"]),
-        (["192.0.2.0/24"], ["203.0.113.1", "2001:db8::1"], ["IPv6"]),
-        (["bogus"], ["203.0.113.1", "2001:db8::1"], ["IPv4", "IPv6"]),
-        (["192.0.2.0/24", "bogus"], ["203.0.113.1"], []),  # the valid range still applies
-        (["bogus"], [], []),  # no load balancer IP is assigned yet
-        (["bogus"], [{"ip": "203.0.113.1", "ipMode": "Proxy"}], []),
-        (["0.0.0.0/0", "bogus"], ["203.0.113.1", "2001:db8::1"], []),  # open on purpose
-        (None, ["203.0.113.1"], []),
-    ],
-)
-def test_a_load_balancer_without_a_usable_source_range_is_reported(
-    ranges: Any, ips: Any, exposed: list[str]
-) -> None:
-    """As in kube-proxy, an IP family without a valid source range is open to all clients.
-
-    ``exposed`` lists the IP families for which this must be reported.
-    """
-    obj = service(
-        type="LoadBalancer",
-        clusterIPs=["10.96.0.1", "fd00::a"],
-        ingress=ips,
-        loadBalancerSourceRanges=ranges,
-    )
-    texts = [problem.text for problem in service_ports(obj)[1] if problem.event]
-
-    assert [text.partition("used for ")[2].partition(",")[0] for text in texts] == exposed
-    for family in exposed:
-        assert only_port(obj, Family(family)).source_ranges == ()
-
-
-@pytest.mark.parametrize(
     ("spec", "expected"),
     [
         ({"sessionAffinity": "None"}, 0),
@@ -435,42 +401,6 @@ def test_problems_are_deduplicated_capped_and_truncated() -> None:
     )
 
 
-def test_an_event_warns_that_invalid_source_ranges_allow_all_clients() -> None:
-    obj = service(type="LoadBalancer", ingress=["203.0.113.1"], loadBalancerSourceRanges=["x"])
-
-    assert service_ports(obj)[1] == (
-        Problem(key(), "load balancer source range 'x' is not a CIDR"),
-        Problem(
-            key(),
-            (
-                "none of its load balancer source ranges can be used for IPv4, so its load"
-                " balancer accepts all clients of that IP family"
-            ),
-            event="LoadBalancerOpen",
-        ),
-    )
-
-
-def test_source_ranges_do_not_restrict_external_ips() -> None:
-    """A load balancer IP that is also an external IP is open to all clients, which is reported."""
-    spec: dict[str, Any] = {
-        "type": "LoadBalancer",
-        "ingress": ["203.0.113.1", "203.0.113.2"],
-        "externalIPs": ["203.0.113.2", "203.0.113.3"],
-    }
-    restricted = service(loadBalancerSourceRanges=["192.0.2.0/24"], **spec)
-
-    assert service_ports(restricted)[1] == (
-        Problem(
-            key(),
-            "its load balancer IP 203.0.113.2 is also one of its externalIPs, so the load balancer"
-            " source ranges do not apply to it",
-            "LoadBalancerOpen",
-        ),
-    )
-    assert service_ports(service(**spec))[1] == ()
-
-
 def test_a_problem_is_reported_once() -> None:
     """A problem that affects both families or every port is not repeated."""
     obj = service(
@@ -567,10 +497,11 @@ def test_addresses_that_are_not_allowed_are_reported() -> None:
     policy = AddressPolicy(external=("198.51.100.0/24",), load_balancer=())
     _, problems_found = service_ports(SERVICE_WITH_PUBLIC_IPS, policy)
     assert [problem.text for problem in problems_found] == [
-        "external IP 8.8.8.8 is not allowed by the configuration",
-        "load balancer IP 203.0.113.1 is not allowed by the configuration",
-        "load balancer IP 9.9.9.9 is not allowed by the configuration",
+        "external IP 8.8.8.8 is ignored: not in allowedExternalIPs",
+        "load balancer IP 203.0.113.1 is ignored: not in allowedLoadBalancerIPs",
+        "load balancer IP 9.9.9.9 is ignored: not in allowedLoadBalancerIPs",
     ]
+    assert {problem.event for problem in problems_found} == {"AddressNotAllowed"}
 
 
 def test_addresses_are_normalized_before_the_policy_is_applied() -> None:
@@ -580,31 +511,31 @@ def test_addresses_are_normalized_before_the_policy_is_applied() -> None:
     assert port.external_ips == ("198.51.100.10",)
 
 
-@pytest.mark.parametrize(
-    ("namespace", "port", "served"),
-    [
-        ("tenant", {"port": 6443}, ("192.0.2.2",)),
-        ("tenant", {"port": 443}, ("192.0.2.1", "192.0.2.2")),
-        ("tenant", {"port": 6443, "protocol": "UDP"}, ("192.0.2.1", "192.0.2.2")),
-        ("kube-system", {"port": 6443}, ("192.0.2.1", "192.0.2.2")),
-    ],
-)
-def test_a_tenant_cannot_claim_the_api_server(
-    namespace: str, port: dict[str, Any], served: tuple[str, ...]
-) -> None:
-    """An external IP is dropped if the Service would intercept the API server's IP and TCP port.
-
-    Services in kube-system are exempt, because some clusters expose the API server through one.
-    """
-    claims = service(namespace=namespace, ports=[port], externalIPs=["192.0.2.1", "192.0.2.2"])
-    policy = AddressPolicy(api_server=frozenset({("192.0.2.1", 6443)}))
-
-    assert service_ports(claims, policy)[0][V4][0].external_ips == served
-
-
 def test_a_loopback_load_balancer_ip_is_invalid() -> None:
     """Such a Service could intercept the agent's liveness probes on every node."""
     claims = service(type="LoadBalancer", ingress=["127.0.0.1"])
 
     assert only_port(claims).load_balancer_ips == ()
     assert problems(claims) == ["load balancer IP 127.0.0.1 is a loopback address"]
+
+
+def test_a_port_number_out_of_range_costs_only_that_port() -> None:
+    obj = service(ports=[{"name": "bad", "port": 70000}, {"name": "good", "port": 80}])
+
+    assert only_port(obj).port_name == "good"
+    assert problems(obj) == ["port 'bad' has number 70000, which is not between 1 and 65535"]
+
+
+def test_other_numbers_out_of_range_count_as_unset() -> None:
+    obj = service(
+        type="LoadBalancer",
+        ports=[{"port": 80, "nodePort": 70000}],
+        externalTrafficPolicy="Local",
+        healthCheckNodePort=-1,
+        sessionAffinity="ClientIP",
+        sessionAffinityConfig={"clientIP": {"timeoutSeconds": 86401}},
+    )
+    port = only_port(obj)
+
+    assert (port.node_port, port.health_check_node_port, port.affinity_seconds) == (0, 0, 10800)
+    assert len(problems(obj)) == 3

@@ -143,7 +143,9 @@ class _Compiler:
 
     def _add_dispatch_rules(self) -> None:
         port = self.port
-        if port.cluster_ip and self.has_internal_endpoints:
+        if self.restricted and port.cluster_ip in port.load_balancer_ips:
+            pass  # a cluster IP rule would come first, and let every client in
+        elif port.cluster_ip and self.has_internal_endpoints:
             target = self.internal_chain
             self._add(DispatchChain.NAT_SERVICES, port.cluster_ip, "cluster IP", target)
         elif port.cluster_ip:
@@ -156,6 +158,8 @@ class _Compiler:
             if self.restricted:
                 what = f"traffic not accepted by {self.fw}"
                 self._add(DispatchChain.FIREWALL, address, what, "DROP")
+            if address in port.restricted_node_ips:
+                self._end_nat(address)
 
         if port.node_port:
             self._add_node_port(port.node_port)
@@ -165,8 +169,19 @@ class _Compiler:
             self._append(DispatchChain.NODEPORTS, ("tcp", "", number), text)
 
     def _add(self, place: DispatchChain, address: str, what: str, target: str) -> None:
-        text = rule(comment(f"{self.name} {what}"), self._destination_match(address), to=target)
+        is_external = address != self.port.cluster_ip
+        not_node = "-m addrtype ! --dst-type LOCAL" if self.port.spares_node and is_external else ""
+        note = comment(f"{self.name} {what}")
+        text = rule(note, self._destination_match(address), not_node, to=target)
         self._append(place, (self.port.protocol, address, self.port.port), text)
+
+    def _end_nat(self, address: str) -> None:
+        """Keep later nat rules from translating the packets that the filter table has to block."""
+        note = comment(f"no other DNAT at the loadbalancer IP of {self.name}")
+        text = rule(note, self._destination_match(address), to="ACCEPT")
+        self._append(
+            DispatchChain.NAT_SERVICES, (self.port.protocol, address, self.port.port), text
+        )
 
     def _append(self, place: DispatchChain, destination: SocketAddress, text: str) -> None:
         protocol, address, port = destination

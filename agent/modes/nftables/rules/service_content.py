@@ -9,6 +9,7 @@ A Service port gets its *own chains* instead, with a rule per endpoint, if it ha
   IPs and endpoints rather than with their sum.
 - The source-hash algorithm (see ``source_hash``).
 - Round robin combined with ``externalTrafficPolicy: Local``.
+- An external address on a port that the kubelet or the agent has on the node's own IPs.
 
 A Service with ``loadBalancerSourceRanges`` also gets a chain that drops all other sources.
 """
@@ -24,7 +25,6 @@ from agent.modes.nftables.rules.chains import EntryChain
 from agent.modes.nftables.rules.source_hash import hash_seeds
 from agent.nft.chain import MAX_COMMENT
 from agent.state.addresses import bracketed, collapse_cidrs, contains
-from agent.state.limits import has_costly_endpoints
 from agent.state.model import Algorithm
 from agent.state.rotation import first_endpoint
 
@@ -47,6 +47,8 @@ Shared = EntryChain | str | tuple[str, str]
 #: their entry chains. That limits the chains that use a common endpoint map to about 300.
 MAX_SHARED_ENDPOINTS = 64
 MAX_SHARED_LOCAL_ENDPOINTS = 2
+#: A port with more IPs than this, counting the cluster IP, gets its own chains.
+MAX_MAPPED_ADDRESSES = 4
 
 
 class ServiceContent(msgspec.Struct, gc=False):
@@ -108,7 +110,10 @@ def _has_own_chains(port: ServicePort) -> bool:
         # such rules per entry chain: one each for traffic from pods, from the node and from
         # external clients, plus a fallback.
         return True
-    return port.algorithm is Algorithm.SOURCE_HASH or has_costly_endpoints(port)
+    if port.spares_node:
+        return True
+    has_many_ips = len(port.addresses) > MAX_MAPPED_ADDRESSES
+    return port.algorithm is Algorithm.SOURCE_HASH or bool(port.affinity_seconds) or has_many_ips
 
 
 def numbered_map_ports(ports: Iterable[tuple[ServicePort, Selection]]) -> list[str]:
@@ -408,6 +413,8 @@ class _PortCompiler:
             rules = (*chains.masquerade_internal(self.node), choose)
         else:
             rules = chains.external_rules(self.node, everywhere, here, local=kind == "local")
+            if self.port.spares_node:  # the node port shares this chain, and has another number
+                rules = (f"tcp dport {self.port.port} fib daddr type local accept", *rules)
         name = chains.with_algorithm(f"{kind}-{self.id}", self.port.algorithm)
         self.content.chains[name] = rules
         return name

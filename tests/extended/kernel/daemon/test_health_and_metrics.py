@@ -121,8 +121,8 @@ def test_health_check_port_in_use_is_reported_and_retried(host: Host) -> None:
     assert agent.metric("onenth_health_check_ports_open") == 2
 
 
-def test_load_balancer_without_a_valid_source_range_is_open_and_reported(host: Host) -> None:
-    """As in kube-proxy, all clients are allowed. The agent warns about this in an Event."""
+def test_load_balancer_without_a_valid_source_range_is_closed_and_reported(host: Host) -> None:
+    """kube-proxy would allow all clients."""
     host.api.put(
         service(
             "web", "10.96.0.1", type="LoadBalancer", ingress=["203.0.113.1"],
@@ -135,14 +135,14 @@ def test_load_balancer_without_a_valid_source_range_is_open_and_reported(host: H
     reasons = [line["reason"] for line in agent.logged("invalid part of object ignored")]
     rules = str(agent.tables()["nat"])
 
-    assert (event["type"], event["reason"]) == ("Warning", "LoadBalancerOpen")
-    assert event["note"].startswith("Service default/web: none of its load balancer source ranges")
+    assert (event["type"], event["reason"]) == ("Warning", "LoadBalancerClientsDenied")
+    assert event["note"].startswith("Service default/web: its load balancer denies all IPv4")
     assert reasons == [
         "load balancer source range '192.0.2.0' is not a CIDR",
         event["note"].removeprefix("Service default/web: "),
     ]
     assert "-d 203.0.113.1/32" in rules
-    assert "KUBE-FW-" not in rules
+    assert "KUBE-FW-" in rules
 
 
 def test_address_conflict_between_services_is_reported(host: Host) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.cluster.objects import Kind
+from agent.state.limits import MAX_PORTS
 from tests.support.fakes.poison import HONEST, QUIET, REJECTED, field_values, fields, poisoned
 from tests.support.netns.running import BACKENDS
 from tests.support.objects import endpoint, endpoint_slice, service
@@ -110,14 +111,14 @@ def test_invalid_objects_affect_no_other_service(host: Host, backend: str) -> No
         (put(host, number, kind, path, value), kind, reason)
         for number, (kind, path, value, reason) in enumerate(invalid_values())
     ]
-    many = [{"name": f"p{n}", "port": n + 1, "protocol": "TCP"} for n in range(1500)]
+    many = [{"name": f"p{n}", "port": n + 1, "protocol": "TCP"} for n in range(MAX_PORTS + 1)]
     host.api.put(service("evil-large", "10.96.9.1", ports=many))
     host.api.put(service("last", "10.96.1.99"), endpoint_slice("last", endpoint("10.0.1.99")))
     agent.wait_rules("10.0.1.99:8080")
 
     def objects_logged(event: str) -> set[str]:
         # The invalid Services all share the same addresses, so ignore the reports of conflicts.
-        shared = re.compile(r"belongs to Service|^and \d+ more")
+        shared = re.compile(r"belongs to (a )?Service|^and \d+ more")
         lines = agent.logged(event)
         return {line["object"] for line in lines if not shared.search(line["reason"])}
 

@@ -142,8 +142,8 @@ def test_stop_and_restart_leave_nothing_ejected_and_keep_connections() -> None:
 def test_refusal_by_a_host_port_does_not_bypass_source_ranges() -> None:
     """A client outside ``loadBalancerSourceRanges`` must not be steered to an endpoint.
 
-    In iptables mode, such a client's SYN falls through to later nat rules. Here the load balancer
-    IP is also a node IP, so a hostPort rule sends the SYN to an unrelated pod, which refuses it.
+    In iptables mode, another program's nat rule can see such a client's SYN first. Here the load
+    balancer IP is also a node IP, so a hostPort rule sends the SYN to a pod that refuses it.
     Treating that refusal as a failure of one of the Service's endpoints would let the client in.
     """
     with FailoverCluster("nft", "retry", "--iptables-sync-period", "1s") as cluster:
@@ -152,7 +152,7 @@ def test_refusal_by_a_host_port_does_not_bypass_source_ranges() -> None:
         service = cluster.service(endpoints, loadBalancerSourceRanges=["172.31.0.0/16"])
         ip, _ = service.address("load-balancer")
         cluster.node.run(["ip", "address", "add", ip, "dev", "eth0"])
-        rule = f"-t nat -A PREROUTING -d {ip} -j DNAT --to-destination {host_port.ip}"
+        rule = f"-t nat -I PREROUTING -d {ip} -j DNAT --to-destination {host_port.ip}"
         iptables(cluster.node, "nft", *rule.split())
         until(lambda: ip in cluster.nft(f"list set {TABLE} node-ips"))
         assert cluster.outcomes(service, 3, "external load-balancer") == {REFUSED: 3}

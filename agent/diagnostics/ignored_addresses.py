@@ -1,0 +1,69 @@
+"""Find out why a Service's external IP or load balancer IP has no rules on this node."""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.cluster.objects import Kind
+from agent.config.settings import address_policy
+from agent.kernel.local_http import LocalHttpError, fetch, local_url
+from agent.serve.agent_status import Status
+from agent.state.external_addresses import EXTERNAL_IP, LOAD_BALANCER_IP, IgnoredAddress, is_allowed
+
+if TYPE_CHECKING:
+    from agent.config.settings import Config
+    from agent.diagnostics.target import Destination
+
+_TIMEOUT_SECONDS = 3
+
+
+class IgnoredAddresses:
+    """Asks the running agent, at most once, which addresses it ignores."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+
+    @functools.cached_property
+    def reported(self) -> dict[str, list[IgnoredAddress]] | None:
+        """Those in the agent's status, by ``namespace/name``. None if it can't be read."""
+        if not self._config.metrics_bind_address:
+            return None
+        try:
+            url = local_url(self._config.metrics_bind_address)
+            _, body = fetch(url, "/statusz", _TIMEOUT_SECONDS)
+            status = msgspec.json.decode(body, type=Status)
+        except (LocalHttpError, msgspec.DecodeError):
+            return None
+        return {
+            invalid.object: list(filter(None, map(IgnoredAddress.from_message, invalid.reasons)))
+            for invalid in status.invalid_objects
+            if invalid.kind == Kind.SERVICE.value
+        }
+
+    def at(self, destination: Destination) -> list[IgnoredAddress]:
+        """Return the possible reasons why a Service's destination has no rules."""
+        of_service = (self.reported or {}).get(destination.service.partition(":")[0], ())
+        address = destination.address, destination.port, destination.protocol
+        covering = [each for each in of_service if each.covers(*address)]
+        return covering or self.by_configuration(destination.address)
+
+    def by_configuration(self, ip: str) -> list[IgnoredAddress]:
+        """Return an entry for each allowlist that excludes an IP which the status may have omitted.
+
+        The status only lists so many problems. But the agent may have been given other settings
+        than this command, so an allowlist doesn't count if the status shows no sign of it.
+        """
+        policy = address_policy(self._config)
+        allowlists = {EXTERNAL_IP: policy.external, LOAD_BALANCER_IP: policy.load_balancer}
+        excluded = [
+            IgnoredAddress.not_allowed(what, ip)
+            for what, allowlist in allowlists.items()
+            if not is_allowed(ip, allowlist)
+        ]
+        if self.reported is None:
+            return excluded
+        reasons = {each.reason for addresses in self.reported.values() for each in addresses}
+        return [each for each in excluded if each.reason in reasons]
