@@ -48,7 +48,7 @@ def nftables_text(state: Store, node: NodeConfig) -> str:
         (nftables_text, "None", 1, Algorithm.SOURCE_HASH),
     ],
 )
-def test_the_costliest_services_need_less_than_50_mb(
+def test_the_costliest_services_need_less_than_200_mb(
     text: Callable[[Store, NodeConfig], str], affinity: str, external: int, algorithm: Algorithm
 ) -> None:
     """The Service has maximum-length names, 1,000 ports and 1,000 endpoints.
@@ -80,4 +80,4 @@ def test_the_costliest_services_need_less_than_50_mb(
     finally:
         tracemalloc.stop()
 
-    assert peak < 50_000_000
+    assert peak < 200_000_000

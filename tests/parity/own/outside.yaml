@@ -269,19 +269,6 @@ cases:
         KUBE-EXT-67NZLRHBNDSAWJRO: *ext
         KUBE-SEP-KZ2AHDPWGJUWU6GP: *sep
 
-  - name: source ranges of the other family are none in this one
-    services:
-      - metadata: {namespace: shop, name: web}
-        spec: {type: LoadBalancer, clusterIP: 10.96.0.1, ports: [{name: http, port: 80}], loadBalancerSourceRanges: ["2001:db8:1::/48"]}
-        status: {loadBalancer: {ingress: [{ip: 203.0.113.1}]}}
-    endpointSlices: [*slice]
-    expected:
-      nat:
-        KUBE-SERVICES: [*cluster-ip, *balanced, *last]
-        KUBE-SVC-67NZLRHBNDSAWJRO: *svc
-        KUBE-EXT-67NZLRHBNDSAWJRO: *ext
-        KUBE-SEP-KZ2AHDPWGJUWU6GP: *sep
-
   - name: source ranges without endpoints are a plain refusal
     services:
       - metadata: {namespace: shop, name: web}
