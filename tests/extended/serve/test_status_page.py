@@ -116,6 +116,14 @@ def _page() -> Iterator[Page]:
     ]
     rows[7]["endpoints"][0]["ejected"] = rows[7]["endpoints"][1]["unresponsive"] = True
     harness = ReportingHarness()
+    harness.list_all(
+        cluster.service(
+            "local",
+            type="NodePort",
+            externalTrafficPolicy="Local",
+            ports=[{"port": 80, "nodePort": 30080}],
+        )
+    )
     with contextlib.ExitStack() as stack:
         harness.reporter.observe(ObjectRejected(Kind.SERVICE, cluster.key("bad"), HTML))
         connections = constant(json.dumps({"rows": rows}))
@@ -165,3 +173,7 @@ def test_a_link_cannot_add_to_the_suggested_command(page: Page) -> None:
     expect(page.locator("pre")).to_have_text(
         "kubectl onenth explain svc/NAME -n NAMESPACE --connect"
     )
+
+
+def test_the_page_names_local_services_if_pods_are_not_recognized(page: Page) -> None:
+    expect(page.locator("#problems")).to_contain_text("shop/local: IPv4 pods are not recognized")

@@ -249,7 +249,7 @@ def test_rejected_service_is_quarantined_and_reported(
 
     assert line["service"] == "default/bad"
     assert "default/bad" in event["note"]
-    assert event["regarding"]["kind"] == "Node"
+    assert event["regarding"]["kind"] == "Service"
     assert health == 200
     until(lambda: agent.metric("onenth_quarantined_services", ip_family="IPv4") == 0)
 
