@@ -6,12 +6,14 @@ namespaces. That rules out errors from iptables-restore and nft, which can quote
 
 from __future__ import annotations
 
+import itertools
 import re
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.cluster.event_recorder import NodeEvent
+from agent.state.services import ADDRESS_CONFLICT, HOST_PORT_COVERED
 from agent.state.store import ServiceRecord
 from agent.text import group_by
 
@@ -81,8 +83,8 @@ class ServiceEvents:
     @staticmethod
     def _problem_event(record: ServiceRecord, reason: str, group: Sequence[Problem]) -> NodeEvent:
         note = problem = "; ".join(item.text for item in group)
-        if not set(group) <= set(record.problems):
-            # A conflict can be about a node's own IP, which every node would word differently.
+        if reason in {ADDRESS_CONFLICT, HOST_PORT_COVERED}:
+            # These can be about a node's own IP, which every node would word differently.
             wordings = sorted({_IP.sub("", item.text) for item in group})
             problem = f"{wordings} {_ports(record)}"
         return _event(record, reason, "ReadService", note, problem=problem)
@@ -98,7 +100,8 @@ def _event(
 def _ports(record: ServiceRecord) -> str:
     """Describe a Service's addresses and ports in a way that doesn't depend on the node."""
     parts = set[object]()
-    for ports in record.declared.values():
-        parts.update(ports[0].addresses if ports else ())
-        parts.update((p.protocol, p.port, p.node_port, p.health_check_node_port) for p in ports)
+    for port in itertools.chain(*record.declared.values()):
+        parts.add((port.protocol, port.port, port.node_port, port.health_check_node_port))
+        # On a protected port, each node has removed its own IPs from the external ones.
+        parts.update([port.cluster_ip] if port.spares_node else port.addresses)
     return " ".join(sorted(map(str, parts)))

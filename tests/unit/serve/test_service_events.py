@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import pytest
@@ -12,14 +12,20 @@ from agent.cluster.objects import Kind, Object, Service
 from agent.cluster.source import Deleted, Event
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.serve.http_server import Listener
-from agent.state.services import Problem
-from agent.sync.events import ObjectChecked, SyncFailed
+from agent.serve.service_events import ServiceEvents
+from agent.state.services import AddressPolicy
+from agent.state.store import Store
+from agent.sync.events import SyncFailed
 from kubectl_onenth.reports.status_report import _notes
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, upsert
 from tests.support.fakes.reporting_harness import ReportingHarness
 
+if TYPE_CHECKING:
+    from agent.cluster.event_recorder import NodeEvent
+
 WEB = cluster.key()
+IPS = ["198.51.100.1", "198.51.100.2"]
 LOCAL: dict[str, Any] = {
     "type": "LoadBalancer",
     "externalTrafficPolicy": "Local",
@@ -80,14 +86,35 @@ def test_a_recreated_oversized_service_gets_another_event(monkeypatch: pytest.Mo
     ]
 
 
-@pytest.mark.parametrize("template", ["192.0.2.{}", "2001:db8::{}"])
-def test_nodes_agree_on_a_conflict_about_their_own_ips(template: str) -> None:
-    nodes = [started(web()) for _ in range(3)]
-    for number, node in enumerate(nodes):
-        problem = Problem(WEB, f"{template.format(number)} port 22/tcp is taken", "Conflict")
-        node.publish(ObjectChecked(Kind.SERVICE, WEB, [problem]))
+@pytest.mark.parametrize("port", [22, 10250])
+@pytest.mark.parametrize(
+    ("cluster_ip", "template"), [("10.96.0.1", "192.0.2.{}"), ("fd00:96::1", "2001:db8::{}")]
+)
+def test_nodes_agree_on_a_problem_with_their_own_ips(
+    cluster_ip: str, template: str, port: int
+) -> None:
+    ips = [template.format(number) for number in range(1, 4)]
+    events: list[NodeEvent] = []
+    for ip in ips:
+        store = Store("node", AddressPolicy(host_ports=frozenset({port})))
+        store.set_host_ips([ip])
+        change = store.put_service(web(ip=cluster_ip, externalIPs=ips, ports=[{"port": port}]))
+        ServiceEvents(store, events.append).set_problems(WEB, change.problems[WEB])
 
-    assert len(identities(*nodes)) == 1
+    assert len({event.note for event in events}) == 3
+    assert len({event.identity for event in events}) == 1
+
+
+def test_a_conflict_at_another_address_gets_another_event() -> None:
+    older = cluster.service(
+        "db", "10.96.0.2", namespace="payroll", created="2000-01-01T00:00:00Z", externalIPs=IPS
+    )
+    harness = started(older)
+    for ip in IPS:
+        harness.handle(upsert(web(created="2020-01-01T00:00:00Z", externalIPs=[ip])))
+
+    assert len(identities(harness)) == 2
+    assert "payroll" not in str(harness.notices)
 
 
 def test_nodes_agree_on_a_health_check_port_that_they_cannot_bind() -> None:
