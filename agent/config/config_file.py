@@ -6,6 +6,7 @@ a KubeProxyConfiguration they are only reported, because kube-proxy tolerates th
 
 from __future__ import annotations
 
+import codecs
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -40,6 +41,13 @@ _LOCALHOST = "iptables.localhostNodePorts"
 _EMPTY_IS_A_VALUE = ("allowedExternalIPs",)
 #: Settings that appear in both the iptables and nftables sections of a KubeProxyConfiguration.
 _PER_MODE_SETTINGS = ("masqueradeAll", "masqueradeBit", "minSyncPeriod", "syncPeriod")
+#: Maps a pattern for the start of a line to what is wrong with that line.
+_TYPING_MISTAKES = {
+    r" *\t": "is indented with a tab; use spaces",
+    r"[^#]*\u00a0": "has a no-break space; replace it with an ordinary one",
+    r"```": "is a Markdown code fence; remove it",
+    r"\s*//": "is a comment, which must start with #",
+}
 
 
 class _StringLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
@@ -95,12 +103,15 @@ def read_file(file: Path) -> FileContent:
     Raises:
         click.UsageError: The file is unreadable or invalid.
     """
+    text = ""
     try:
-        content, skipped = _first_document(file.read_text("utf-8"))
+        text = _decode(file.read_bytes())
+        content, skipped = _first_document(text)
         kube_proxy = _is_kube_proxy(content)
         values = dict(_flatten(content, ""))
     except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
-        raise click.UsageError(f"cannot read configuration file {file}: {error}") from error
+        reason = str(error).replace(' in "<unicode string>",', " at") + _typing_hint(text)
+        raise click.UsageError(f"cannot read configuration file {file}: {reason}") from error
 
     if kube_proxy:
         values, ignored = _kube_proxy_values(values)
@@ -108,17 +119,49 @@ def read_file(file: Path) -> FileContent:
     if skipped:
         raise click.UsageError(f"invalid configuration file {file}: remove {skipped[0]}")
     if unknown := [key + suggestion(key, SETTINGS) for key in values if key not in SETTINGS]:
-        raise click.UsageError(f"unknown keys in configuration file {file}: {', '.join(unknown)}")
+        keys = ", ".join(unknown) + _typing_hint(text)
+        raise click.UsageError(f"unknown keys in configuration file {file}: {keys}")
     return FileContent(values, [])
 
 
+def _decode(data: bytes) -> str:
+    """Decode UTF-8, or the UTF-16 that Windows PowerShell writes when output is redirected."""
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return data.decode("utf-16" if is_utf16 else "utf-8-sig")
+
+
 def _first_document(text: str) -> tuple[Any, list[str]]:
-    """Return the first YAML or JSON document, and descriptions of any input that was ignored."""
+    """Return the first YAML or JSON document, and descriptions of any input that was ignored.
+
+    Empty documents, such as the one after a final ``---``, don't count.
+    """
     loader = _StringLoader(text)
-    content = loader.get_data()
-    if not loader.check_event(yaml.StreamEndEvent):
-        loader.skipped.append("the documents after the first one")
-    return content or {}, loader.skipped
+    content = _next_document(loader)
+    skipped = list(loader.skipped)
+    try:
+        has_more = _next_document(loader) is not None
+    except yaml.YAMLError:
+        has_more = True
+    if has_more:
+        skipped.append("the documents after the first one")
+    return content or {}, skipped
+
+
+def _next_document(loader: _StringLoader) -> Any:
+    """Return the next document that isn't empty, or None if there is none."""
+    while loader.check_data():
+        if (content := loader.get_data()) is not None:
+            return content
+    return None
+
+
+def _typing_hint(text: str) -> str:
+    """Describe a mistake that is invisible in an editor or that YAML's errors obscure, if any."""
+    for number, line in enumerate(text.split("\n"), start=1):
+        for pattern, mistake in _TYPING_MISTAKES.items():
+            if re.match(pattern, line):
+                return f"\nline {number} {mistake}"
+    return ""
 
 
 def _kube_proxy_values(given: dict[str, str]) -> tuple[dict[str, str], list[str]]:

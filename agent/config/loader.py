@@ -21,7 +21,7 @@ import re
 import sys
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 from click.core import ParameterSource
@@ -72,6 +72,9 @@ _IPV6_DEFAULTS = {"healthzBindAddress": "[::]:10256", "metricsBindAddress": "[::
 _KUBECONFIG = "clientConnection.kubeconfig"
 _MANIFESTS = "manifests"
 _POLL_INTERVAL_SECONDS = 1.0
+#: How long a file must stay empty to count as such. ``command > file`` empties the file as soon as
+#: the command starts, and a command that talks to a server can take a while to print anything.
+_EMPTY_FILE_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
@@ -399,6 +402,11 @@ def _check_conflicts(values: dict[str, Any]) -> None:
         raise click.UsageError(f"{' and '.join(_IPV6_DEFAULTS)} use the same port {ports.pop()}")
 
 
+class _FileVersion(NamedTuple):
+    content: bytes
+    modified_ns: int  # tells apart two rewrites that were each caught halfway
+
+
 class FileWatch:
     """Polls the configuration file for changes that require a restart.
 
@@ -417,34 +425,36 @@ class FileWatch:
     ) -> None:
         self._loaded = loaded
         self._prepare = prepare
-        self._checked = self._latest = self._read()
-        self._next_poll_at = 0.0
+        self._latest = self._read()
+        self._checked = self._latest.content if self._latest else None
+        self._latest_since = self._next_poll_at = 0.0
 
     def changed_settings(self) -> list[str]:
         """Check whether the file was edited, and return the keys whose effective values changed.
 
         Call this about once a second. To avoid loading a half-written file, new content is only
-        loaded once two reads at least a second apart agree. Each edit is reported only once. An
-        invalid file is logged, and yields an empty list.
+        loaded once two reads at least a second apart agree, or ``_EMPTY_FILE_SECONDS`` apart if
+        there is none. Each edit is reported only once. An invalid file is logged, and yields an
+        empty list.
         """
-        if (now := time.monotonic()) < self._next_poll_at:
+        version = self._settled_version()
+        if version is None or version.content == self._checked:
             return []
-        self._next_poll_at = now + _POLL_INTERVAL_SECONDS
-
-        previous = self._latest
-        self._latest = self._read()
-        is_new = self._latest not in {None, self._checked}
-        is_stable = self._latest == previous
-        if not (is_new and is_stable):
-            return []
-        self._checked = self._latest
 
         log = logs.get(file=str(self._loaded.file))
         try:
             loaded = self._prepare(load(*sys.argv[2:]))  # the flags of 'onenth run'
+        except OSError as error:
+            log.warning("cannot check the configuration file, retrying", error=str(error))
+            return []
         except click.UsageError as error:
+            if self._read() == version:  # otherwise, the file couldn't be read or has changed
+                self._checked = version.content
             log.error("configuration file is invalid, ignoring it", error=error.format_message())  # noqa: TRY400
             return []
+        if self._read() != version:  # ``load`` may have caught the next rewrite halfway
+            return []
+        self._checked = version.content
 
         values = self._loaded.values
         changed = [key for key, value in loaded.values.items() if value != values[key]]
@@ -452,8 +462,22 @@ class FileWatch:
             log.info("configuration file changed, settings are the same")
         return changed
 
-    def _read(self) -> bytes | None:
+    def _settled_version(self) -> _FileVersion | None:
+        """Poll the file if that is due, and return it unless it may still be being written."""
+        if (now := time.monotonic()) < self._next_poll_at:
+            return None
+        self._next_poll_at = now + _POLL_INTERVAL_SECONDS
+
+        version = self._read()
+        if version != self._latest:
+            self._latest, self._latest_since = version, now
+            return None
+        is_empty = version is not None and not version.content.strip()
+        return None if is_empty and now - self._latest_since < _EMPTY_FILE_SECONDS else version
+
+    def _read(self) -> _FileVersion | None:
+        file = self._loaded.file
         try:
-            return self._loaded.file.read_bytes() if self._loaded.file else None
+            return _FileVersion(file.read_bytes(), file.stat().st_mtime_ns) if file else None
         except OSError:
             return None  # keep running with the current configuration

@@ -128,8 +128,8 @@ def test_an_unknown_env_var_is_not_mistaken_for_a_service_link(
         load()
 
 
-def test_init_prints_unused_settings() -> None:
-    """The flags are chosen so that ``onenth init`` changes no sysctls on the test machine."""
+def test_init_prints_unused_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agent.kernel.sysctl.ROOT", tmp_path)  # leave the test machine alone
     flags = ("max-per-core=0", "min=9", "tcp-timeout-established=0", "tcp-timeout-close-wait=0")
     result = CliRunner().invoke(cli, ["init", NFTABLES, *(f"--conntrack-{flag}" for flag in flags)])
     assert result.stderr.startswith("ignored: conntrack.min: 9: conntrack.maxPerCore is 0")
