@@ -25,7 +25,7 @@ def find_service_rules(modes: Iterable[ProxyMode], families: Iterable[Family]) -
         try:
             if mode.has_services(family):
                 return True
-        except (KernelError, ReadError) as error:
+        except (KernelError, OSError, ReadError) as error:
             logs.get().warning("cannot check for Service rules, retrying", error=str(error))
             has_failed = True
     return None if has_failed else False

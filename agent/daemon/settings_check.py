@@ -18,6 +18,7 @@ from agent.node.kernel_settings import (
     check_affinity_lists,
     check_bridges,
     check_cluster_ips,
+    check_configured_sysctls,
     check_kernel_settings,
 )
 from agent.node.pod_routes import check_pod_routes
@@ -27,12 +28,15 @@ from agent.sync.events import CiliumFound, KernelChecked
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+    from agent.kernel.sysctl import DesiredSetting
     from agent.state.model import Family, ServicePort
     from agent.state.store import Store
     from agent.sync.events import ReportEvent
     from agent.sync.family_syncer import FamilySyncer
 
 _CHECK_INTERVAL_SECONDS = 30.0
+_RETRY_DELAY_SECONDS = 10.0
+_CHECK_REMEDY = "enough free file descriptors and memory for the agent"
 #: When a problem appears or disappears, the next check runs after this short delay to confirm that.
 RECHECK_DELAY_SECONDS = 2.0
 #: The size limit for each of three samples: cluster IPs, local endpoints and remote endpoints.
@@ -55,6 +59,7 @@ class KernelCheck:
             and masquerading sends replies to the node instead.
         pod_ranges: The cluster's pod CIDRs, used to detect missing routes to pods. If empty, that
             check is skipped.
+        sysctls: The values that the configuration asks for.
     """
 
     def __init__(
@@ -65,12 +70,15 @@ class KernelCheck:
         *,
         masquerade_all: bool,
         pod_ranges: Sequence[str] = (),
+        sysctls: Sequence[DesiredSetting] = (),
     ) -> None:
         self._store = store
         self._syncers = syncers
         self._report = report
         self._masquerade_all = masquerade_all
         self._pod_ranges = pod_ranges
+        self._sysctls = sysctls
+        self._reported: dict[Family, dict[str, str]] = {family: {} for family in syncers}
         self._next_check_at = 0.0
         self._previous_problems: set[object] = set()
         self._warned_families: set[Family] = set()
@@ -83,7 +91,10 @@ class KernelCheck:
             self._check_all()
         except (KernelError, OSError) as error:  # usually a lack of file descriptors
             logs.get().warning("cannot check kernel settings, retrying", error=str(error))
-            self._next_check_at = time.monotonic() + _CHECK_INTERVAL_SECONDS
+            failure = {f"kernel settings cannot be checked: {error}": _CHECK_REMEDY}
+            for family, problems in self._reported.items():
+                self._report(KernelChecked(family, problems | failure))
+            self._next_check_at = time.monotonic() + _RETRY_DELAY_SECONDS
 
     def _check_all(self) -> None:
         # Cilium load-balances pod traffic to cluster IPs itself, bypassing our rules. Look for it
@@ -99,11 +110,8 @@ class KernelCheck:
             confirmed = [
                 finding for key, finding in findings.items() if key in self._previous_problems
             ]
-            self._report(
-                KernelChecked(
-                    family, {_message(finding): finding.expected for finding in confirmed}
-                )
-            )
+            self._reported[family] = {_message(finding): finding.expected for finding in confirmed}
+            self._report(KernelChecked(family, self._reported[family]))
 
         delay = (
             _CHECK_INTERVAL_SECONDS
@@ -124,6 +132,8 @@ class KernelCheck:
             yield from check_bridges(family, endpoints)
         yield from check_affinity_lists(family, self._syncers[family].affinity_lists())
         yield from self._check_node_ports(family)
+        if family is next(iter(self._syncers)):  # the families share these sysctls
+            yield from check_configured_sysctls(family, self._sysctls)
 
     def _check_node_ports(self, family: Family) -> Iterator[Finding]:
         """Report node ports that are limited to the Node's primary IP, if it doesn't have one."""

@@ -8,7 +8,7 @@ Each proxy mode (iptables or nftables) adds the facts that only it needs, in its
 from __future__ import annotations
 
 from agent import logs
-from agent.errors import NetlinkError
+from agent.errors import KernelError
 from agent.kernel.interface_addresses import node_cidrs
 from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int, routes_localnet
 from agent.state.node import KernelFacts
@@ -44,6 +44,6 @@ class FactsReader:
         """
         try:
             self._last = read_facts(node_cidrs(), localnet=self._localnet)
-        except NetlinkError as error:
+        except KernelError as error:
             logs.get().warning("cannot read node addresses", error=str(error))
         return self._last

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from agent.config.settings import DEFAULT_CONNTRACK_PER_CORE
-from agent.errors import HostError, ReadError, RestoreError
+from agent.errors import HostError, ReadError, RestoreError, as_kernel_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -34,6 +34,8 @@ HASH_SIZE = "/sys/module/nf_conntrack/parameters/hashsize"
 #: The API server's default ``--service-node-port-range``. A node can't query the actual range.
 NODE_PORTS = range(30000, 32768)
 _CONNTRACK = "net/netfilter/nf_conntrack_"
+_MAX_ENTRIES = f"{_CONNTRACK}max"
+_CORES = os.cpu_count() or 1
 #: The upper limit for ``nf_conntrack_max``, to save memory on machines with many cores. It only
 #: applies if the ``conntrack.maxPerCore`` setting has its default value.
 _MAX_DEFAULT_ENTRIES = 1_048_576
@@ -49,6 +51,20 @@ class SysctlResult(NamedTuple):
     before: int | None  # the previous value; None if it could not be read
     result: Literal["kept", "written", "refused"]  # "kept" means that no write was needed
     reason: str = ""  # why the write failed, or why the value differs from the configured one
+
+
+class DesiredSetting(NamedTuple):
+    """A value that the configuration asks for."""
+
+    name: str  # as in ``SysctlResult``
+    value: int
+    at_least: bool = False  # whether a larger value will do
+    note: str = ""  # why the value differs from the configured one
+
+    def is_met_by(self, actual: int | None) -> bool:
+        """Return whether a setting needs no write, given the result of ``read_int``."""
+        is_larger = actual is not None and actual > self.value
+        return actual == self.value or (self.at_least and is_larger)
 
 
 def read_int(name: str) -> int | None:
@@ -96,8 +112,7 @@ def ensure(name: str, value: int, *, at_least: bool = False) -> SysctlResult:
     With ``at_least``, a setting that is already larger than ``value`` is left alone too.
     """
     before = read_int(name)
-    is_larger = before is not None and before > value
-    if before == value or (at_least and is_larger):
+    if DesiredSetting(name, value, at_least=at_least).is_met_by(before):
         return SysctlResult(name=name, wanted=value, before=before, result="kept")
     try:
         (ROOT / name).write_text(f"{value}\n", "ascii")
@@ -112,7 +127,7 @@ def ensure(name: str, value: int, *, at_least: bool = False) -> SysctlResult:
     return SysctlResult(name=name, wanted=value, before=before, result="written")
 
 
-def apply_conntrack(settings: Conntrack, cores: int = os.cpu_count() or 1) -> list[SysctlResult]:
+def apply_conntrack(settings: Conntrack, cores: int = _CORES) -> list[SysctlResult]:
     """Apply kube-proxy's ``conntrack`` settings, skipping those that are set to 0.
 
     The conntrack table is never shrunk. Timeouts, however, may be lowered, as in kube-proxy 1.36.
@@ -122,12 +137,20 @@ def apply_conntrack(settings: Conntrack, cores: int = os.cpu_count() or 1) -> li
     If a configured value isn't applied as given, the ``reason`` of its result says why.
     """
     outcomes = []
+    for name, value, at_least, note in desired_conntrack(settings, cores):
+        outcome = _add_reason(ensure(name, value, at_least=at_least), note)
+        if name == _MAX_ENTRIES and outcome.result == "kept" and outcome.before != value:
+            outcome = _add_reason(outcome, "onenth never shrinks the conntrack table")
+        outcomes.append(outcome)
+    return outcomes
+
+
+def desired_conntrack(settings: Conntrack, cores: int = _CORES) -> Iterator[DesiredSetting]:
+    """Yield what ``apply_conntrack`` would write, in order."""
     if settings.max_per_core > 0:
-        entries, reason = _table_size(settings, cores)
-        table = _add_reason(ensure(_CONNTRACK + "max", entries, at_least=True), reason)
-        if table.result == "kept" and table.before != entries:
-            table = _add_reason(table, "onenth never shrinks the conntrack table")
-        outcomes += [table, ensure(HASH_SIZE, entries // _ENTRIES_PER_BUCKET, at_least=True)]
+        entries, note = _table_size(settings, cores)
+        yield DesiredSetting(_MAX_ENTRIES, entries, at_least=True, note=note)
+        yield DesiredSetting(HASH_SIZE, entries // _ENTRIES_PER_BUCKET, at_least=True)
 
     timeouts = {
         "tcp_timeout_established": settings.tcp_established_timeout,
@@ -137,14 +160,12 @@ def apply_conntrack(settings: Conntrack, cores: int = os.cpu_count() or 1) -> li
     }
     for name, seconds in timeouts.items():
         if seconds > 0:
-            outcome = ensure(_CONNTRACK + name, whole_seconds(seconds))
-            if outcome.wanted != seconds:
-                outcome = _add_reason(outcome, f"the kernel takes whole seconds, not {seconds}")
-            outcomes.append(outcome)
+            value = whole_seconds(seconds)
+            note = "" if value == seconds else f"the kernel takes whole seconds, not {seconds}"
+            yield DesiredSetting(_CONNTRACK + name, value, note=note)
 
     if settings.tcp_be_liberal:
-        outcomes.append(ensure(TCP_BE_LIBERAL, 1))
-    return outcomes
+        yield DesiredSetting(TCP_BE_LIBERAL, 1)
 
 
 def whole_seconds(timeout: float) -> int:
@@ -176,11 +197,15 @@ def _add_reason(outcome: SysctlResult, reason: str) -> SysctlResult:
 
 
 def tcp_timeouts() -> dict[str, int]:
-    """Map each conntrack TCP state, such as ``close_wait``, to its timeout in seconds."""
+    """Map each conntrack TCP state, such as ``close_wait``, to its timeout in seconds.
+
+    Raises:
+        KernelError: The timeouts can't be read, for example for lack of file descriptors.
+    """
     prefix = "nf_conntrack_tcp_timeout_"
-    paths = sorted(ROOT.glob(f"net/netfilter/{prefix}*"))
-    seconds = {path.name.removeprefix(prefix): read_int(str(path)) for path in paths}
-    return {state: value for state, value in seconds.items() if value is not None}
+    with as_kernel_error("reading the conntrack timeouts"):
+        paths = sorted(ROOT.glob(f"net/netfilter/{prefix}*"))
+        return {path.name.removeprefix(prefix): int(path.read_text("ascii")) for path in paths}
 
 
 def node_ports_in_ephemeral_range() -> list[int]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from agent import logs
 from agent.backoff import backoff_delay
-from agent.errors import KernelError, ReadError
+from agent.errors import KernelError, ReadError, as_kernel_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,7 +34,8 @@ def run_in_background(name: str, task: Callable[[], T]) -> Future[T]:
 
     def run() -> None:
         try:
-            future.set_result(task())
+            with as_kernel_error(name):
+                future.set_result(task())
         except (KernelError, ReadError) as error:
             future.set_exception(error)
 
@@ -48,7 +49,8 @@ class Worker(ABC):
 
     Args:
         name: The thread's name.
-        failure: The event to log if ``step`` raises KernelError. The step is retried with backoff.
+        failure: The event to log if ``step`` raises KernelError or OSError. The step is retried
+            with backoff.
     """
 
     #: The maximum fraction of one core that the worker may use, in the range (0, 1].
@@ -106,7 +108,7 @@ class Worker(ABC):
             try:
                 delay = self.step()
                 retries = 0
-            except KernelError as error:
+            except (KernelError, OSError) as error:
                 delay = min_delay = retry_seconds(retries)
                 retries += 1
                 logs.get().warning(self._failure_event, error=str(error), retry_seconds=delay)

@@ -13,13 +13,15 @@ from typing import TYPE_CHECKING
 
 from agent.kernel.interface_addresses import pod_networks
 from agent.kernel.routes import egress_interface, egress_interfaces, is_source_accepted
-from agent.kernel.sysctl import read_int
+from agent.kernel.sysctl import HASH_SIZE, read_int
 from agent.node.findings import Finding, FindingKind, endpoints_text, missing_route
 from agent.state.model import Family
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
+
+    from agent.kernel.sysctl import DesiredSetting
 
 
 _CONNTRACK = "net/netfilter/nf_conntrack_"
@@ -60,6 +62,24 @@ def check_kernel_settings(
     if unreachable:
         findings.append(missing_route(family, unreachable))
     return unique(findings)
+
+
+def check_configured_sysctls(
+    family: Family, desired: Iterable[DesiredSetting]
+) -> Iterator[Finding]:
+    """Report the sysctls that don't have the value that the configuration asks for."""
+    for setting in desired:
+        actual = read_int(setting.name)
+        # The hash size is no sysctl, and only affects speed.
+        if setting.name != HASH_SIZE and not setting.is_met_by(actual):
+            state = "cannot be read" if actual is None else f"is {actual}"
+            yield Finding(
+                kind=FindingKind.KERNEL_SETTING,
+                family=family,
+                text=f"a configured setting is not in effect: {setting.name} {state}",
+                expected=f"{setting.value}, set by recreating the pod or running 'onenth init';"
+                " or change the agent's configuration to match",
+            )
 
 
 def check_cluster_ips(family: Family, cluster_ips: Iterable[str]) -> Iterator[Finding]:

@@ -23,6 +23,8 @@ _AUDIT_WINDOW = 10
 #: A conflict starts when this many of the recent audits have found modified rules.
 _CONFLICT_THRESHOLD = 3
 
+_READ_ERRORS = (KernelError, OSError, ParseError, ReadError)
+
 
 class Leftover(NamedTuple):
     """A kernel object left behind by a proxy, and the function that removes it.
@@ -74,7 +76,7 @@ class LeftoverList:
         for leftover in self._list():
             try:
                 leftover.remove()
-            except (KernelError, LeftoverError, ReadError, RestoreError, ParseError) as error:
+            except (*_READ_ERRORS, LeftoverError, RestoreError) as error:
                 errors.append(str(error))
         if errors:
             raise LeftoverError("; ".join(errors))
@@ -100,7 +102,7 @@ class LeftoverList:
     def _list(self) -> list[Leftover]:
         try:
             return list(self._read())
-        except (KernelError, ReadError, ParseError) as error:
+        except _READ_ERRORS as error:
             raise LeftoverError(f"cannot check for kube-proxy leftovers: {error}") from error
 
 

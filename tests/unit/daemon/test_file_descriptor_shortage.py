@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import resource
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 import structlog
 
 from agent.daemon.settings_check import KernelCheck
-from agent.errors import KernelError
+from agent.errors import KernelError, LeftoverError, ReadError, as_read_error
 from agent.kernel.interface_addresses import has_interface
+from agent.kernel.sysctl import tcp_timeouts
+from agent.kernel.worker import run_in_background
 from agent.modes.iptables.kernel.legacy_chains import legacy_tables
 from agent.state.model import Family
 from agent.state.store import Store
+from agent.sync.events import KernelChecked
+from agent.sync.takeover import Leftover, LeftoverList
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -37,10 +43,10 @@ def no_file_descriptors() -> Iterator[None]:
 
 @pytest.mark.parametrize(
     "look",
-    [lambda: has_interface("kube-ipvs0"), lambda: legacy_tables(Family.V4)],
-    ids=["interfaces", "legacy tables"],
+    [lambda: has_interface("kube-ipvs0"), lambda: legacy_tables(Family.V4), tcp_timeouts],
+    ids=["interfaces", "legacy tables", "conntrack timeouts"],
 )
-def test_looking_for_leftovers_raises_a_kernel_error(look: Callable[[], object]) -> None:
+def test_a_periodic_read_raises_a_kernel_error(look: Callable[[], object]) -> None:
     with pytest.raises(KernelError, match="Too many open files"), no_file_descriptors():
         look()
 
@@ -54,3 +60,33 @@ def test_the_settings_check_warns_and_waits_for_its_next_turn() -> None:
 
     (entry,) = logged
     assert "Too many open files" in entry["error"]
+
+
+def test_a_failed_settings_check_is_a_kernel_problem() -> None:
+    report = mock.Mock()
+    check = KernelCheck(Store("node"), {Family.V4: mock.Mock()}, report, masquerade_all=False)
+
+    with no_file_descriptors():
+        check.step()
+
+    (event,) = report.call_args.args
+    assert isinstance(event, KernelChecked)
+    assert "Too many open files" in str(event.problems)
+
+
+def fail() -> list[Leftover]:
+    raise OSError(errno.ENFILE, "Too many open files in system")
+
+
+def test_an_os_error_fails_a_read_of_the_rules() -> None:
+    with pytest.raises(ReadError, match="Too many open files"), as_read_error():
+        fail()
+
+
+def test_an_os_error_fails_the_search_for_leftovers() -> None:
+    with pytest.raises(LeftoverError, match="Too many open files"):
+        LeftoverList(fail).find()
+
+
+def test_an_os_error_fails_a_background_task_but_not_its_thread() -> None:
+    assert isinstance(run_in_background("task", fail).exception(10), KernelError)

@@ -19,6 +19,7 @@ class ScriptedWorker(Worker):
 
     cpu_share = 0.25
     min_delay_seconds = 0.5
+    error: Exception = KernelError("no answer")
 
     def __init__(self, *costs: float | None) -> None:
         super().__init__("scripted", "step failed")
@@ -32,7 +33,7 @@ class ScriptedWorker(Worker):
         self.wake()
         cost = self.costs.pop(0)
         if cost is None:
-            raise KernelError("no answer")
+            raise self.error
         self.cpu_seconds += cost
 
     def sleep_unless_stopped(self, seconds: float) -> bool:
@@ -63,3 +64,8 @@ def test_failed_step_is_retried_with_backoff() -> None:
     """The delay doubles up to a minute, and a successful step resets it."""
     failures = [None] * 8
     assert delays_after(*failures, 0.0, None, 0.0) == [1, 2, 4, 8, 16, 32, 60, 60, 0.5, 1, 0.5]
+
+
+def test_a_step_that_raises_an_os_error_is_retried() -> None:
+    with patch.object(ScriptedWorker, "error", OSError("Too many open files")):
+        assert delays_after(None, 0.0) == [1.0, 0.5]

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
 from agent.config.loader import load
 from agent.kernel import sysctl
-from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET, SysctlResult
-from agent.modes.registry import configured_mode
-from agent.node.prepare_node import prepare_node
+from agent.modes.interface import ProxyMode
+from agent.node.kernel_settings import check_configured_sysctls
+from agent.node.prepare_node import desired_settings, prepare_node
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -36,7 +37,8 @@ def _use_tmp_path_as_proc_sys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 def prepare(config: Config) -> list[SysctlResult]:
     """Run ``prepare_node`` for both IP families, and return the result for each sysctl."""
-    return prepare_node(config, configured_mode(config, SubprocessRunner()), tuple(Family))
+    # The sysctls are stand-ins, so the guard must not be written to this machine's real firewall.
+    return prepare_node(config, mock.Mock(spec=ProxyMode), tuple(Family))
 
 
 def _create_sysctls(path: Path, **values: int) -> None:
@@ -81,3 +83,25 @@ def test_unwritable_sysctl_is_reported_with_the_reason() -> None:
     outcomes = prepare(load(*_FLAGS).config)
     assert {outcome.result for outcome in outcomes} == {"refused"}
     assert all("No such file" in outcome.reason for outcome in outcomes)
+
+
+def test_the_conntrack_module_is_loaded_before_its_sysctls_are_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.kernel.conntrack.load_module", lambda: _create_sysctls(tmp_path))
+    prepare(load(*_FLAGS, "--iptables-localhost-nodeports=false").config)
+    assert (tmp_path / _LIBERAL).read_text() == "1\n"
+
+
+def test_a_configured_sysctl_is_a_finding_until_it_is_in_effect(tmp_path: Path) -> None:
+    _create_sysctls(tmp_path)
+    config = load(*_FLAGS).config
+    desired = desired_settings(config, tuple(Family))
+
+    findings = check_configured_sysctls(Family.V4, desired)
+    assert [finding.text.split(": ")[1] for finding in findings] == [
+        f"{ROUTE_LOCALNET} is 0",
+        f"{_LIBERAL} is 0",
+    ]
+    prepare(config)
+    assert not list(check_configured_sysctls(Family.V4, desired))
