@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from agent.cluster.objects import LABEL_ZONE, EndpointSlice, Kind, Service
-from agent.modes.iptables.rules.base_chains import NODE_PORTS_COMMENT
+from agent.modes.iptables.rules.base_chains import LOOPBACK_SOURCE_COMMENT, NODE_PORTS_COMMENT
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
@@ -193,9 +193,21 @@ def differences(case: Case) -> str:
     return ""
 
 
+def _without_loopback_source_rules(tables: AnyTables) -> AnyTables:
+    """Remove the two rules that onenth adds to kube-proxy's guard, if it has that guard."""
+    chains = tables.get("filter", {})
+    if not chains.get("KUBE-FIREWALL"):
+        return tables
+    *firewall, delivered = chains["KUBE-FIREWALL"]
+    forwarded, *forward = chains["KUBE-FORWARD"]
+    assert LOOPBACK_SOURCE_COMMENT in delivered
+    assert LOOPBACK_SOURCE_COMMENT in forwarded
+    return {**tables, "filter": {**chains, "KUBE-FIREWALL": firewall, "KUBE-FORWARD": forward}}
+
+
 def diff(kube_proxy: AnyTables, onenth: AnyTables) -> str:
     """Return a unified diff, or "" if the rules match. Order is ignored in ``UNORDERED`` chains."""
-    left, right = normalize(kube_proxy), normalize(onenth)
+    left, right = normalize(kube_proxy), normalize(_without_loopback_source_rules(onenth))
     if left == right:
         return ""
     lines = difflib.unified_diff(

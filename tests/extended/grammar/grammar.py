@@ -167,7 +167,11 @@ _SEP = [
         " -j DNAT --to-destination <to>"
     ),
 ]
+_FORGED_SOURCE = (
+    f'-m comment --comment "block incoming packets with a loopback source" -s {_LOOPBACK}'
+)
 _FORWARD = [
+    f"{_FORGED_SOURCE} -j DROP",
     "-m conntrack --ctstate INVALID(?: <accounted> ct_state_invalid_dropped_pkts)? -j DROP",
     (
         '-m comment --comment "kubernetes forwarding rules" -m mark --mark <mark>/<same_mark>'
@@ -191,7 +195,8 @@ _KUBELET = [
         '-m comment --comment "block incoming localnet connections"'
         f" -d {_LOOPBACK} ! -s {_LOOPBACK} -m conntrack"
         " ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP"
-    )
+    ),
+    f"{_FORGED_SOURCE} ! -i lo ! -o lo -m addrtype ! --dst-type UNICAST -j DROP",
 ]
 _OUTSIDE = _NEW + _ENTRY.format("externally-visible service portals", "EXTERNAL-SERVICES")
 _LB_FIREWALL = _NEW + _ENTRY.format("load balancer firewall", "PROXY-FIREWALL")

@@ -332,11 +332,14 @@ def loopback_guard() -> dict[str, NftChain]:
     They run after conntrack, so that replies are allowed, but before DNAT, so that they see the
     original destination. A neighboring host's packet to a node port on 127.0.0.1 is therefore
     dropped, while a packet that another program DNATs to 127.0.0.1 gets through.
+
+    A loopback source is always forged, even if the packet matches an established flow.
     """
     verdicts = ("ct state established,related accept", "ct status dnat accept", "drop")
-    rules = tuple(
-        f'ip {field} {_LOOPBACK[Family.V4]} iifname != "lo" goto {LOOPBACK_GUARD}-drop'
-        for field in ("daddr", "saddr")
+    from_outside = f'{_LOOPBACK[Family.V4]} iifname != "lo"'
+    rules = (
+        f"ip saddr {from_outside} drop",
+        f"ip daddr {from_outside} goto {LOOPBACK_GUARD}-drop",
     )
     return {
         f"{LOOPBACK_GUARD}-drop": NftChain(verdicts),

@@ -23,7 +23,15 @@ from tests.long.faults.oracle import failover_table, own_rules
 from tests.support.netns.fixtures import backend_skip_reason
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.other_programs import REPAIRED, restore
-from tests.support.netns.running import BACKENDS, HOST_IPS, NFTABLES, Host, RunningAgent, iptables
+from tests.support.netns.running import (
+    BACKENDS,
+    HOST_IPS,
+    LOCALHOST_NODE_PORTS,
+    NFTABLES,
+    Host,
+    RunningAgent,
+    iptables,
+)
 from tests.support.netns.shim import Shim
 from tests.support.objects import endpoint_slice, node, port, service
 from tests.support.wait import until
@@ -84,7 +92,7 @@ def unaware_agent(backend: str, directory: Path) -> Iterator[RunningAgent]:
         namespace.run(["ip", "link", "set", "lo", "up"])
         with Host(namespace, directory) as host:
             prepare(host)
-            yield host.agent(backend=backend, module=UNAWARE).start()
+            yield host.agent(LOCALHOST_NODE_PORTS, backend=backend, module=UNAWARE).start()
     finally:
         namespace.close(grace=0.2)
 
@@ -437,11 +445,11 @@ def test_rules_of_another_mode_are_a_finding_until_the_agent_restarts(
 def test_route_localnet_is_a_finding_unless_the_agent_guards_it(
     host: Host, backend: str, family: str, expected: list[tuple[str]]
 ) -> None:
-    """An agent that serves only IPv6 writes no IPv4 rules, so nothing protects 127.0.0.1."""
+    """An agent that serves only IPv6 guards 127.0.0.1 only if the sysctl is on when it starts."""
     prepare(host)
-    host.namespace.write_sysctl(ROUTE_LOCALNET, 1)
+    host.namespace.write_sysctl(ROUTE_LOCALNET, int(family == "IPv4"))
     host.api.put(node(*HOST_IPS[::-1]) if family == "IPv6" else node(*HOST_IPS))
-    flags = "--ip-families", family, "--iptables-localhost-nodeports=false"
-    host.agent(*flags, backend=backend).start()
+    host.agent("--ip-families", family, backend=backend).start()
+    host.namespace.write_sysctl(ROUTE_LOCALNET, 1)
 
     assert findings(host.namespace, "kind") == expected

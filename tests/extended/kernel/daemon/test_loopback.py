@@ -35,11 +35,11 @@ def read_route_localnet(host: Host) -> str:
 
 
 def is_loopback_protected(host: Host, backend: str) -> bool:
-    """Return whether the loopback DROP rule and the jumps from INPUT and OUTPUT each exist once."""
+    """Return whether the two DROP rules and the jumps from INPUT and OUTPUT each exist once."""
     chains = tables(host.namespace, backend).get("filter", {})
     rules = " ".join(chains.get("KUBE-FIREWALL", ()))
     jumps = [chains.get(chain, []).count("-j KUBE-FIREWALL") for chain in ("INPUT", "OUTPUT")]
-    return "block incoming localnet" in rules and rules.count("DROP") == 1 and jumps == [1, 1]
+    return "block incoming localnet" in rules and rules.count("DROP") == 2 and jumps == [1, 1]
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -67,7 +67,7 @@ def test_loopback_firewall_rule_exists_before_the_first_sync(
     assert read_route_localnet(host) == "1"
     assert [chains[chain].count("-j KUBE-FIREWALL") for chain in ("INPUT", "OUTPUT")] == [1, 1]
     assert "block incoming localnet connections" in chains["KUBE-FIREWALL"][0]
-    assert len(chains["KUBE-FIREWALL"]) == 1 + kubelet
+    assert len(chains["KUBE-FIREWALL"]) == 2 + kubelet
     assert "KUBE-SERVICES" not in chains  # nothing has been synced
 
     host.api.resume()
@@ -135,5 +135,5 @@ def test_init_in_nftables_mode_protects_loopback_with_a_separate_table(host: Hos
     host.namespace.run([*onenth, "init", *flags])
     assert read_route_localnet(host) == "1"
     guard = nftables_objects(host.namespace, "onenth-loopback", "IPv4")
-    assert guard["loopback-guard"][1].startswith('ip daddr 127.0.0.0/8 iifname != "lo" goto ')
+    assert guard["loopback-guard"][2].startswith('ip daddr 127.0.0.0/8 iifname != "lo" goto ')
     assert guard["loopback-guard-drop"][-1] == "drop"

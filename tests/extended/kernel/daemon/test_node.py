@@ -178,7 +178,7 @@ def test_route_localnet_is_set_only_for_localhost_node_ports(
     assert jumps == (["INPUT", "OUTPUT"] if needed else [])
     assert "KUBE-FIREWALL" not in str(agent.tables("IPv6"))
     if firewall is not None:
-        (rule,) = firewall
+        rule, _ = firewall
         assert "! -s 127.0.0.0/8" in rule
         assert " -d 127.0.0.0/8" in rule
         assert "! --ctstate RELATED,ESTABLISHED,DNAT" in rule

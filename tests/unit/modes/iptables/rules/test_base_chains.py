@@ -135,7 +135,7 @@ def test_localnet_guard_exists_only_with_ipv4_localhost_node_ports() -> None:
         " ! -s 127.0.0.0/8 -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP"
     )
 
-    assert static_rules(node(localhost_node_ports=True), "filter", "KUBE-FIREWALL") == [guard]
+    assert static_rules(node(localhost_node_ports=True), "filter", "KUBE-FIREWALL")[0] == guard
     assert needs_localnet_guard(node(localhost_node_ports=True))
     for config in (node(), node(V6, localhost_node_ports=True)):
         assert ("filter", "KUBE-FIREWALL") not in static_chains(config)
