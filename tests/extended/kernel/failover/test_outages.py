@@ -8,6 +8,7 @@ so each starts its own.
 from __future__ import annotations
 
 import json
+import resource
 from typing import TYPE_CHECKING
 
 import pytest
@@ -15,7 +16,7 @@ import pytest
 from tests.support import objects
 from tests.support.netns.failover_cluster import TABLE, V4, V6, FailoverCluster, OtherNode
 from tests.support.netns.running import NFTABLES
-from tests.support.wait import until
+from tests.support.wait import stays, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -96,6 +97,26 @@ def test_ejection_survives_a_repair_of_the_failover_table(cluster: FailoverClust
     cluster.nft(f"delete table {TABLE}")
     assert until(lambda: cluster.ejected(service)) == [node.pods[0].ip]
     assert not cluster.agent.logged("node restored")
+
+
+def test_failover_recovers_after_the_agent_could_not_open_files(cluster: FailoverCluster) -> None:
+    """The probes, the resets and the repair of the table all need new file descriptors."""
+    node = cluster.other_node()
+    service = cluster.service([*node.pods, *cluster.endpoints(1)], failover="full")
+    node.wait_probed()
+    assert cluster.agent.process
+    pid = cluster.agent.process.pid
+    limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+    node.die()
+    cluster.nft(f"flush table {TABLE}")
+    failure = "cannot reset connections to dead endpoints, retrying"
+    until(lambda: cluster.agent.logged("failover unavailable") or cluster.agent.logged(failure))
+    assert stays(lambda: cluster.agent.running, 2), cluster.agent.recent_log()
+
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
+    cluster.wait_ejected(service)
 
 
 def test_node_that_joins_later_is_ejected(cluster: FailoverCluster) -> None:
