@@ -73,7 +73,7 @@ def test_two_rejected_services_are_quarantined_and_all_others_work(
 @pytest.mark.usefixtures("counters")
 def test_deleted_nfacct_counter_is_recreated(host: Host) -> None:
     """The agent recreates the counter in its periodic rule check, so no restart is needed."""
-    agent = host.agent("--iptables-sync-period", "500ms").start()
+    agent = host.agent("--iptables-sync-period", "500ms", LOCALHOST_NODE_PORTS).start()
     host.namespace.run(["nfacct", "delete", COUNTER])
     until(lambda: COUNTER in host.namespace.run(["nfacct", "list"]).stdout, what=agent.recent_log)
     host.api.put(

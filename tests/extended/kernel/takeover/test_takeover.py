@@ -11,13 +11,22 @@ from pathlib import Path
 
 import pytest
 
+from agent.modes.iptables.rules.base_chains import LOOPBACK_SOURCE_COMMENT
 from agent.modes.iptables.syntax.canonical import canonical
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.support import objects, programs
 from tests.support.netns.connections import DialTarget, dial, no_connection_fails
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.kubeproxy import KubeProxy
-from tests.support.netns.running import BACKENDS, NFTABLES, RunningAgent, Tables, serve_api, tables
+from tests.support.netns.running import (
+    BACKENDS,
+    LOCALHOST_NODE_PORTS,
+    NFTABLES,
+    RunningAgent,
+    Tables,
+    serve_api,
+    tables,
+)
 from tests.support.netns.takeover import (
     NODE_PORT,
     UDP,
@@ -66,7 +75,7 @@ def test_takeover_and_rollback_break_no_connection(
         if is_large:
             api.put(*generated_cluster(250, 3))
         proxy = KubeProxy(testbed.node, tmp_path, api, backend=backend)
-        flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS))
+        flags = ("--cluster-cidr", ",".join(CLUSTER_CIDRS), LOCALHOST_NODE_PORTS)
         agent = RunningAgent(testbed.node, tmp_path, api, *flags, backend=backend)
         snapshots = []
 
@@ -93,7 +102,11 @@ def test_takeover_and_rollback_break_no_connection(
     kube_proxy, onenth, after_rollback = snapshots
     assert ("TREE" in str(onenth)) is is_large
     for family in objects.FAMILIES:
-        assert is_large or onenth[family] == kube_proxy[family]
+        shared = {
+            chain: [rule for rule in rules if LOOPBACK_SOURCE_COMMENT not in rule]
+            for chain, rules in onenth[family].items()
+        }
+        assert is_large or shared == kube_proxy[family]
         assert after_rollback[family] == kube_proxy[family]
 
 
