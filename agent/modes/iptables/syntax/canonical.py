@@ -35,6 +35,16 @@ _DEFAULTS: set[Option] = {
 }
 _PROTOCOL_NAMES = {"6": "tcp", "17": "udp", "132": "sctp"}
 _SOURCE_HOST = re.compile(r"(-s [0-9.]+)/32|(-s [0-9a-f:]+)/128")
+#: Captures an option that names a Service, an address or a list, along with any negation.
+_PARTICULAR = re.compile(
+    r"""(?<!--comment\ )(
+        --comment\ "[^"\\]*"
+      | (?:!\ )?-[sd]\ [0-9.]+(?=/32\b|\ |$)
+      | (?:!\ )?-[sd]\ [0-9a-f]*:[0-9a-f:]+(?=/128|\ |$)
+      | (?:!\ )?--(?:dport|name)\ \S+
+    )(?:/32|/128)?""",
+    re.VERBOSE,
+)
 
 
 class CanonicalRule(NamedTuple):
@@ -61,16 +71,27 @@ def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
 
 
 def _is_same_rule(text: str, other: str) -> bool:
-    # Parsing is slow, so if the targets are identical, first compare just the text before "-j".
-    # That text is usually cheap to check. A lone source IP ("-s 10.0.0.1" vs. "-s 10.0.0.1/32")
-    # only needs a regex, and text that many rules share hits the cache of ``_is_equivalent``.
+    """Compare two rules. Parsing is slow, so first try the shortcuts that prove them the same."""
     matches, _, target = text.partition(" -j ")
     other_matches, _, other_target = other.partition(" -j ")
     if target and target == other_target:
         host = _SOURCE_HOST.fullmatch(other_matches)
-        if (host and matches in host.groups()) or _is_equivalent(matches, other_matches):
+        if host and matches in host.groups():
+            return True
+        text, other = matches, other_matches
+
+    # Without its names and addresses, a rule is like thousands of others, and hits the cache.
+    if _PARTICULAR.search(text):
+        (form, values), (other_form, other_values) = _generalize(text), _generalize(other)
+        if values == other_values and _is_equivalent(form, other_form):
             return True
     return _is_equivalent(text, other)
+
+
+def _generalize(text: str) -> tuple[str, list[str]]:
+    """Split a rule into the options that are particular to it, sorted, and all the rest."""
+    parts = _PARTICULAR.split(text)
+    return "".join(parts[::2]), sorted(parts[1::2])
 
 
 @functools.lru_cache(maxsize=1024)
