@@ -10,7 +10,7 @@ Any method that writes can raise KernelError, which ``agent.failover.table_synce
 from __future__ import annotations
 
 import math
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Protocol
 
 from agent.failover import alternates, sets
@@ -78,6 +78,11 @@ class ElementSyncer:
     def written(self) -> set[Element]:
         """Return the elements that should now be in the kernel."""
         return self._node_elements.union(*self._written.values())
+
+    def oldest(self) -> list[Element]:
+        """Return one element of each set, from the Service that was written longest ago."""
+        newest_first = chain(*reversed(self._written.values()), self._node_elements)
+        return list(dict(newest_first).items())
 
     def fill_new_table(self) -> None:
         """Write the node's IPs to an empty table, and queue all Services for ``write_pending``."""

@@ -5,8 +5,9 @@ look for it. Both see only what is in the kernel now, so one that fails or is sk
 
 - A *poll* runs twice a second, if another program has committed a change. It checks only the chains
   that many Services depend on, which is enough to notice a flush.
-- An *audit* runs every sync period, and checks a sample of everything else. A *round* is a series
-  of audits that together cover all rules. After a clean round, audits pause until the next commit.
+- An *audit* runs every sync period. It finds any chain or map that was emptied or deleted, and
+  compares a sample of everything else. A *round* is a series of audits that together cover all
+  rules. After a clean round, audits pause until the next commit.
 
 The sync that reverts drift is called a *repair*.
 """
@@ -103,6 +104,8 @@ class TableChecks:
     Args:
         commits: Shows whether there can be anything new to find.
         check_outline: The cheap check, for polls and for every audit.
+        check_flushes: Looks for any emptied or deleted chain or map, in each audit that follows
+            another program's commit.
         check_contents: The expensive check. The kernel can't list a part of a map, so instead of
             checking a sample each time, the last audit of each round checks everything. It
             works in slices, and yields the drift in each.
@@ -112,23 +115,21 @@ class TableChecks:
         self,
         commits: Commits,
         check_outline: Callable[[], list[Drift]],
+        check_flushes: Callable[[], list[Drift]],
         check_contents: Callable[[], Iterable[list[Drift]]],
     ) -> None:
         self._commits = commits
         self._check_outline = check_outline
+        self._check_flushes = check_flushes
         self._check_contents = check_contents
-        self._polled: int | None = None  # ``commits.by_others()`` at the last clean poll
+        #: For each check, ``commits.by_others()`` when it last found nothing.
+        self._clean_at: dict[object, int | None] = {}
         self._audited: int | None = None  # ``commits.total()`` at the last clean round
         self._progress = 0  # how many Services the audits of this round have accounted for
 
     def poll(self) -> list[Drift]:
         """Check the table's outline, unless no other program has committed since it was intact."""
-        commits = self._commits.by_others()
-        if commits is not None and commits == self._polled:
-            return []
-        drift = self._check_outline()
-        self._polled = None if drift else commits
-        return drift
+        return self._after_foreign_commit(self._check_outline)
 
     def audit(self, services: int) -> Iterator[list[Drift]]:
         """Run the next audit of a table with this many Services, until a slice has drift."""
@@ -136,7 +137,7 @@ class TableChecks:
         if commits is not None and commits == self._audited:
             return
         self._progress += sample_size(services)
-        drift = self._check_outline()
+        drift = self._check_outline() or self._after_foreign_commit(self._check_flushes)
         if not drift and self._progress >= services:
             for drift in self._check_contents():
                 if drift:
@@ -145,3 +146,12 @@ class TableChecks:
             self._progress = 0
             self._audited = None if drift else commits
         yield drift
+
+    def _after_foreign_commit(self, check: Callable[[], list[Drift]]) -> list[Drift]:
+        """Run a check, unless no other program has committed since it last found nothing."""
+        commits = self._commits.by_others()
+        if commits is not None and commits == self._clean_at.get(check):
+            return []
+        drift = check()
+        self._clean_at[check] = None if drift else commits
+        return drift

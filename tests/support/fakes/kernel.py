@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
@@ -118,6 +119,11 @@ class FakeKernel:
         self._maybe_fail_read(table, ())
         return set(self._tables[table])
 
+    def use_counts(self, table: str) -> Counter[str]:
+        self._maybe_fail_read(table, ())
+        rules = [(chain, text) for chain, texts in self.texts(table).items() for text in texts]
+        return Counter(name for chain, text in rules for name in (chain, text.rpartition(" ")[2]))
+
     def read_chains(self, table: str, names: Collection[str]) -> dict[str, list[str]]:
         self._maybe_fail_read(table, names)
         self.reads += [(table, name) for name in names]
@@ -133,6 +139,9 @@ class FakeKernel:
 
     def version(self, table: str, chains: Collection[str]) -> int:  # noqa: ARG002 (as above)
         return self._foreign_commits
+
+    def revision(self, table: str) -> int:
+        return self.version(table, ())
 
     def generation(self) -> int:
         return self._foreign_commits + len(self.inputs)

@@ -455,3 +455,15 @@ def test_set_counts_as_full_for_a_minute_after_its_last_overflow() -> None:
     assert harness.events == [FailoverSetsChecked(Family.V4, ("slow",))]
     harness.advance(20)
     assert harness.events[1:] == [FailoverSetsChecked(Family.V4, ())]
+
+
+def test_the_next_audit_finds_a_flushed_set_that_a_new_service_has_added_to(harness) -> None:
+    harness.table.present = {item for item in harness.table.present if item[0] != "retry-tcp"}
+    harness.table.foreign_commits += 1
+    for number in range(2, 20):
+        harness.put(A, B, name=f"new{number}", ip=f"10.96.0.{number}")
+
+    with mock.patch("agent.sync.drift.sample_size", return_value=0):  # the round never ends
+        harness.advance(AUDIT_PERIOD + 2)
+
+    assert harness.is_complete()

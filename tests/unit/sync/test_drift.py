@@ -57,7 +57,10 @@ class Table:
         self.own = self.others = 0
         self.runs = Counter[str]()
         self.checks = TableChecks(
-            self, lambda: self._run("outline"), lambda: [self._run("contents")]
+            self,
+            lambda: self._run("outline"),
+            lambda: self._run("flushes"),
+            lambda: [self._run("contents")],
         )
 
     def total(self) -> int:
@@ -88,7 +91,7 @@ def test_the_contents_are_checked_once_per_round(services: int, rounds: int) -> 
     for table.own in range(30):
         list(table.checks.audit(services))
 
-    assert table.runs == {"outline": 30, "contents": rounds}
+    assert table.runs == {"outline": 30, "flushes": 1, "contents": rounds}
 
 
 def test_a_quiet_table_is_audited_for_only_one_round() -> None:
@@ -96,4 +99,12 @@ def test_a_quiet_table_is_audited_for_only_one_round() -> None:
     for _ in range(30):
         list(table.checks.audit(1000))
 
-    assert table.runs == {"outline": 3, "contents": 1}
+    assert table.runs == {"outline": 3, "flushes": 1, "contents": 1}
+
+
+def test_each_audit_after_another_programs_commit_looks_for_flushes() -> None:
+    table = Table()
+    for table.others in range(5):
+        list(table.checks.audit(5000))
+
+    assert table.runs["flushes"] == 5

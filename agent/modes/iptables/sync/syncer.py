@@ -1,8 +1,9 @@
-"""Sync one IP family's iptables rules to the desired state, without reading them back first.
+"""Sync one IP family's iptables rules to the desired state.
 
 The syncer keeps one set of *doubtful* chains: those that may differ in the kernel from the desired
 rules, because a Service has changed, a poll has found drift, or a write has failed. A sync rewrites
-each doubtful chain, or deletes it if nothing needs it. A full sync simply doubts every chain.
+each doubtful chain, or deletes it if nothing needs it. A full sync doubts every chain, and then
+reads them to clear those that are right, which is several times cheaper than writing them.
 
 This relies on the other chains being as we left them. Each write to the nat table therefore also
 appends a *write stamp*, a rule with a random comment, to the otherwise empty KUBE-PROXY-CANARY
@@ -15,16 +16,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-import secrets
 from typing import TYPE_CHECKING
 
-from agent.errors import RestoreError, RestoreErrorKind
+from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS
-from agent.modes.iptables.rules.chain_names import CANARY, is_deletable
+from agent.modes.iptables.rules.chain_names import CANARY, SERVICES, is_deletable
 from agent.modes.iptables.rules.dispatch import port_name
 from agent.modes.iptables.rules.ruleset import probe_rules, sample_ports
 from agent.modes.iptables.sync import planner
-from agent.modes.iptables.sync.audit import Audit
+from agent.modes.iptables.sync.audit import Audit, new_stamp
 from agent.modes.iptables.sync.kernel_interface import TableUpdate
 from agent.modes.iptables.sync.removal import delete_chains
 from agent.modes.iptables.sync.starting_points import StartingPoints
@@ -33,7 +33,7 @@ from agent.sync.quarantine import retry_delay
 from agent.sync.transactions import TransactionWriter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from agent.cluster.objects import Key
     from agent.modes.iptables.rules.dispatch import ChainId
@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
 #: On the nft backend, old write stamps are deleted once there are this many.
 _MAX_STAMPS = 10
+#: How often a Service's dry run must fail before it counts, unless iptables names a rejected line.
+_DRY_RUN_ATTEMPTS = 4
 
 
 class IptablesSyncer(FamilySyncer):
@@ -75,6 +77,7 @@ class IptablesSyncer(FamilySyncer):
         self._starting_points = StartingPoints(rules, restarts_all=kernel.is_legacy)
         self._doubtful: ChainOwners = {}
         self._doubts_jumps = False  # whether jumps may be missing, or a table dormant
+        self._is_full_sync_unfinished = False
         self._has_tested_sample = False
         self._deletion_failures = 0
         self._deletion_retry_at = math.inf
@@ -111,6 +114,15 @@ class IptablesSyncer(FamilySyncer):
 
     # Writing -----------------------------------------------------------------------------
 
+    def sync(self, store: Store) -> SyncResult:
+        """Like ``FamilySyncer.sync``, but begin the first one by testing a sample Service."""
+        # A broken image should stop a rollout now, rather than fail once a Service needs a match.
+        # On legacy, the test copies the whole table, so do it before our own rules fill memory.
+        if not self._has_tested_sample:
+            self._test_sample()
+            self._has_tested_sample = True
+        return super().sync(store)
+
     def _recompile(self, store: Store, node: NodeConfig) -> None:
         self.rules.recompile(store, node)
 
@@ -119,16 +131,32 @@ class IptablesSyncer(FamilySyncer):
         self._doubtful |= self.rules.take_changed()
         return len(self.rules.pending)
 
-    def _start_full_sync(self, _store: Store) -> None:
-        existing = [(table, name) for table in BASE_CHAINS for name in self._kernel.chains(table)]
-        self._doubtful = dict.fromkeys(existing) | self.rules.chains(self.rules.services)
-        self._doubts_jumps = True
-        self._audit.stamps = []
+    def _start_full_sync(self, _store: Store, result: SyncResult) -> None:
+        existing = {(table, name) for table in BASE_CHAINS for name in self._kernel.chains(table)}
+        doubtful = dict.fromkeys(existing) | self.rules.chains(self.rules.services)
+        stamps = self._audit.read_stamps() if ("nat", CANARY) in existing else []
 
-        # A broken image should stop a rollout now, rather than fail once a Service needs a match.
-        if not self._has_tested_sample:
-            self._test_sample()
-            self._has_tested_sample = True
+        # A retry keeps what the failed attempt has read or written, or it might never get further.
+        is_retry = self._is_full_sync_unfinished
+        if is_retry and stamps and stamps == self._audit.stamps:
+            for chain in existing - self._doubtful.keys():
+                if doubtful[chain]:
+                    del doubtful[chain]
+        self._doubtful = doubtful
+        self._audit.stamps = stamps
+        self._doubts_jumps = self._is_full_sync_unfinished = True
+
+        # Without their jumps, all Services are down, and mustn't wait for a read.
+        if is_retry or (("nat", SERVICES) in existing and not self._audit.missing_jumps(["nat"])):
+            self._trust_intact_chains(existing & doubtful.keys(), result)
+
+    def _trust_intact_chains(self, chains: Collection[ChainId], result: SyncResult) -> None:
+        """Stop doubting those of ``chains`` that are right. What can't be read is written."""
+        if not self._audit.stamps:  # nothing else would reveal a flush during the read
+            self._commit(result, [TableUpdate("nat")])
+        with contextlib.suppress(ReadError):
+            for chain in self._audit.intact_chains(chains):
+                del self._doubtful[chain]
 
     def _write(self, result: SyncResult) -> None:
         """Write the doubtful chains and any missing jumps, and delete the unused chains."""
@@ -156,7 +184,7 @@ class IptablesSyncer(FamilySyncer):
                 self._kernel.wake(table)
 
         self._doubtful = {}
-        self._doubts_jumps = False
+        self._doubts_jumps = self._is_full_sync_unfinished = False
         self.rules.pending.clear()
 
     def _commit(self, result: SyncResult, updates: Sequence[TableUpdate]) -> None:
@@ -177,12 +205,12 @@ class IptablesSyncer(FamilySyncer):
 
     def _restore_with_stamp(self, result: SyncResult, update: TableUpdate) -> None:
         """Apply an update of the nat table, and add a new write stamp."""
-        stamp = f'-m comment --comment "onenth write {secrets.token_hex(8)}"'
+        stamp = new_stamp()
         stamps = self._audit.stamps
         deletions = [f"-D {CANARY} {old}" for old in stamps]
         if stamps:  # flushing the canary would hide that one of them has gone missing
             update.chains.pop(CANARY, None)
-        else:  # a full sync has just begun, and rewrites everything anyway
+        else:  # a full sync has just begun, and trusts nothing yet
             update.chains[CANARY] = ()
 
         # To delete a rule, iptables-nft reads every chain in its input, and starts over whenever
@@ -229,8 +257,24 @@ class IptablesSyncer(FamilySyncer):
 
     def _dry_run(self, services: Sequence[Key]) -> None:
         ports = [port for key in services for port in self.rules.services.get(key, {}).values()]
+        # iptables-legacy reports a collision with another writer just like a rejected rule, so one
+        # failure isn't enough to blame a Service.
+        attempts = _DRY_RUN_ATTEMPTS if self._kernel.is_legacy and len(services) == 1 else 1
         for table, rules in probe_rules(ports if services else sample_ports(self.node)).items():
+            self._check_rules(table, rules, attempts)
+
+    def _check_rules(self, table: str, rules: Sequence[str], attempts: int) -> None:
+        try:
             self._kernel.check_rules(table, rules)
+        except RestoreError as error:
+            if attempts == 1 or error.rule or error.kind is not RestoreErrorKind.INPUT:
+                raise
+            self._check_rules(table, rules, attempts - 1)
+
+    def _already_written(self, services: Collection[Key]) -> Collection[Key]:
+        with contextlib.suppress(ReadError):
+            return self._audit.intact_services(set(services))
+        return ()
 
     # Drift -------------------------------------------------------------------------------
 
@@ -247,16 +291,17 @@ class IptablesSyncer(FamilySyncer):
         return self._audit.check_all()
 
     def _repair_in_place(self, drift: Sequence[Drift]) -> bool:
-        """Doubt the damaged jumps and root chains, unless other chains may be damaged too."""
+        """Doubt the damaged jumps and chains, unless the Services' chains may be damaged too."""
         filter_dispatch = {chain for chain in self.rules.dispatch.chains() if chain[0] == "filter"}
         for item in drift:
             if item.chain is None or item.what == "no jump":
                 self._doubts_jumps = True
-            elif is_deletable(item.chain) or (item.table, item.chain) == ("nat", CANARY):
+            elif item.table == "nat" and (is_deletable(item.chain) or item.chain == CANARY):
                 return False
-            elif (item.table, item.chain) in filter_dispatch:
-                # The filter table has no stamp to show whether its branches were flushed too.
-                self._doubtful |= dict.fromkeys(filter_dispatch)
             else:
                 self._doubtful[item.table, item.chain] = None
+
+        # The filter table has no stamp to show whether its other branches were affected too.
+        if any((item.table, item.chain) in filter_dispatch for item in drift):
+            self._doubtful |= dict.fromkeys(filter_dispatch)
         return True

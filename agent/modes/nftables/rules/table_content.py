@@ -12,6 +12,8 @@ reference counted, and deleted along with their last user.
 
 from __future__ import annotations
 
+import itertools
+import re
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
     from agent.state.store import ServiceRecord
 
 _NO_CONTENT = ServiceContent()
+_JUMP = re.compile(r"(?:jump|goto) ([^\s,]+)")
 
 
 class TableContent:
@@ -65,6 +68,12 @@ class TableContent:
         """The number of rules and elements."""
         rules = sum(len(chain.rules) for chain in self.chains.values())
         return rules + sum(map(len, self.elements.values()))
+
+    def jump_counts(self) -> Counter[str]:
+        """Count the jumps and gotos to each chain, from rules and from verdict maps."""
+        rules = (rule for chain in self.chains.values() for rule in chain.rules)
+        verdicts = (value for elements in self.elements.values() for value in elements.values())
+        return Counter(_JUMP.findall("\n".join(itertools.chain(rules, verdicts))))
 
     def add(self, content: ServiceContent) -> None:
         """Add a Service's elements, chains and affinity sets, but not its shared objects."""

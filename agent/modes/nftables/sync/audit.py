@@ -1,8 +1,9 @@
 """Compare onenth's nftables table with the content that was last written to it.
 
 Polls check the outline of the fixed and shared chains, and that no fixed set or map has been
-flushed. Audits count the chains, rules and elements. Only ``onenth verify`` compares their content,
-because that takes a listing by nft, which is slow and starts over after every commit.
+flushed. Audits look for a flush of any other chain or map, and once per round, they count all rules
+and elements. Only ``onenth verify`` compares their content, because that takes a listing by nft,
+which is slow and starts over after every commit.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ class Audit(TableChecks):
     """
 
     def __init__(self, kernel: NftablesKernel, rules: DesiredTable) -> None:
-        super().__init__(kernel.commits, self._compare_outline, self._compare_sizes)
+        super().__init__(
+            kernel.commits, self._compare_outline, self._find_flushes, self._compare_sizes
+        )
         self.handle: int | None = None
         self._kernel = kernel
         self._rules = rules
@@ -75,6 +78,28 @@ class Audit(TableChecks):
         changed += filter(self._is_flushed, declarations(self._rules.node.family))
         return unique(drift + [Drift(self._table, name, "changed") for name in changed])
 
+    def _find_flushes(self) -> list[Drift]:
+        """Find the chains, sets and maps that are gone or empty, among those that polls skip."""
+        content = self._rules.content()
+        existing = self._kernel.existing()
+
+        # The list of chains can miss one while another program commits, so it only gives hints.
+        jumps = content.jump_counts()
+        depleted = {
+            name: len(chain.rules)
+            for name, chain in content.chains.items()
+            if existing.chains.get(name, -1) < len(chain.rules) + jumps[name]
+        }
+        drift = self._kernel.outline(depleted).drift(self._table, self.handle, depleted)
+
+        missing = (content.elements.keys() | content.sets) - existing.sets
+        drift += [Drift(self._table, name, "missing") for name in sorted(missing)]
+        for name in sorted(content.elements.keys() & content.sets - missing):
+            # The first element is the oldest, and so can't have been added since a flush.
+            if not self._kernel.has_element(name, next(iter(content.elements[name]))):
+                drift.append(Drift(self._table, name, "changed"))
+        return drift
+
     def _is_flushed(self, name: str) -> bool:
         """Return whether a set or map has lost an old element. A sync may have added new ones."""
         key = self._rules.oldest_key(name)
@@ -89,7 +114,7 @@ class Audit(TableChecks):
     def _compare_sizes(self) -> Iterator[list[Drift]]:
         """Look for stray chains, then count what polls don't. Syncs may run between the slices."""
         content = self._rules.content()
-        strays = self._kernel.existing().chains - content.chains.keys()
+        strays = self._kernel.existing().chains.keys() - content.chains.keys()
         yield [Drift(self._table, name, "stray") for name in sorted(strays)]
 
         for name in content.elements:

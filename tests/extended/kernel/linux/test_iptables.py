@@ -359,7 +359,7 @@ def test_large_legacy_table_passes_the_extension_check_unchanged(namespace: Name
 
 
 def test_table_deleted_during_a_dump_costs_only_one_more_process(namespace: Namespace) -> None:
-    names = [f"KUBE-{number}" for number in range(500)]
+    names = [f"KUBE-{number}" for number in range(2500)]
     restore(namespace, "nft", "nat", *(f":{name} - [0:0]" for name in names))
     runner = mock.Mock(wraps=InterferingRunner("nft", "flush ruleset"))
     iptables = Iptables(installed_tool(Backend.NFT), Family.V4, runner=runner)
@@ -367,3 +367,17 @@ def test_table_deleted_during_a_dump_costs_only_one_more_process(namespace: Name
     namespace.call(iptables.read_chains, "nat", names)
 
     assert runner.run.call_count == 2
+
+
+def test_a_collision_with_a_writer_that_has_its_own_lock_is_not_a_rejected_rule(
+    namespace: Namespace, tmp_path: Path
+) -> None:
+    """The comments overflow the pipe, so the table has been read before the other program runs."""
+    other = f"XTABLES_LOCKFILE={tmp_path}/lock iptables-legacy -t nat -A OUTPUT -j RETURN"
+    feed = f"read -r table; echo $table; yes '#' | head -n 100000; {other}; cat"
+    runner = NamespaceRunner(namespace, "sh", "-c", f'({feed}) | "$@"', "sh")
+    iptables = Iptables(installed_tool(Backend.LEGACY), Family.V4, runner=runner)
+
+    error = namespace.call(restore_error, iptables, "*nat", ":ONE - [0:0]", "COMMIT")
+
+    assert error.kind is RestoreErrorKind.BUSY

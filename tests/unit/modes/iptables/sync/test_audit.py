@@ -117,6 +117,20 @@ def test_every_audit_notices_a_restored_copy_that_only_lacks_a_reject_rule() -> 
     assert [(drift.table, drift.what) for drift in node.audit()] == [("filter", "changed")]
 
 
+def test_an_outdated_filter_branch_is_repaired_without_reading_or_writing_nat() -> None:
+    node = IptablesNode(40, layout="tree")
+    for number in range(100, 140):
+        node.put(f"empty{number}", number)
+    node.sync()
+    branch = max(name for name in node.kernel.rules("filter") if "-TREE-" in name)
+    node.kernel.tamper("filter", f"-D {branch} 1", ":KUBE-SVC-TREE-AAAAAAAAAAAAAA - [0:0]")
+    node.syncer.request_repair([item for drift in node.syncer.audit_all() for item in drift])
+    repair = node.sync()
+
+    assert (repair.full, list(repair.lines)) == (False, ["filter"])
+    assert node.matches_full_sync()
+
+
 def test_a_jump_with_an_added_condition_does_not_count(node: IptablesNode) -> None:
     node.kernel.tamper("nat", "-F PREROUTING", f"-A PREROUTING -i cni0 {PORTALS} -j KUBE-SERVICES")
 
@@ -165,12 +179,12 @@ def test_syncs_can_run_between_the_audits_of_two_long_chains() -> None:
     assert [len(drift) for drift in node.syncer.audit() if drift] == [1, 1]
 
 
-def with_flushed_endpoints() -> IptablesNode:
+def with_edited_endpoints() -> IptablesNode:
     """Return a node whose 150 Services have all drifted, so that audits report their sample."""
     node = IptablesNode(150)
     node.sync()
     chains = [chain for chain in node.kernel.rules("nat") if chain.startswith("KUBE-SEP-")]
-    node.kernel.tamper("nat", *(f"-F {chain}" for chain in chains))
+    node.kernel.tamper("nat", *(f"-I {chain} -j RETURN" for chain in chains))
     return node
 
 
@@ -220,7 +234,7 @@ def test_a_service_with_only_an_external_ip_in_nat_does_not_divert_polls() -> No
 
 def test_successive_samples_cover_all_services() -> None:
     """Each audit samples 48% of the 300 chains, which is 72 Services."""
-    node = with_flushed_endpoints()
+    node = with_edited_endpoints()
     samples = [{drift.service for drift in node.audit()} for _ in range(3)]
 
     assert [len(sample) for sample in samples] == [72, 72, 6]
@@ -228,7 +242,7 @@ def test_successive_samples_cover_all_services() -> None:
 
 
 def test_deleting_a_service_does_not_restart_the_sampling() -> None:
-    node = with_flushed_endpoints()
+    node = with_edited_endpoints()
     first = {drift.service for drift in node.audit()}
     node.store.delete_service(max(filter(None, first)))
     node.sync()

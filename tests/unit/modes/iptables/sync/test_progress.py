@@ -59,10 +59,11 @@ def test_the_chains_of_one_service_stay_in_one_batch() -> None:
 
 
 @pytest.mark.parametrize("layout", ["flat", "tree"])
-def test_a_restart_interrupts_no_service(layout: Layout) -> None:
+def test_a_rewrite_interrupts_no_service(layout: Layout) -> None:
     node = IptablesNode(COUNT, batch=1000, layout=layout)
     node.sync()
     node.restart()
+    node.kernel.unreadable = {("nat", "KUBE-SERVICES")}
     broken = set[int]()
     node.kernel.on_commit = lambda _table: broken.update(node.broken())
 
@@ -177,6 +178,8 @@ def test_batches_grow_back_once_the_slow_service_is_quarantined() -> None:
     node = IptablesNode(COUNT, batch=math.inf)
     node.kernel.fail_if(lambda text: "10.0.0.7:8080" in text, RestoreErrorKind.TOO_SLOW)
     node.sync(attempts=8)
+    node.kernel.flush("nat")
+    node.kernel.flush("filter")
 
     assert node.sync(full=True).transactions == 3  # one for each table
 

@@ -62,7 +62,7 @@ class FakeNft:
             raise RestoreError("rejected", self.kind)
 
     def existing(self) -> ExistingTable:
-        return ExistingTable({"translate", "old-chain"}, {"services", "old-set"})
+        return ExistingTable({"translate": 0, "old-chain": 0}, {"services", "old-set"})
 
     def listing(self) -> str:
         return ""
