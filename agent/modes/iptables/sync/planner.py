@@ -35,6 +35,9 @@ TableStep = Step[TableUpdate]
 #: A chain counts as at least this long. iptables-nft looks up each chain in its input, and starts
 #: over if another program commits meanwhile, so a batch mustn't hold too many short or empty ones.
 _MIN_CHAIN_CHARS = 250
+#: A branch counts as more still. Many addresses make thousands of short ones, mostly in the filter
+#: table, where a commit is cheap and that lookup is most of the cost.
+_MIN_BRANCH_CHARS = 1500
 
 
 def write_steps(
@@ -95,7 +98,8 @@ def _shared_step(chain: ChainId, rules: OwnedRules) -> TableStep:
     update = TableUpdate(table, {name: [text for _, text in rules]})
     services = {owner[0] for owner, _ in rules if owner}
     parts = _write_through_copy(table, name, rules) if services else None
-    return Step(update, update.characters, services, parts)
+    minimum = _MIN_BRANCH_CHARS if chain_names.is_tree_chain(name) else 0
+    return Step(update, max(update.characters, minimum), services, parts)
 
 
 def _write_through_copy(table: str, chain: str, rules: OwnedRules) -> Iterator[TableStep]:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules.base_chains import BASE_CHAINS
-from agent.modes.iptables.rules.chain_names import CANARY, SERVICES, is_deletable
+from agent.modes.iptables.rules.chain_names import CANARY, is_deletable
 from agent.modes.iptables.rules.dispatch import port_name
 from agent.modes.iptables.rules.ruleset import probe_rules, sample_ports
 from agent.modes.iptables.sync import planner
@@ -76,7 +76,7 @@ class IptablesSyncer(FamilySyncer):
         self._audit = Audit(kernel, rules)
         self._starting_points = StartingPoints(rules, restarts_all=kernel.is_legacy)
         self._doubtful: ChainOwners = {}
-        self._doubts_jumps = False  # whether jumps may be missing, or a table dormant
+        self._maybe_bypassed: set[str] = set()  # tables that may lack jumps, or be dormant
         self._is_full_sync_unfinished = False
         self._has_tested_sample = False
         self._deletion_failures = 0
@@ -134,7 +134,7 @@ class IptablesSyncer(FamilySyncer):
     def _start_full_sync(self, _store: Store, result: SyncResult) -> None:
         existing = {(table, name) for table in BASE_CHAINS for name in self._kernel.chains(table)}
         doubtful = dict.fromkeys(existing) | self.rules.chains(self.rules.services)
-        stamps = self._audit.read_stamps() if ("nat", CANARY) in existing else []
+        stamps, is_active = self._audit.nat_state()
 
         # A retry keeps what the failed attempt has read or written, or it might never get further.
         is_retry = self._is_full_sync_unfinished
@@ -144,10 +144,11 @@ class IptablesSyncer(FamilySyncer):
                     del doubtful[chain]
         self._doubtful = doubtful
         self._audit.stamps = stamps
-        self._doubts_jumps = self._is_full_sync_unfinished = True
+        self._maybe_bypassed = {"filter"} if is_active else {"filter", "nat"}
+        self._is_full_sync_unfinished = True
 
         # Without their jumps, all Services are down, and mustn't wait for a read.
-        if is_retry or (("nat", SERVICES) in existing and not self._audit.missing_jumps(["nat"])):
+        if is_active or is_retry:
             self._trust_intact_chains(existing & doubtful.keys(), result)
 
     def _trust_intact_chains(self, chains: Collection[ChainId], result: SyncResult) -> None:
@@ -160,7 +161,7 @@ class IptablesSyncer(FamilySyncer):
 
     def _write(self, result: SyncResult) -> None:
         """Write the doubtful chains and any missing jumps, and delete the unused chains."""
-        jumps = self._audit.missing_jumps() if self._doubts_jumps else []
+        jumps = self._audit.missing_jumps(self._maybe_bypassed)
         unused = planner.unused_chains(self.rules, self._doubtful)
 
         # nat comes first, so that a Service's REJECT rule stays until its DNAT rules are in place.
@@ -179,12 +180,12 @@ class IptablesSyncer(FamilySyncer):
             self._delete_if_possible(unused, result)
         elif self._deletion_retry_at <= self._clock():
             self._delete_if_possible(self._audit.unused(self._audit.undeletable), result)
-        if self._doubts_jumps:
-            for table in filter(self._kernel.is_dormant, BASE_CHAINS):
-                self._kernel.wake(table)
+        for table in filter(self._kernel.is_dormant, self._maybe_bypassed):
+            self._kernel.wake(table)
 
         self._doubtful = {}
-        self._doubts_jumps = self._is_full_sync_unfinished = False
+        self._maybe_bypassed = set()
+        self._is_full_sync_unfinished = False
         self.rules.pending.clear()
 
     def _commit(self, result: SyncResult, updates: Sequence[TableUpdate]) -> None:
@@ -295,7 +296,7 @@ class IptablesSyncer(FamilySyncer):
         filter_dispatch = {chain for chain in self.rules.dispatch.chains() if chain[0] == "filter"}
         for item in drift:
             if item.chain is None or item.what == "no jump":
-                self._doubts_jumps = True
+                self._maybe_bypassed.add(item.table)
             elif item.table == "nat" and (is_deletable(item.chain) or item.chain == CANARY):
                 return False
             else:

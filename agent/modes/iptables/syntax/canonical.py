@@ -37,7 +37,7 @@ _PROTOCOL_NAMES = {"6": "tcp", "17": "udp", "132": "sctp"}
 _SOURCE_HOST = re.compile(r"(-s [0-9.]+)/32|(-s [0-9a-f:]+)/128")
 #: Captures an option that names a Service, an address or a list, along with any negation.
 _PARTICULAR = re.compile(
-    r"""(?<!--comment\ )(
+    r"""\ (?<!--comment\ )(
         --comment\ "[^"\\]*"
       | (?:!\ )?-[sd]\ [0-9.]+(?=/32\b|\ |$)
       | (?:!\ )?-[sd]\ [0-9a-f]*:[0-9a-f:]+(?=/128|\ |$)
@@ -81,8 +81,9 @@ def _is_same_rule(text: str, other: str) -> bool:
         text, other = matches, other_matches
 
     # Without its names and addresses, a rule is like thousands of others, and hits the cache.
-    if _PARTICULAR.search(text):
-        (form, values), (other_form, other_values) = _generalize(text), _generalize(other)
+    if "--name " in text or "--comment " in text or "-d " in text:
+        form, values = _generalize(text)
+        other_form, other_values = _generalize(other)
         if values == other_values and _is_equivalent(form, other_form):
             return True
     return _is_equivalent(text, other)
@@ -90,7 +91,7 @@ def _is_same_rule(text: str, other: str) -> bool:
 
 def _generalize(text: str) -> tuple[str, list[str]]:
     """Split a rule into the options that are particular to it, sorted, and all the rest."""
-    parts = _PARTICULAR.split(text)
+    parts = _PARTICULAR.split(f" {text}")
     return "".join(parts[::2]), sorted(parts[1::2])
 
 
