@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from msgspec.structs import replace
+from msgspec.structs import replace
 
 from agent.cluster.objects import ANNOTATION_ALGORITHM
 from agent.config.click_options import default_config
@@ -190,6 +191,8 @@ def test_a_restart_keeps_session_affinity(node: SmallBufferNode, namespace: Name
     namespace.call(node.sync)
     before = namespace.call(node.router.send, packets)
     node.syncer = namespace.call(node.new_syncer)
+    # With another node configuration, the Services' chains have to be written again.
+    node.syncer.set_node(node.store, replace(node.syncer.node, masquerade_all=True))
 
     assert namespace.call(node.sync).transactions > 1
     assert namespace.call(node.router.send, packets) == before

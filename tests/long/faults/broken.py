@@ -45,7 +45,7 @@ def _only_retries_failed_checks() -> None:
         raise ReadError("cannot list the chain")
 
     _replace(Iptables, "_approximate", fail)
-    _replace(audit, "_check_each_table", lambda check: [*check("filter"), *check("nat")])
+    _replace(audit, "_check_each_table", lambda _, check: [*check("filter"), *check("nat")])
     _replace(family_syncer.FamilySyncer, "distrust_rules", lambda _self: None)
 
 

@@ -37,7 +37,7 @@ TableStep = Step[TableUpdate]
 _MIN_CHAIN_CHARS = 250
 #: A branch counts as more still. Many addresses make thousands of short ones, mostly in the filter
 #: table, where a commit is cheap and that lookup is most of the cost.
-_MIN_BRANCH_CHARS = 1500
+_MIN_BRANCH_CHARS = 3500
 
 
 def write_steps(
