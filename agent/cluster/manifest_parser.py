@@ -73,7 +73,7 @@ class KubernetesLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: 
 def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
     """Return the objects in a manifest. Invalid ones are included, with ``is_valid`` set to False.
 
-    ``data`` is the file's UTF-8 content. ``path`` is only used to label the results.
+    ``data`` is the file's content. ``path`` is only used to label the results.
 
     Raises:
         ManifestError: The content is neither YAML nor JSON.
@@ -92,15 +92,15 @@ def parse_manifest(path: str, data: bytes) -> list[ManifestObject]:
 
 
 def _documents(data: bytes) -> Iterable[object]:
-    text = data.decode("utf-8-sig")
+    text = data.decode(json.detect_encoding(data))  # PowerShell's > writes UTF-16
     if text.lstrip()[:1] in {"{", "["}:
         with contextlib.suppress(json.JSONDecodeError):  # it may be flow-style YAML instead
-            return decode_json(lambda raw: list(_json_documents(raw)), data)
+            return decode_json(lambda raw: list(_json_documents(raw)), text.encode())
     return (value for value in yaml.load_all(text, KubernetesLoader) if value is not None)
 
 
 def _json_documents(data: bytes) -> Iterator[object]:
-    text = data.decode("utf-8-sig")
+    text = data.decode()
     decoder = json.JSONDecoder()
     position = 0
     while position < len(text):

@@ -15,7 +15,7 @@ from agent.cluster.objects import Kind, Service, key_of
 from tests.support.objects import endpoint_slice, named_node, service
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 
 def parse(text: str | bytes) -> list[ManifestObject]:
@@ -237,3 +237,10 @@ spec:
     assert parsed.object.metadata.labels == {"service.kubernetes.io/headless": ""}
     assert [port.port for port in parsed.object.spec.ports or ()] == [80, 0]
     assert parsed.object.spec.load_balancer_source_ranges == [""]
+
+
+@pytest.mark.parametrize("dump", [json.dumps, yaml.safe_dump])
+def test_a_utf16_file_gives_the_same_objects(dump: Callable[[object], str]) -> None:
+    text = dump(service("web", "10.96.0.1"))
+
+    assert parse(text.encode("utf-16")) == parse(text)
