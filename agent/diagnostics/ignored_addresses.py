@@ -9,8 +9,9 @@ import msgspec
 
 from agent.cluster.objects import Kind
 from agent.config.settings import address_policy
+from agent.kernel.agent_socket import ask_status
 from agent.kernel.local_http import LocalHttpError, fetch, local_url
-from agent.serve.agent_status import Status
+from agent.serve.agent_status import Status, status_address
 from agent.state.external_addresses import EXTERNAL_IP, LOAD_BALANCER_IP, IgnoredAddress, is_allowed
 
 if TYPE_CHECKING:
@@ -29,13 +30,13 @@ class IgnoredAddresses:
     @functools.cached_property
     def reported(self) -> dict[str, list[IgnoredAddress]] | None:
         """Those in the agent's status, by ``namespace/name``. None if it can't be read."""
-        if not self._config.metrics_bind_address:
-            return None
         try:
-            url = local_url(self._config.metrics_bind_address)
-            _, body = fetch(url, "/statusz", _TIMEOUT_SECONDS)
+            if address := self._config.metrics_bind_address:
+                _, body = fetch(local_url(status_address(address)), "/statusz", _TIMEOUT_SECONDS)
+            else:
+                body = ask_status(_TIMEOUT_SECONDS)
             status = msgspec.json.decode(body, type=Status)
-        except (LocalHttpError, msgspec.DecodeError):
+        except (LocalHttpError, OSError, msgspec.DecodeError):
             return None
         return {
             invalid.object: list(filter(None, map(IgnoredAddress.from_message, invalid.reasons)))

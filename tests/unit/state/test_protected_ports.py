@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -43,6 +43,10 @@ def served(store: Store, namespace: str = "shop", name: str = "web") -> set[tupl
     }
 
 
+def listing(field: str, *ips: str) -> dict[str, Any]:
+    return {field: list(ips)}
+
+
 def api_slice(*ips: str, name: str = "kubernetes", namespace: str = "default") -> EndpointSlice:
     return endpoint_slice(*ips, service=name, name=name, namespace=namespace, ports=API)
 
@@ -51,7 +55,7 @@ def api_slice(*ips: str, name: str = "kubernetes", namespace: str = "default") -
 def test_the_kubelets_port_is_left_alone_while_the_node_has_the_ip(field: str) -> None:
     store = new_store()
     ports = [{"name": f"p{number}", "port": number} for number in (22, 80, 10250)]
-    store.put_service(service(ports=ports, **{field: [NODE_IP, VIP]}))
+    store.put_service(service(ports=ports, **listing(field, NODE_IP, VIP)))
     everything = set(itertools.product([NODE_IP, VIP], [22, 80, 10250]))
 
     change = store.set_host_ips([NODE_IP])
@@ -67,7 +71,7 @@ def test_the_kubelets_port_is_left_alone_while_the_node_has_the_ip(field: str) -
 def test_a_tenant_loses_only_the_api_servers_ip_and_tcp_port(field: str) -> None:
     store = new_store()
     ports = [*API, {"name": "web", "port": 443}, {"name": "udp", "port": 6443, "protocol": "UDP"}]
-    change = store.put_service(service(ports=ports, **{field: [VIP, "192.0.2.51"]}))
+    change = store.put_service(service(ports=ports, **listing(field, VIP, "192.0.2.51")))
     api, *others = ports_of(store, "shop", "web")
 
     assert api.addresses[1:] == ("192.0.2.51",)
@@ -84,7 +88,9 @@ def test_the_clusters_own_service_keeps_the_address_against_an_older_tenant(
 ) -> None:
     store = new_store()
     store.put_service(service(ports=API, ingress=[VIP], created="2020"))
-    store.put_service(service("vip", "10.96.0.2", namespace=namespace, ports=API, **{field: [VIP]}))
+    store.put_service(
+        service("vip", "10.96.0.2", namespace=namespace, ports=API, **listing(field, VIP))
+    )
 
     assert served(store, namespace, "vip") == {(VIP, 6443)}
 
@@ -96,7 +102,7 @@ def test_a_service_in_any_namespace_keeps_the_address_if_it_leads_to_an_api_serv
 ) -> None:
     store = new_store()
     steps = [
-        lambda: store.put_service(service(ports=API, **{field: [VIP]})),
+        lambda: store.put_service(service(ports=API, **listing(field, VIP))),
         lambda: store.put_slice(api_slice(SERVER_IP, name="web", namespace="shop")),
         lambda: store.put_slice(api_slice(SERVER_IP)),
     ]

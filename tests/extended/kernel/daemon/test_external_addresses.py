@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import socket
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from agent.config.loader import load
+from agent.diagnostics.inspection import inspect_node
+from agent.diagnostics.node_report import NodeRequest
+from agent.diagnostics.target import Destination, DestinationKind
+from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.state.model import Family
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.support.commands import onenth
 from tests.support.netns.connections import DialTarget, dial
@@ -33,7 +39,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[SmallCluster]:
         yield running
 
 
-def web(cluster: SmallCluster, **spec: object) -> list[Object]:
+def web(cluster: SmallCluster, **spec: Any) -> list[Object]:
     """Return a dual-stack Service with one pod."""
     slices = [
         endpoint_slice("web", endpoint(ip), suffix=family.lower())
@@ -125,3 +131,24 @@ def test_explain_starts_with_an_ignored_external_ip(cluster: SmallCluster, targe
     first_line = result.output.splitlines()[0]
     assert "external IP 198.51.100.7 is ignored: not in allowedExternalIPs" in first_line
     assert result.exit_code == 1
+
+
+@pytest.mark.parametrize(
+    "flags", [(), ("--metrics-bind-address=127.0.0.1:1",)], ids=["status", "settings"]
+)
+def test_the_plugin_learns_why_an_ip_has_no_rules(
+    cluster: SmallCluster, flags: tuple[str, ...]
+) -> None:
+    destination = Destination(
+        DestinationKind.EXTERNAL_IP, Family.V4, "198.51.100.7", 80, "tcp", "default/web"
+    )
+    request = NodeRequest(destinations=(destination,))
+    with cluster.putting(*web(cluster, externalIPs=[destination.address])):
+        until(lambda: destination.address in str(cluster.agent.get("/statusz", 10249).body))
+        report = cluster.testbed.node.call(
+            inspect_node, request, load(*flags).config, SubprocessRunner()
+        )
+
+    assert list(map(str, report.ignored)) == [
+        "external IP 198.51.100.7 is ignored: not in allowedExternalIPs"
+    ]
