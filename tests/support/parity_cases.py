@@ -193,7 +193,7 @@ def differences(case: Case) -> str:
     return ""
 
 
-def _without_loopback_source_rules(tables: AnyTables) -> AnyTables:
+def without_loopback_source_rules(tables: AnyTables) -> AnyTables:
     """Remove the two rules that onenth adds to kube-proxy's guard, if it has that guard."""
     chains = tables.get("filter", {})
     if not chains.get("KUBE-FIREWALL"):
@@ -207,7 +207,7 @@ def _without_loopback_source_rules(tables: AnyTables) -> AnyTables:
 
 def diff(kube_proxy: AnyTables, onenth: AnyTables) -> str:
     """Return a unified diff, or "" if the rules match. Order is ignored in ``UNORDERED`` chains."""
-    left, right = normalize(kube_proxy), normalize(_without_loopback_source_rules(onenth))
+    left, right = normalize(kube_proxy), normalize(without_loopback_source_rules(onenth))
     if left == right:
         return ""
     lines = difflib.unified_diff(

@@ -85,6 +85,10 @@ def _service(rng: random.Random, name: str, number: int) -> dict[str, Any]:
     if spec["type"] == "LoadBalancer":
         ingress = [f"{RANGES[family][1]}{number + 10}" for family in Family]
         if rng.random() < 0.5:
-            spec["loadBalancerSourceRanges"] = rng.sample(_SOURCE_RANGES, 2)
+            # A family without a range is open with kube-proxy, but closed with onenth.
+            spec["loadBalancerSourceRanges"] = [
+                rng.choice([cidr for cidr in _SOURCE_RANGES if Family.of(cidr) is family])
+                for family in Family
+            ]
     ips = [f"{RANGES[family][0]}{number + 10}" for family in Family]
     return builders.service(name, *ips, ports=ports, ingress=ingress, **spec)

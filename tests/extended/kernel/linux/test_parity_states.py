@@ -20,7 +20,14 @@ from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST, Family
 from tests.parity.written import WRITTEN
 from tests.support.fakes.dumps import desired_tables
 from tests.support.netns.running import NamespaceRunner, installed_tool, tables
-from tests.support.parity_cases import UNORDERED, build, golden_file, load_cases, parts_to_test
+from tests.support.parity_cases import (
+    UNORDERED,
+    build,
+    golden_file,
+    load_cases,
+    parts_to_test,
+    without_loopback_source_rules,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -59,7 +66,8 @@ def states_that_differ(namespace: Namespace, backend: Backend, cases: list[Case]
         actual = tables(namespace, backend.value, rules.node.family.value)
         written = canonical_rules(desired_tables(rules))
         expected = canonical_rules(case["expected"], UNORDERED)
-        if canonical_rules(actual) != written or canonical_rules(actual, UNORDERED) != expected:
+        shared = canonical_rules(without_loopback_source_rules(actual), UNORDERED)
+        if canonical_rules(actual) != written or shared != expected:
             wrong.append(f"{case['name']}: {actual}")
     return wrong
 
