@@ -13,6 +13,7 @@ from agent.cluster.source import Deleted, Event
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.serve.http_server import Listener
 from agent.serve.service_events import ServiceEvents
+from agent.state.limits import MAX_PORTS
 from agent.state.services import AddressPolicy
 from agent.state.store import Store
 from agent.sync.events import SyncFailed
@@ -74,11 +75,10 @@ def test_a_service_that_was_recreated_between_two_lists_gets_another_event() -> 
     assert len(identities(harness)) == 2
 
 
-def test_a_recreated_oversized_service_gets_another_event(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.state.store.endpoint_limit", lambda *_: 1)
-    endpoints = cluster.endpoint_slice("10.64.0.1", "10.64.0.2")
-    harness = started(web("uid-1"), endpoints)
-    harness.list_all(web("uid-2"), endpoints)
+def test_a_recreated_oversized_service_gets_another_event() -> None:
+    ports = [{"name": f"p{n}", "port": n + 1} for n in range(MAX_PORTS + 1)]
+    harness = started(web("uid-1", ports=ports))
+    harness.list_all(web("uid-2", ports=ports))
 
     assert [(notice.reason, notice.uid) for notice in harness.notices] == [
         ("ServiceTooLarge", "uid-1"),
