@@ -161,3 +161,15 @@ def test_log_and_status_report_that_cilium_bypasses_service_rules(
         assert f"Cilium {line['effect']}" in " ".join(node.onenth("status").stdout.split())
     finally:
         agent.stop()
+
+
+@pytest.mark.parametrize("backend", ["nft", NFTABLES])
+def test_status_names_a_configured_sysctl_that_is_not_in_effect(host: Host, backend: str) -> None:
+    name = "net/netfilter/nf_conntrack_tcp_be_liberal"
+    host.api.stall()  # the first check waits for the Services
+    agent = host.agent("--conntrack-tcp-be-liberal", backend=backend).launch()
+    agent.wait_logged("kernel setting changed", name=name)
+    host.namespace.write_sysctl(name, 0)
+    host.api.resume()
+
+    until(lambda: f"not in effect: {name} is 0" in agent.get("/statusz", 10249).body)
