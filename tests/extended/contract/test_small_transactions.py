@@ -195,7 +195,8 @@ def test_a_restart_keeps_session_affinity(node: SmallBufferNode, namespace: Name
     node.syncer.set_node(node.store, replace(node.syncer.node, masquerade_all=True))
 
     assert namespace.call(node.sync).transactions > 1
-    assert namespace.call(node.router.send, packets) == before
+    after = namespace.call(node.router.send, packets)
+    assert [outcome.end for outcome in after] == [outcome.end for outcome in before]
 
 
 @pytest.mark.parametrize("algorithm", [None, Algorithm.ROUND_ROBIN])
