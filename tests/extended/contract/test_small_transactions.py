@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 from msgspec.structs import replace
-from msgspec.structs import replace
 
 from agent.cluster.objects import ANNOTATION_ALGORITHM
 from agent.config.click_options import default_config
