@@ -5,7 +5,8 @@ sync that can have made entries stale, a *cleaner* scans conntrack and compares 
 current ``Destinations``. The main loop doesn't wait for that. If the endpoints change during a
 scan, it continues with the new ones, and a second scan rechecks the entries before that point.
 
-Established TCP and SCTP connections are left alone, because they end by themselves.
+Established TCP and SCTP connections are left alone, because they end by themselves. UDP flows
+don't, and have their own module, ``udp_cleaner``.
 """
 
 from __future__ import annotations
@@ -14,15 +15,14 @@ import threading
 import time
 from abc import abstractmethod
 from collections import defaultdict
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from agent import logs
 from agent.errors import KernelError
 from agent.kernel import conntrack
 from agent.kernel.worker import Worker, retry_seconds
-from agent.state.model import FailoverLevel
 from agent.sync.events import DestinationsChanged
+from agent.text import batched
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Iterator, Sequence
@@ -36,21 +36,22 @@ if TYPE_CHECKING:
     Measure = Callable[[Family, float, int], None]
 
 _FAILURE_EVENT = "cannot delete stale conntrack entries, retrying"
-#: Maximum number of entries to delete, or to read again, in one netlink batch.
+#: Maximum number of entries to read again in one netlink batch.
 _BATCH_SIZE = 32
 #: Once scans have been failing for this long, retries no longer cover earlier changes. Those would
 #: otherwise pile up forever on a node whose conntrack table can't be read.
 _MAX_BACKLOG_SECONDS = 600.0
-_DNS_PORT = 53
 #: How long a handshake gets to complete before its entry is deleted, and how many share that wait.
 _GRACE_SECONDS = 0.2
 _MAX_WAITING = 10_000
 
 
-class _Cleaner(Worker):
+class Cleaner(Worker):
     """Scans the conntrack table of the network namespace in which its thread was started."""
 
     cpu_share = 0.5
+    #: Whether to scan whenever another program may have removed the rules for a moment.
+    _checks_disturbances = False
 
     def __init__(self, name: str, measure: Measure) -> None:
         super().__init__(name, _FAILURE_EVENT)
@@ -66,7 +67,7 @@ class _Cleaner(Worker):
         if not isinstance(event, DestinationsChanged):
             return
         changes = list(filter(self._is_relevant, event.changes))
-        if changes or event.is_restored:
+        if changes or event.is_restored or (event.is_disturbed and self._checks_disturbances):
             with self._lock:
                 self._pending[event.family].append(event._replace(changes=changes))
                 self._retries = 0
@@ -100,9 +101,8 @@ class _Cleaner(Worker):
         log = logs.get().bind(family=family.value)
         started = time.monotonic()
         deleted = 0
-        former = [port for event in events for change in event.changes for port in change.before]
         try:
-            for batch in self._stale(family, events[-1].destinations, former):
+            for batch in self._stale(family, events[-1].destinations, events):
                 deleted += conntrack.delete(family, batch) if batch else 0
                 if self.is_stopping:
                     break
@@ -121,71 +121,20 @@ class _Cleaner(Worker):
 
     @abstractmethod
     def _stale(
-        self, family: Family, current: Destinations, former: Sequence[Destination], /
+        self, family: Family, current: Destinations, events: Sequence[DestinationsChanged], /
     ) -> Iterator[list[ConntrackEntry]]:
-        """Yield the stale entries in batches. ``former`` has the changed ports as they were."""
+        """Yield the stale entries in batches. ``events`` are those that called for the scan."""
 
 
-class UdpCleaner(_Cleaner):
-    """Deletes stale UDP flows, which would never expire while the client keeps sending.
+class UntranslatedCleaner(Cleaner):
+    """Deletes the unanswered connections that began while their Service had no DNAT rules.
 
-    A flow to a Service port is stale unless it leads to a ready or serving endpoint. Traffic
-    policies are ignored, to leave working flows alone. Any translated flow to an unused port of a
-    cluster IP is stale. A flow to any other address may have been translated by another program, so
-    it is only stale if it leads to an endpoint that a Service has just had at that address.
-
-    An ejected node may be back in seconds, so flows to it are kept unless their Service is at
-    ``full``, by its annotation or by the node's ``level``. DNS is the exception: its flows are over
-    once the reply arrives, so an entry would only send a later query from the same source port to
-    the ejected endpoint.
+    Such an entry has no DNAT, so it blackholes every later packet, and each of those renews it.
+    The rules may have been missing without the agent seeing it, if another program flushed them and
+    then restored its own copy. The kernel filters this dump, so it is cheap enough to repeat.
     """
 
-    def __init__(self, measure: Measure, level: FailoverLevel) -> None:
-        super().__init__("conntrack-udp", measure)
-        self._level = level
-
-    def _is_relevant(self, change: DestinationChange) -> bool:
-        return list(_with_protocol(change.before, "udp")) != list(
-            _with_protocol(change.after, "udp")
-        )
-
-    def _stale(
-        self, family: Family, current: Destinations, former: Sequence[Destination]
-    ) -> Iterator[list[ConntrackEntry]]:
-        former_at: dict[SocketAddress, list[Destination]] = defaultdict(list)
-        for port in _with_protocol(former, "udp"):
-            for address in port.port.socket_addresses:
-                former_at[address].append(port)
-
-        def is_stale(entry: ConntrackEntry) -> bool:
-            ip, port = entry.destination
-            if destination := current.at("udp", entry.destination):
-                if not destination.serving and ip in current.node_ips:
-                    # An external IP without endpoints has no DNAT rule, so a node port applies.
-                    destination = current.at("udp", ("", port)) or destination
-                is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
-                return is_ejected or not destination.serves(entry.endpoint)
-            if current.is_cluster_ip(ip):
-                return entry.endpoint != entry.destination
-            ports = former_at.get(("udp", ip, port), [])
-            if ip in current.node_ips:
-                ports = ports + former_at.get(("udp", "", port), [])
-            return any(destination.serves(entry.endpoint) for destination in ports)
-
-        if current.services() or former_at:
-            yield from _batches(filter(is_stale, conntrack.connections(family, "udp")))
-
-    def _moves(self, destination: Destination) -> bool:
-        port = destination.port
-        return port.port == _DNS_PORT or port.failover_on(self._level) is FailoverLevel.FULL
-
-
-class UntranslatedCleaner(_Cleaner):
-    """Deletes the TCP and SCTP connection attempts that began before their Service had DNAT rules.
-
-    Such an entry has no DNAT, so it blackholes every retransmission, and only expires two minutes
-    after the last one.
-    """
+    _checks_disturbances = True
 
     def __init__(self, measure: Measure) -> None:
         super().__init__("conntrack-untranslated", measure)
@@ -194,17 +143,18 @@ class UntranslatedCleaner(_Cleaner):
         return not _translated(change.after) <= _translated(change.before)
 
     def _stale(
-        self, family: Family, current: Destinations, _former: Sequence[Destination]
+        self, family: Family, current: Destinations, _events: Sequence[DestinationsChanged]
     ) -> Iterator[list[ConntrackEntry]]:
+        def is_stale(entry: ConntrackEntry) -> bool:
+            destination = current.at(entry.protocol, entry.destination)
+            # An external IP can also be its own endpoint, which needs no translation.
+            return destination is not None and not destination.serves(entry.endpoint)
+
         entries = conntrack.unanswered_without_dnat(family) if current.services() else ()
-        return _batches(
-            entry
-            for entry in entries
-            if entry.protocol != "udp" and current.at(entry.protocol, entry.destination)
-        )
+        return batched(filter(is_stale, entries), conntrack.DELETIONS_PER_BATCH)
 
 
-class UnansweredCleaner(_Cleaner):
+class UnansweredCleaner(Cleaner):
     """Deletes unanswered TCP handshakes with an endpoint that no longer gets new connections.
 
     For two minutes, such an entry would send the client's retransmissions to the removed endpoint,
@@ -234,34 +184,28 @@ class UnansweredCleaner(_Cleaner):
         return not _selected_tcp_endpoints(change.before) <= _selected_tcp_endpoints(change.after)
 
     def _stale(
-        self, family: Family, current: Destinations, _former: Sequence[Destination]
+        self, family: Family, current: Destinations, _events: Sequence[DestinationsChanged]
     ) -> Iterator[list[ConntrackEntry]]:
         def is_stale(entry: ConntrackEntry) -> bool:
             destination = current.at("tcp", entry.destination)
             return destination is not None and not destination.selects(entry.endpoint)
 
         entries = filter(is_stale, conntrack.dnat_entries(family, "tcp", replied=False))
-        for waiting in _batches(entries, _MAX_WAITING):
+        for waiting in batched(entries, _MAX_WAITING):
             if not self.sleep_unless_stopped(_GRACE_SECONDS):
                 return
             with_data = self._fast_open(family)
-            for batch in _batches(
+            without_data = (
                 entry
                 for entry in waiting
                 if (*conntrack.client_of(family, entry), *entry.destination) not in with_data
-            ):
+            )
+            for batch in batched(without_data, _BATCH_SIZE):
                 yield list(filter(is_stale, conntrack.still_unanswered(family, batch)))
 
 
-def _batches(
-    entries: Iterable[ConntrackEntry], size: int = _BATCH_SIZE
-) -> Iterator[list[ConntrackEntry]]:
-    remaining = iter(entries)
-    while batch := list(islice(remaining, size)):
-        yield batch
-
-
-def _with_protocol(destinations: Iterable[Destination], *protocols: str) -> Iterator[Destination]:
+def with_protocol(destinations: Iterable[Destination], *protocols: str) -> Iterator[Destination]:
+    """Yield the Service ports that use one of ``protocols``."""
     return (destination for destination in destinations if destination.port.protocol in protocols)
 
 
@@ -269,7 +213,7 @@ def _translated(destinations: Iterable[Destination]) -> set[tuple[SocketAddress,
     """Return the TCP and SCTP addresses that have endpoints, and for which kinds of traffic."""
     return {
         (address, bool(destination.internal), bool(destination.external))
-        for destination in _with_protocol(destinations, "tcp", "sctp")
+        for destination in with_protocol(destinations, "tcp", "sctp")
         if destination.selected
         for address in destination.port.socket_addresses
     }
@@ -279,6 +223,6 @@ def _selected_tcp_endpoints(destinations: Iterable[Destination]) -> set[tuple[st
     """Return ``(Service port name, ip:port)`` for each TCP endpoint that gets new connections."""
     return {
         (destination.port.port_name, endpoint.address)
-        for destination in _with_protocol(destinations, "tcp")
+        for destination in with_protocol(destinations, "tcp")
         for endpoint in destination.selected
     }

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import functools
 import time
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from agent.config.click_options import default_config
@@ -27,7 +26,7 @@ from agent.node.cleanup import merge_results
 from agent.node.leftovers import list_own_table
 from agent.state.model import FAILOVER_TABLE, TRACE_TABLE, Family, Proxy
 from agent.sync.takeover import CleanupResult, LeftoverList
-from agent.text import pluralize
+from agent.text import batched, pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
     from agent.modes.interface import ProxyMode
 
 _POLL_INTERVAL_SECONDS = 0.5
-_CONNTRACK_BATCH_SIZE = 128
 
 
 class KubeProxyNotReadyError(Exception):
@@ -131,7 +129,7 @@ def remove_onenth_rules(kube_proxy_mode: str | None, *, dry_run: bool) -> list[C
         lists.append(list_own_table(family, TRACE_TABLE))
         results += [leftovers.clean(family.value, dry_run=dry_run) for leftovers in lists]
 
-    # Delete stale UDP conntrack entries last. Finding them means reading all the rules, which is
+    # Delete stale UDP conntrack entries last. Finding them means reading the rules, which can be
     # slow on large nodes and would delay the removals above.
     same_mode = next((mode for mode in modes if mode.name == kube_proxy_mode), None)
     if same_mode and not dry_run and any(result.items for result in results):
@@ -173,7 +171,9 @@ def _delete_stale_udp_flows(mode: ProxyMode) -> list[CleanupResult]:
 
 
 def _delete_flows_to_unknown_endpoints(mode: ProxyMode, family: Family) -> CleanupResult:
-    destinations, endpoint_ips = mode.installed_services(family)
+    installed = mode.installed_services(family)
+    destinations = installed.udp_destinations
+    endpoint_ips = installed.endpoint_ips(destinations)
 
     def is_stale(flow: conntrack.ConntrackEntry) -> bool:
         ip, port = flow.destination
@@ -182,8 +182,7 @@ def _delete_flows_to_unknown_endpoints(mode: ProxyMode, family: Family) -> Clean
         return is_translated and is_to_service and flow.endpoint[0] not in endpoint_ips
 
     stale = filter(is_stale, conntrack.connections(family, "udp"))
-    deleted = 0
-    while batch := list(islice(stale, _CONNTRACK_BATCH_SIZE)):
-        deleted += conntrack.delete(family, batch)
+    batches = batched(stale, conntrack.DELETIONS_PER_BATCH)
+    deleted = sum(conntrack.delete(family, batch) for batch in batches)
     items = (pluralize(deleted, "stale UDP flow"),) if deleted else ()
     return CleanupResult(family.value, items)

@@ -16,10 +16,11 @@ from agent.sync.takeover import ConflictDetector
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Set as AbstractSet
 
     from agent.state.destinations import PendingChanges
     from agent.state.endpoint_slices import PendingTriggerTimes
-    from agent.state.model import Family
+    from agent.state.model import Family, SocketAddress
     from agent.state.store import Store
     from agent.sync.drift import Drift
     from agent.sync.family_syncer import FamilySyncer
@@ -39,6 +40,8 @@ class FamilyLoop:
     """Keeps the kernel's rules for one IP family in line with the store.
 
     Attributes:
+        find_abandoned: Reads which UDP addresses have rules, other than the given ones.
+        foreign_commits: Counts other programs' changes to the rules, or returns None if it can't.
         report: Publishes an event to observers such as logging, metrics and conntrack cleanup.
         clock: Returns monotonic time in seconds.
         destinations: The Service ports and endpoints as of the last successful sync.
@@ -52,6 +55,8 @@ class FamilyLoop:
     scheduler: SyncScheduler
     triggers: PendingTriggerTimes
     takeover: Takeover
+    find_abandoned: Callable[[AbstractSet[SocketAddress]], events.AbandonedAddresses]
+    foreign_commits: Callable[[], int | None]
     report: events.ReportEvent
     clock: Callable[[], float]
 
@@ -64,6 +69,8 @@ class FamilyLoop:
         self._poll_at = 0.0
         self._audit: Iterator[None] | None = None  # the remaining slices of the running audit
         self._has_failed_audit = False
+        self._abandoned: events.AbandonedAddresses | None = None
+        self._commits_seen: int | None = None
 
     @property
     def can_check(self) -> bool:
@@ -83,6 +90,7 @@ class FamilyLoop:
             self._audit = self._audit or self._run_audit()
             if self.is_synced:
                 self._update_conflict()
+                self._report_disturbance()
         if self.can_check and self._poll_at <= self.clock():
             self._poll()
         turn_ends_at = self.clock() + _AUDIT_TURN_SECONDS
@@ -119,6 +127,10 @@ class FamilyLoop:
         # Failover must stop sending retries to an endpoint before the Service's rules drop it.
         pending = self.destinations.pending(self.store, self.syncer.node)
         self.report(events.DestinationsChanging(self.name, pending.changes))
+        is_first = not self.is_synced
+        if is_first:
+            self._commits_seen = self.foreign_commits()
+            self._note_abandoned(pending)
         try:
             result = self.syncer.sync(self.store)
         except (RestoreError, ReadError) as error:
@@ -134,13 +146,31 @@ class FamilyLoop:
         if not self.takeover.started:
             self._take_over()
 
-        self._publish_destinations(pending, is_restored=full or is_repair)
+        abandoned = self._abandoned if is_first else None
+        self._publish_destinations(pending, abandoned, is_restored=full or is_repair)
         seconds = self.clock() - started
         self.report(events.Synced(self.name, result, self.syncer, seconds, self.triggers.take()))
         self._publish_health_ports()
         self.generation = self.store.generation
 
-    def _publish_destinations(self, pending: PendingChanges, *, is_restored: bool) -> None:
+    def _note_abandoned(self, pending: PendingChanges) -> None:
+        """Remember the addresses that the first sync will remove, or that a failed attempt did."""
+        ports = (destination.port for change in pending.changes for destination in change.after)
+        udp_ports = (port for port in ports if port.protocol == "udp")
+        addresses, ips = self.find_abandoned(
+            {address for port in udp_ports for address in port.socket_addresses}
+        )
+        if earlier := self._abandoned:
+            addresses, ips = addresses | earlier.addresses, ips | earlier.endpoint_ips
+        self._abandoned = events.AbandonedAddresses(addresses, ips) if addresses else None
+
+    def _publish_destinations(
+        self,
+        pending: PendingChanges,
+        abandoned: events.AbandonedAddresses | None,
+        *,
+        is_restored: bool,
+    ) -> None:
         """Pass the new endpoints to conntrack cleanup and failover, once they are in the rules.
 
         If a UDP flow's conntrack entry were deleted any earlier, the old rules could send the flow
@@ -150,7 +180,11 @@ class FamilyLoop:
         is_restored |= not self.destinations.quarantined <= quarantined
         changes = self.destinations.apply(pending)
         self.destinations.quarantined = quarantined
-        self.report(events.DestinationsChanged(self.name, self.destinations, changes, is_restored))
+        self.report(
+            events.DestinationsChanged(
+                self.name, self.destinations, changes, is_restored, abandoned=abandoned
+            )
+        )
 
     def _publish_health_ports(self) -> None:
         changed = self.store.snapshot(self.generation).records
@@ -167,6 +201,15 @@ class FamilyLoop:
         self.syncer.request_repair(drift)
         self.scheduler.request_repair(full=self.syncer.needs_full)
         self._report_request()
+
+    def _report_disturbance(self) -> None:
+        """Have flows checked if another program may have flushed the rules and restored them."""
+        commits = self.foreign_commits()
+        if self.can_check and (commits is None or commits != self._commits_seen):
+            self._commits_seen = commits
+            self.report(
+                events.DestinationsChanged(self.name, self.destinations, (), is_disturbed=True)
+            )
 
     def _poll(self) -> None:
         started = self.clock()
@@ -211,14 +254,23 @@ class FamilyLoop:
 
     def _update_conflict(self) -> None:
         """Report when a conflict with another proxy starts or ends. Runs once per sync period."""
-        self._take_over()
+        if self._take_over() and self._abandoned:
+            # Until now, the previous rules have recreated any flows that were deleted.
+            self.report(
+                events.DestinationsChanged(
+                    self.name, self.destinations, (), is_restored=True, abandoned=self._abandoned
+                )
+            )
         returned = self.takeover.returned
         if self._conflict.update(returned=bool(returned)):
             self.report(events.ConflictChanged(self.name, self._conflict.ongoing, returned))
 
-    def _take_over(self) -> None:
-        """Remove what a previous proxy or proxy mode left in the kernel, and report the result."""
+    def _take_over(self) -> frozenset[str]:
+        """Remove what a previous proxy or proxy mode left in the kernel, and return its names."""
         try:
-            self.report(events.LeftoversRemoved(self.name, self.takeover.run()))
+            removed = self.takeover.run()
         except LeftoverError as error:
             self.report(events.TakeoverFailed(self.name, error))
+            return frozenset()
+        self.report(events.LeftoversRemoved(self.name, removed))
+        return removed

@@ -288,10 +288,8 @@ def test_the_mode_and_its_reader_find_the_same_services(node: Node) -> None:
     installed = node.call(lambda: node.mode.installed_services(V4))
 
     assert len(destinations) == 9
-    # Only iptables mode has rules for a health check node port, and for node ports on localhost.
-    extra = {("tcp", "", 32000), ("tcp", "127.0.0.0/8", 30080), ("tcp", "127.0.0.0/8", 30081)}
-    assert installed.destinations - extra == destinations
-    assert installed.endpoint_ips == set(IPS)
+    assert installed.destinations == destinations
+    assert node.call(lambda: installed.endpoint_ips(destinations)) == set(IPS)
 
 
 def test_connections_are_spread_evenly_across_three_endpoints(node: Node) -> None:

@@ -21,7 +21,7 @@ from agent.state.model import Family
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
 from agent.state.store import Store
 from agent.sync.controller import Controller
-from agent.sync.events import ObjectChecked
+from agent.sync.events import AbandonedAddresses, ObjectChecked
 from agent.sync.family_loop import FamilyLoop
 from agent.sync.node_tracker import NodeTracker
 from agent.sync.scheduler import SyncPeriods, SyncScheduler
@@ -111,6 +111,8 @@ class ControllerHarness:
     Attributes:
         now: The time on the controller's clock, in seconds.
         notes: The events that the controller has reported.
+        abandoned: The UDP addresses that only the previous rules have.
+        foreign_commits: How often other programs have changed the rules, or None if unknown.
     """
 
     def __init__(self, layout: Layout = "flat", **settings: Any) -> None:
@@ -120,6 +122,8 @@ class ControllerHarness:
         self.notes: Any = RecordedEvents()
         self.kernels = {family: FakeKernel(family) for family in Family}
         self.leftovers = {family: FakeLeftovers() for family in Family}
+        self.abandoned = AbandonedAddresses(frozenset(), frozenset())
+        self.foreign_commits: int | None = 0
         self.settings = NodeSettings(name=NODE, **settings)
         self.store = Store(NODE)
         self.periods = SyncPeriods(min_period=1.0, audit_period=30.0)
@@ -153,6 +157,8 @@ class ControllerHarness:
             scheduler=SyncScheduler(self.periods, clock),
             triggers=PendingTriggerTimes(EPOCH),
             takeover=Takeover(self.leftovers[family]),
+            find_abandoned=lambda _wanted: self.abandoned,
+            foreign_commits=lambda: self.foreign_commits,
             report=self.publish,
             clock=clock,
         )

@@ -9,7 +9,7 @@ import pytest
 
 from agent.errors import KernelError
 from agent.kernel.conntrack import ConntrackEntry
-from agent.kernel.conntrack_cleaner import UdpCleaner
+from agent.kernel.udp_cleaner import UdpCleaner
 from agent.state.destinations import Destinations
 from agent.state.model import FailoverLevel, Family
 from agent.sync.events import DestinationsChanged
@@ -34,6 +34,7 @@ class Harness:
         time = SimpleNamespace(monotonic=self.clock)
         monkeypatch.setattr("agent.kernel.conntrack_cleaner.time", time)
         monkeypatch.setattr("agent.kernel.conntrack.connections", self._connections)
+        monkeypatch.setattr("agent.kernel.conntrack.udp_flows", self._connections)
         monkeypatch.setattr("agent.kernel.conntrack.delete", self._delete)
         self.cleaner = UdpCleaner(lambda *_: None, FailoverLevel.NONE)
 
@@ -52,7 +53,7 @@ class Harness:
         event = DestinationsChanged(Family.V4, self._destinations, changes, is_restored)
         self.cleaner.observe(event)
 
-    def _connections(self, _family: Family, _protocol: str) -> Iterator[ConntrackEntry]:
+    def _connections(self, *_: object) -> Iterator[ConntrackEntry]:
         if not self.is_readable:
             raise KernelError("no conntrack")
         yield FLOW

@@ -275,7 +275,7 @@ def test_destinations_are_updated_only_after_a_successful_sync() -> None:
     harness.handle(upsert(udp_slice("10.0.0.2")))
     failed = harness.notes.of(DestinationsChanged)
     harness.wait()
-    ((_, destinations, _, _),) = harness.notes.of(DestinationsChanged)
+    ((_, destinations, *_),) = harness.notes.of(DestinationsChanged)
 
     assert failed == []
     assert destinations.at("udp", ("10.96.0.1", 53)).serves(("10.0.0.2", 5353))
@@ -294,7 +294,7 @@ def test_new_node_address_causes_a_conntrack_cleanup() -> None:
     harness.facts = KernelFacts(addresses=(*harness.facts.addresses, "192.0.2.77/24"))
     harness.later(30)
     harness.later(30)
-    ((family, _, _, is_restored),) = harness.notes.of(DestinationsChanged)
+    ((family, _, _, is_restored, *_),) = harness.notes.of(DestinationsChanged)
 
     assert (family, is_restored) == (V4, True)
     assert harness.restores() == restores

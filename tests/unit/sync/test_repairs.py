@@ -76,7 +76,7 @@ def test_a_repair_requests_cleanup_of_flows_that_bypassed_dnat() -> None:
     harness.notes.events.clear()
     seconds_until_repair(harness)
 
-    assert [event[-1] for event in harness.notes.of(DestinationsChanged)] == [True]
+    assert [event[3] for event in harness.notes.of(DestinationsChanged)] == [True]
 
 
 def flush_prerouting(harness: ControllerHarness) -> None:
@@ -90,7 +90,7 @@ def test_a_partial_repair_requests_cleanup_of_flows_too() -> None:
     harness.later(0.5)
 
     assert [synced[1].full for synced in harness.notes.of(Synced)] == [False]
-    assert [event[-1] for event in harness.notes.of(DestinationsChanged)] == [True]
+    assert [event[3] for event in harness.notes.of(DestinationsChanged)] == [True]
 
 
 def test_a_failed_check_is_retried_instead_of_causing_a_sync() -> None:

@@ -320,7 +320,7 @@ def is_api_server_reachable(address: str) -> bool:
 CRASHING_AGENT = """\
 from agent.cli.main import main
 from agent.cluster.api_source import _Reflector
-from agent.kernel.conntrack_cleaner import UdpCleaner
+from agent.kernel.udp_cleaner import UdpCleaner
 
 {method} = lambda _: 1 / 0
 main()

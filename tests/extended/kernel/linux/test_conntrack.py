@@ -11,7 +11,6 @@ import dataclasses
 import socket
 from collections import Counter
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING
 
 import pytest
@@ -20,6 +19,7 @@ from agent.kernel import conntrack
 from agent.kernel.sysctl import read_int
 from agent.state.model import Family
 from agent.testbed.testbed import BRIDGE, NODE_IPS, PORT, Testbed
+from agent.text import batched
 from tests.support.netns.requirements import has_protocol
 from tests.support.netns.running import add_flows, flows
 from tests.support.wait import until
@@ -105,6 +105,22 @@ def test_entries_are_filtered_by_protocol_and_family(cluster: Cluster) -> None:
     assert [(entry.protocol, entry.destination, entry.endpoint) for entry in cluster.entries()] == [
         ("udp", (cluster.service, 53), (cluster.pod(0), PORT))
     ] * 3
+
+
+def test_udp_flows_are_selected_by_destination_port_or_endpoint(cluster: Cluster) -> None:
+    testbed = cluster.testbed
+    for number, port in enumerate((53, 54)):
+        cluster.dnat_to_pod(number, port=port)
+        testbed.connect(testbed.client, cluster.service, port, protocol="udp")
+
+    def ports(destinations: list[tuple[str, int]], ips: list[str]) -> list[int]:
+        found = testbed.node.call(list, conntrack.udp_flows(cluster.family, destinations, ips))
+        return [entry.destination[1] for entry in found]
+
+    assert ports([(cluster.service, 53), (cluster.pod(0), 54)], []) == [53]
+    assert ports([("", 54)], []) == [54]
+    assert ports([], [cluster.pod(1)]) == [54]
+    assert ports([], []) == []
 
 
 def test_client_moves_to_the_new_endpoint_after_its_entry_is_deleted(cluster: Cluster) -> None:
@@ -248,10 +264,7 @@ def test_thousands_of_entries_are_read_and_deleted(namespace: Namespace) -> None
 
     def clean() -> list[int]:
         entries = conntrack.connections(Family.V4, "udp")
-        return [
-            conntrack.delete(Family.V4, batch)
-            for batch in iter(lambda: list(islice(entries, 200)), [])
-        ]
+        return [conntrack.delete(Family.V4, batch) for batch in batched(entries, 200)]
 
     assert namespace.call(clean) == [200] * 25
     assert namespace.call(lambda: list(conntrack.connections(Family.V4))) == []

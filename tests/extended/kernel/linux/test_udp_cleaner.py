@@ -9,7 +9,7 @@ import pytest
 
 from agent.errors import KernelError
 from agent.kernel import conntrack
-from agent.kernel.conntrack_cleaner import UdpCleaner
+from agent.kernel.udp_cleaner import UdpCleaner
 from agent.state.model import FailoverLevel
 from tests.support.decoded import endpoint
 from tests.support.destinations import A, B, IndexedStore
@@ -123,6 +123,46 @@ def test_an_external_ip_without_endpoints_leaves_a_node_port_alone(node: Node) -
     assert node.keeps(((NODE_IP, 80), (A, 8080)))
 
 
+@pytest.mark.parametrize("kernel", [(5, 10), (5, 16)])
+@pytest.mark.parametrize("removed", [1, 9])
+def test_removing_endpoints_decodes_only_their_flows(
+    node: Node, removed: int, kernel: tuple[int, int]
+) -> None:
+    ips = [f"10.2.0.{number}" for number in range(1, removed + 1)]
+    node.put(A, *ips, **EXPOSED)
+    assert node.keeps((CLUSTER_IP, (A, 8080)))
+    add_flows(node.namespace, EXTERNAL_IP, (ips[0], 8080), 3)
+    node.put(A, **EXPOSED)
+
+    with (
+        mock.patch.object(conntrack, "_kernel", return_value=kernel),
+        mock.patch.object(conntrack, "parse", wraps=conntrack.parse) as parse,
+    ):
+        node.namespace.call(node.cleaner.step)
+
+    assert (parse.call_count, len(flows(node.namespace, "-p", "udp"))) == (3, 1)
+
+
+def test_a_new_service_on_the_same_port_decodes_no_flow_of_another(node: Node) -> None:
+    node.put(A)
+    assert node.keeps((CLUSTER_IP, (A, 8080)))
+    node.put(B, name="other", ip="10.96.0.2")
+
+    with mock.patch.object(conntrack, "parse", wraps=conntrack.parse) as parse:
+        node.keeps((("10.96.0.2", 80), (B, 8080)))
+
+    assert parse.call_count == 1
+
+
+@pytest.mark.parametrize("to", ADDRESSES)
+def test_a_changed_target_port_moves_the_flows(node: Node, to: Address) -> None:
+    node.put(A, **EXPOSED)
+    node.namespace.call(node.cleaner.step)
+    node.put(A, target_port=9090, **EXPOSED)
+
+    assert not node.keeps((to, (A, 8080)))
+
+
 def test_a_failed_scan_loses_nothing_although_another_is_pending(node: Node) -> None:
     def change_and_fail(*_: object) -> None:
         node.put(B, name="other", ip="10.96.0.2")
@@ -130,7 +170,7 @@ def test_a_failed_scan_loses_nothing_although_another_is_pending(node: Node) -> 
 
     node.put(A)
     node.cleaner.observe(node.services.delete())
-    with mock.patch.object(conntrack, "connections", change_and_fail):
+    with mock.patch.object(conntrack, "udp_flows", change_and_fail):
         assert node.cleaner.step() is not None
 
     assert not node.keeps((CLUSTER_IP, (A, 8080)))

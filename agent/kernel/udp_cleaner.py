@@ -1,0 +1,117 @@
+"""Delete stale UDP flows, which would never expire while the client keeps sending.
+
+Most of a node's UDP flows are DNS queries, so a scan only reads those that its changes can affect.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from agent.kernel import conntrack
+from agent.kernel.conntrack_cleaner import Cleaner, with_protocol
+from agent.state.model import FailoverLevel
+from agent.text import batched
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from agent.kernel.conntrack import ConntrackEntry
+    from agent.kernel.conntrack_cleaner import Measure
+    from agent.state.destinations import Destination, DestinationChange, Destinations
+    from agent.state.model import Family, SocketAddress
+    from agent.sync.events import DestinationsChanged
+
+_DNS_PORT = 53
+
+
+class UdpCleaner(Cleaner):
+    """Deletes the UDP flows that disagree with the Services.
+
+    A flow to a Service port is stale unless it leads to a ready or serving endpoint. Traffic
+    policies are ignored, to leave working flows alone. Any translated flow to an unused port of a
+    cluster IP is stale. A flow to any other address may have been translated by another program, so
+    it is only stale if it leads to an endpoint that a Service has just had at that address, or had
+    there in the rules that the agent found when it started.
+
+    An ejected node may be back in seconds, so flows to it are kept unless their Service is at
+    ``full``, by its annotation or by the node's ``level``. DNS is the exception: its flows are over
+    once the reply arrives, so an entry would only send a later query from the same source port to
+    the ejected endpoint.
+    """
+
+    def __init__(self, measure: Measure, level: FailoverLevel) -> None:
+        super().__init__("conntrack-udp", measure)
+        self._level = level
+
+    def _is_relevant(self, change: DestinationChange) -> bool:
+        return list(with_protocol(change.before, "udp")) != list(with_protocol(change.after, "udp"))
+
+    def _stale(
+        self, family: Family, current: Destinations, events: Sequence[DestinationsChanged]
+    ) -> Iterator[list[ConntrackEntry]]:
+        changes = [change for event in events for change in event.changes]
+        abandoned = [event.abandoned for event in events if event.abandoned]
+        former_at: dict[SocketAddress, list[Destination]] = defaultdict(list)
+        for port in with_protocol((port for change in changes for port in change.before), "udp"):
+            for address in port.port.socket_addresses:
+                former_at[address].append(port)
+
+        def had_endpoint(address: SocketAddress, endpoint: tuple[str, int]) -> bool:
+            return any(port.serves(endpoint) for port in former_at.get(address, ())) or any(
+                address in addresses and endpoint[0] in ips for addresses, ips in abandoned
+            )
+
+        def is_stale(entry: ConntrackEntry) -> bool:
+            ip, port = entry.destination
+            if destination := current.at("udp", entry.destination):
+                if not destination.serving and ip in current.node_ips:
+                    # An external IP without endpoints has no DNAT rule, so a node port applies.
+                    destination = current.at("udp", ("", port)) or destination
+                is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
+                return is_ejected or not destination.serves(entry.endpoint)
+            if current.is_cluster_ip(ip):
+                return entry.endpoint != entry.destination
+            return had_endpoint(("udp", ip, port), entry.endpoint) or (
+                ip in current.node_ips and had_endpoint(("udp", "", port), entry.endpoint)
+            )
+
+        if not (current.services() or former_at or abandoned):
+            return
+        # After a failure, the changes may be incomplete.
+        if family in self._failing_since or any(event.is_restored for event in events):
+            flows = conntrack.connections(family, "udp")
+        else:
+            flows = self._affected_flows(family, changes)
+        yield from batched(filter(is_stale, flows), conntrack.DELETIONS_PER_BATCH)
+
+    def _affected_flows(
+        self, family: Family, changes: Sequence[DestinationChange]
+    ) -> Iterator[ConntrackEntry]:
+        """Stream the flows to removed endpoints, and to ports that changed in some other way."""
+        addresses: set[tuple[str, int]] = set()
+        endpoint_ips: set[str] = set()
+        for change in changes:
+            before, after = _by_rules(change.before), _by_rules(change.after)
+            for key, destination in (before | after).items():
+                if key in before and key in after:
+                    endpoint_ips |= self._withdrawn_ips(before[key], after[key])
+                else:
+                    addresses |= {(ip, port) for _, ip, port in destination.port.socket_addresses}
+        return conntrack.udp_flows(family, addresses, endpoint_ips)
+
+    def _withdrawn_ips(self, before: Destination, after: Destination) -> set[str]:
+        ips = {each.ip for each in before.serving if not after.serves((each.ip, each.port))}
+        return ips | (after.ejected - before.ejected) if self._moves(after) else ips
+
+    def _moves(self, destination: Destination) -> bool:
+        port = destination.port
+        return port.port == _DNS_PORT or port.failover_on(self._level) is FailoverLevel.FULL
+
+
+def _by_rules(destinations: Sequence[Destination]) -> dict[object, Destination]:
+    """Key UDP ports by all that decides which packets are translated, whatever the endpoint."""
+    return {
+        (each.port, bool(each.selected), bool(each.internal), bool(each.external)): each
+        for each in with_protocol(destinations, "udp")
+    }
