@@ -35,6 +35,7 @@ from agent.state.addresses import WILDCARDS, split_endpoint
 from agent.state.algorithms import AlgorithmPolicy
 from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, Family
 from agent.state.node import ALL, LOCALHOST, PRIMARY, NodeSettings, is_explicit_loopback
+from agent.state.protected_ports import SSH_PORT
 from agent.state.services import AddressPolicy
 
 if TYPE_CHECKING:
@@ -57,7 +58,6 @@ MODE_ALGORITHMS = {
 DEFAULT_CONNTRACK_PER_CORE = 32768
 _BIT = GoInteger(0, 31)
 _COUNT = GoInteger(0, 2**31 - 1)
-_SSH_PORT = 22
 _KUBELET_PORT = 10250
 
 
@@ -438,7 +438,7 @@ def address_policy(config: Config, api_server: Iterable[tuple[str, int]] = ()) -
     return AddressPolicy(
         external=_allowed_cidrs(config.allowed_external_ips),
         load_balancer=_allowed_cidrs(config.allowed_load_balancer_ips or (ALL,)),
-        host_ports=frozenset({_SSH_PORT, _KUBELET_PORT, *own_ports}),
+        host_ports=frozenset({SSH_PORT, _KUBELET_PORT, *own_ports}),
         api_server=frozenset(api_server),
     )
 

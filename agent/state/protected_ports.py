@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 KUBERNETES_SERVICE = Key("default", "kubernetes")
 #: A Service may take this host port, with a warning. A Git server needs it, and the cluster works
 #: without sshd.
-_SSH_PORT = 22
+SSH_PORT = 22
 
 
 class ProtectedPorts:
@@ -78,7 +78,7 @@ class ProtectedPorts:
                 api_ips = self._intercepted_api_ips(port, slices)
                 reason = "it would intercept connections to the API server"
                 port = _without_ips(port, api_ips, reason, at_api_server)
-                if port.port in self._host_ports and port.port != _SSH_PORT:
+                if port.port in self._host_ports and port.port != SSH_PORT:
                     reason = "on a node's own IP, that port belongs to the kubelet or to onenth"
                     port = _without_ips(port, self.host_ips, reason, at_host)
                     port = replace(
