@@ -15,7 +15,7 @@ from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.target import ConnectTarget, Destination
 from agent.node.findings import Finding
 from agent.state.external_addresses import IgnoredAddress
-from agent.state.model import Family
+from agent.state.model import FailoverLevel, Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -59,6 +59,7 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True):
         has_cilium: Whether Cilium runs here. It selects endpoints for pods before the rules can.
         has_ovs: Whether Open vSwitch runs here. It can carry pods' packets past netfilter.
         min_sync_period: The agent's ``minSyncPeriod`` in seconds, or 0 for ``auto``.
+        failover: The agent's ``failover`` setting.
     """
 
     absence: Absence | None = None
@@ -72,6 +73,7 @@ class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True):
     has_cilium: bool = False
     has_ovs: bool = False
     min_sync_period: float = 0.0
+    failover: FailoverLevel = FailoverLevel.EJECT
 
 
 def repeated_findings(first: Iterable[Finding], second: Iterable[Finding]) -> tuple[Finding, ...]:

@@ -118,7 +118,7 @@ def _set_names(destination: Destination, node_level: FailoverLevel) -> tuple[lis
 
     level = port.failover_on(node_level)
     retry_sets = []
-    if level >= FailoverLevel.RETRY and port.protocol == "tcp":
+    if port.has_retries_on(node_level):
         retry_sets.append(sets.level_set_name(FailoverLevel.RETRY, port.protocol))
         # After an unanswered SYN, a non-random algorithm could keep picking the same endpoint.
         # Listing the address in NOT_RANDOM sends the retry to an alternate instead. Don't do that

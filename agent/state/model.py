@@ -157,6 +157,11 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
         """
         return bool(self.affinity_seconds) and self.failover_on(node_level) < FailoverLevel.FULL
 
+    def has_retries_on(self, node_level: FailoverLevel) -> bool:
+        """Return whether a failed connection attempt is retried at another endpoint."""
+        is_enabled = self.protocol == "tcp" and self.failover_on(node_level) >= FailoverLevel.RETRY
+        return is_enabled and not self.pins_clients_on(node_level)
+
     @property
     def externally_accessible(self) -> bool:
         """Whether the port is exposed by any means other than its cluster IP."""

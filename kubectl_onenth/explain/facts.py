@@ -153,6 +153,13 @@ class Facts:
         origin = self.client.origin or Source.default(destination).origin
         return origin is Origin.OUTSIDE or not destination.is_external
 
+    def has_retries(self, destination: Destination, node_name: str) -> bool:
+        """Return whether a node retries failed connections to a destination at another endpoint."""
+        port, report = self.port_of(destination), self.evidence.reports.get(node_name)
+        if not (port and destination.has_rules and report) or report.absence:
+            return False
+        return port.service.has_retries(destination, report.failover)
+
     def lacks_local_endpoint(self, destination: Destination, node: ClusterNode) -> bool:
         """Return whether such a policy makes a node drop the client's connections."""
         port = self.port_of(destination)

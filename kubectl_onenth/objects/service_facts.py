@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from agent.cluster.objects import Service
     from agent.diagnostics.target import ExplainTarget
-    from agent.state.model import Endpoint, ServicePort
+    from agent.state.model import Endpoint, FailoverLevel, ServicePort
     from kubectl_onenth.objects.nodes import ClusterNode
     from kubectl_onenth.objects.pod_object import PodObject
 
@@ -329,6 +329,10 @@ class ServiceFacts:
         if destination.is_external:
             return "externalTrafficPolicy" if port.external_local else ""
         return "internalTrafficPolicy" if port.internal_local else ""
+
+    def has_retries(self, destination: Destination, node_level: FailoverLevel) -> bool:
+        """Return whether a node at this failover level retries connections to a destination."""
+        return self._ports[destination.family, destination.service].has_retries_on(node_level)
 
     def all_endpoints(self, destination: Destination) -> set[str]:
         """Return every ``ip:port`` that the slices list for a destination, ready or not."""

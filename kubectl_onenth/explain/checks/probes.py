@@ -119,7 +119,7 @@ def _notes(facts: Facts, cells: Sequence[Cell]) -> Iterator[str]:
     # Failover retries a client's connection at another endpoint, but leaves probes alone.
     others = (c for c in facts.evidence.cells if c.path.unaimed == first.path.unaimed)
     has_other = any(c.node == first.node and c.verdict is Verdict.PASS for c in others)
-    if not fate.has_cause and has_other and first.path.destination.protocol == "tcp":
+    if not fate.has_cause and has_other and facts.has_retries(first.path.destination, first.node):
         yield "Other endpoints respond, so failover may be hiding this from clients."
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.diagnostics.probe.model import Fate, Origin, Outcome
+from agent.state.model import FailoverLevel
 from tests.support import objects
 from tests.support.fakes.inspected_node import DROPPED
 from tests.support.shop import (
@@ -125,6 +126,29 @@ def test_failover_is_only_mentioned_if_another_endpoint_responds(
     shop.connect = accepts_only_from_own_node
 
     shop.explain(CONNECTING, *service(*map(server, pods)))
+
+    assert ("failover may be hiding" in shop.output) == is_mentioned
+
+
+@pytest.mark.parametrize(
+    ("affinity", "annotation", "node_level", "is_mentioned"),
+    [
+        ("ClientIP", "eject", FailoverLevel.EJECT, False),
+        ("ClientIP", "full", FailoverLevel.EJECT, True),
+        ("ClientIP", "full", FailoverLevel.RETRY, False),
+        ("None", "none", FailoverLevel.EJECT, False),
+        ("None", "retry", FailoverLevel.NONE, False),
+    ],
+)
+def test_failover_is_only_mentioned_if_the_service_gets_retries(
+    shop: Shop, affinity: str, annotation: str, node_level: FailoverLevel, *, is_mentioned: bool
+) -> None:
+    shop.connect = accepts_only_from_own_node
+    shop.report_fields = {"node-1": {"failover": node_level}}
+    web = service(sessionAffinity=affinity)
+    web[0]["metadata"]["annotations"] = {"onenth.dev/failover": annotation}
+
+    shop.explain(CONNECTING, *web)
 
     assert ("failover may be hiding" in shop.output) == is_mentioned
 
