@@ -107,7 +107,7 @@ def explain_target(
     if not isinstance(reader, Absence):
         ports = [port for family in families for port in _find_ports(target, family, reader)]
     destinations = _destinations(target, ports, source)
-    addresses_ignored = IgnoredAddresses(config)
+    addresses_ignored = IgnoredAddresses(config, target.service or target.address)
     ignored = []
     uses_cluster_ip = target.service and source and source.origin is not Origin.OUTSIDE
     if not (isinstance(reader, Absence) or uses_cluster_ip):
@@ -197,9 +197,8 @@ def _ignored_messages(
     rules = [rule for port in ports for rule in port.destinations]
     if not target.service and (not target.address or (rules and target.port)):
         return
-    served = {
-        rule.address for rule in rules
-    }  # an ignored external IP may be a load balancer IP too
+    # An ignored external IP may be a load balancer IP too.
+    served = {rule.address for rule in rules}
     numbers = {rule.port for rule in rules}
     for service, listed in (addresses.reported or {}).items():
         for each in listed:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from typing import TYPE_CHECKING
+from urllib.parse import urlencode
 
 import msgspec
 
@@ -22,19 +23,25 @@ _TIMEOUT_SECONDS = 3
 
 
 class IgnoredAddresses:
-    """Asks the running agent, at most once, which addresses it ignores."""
+    """Asks the running agent, at most once, which addresses it ignores.
 
-    def __init__(self, config: Config) -> None:
+    The status lists only 100 objects, so the agent is told what matters: ``about`` is a Service's
+    ``namespace/name`` or an IP.
+    """
+
+    def __init__(self, config: Config, about: str) -> None:
         self._config = config
+        self._about = about
 
     @functools.cached_property
     def reported(self) -> dict[str, list[IgnoredAddress]] | None:
         """Those in the agent's status, by ``namespace/name``. None if it can't be read."""
         try:
             if address := self._config.metrics_bind_address:
-                _, body = fetch(local_url(status_address(address)), "/statusz", _TIMEOUT_SECONDS)
+                path = "/statusz?" + urlencode({"about": self._about}, errors="replace")
+                _, body = fetch(local_url(status_address(address)), path, _TIMEOUT_SECONDS)
             else:
-                body = ask_status(_TIMEOUT_SECONDS)
+                body = ask_status(_TIMEOUT_SECONDS, self._about)
             status = msgspec.json.decode(body, type=Status)
         except (LocalHttpError, OSError, msgspec.DecodeError):
             return None
@@ -45,8 +52,8 @@ class IgnoredAddresses:
         }
 
     def at(self, destination: Destination) -> list[IgnoredAddress]:
-        """Return the possible reasons why a Service's destination has no rules."""
-        of_service = (self.reported or {}).get(destination.service.partition(":")[0], ())
+        """Return the possible reasons why a destination of the Service has no rules."""
+        of_service = (self.reported or {}).get(self._about, ())
         address = destination.address, destination.port, destination.protocol
         covering = [each for each in of_service if each.covers(*address)]
         return covering or self.by_configuration(destination.address)

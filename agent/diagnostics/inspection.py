@@ -38,6 +38,7 @@ from agent.node.kernel_settings import BRIDGE_SETTINGS, check_bridges, check_ker
 from agent.node.pod_routes import check_pod_routes
 from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, parse_cidr, split_endpoint
 from agent.state.model import Family
+from agent.text import group_by
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from agent.diagnostics.programmed import ProgrammedDestination
     from agent.diagnostics.top.reader import RuleReader
     from agent.kernel.subprocess_runner import Runner
+    from agent.state.external_addresses import IgnoredAddress
 
 #: The datapath that Open vSwitch creates in the kernel.
 _OVS_INTERFACE = "ovs-system"
@@ -76,7 +78,10 @@ def _add_ignored(report: NodeReport, request: NodeRequest, config: Config) -> No
     }
     external = (each for each in request.destinations if each.kind is DestinationKind.EXTERNAL_IP)
     missing = [each for each in external if each.key not in programmed]
-    ignored = itertools.chain.from_iterable(map(IgnoredAddresses(config).at, missing))
+    ignored: list[IgnoredAddress] = []
+    for service, destinations in group_by(missing, lambda d: d.service.partition(":")[0]).items():
+        addresses = IgnoredAddresses(config, service)
+        ignored += itertools.chain.from_iterable(map(addresses.at, destinations))
     return replace(report, ignored=tuple(dict.fromkeys(ignored)))
 
 
@@ -116,6 +121,7 @@ def send_traffic(request: NodeRequest, config: Config, runner: Runner) -> NodeRe
             has_cilium=has_interface(CILIUM_INTERFACE),
             has_ovs=has_interface(_OVS_INTERFACE),
             min_sync_period=config.min_sync_period or 0,
+            failover=config.failover_level,
         )
 
 

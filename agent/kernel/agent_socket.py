@@ -34,6 +34,8 @@ _STATUS_GROUP_MASK = 1 << 30
 #: kube-proxy's default metrics and health check ports.
 _KUBE_PROXY_PORTS = (10249, 10256)
 _REQUEST = b"audit"
+#: Leaves room for a Service's namespace and name after ``_REQUEST``.
+_MAX_REQUEST_BYTES = 256
 #: The kernel's default send buffer limits a datagram to a little less than this.
 _MAX_REPLY_BYTES = 1 << 18
 #: How many requests are answered together. The rest wait in the socket's receive buffer.
@@ -56,14 +58,15 @@ def announce() -> Iterator[socket.socket | None]:
         yield member
 
 
-def serve_status(status: Callable[[], bytes]) -> None:
+def serve_status(status: Callable[[str], bytes]) -> None:
     """Answer ``ask_status`` on a background thread, for as long as the process runs."""
 
     def answer(server: socket.socket) -> None:
         while True:
             with contextlib.suppress(OSError):  # ENOBUFS, if requests were dropped
-                _, (port, _) = server.recvfrom(len(_REQUEST))
-                send_reply(server, [port], status())
+                request, (port, _) = server.recvfrom(_MAX_REQUEST_BYTES)
+                about = request.removeprefix(_REQUEST).decode(errors="replace")
+                send_reply(server, [port], status(about))
 
     try:
         server = _open_socket()
@@ -102,15 +105,18 @@ def ask_agent(timeout: float) -> bytes:
         PermissionError: This process doesn't have CAP_NET_ADMIN.
         TimeoutError: The agent didn't reply in time.
     """
-    return _ask(_GROUP_MASK, timeout)
+    return _ask(_GROUP_MASK, _REQUEST, timeout)
 
 
-def ask_status(timeout: float) -> bytes:
-    """Like ``ask_agent``, but get the status of an agent that has no metrics server."""
-    return _ask(_STATUS_GROUP_MASK, timeout)
+def ask_status(timeout: float, about: str = "") -> bytes:
+    """Like ``ask_agent``, but get the status of an agent that has no metrics server.
+
+    ``about`` is passed to the agent's ``status`` function.
+    """
+    return _ask(_STATUS_GROUP_MASK, _REQUEST + about.encode(errors="replace"), timeout)
 
 
-def _ask(group_mask: int, timeout: float) -> bytes:
+def _ask(group_mask: int, request: bytes, timeout: float) -> bytes:
     deadline = time.monotonic() + timeout
     # /proc can skip a socket if another one is closed during the read, so a miss isn't proof.
     agent = min(_agent_ports(group_mask) or _agent_ports(group_mask), default=None)
@@ -119,12 +125,12 @@ def _ask(group_mask: int, timeout: float) -> bytes:
     with _open_socket() as client:
         client.settimeout(min(timeout, 1.0))
         client.connect((agent, 0))  # from now on, the kernel rejects datagrams from anyone else
-        client.send(_REQUEST)
+        client.send(request)
         while time.monotonic() < deadline:
             with contextlib.suppress(TimeoutError):
                 return zlib.decompress(client.recv(_MAX_REPLY_BYTES))
             if agent not in _agent_ports(group_mask):
-                client.send(_REQUEST)  # fails if the agent is really gone
+                client.send(request)  # fails if the agent is really gone
     raise TimeoutError
 
 

@@ -6,6 +6,7 @@ import datetime as dt
 import enum
 import heapq
 import ipaddress
+import itertools
 from collections import Counter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -17,7 +18,7 @@ from agent.state.model import DetectLocal, Family, NodeConfig
 from agent.text import pluralize
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from agent.cluster.objects import Key, Kind
     from agent.cluster.source import ApiFailure
@@ -89,6 +90,10 @@ class InvalidObject(msgspec.Struct, frozen=True, rename="camel"):
     kind: str
     object: str
     reasons: tuple[str, ...]
+
+    def is_about(self, subject: str) -> bool:
+        """Return whether ``subject`` is the object's name, or a word in one of the reasons."""
+        return subject == self.object or any(f" {subject} " in text for text in self.reasons)
 
 
 class FamilyStatus(msgspec.Struct, rename="camel"):
@@ -254,12 +259,19 @@ class InvalidObjects:
             if known is kind and key not in invalid:
                 self.update(kind, key, [])
 
-    def status(self) -> tuple[InvalidObject, ...]:
-        """Return up to 100 invalid objects for the status document."""
-        items = list(self._reasons.items())[:_MAX_LISTED_OBJECTS]
-        return tuple(
-            InvalidObject(kind.value, _display_name(key), (*why,)) for (kind, key), why in items
+    def status(self, about: str = "") -> tuple[InvalidObject, ...]:
+        """Return up to 100 invalid objects for the status document.
+
+        If ``about`` is a ``namespace/name`` or an IP, the objects that have this name, or whose
+        problems mention this IP, come first.
+        """
+        objects: Iterable[InvalidObject] = (
+            InvalidObject(kind.value, _display_name(key), (*why,))
+            for (kind, key), why in self._reasons.items()
         )
+        if about:
+            objects = sorted(objects, key=lambda invalid: not invalid.is_about(about))
+        return tuple(itertools.islice(objects, _MAX_LISTED_OBJECTS))
 
 
 def _display_name(key: Key | None) -> str:

@@ -47,8 +47,11 @@ _CACHE_TIME_FACTOR = 2
 _ALLOWED_HOST = re.compile(r"(localhost|[0-9.]+|\[[0-9a-f:.]+\])?(:[0-9]+)?", re.IGNORECASE)
 
 
-def status_routes(status: Callable[[], Status]) -> dict[str, Handler]:
-    """Map each URL path to its handler. ``status`` returns the agent's current status."""
+def status_routes(status: Callable[[str], Status]) -> dict[str, Handler]:
+    """Map each URL path to its handler.
+
+    ``status`` returns the agent's current status, given the query parameter ``about``.
+    """
     return {
         "/statusz": _loopback_only(_page_handler(status)),
         "/statusz/connections": _loopback_only(_TopRunner().connections),
@@ -67,7 +70,7 @@ def _loopback_only(handler: Handler) -> Handler:
     return handle
 
 
-def _page_handler(status: Callable[[], Status]) -> Handler:
+def _page_handler(status: Callable[[str], Status]) -> Handler:
     """Build the ``/statusz`` handler, which serves HTML to browsers and JSON to other clients."""
     page = Path(__file__).with_name("statusz.html").read_text("utf-8")
 
@@ -82,7 +85,8 @@ def _page_handler(status: Callable[[], Status]) -> Handler:
     async def handle(request: web.Request) -> web.Response:
         if "text/html" in header(request, hdrs.ACCEPT):
             return web.Response(text=page, content_type="text/html", headers=headers)
-        return web.Response(body=msgspec.json.encode(status()), content_type=JSON)
+        body = msgspec.json.encode(status(request.query.get("about", "")))
+        return web.Response(body=body, content_type=JSON)
 
     return handle
 

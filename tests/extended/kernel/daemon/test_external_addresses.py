@@ -133,6 +133,22 @@ def test_explain_starts_with_an_ignored_external_ip(cluster: SmallCluster, targe
     assert result.exit_code == 1
 
 
+@pytest.mark.parametrize("flags", [(), ("--metrics-bind-address=",)], ids=["http", "netlink"])
+def test_explain_finds_an_ignored_ip_among_more_than_the_status_lists(
+    flags: tuple[str, ...],
+) -> None:
+    others = [service(f"s{n}", f"10.96.4.{n}", externalIPs=[f"192.0.2.{n}"]) for n in range(1, 120)]
+    with SmallCluster("nft", "--allowed-external-ips=none", *flags) as crowded:
+        crowded.put(*others, *web(crowded, externalIPs=["192.0.2.200"]))
+        by_name, by_ip = (
+            crowded.testbed.node.call(onenth, "explain", target, *flags).output.splitlines()[0]
+            for target in ("default/web", "192.0.2.200")
+        )
+
+    assert by_name == "external IP 192.0.2.200 is ignored: not in allowedExternalIPs"
+    assert by_ip.endswith(f"{by_name} (Service default/web)")
+
+
 @pytest.mark.parametrize(
     "flags", [(), ("--metrics-bind-address=127.0.0.1:1",)], ids=["status", "settings"]
 )
