@@ -37,8 +37,11 @@ def _kube_proxy(host: Host) -> Iterator[KubeProxy]:
         yield proxy
 
 
-def tables_and_ports(host: Host) -> str:
-    return host.namespace.run(["sh", "-c", "nft list tables; ss -Hltn"]).stdout
+def tables_and_ports(host: Host) -> tuple[str, list[str]]:
+    # ss also prints each accept queue's length, which changes whenever the agent polls kube-proxy.
+    listeners = host.namespace.run(["ss", "-Hltn"]).stdout.splitlines()
+    addresses = sorted(line.split()[3] for line in listeners)
+    return host.namespace.run(["nft", "list", "tables"]).stdout, addresses
 
 
 @pytest.mark.parametrize("backend", [NFTABLES, "nft"])
