@@ -17,7 +17,8 @@ from agent.state.limits import MAX_PORTS
 from agent.state.services import AddressPolicy
 from agent.state.store import Store
 from agent.sync.events import SyncFailed
-from kubectl_onenth.reports.status_report import _notes
+from kubectl_onenth.objects.nodes import ClusterNode
+from kubectl_onenth.reports.status_report import status_report
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, upsert
 from tests.support.fakes.reporting_harness import ReportingHarness
@@ -158,7 +159,8 @@ def test_local_services_are_named_if_pods_are_not_recognized() -> None:
 
     assert [family.unreachable_from_pods for family in status.families] == [("shop/web",), ()]
     assert "affected shop/web: pods are not" in " ".join(" ".join(as_text(status)).split())
-    assert next(_notes(status)).startswith("shop/web: pods are not recognized")
+    (row,) = status_report([(ClusterNode(name="node"), status)]).nodes
+    assert row.notes[0].startswith("shop/web: pods are not recognized")
     assert harness.metric("onenth_unreachable_local_services", ip_family="IPv4") == 1
     assert len(harness.events("pods are not recognized, which affects Local Services")) == 1
 
