@@ -4,6 +4,8 @@ Packets can see a table between any two steps, so the order never exposes a half
 
 1. Static chains come first, because the Services' chains jump to them.
 2. All chains of a Service form one step. They are rewritten in place, so jumps to them stay valid.
+   A Service with over 1,000 ports has several steps. No packet can tell, as it visits the chains of
+   only one port.
 3. Each dispatch chain is written after the chains that it jumps to. A branch has all the rules for
    its prefix, so an updated branch works even while its parent is still outdated.
 4. Missing jumps from built-in chains are inserted once their targets exist.
@@ -12,6 +14,7 @@ Packets can see a table between any two steps, so the order never exposes a half
 
 from __future__ import annotations
 
+import itertools
 import secrets
 from typing import TYPE_CHECKING
 
@@ -38,6 +41,9 @@ _MIN_CHAIN_CHARS = 250
 #: A branch counts as more still. Many addresses make thousands of short ones, mostly in the filter
 #: table, where a commit is cheap and that lookup is most of the cost.
 _MIN_BRANCH_CHARS = 3500
+#: For each rule, iptables-nft searches a list of all the chains in its input. A port has several
+#: chains, so thousands of ports in one transaction would hold up all other Services.
+_MAX_STEP_PORTS = 1000
 
 
 def write_steps(
@@ -49,9 +55,11 @@ def write_steps(
             yield _shared_step(chain, rules.shared(chain))
 
     for key in sorted(set(filter(None, chains.values()))) if table == "nat" else ():
-        desired = iter_chains(rules.services.get(key, {}))
-        if outdated := {name: texts for name, texts in desired if (table, name) in chains}:
-            yield _step(TableUpdate(table, dict(outdated)), [key])
+        ports = iter(rules.services.get(key, {}).items())
+        while some_ports := dict(itertools.islice(ports, _MAX_STEP_PORTS)):
+            desired = iter_chains(some_ports)
+            if outdated := {name: texts for name, texts in desired if (table, name) in chains}:
+                yield _step(TableUpdate(table, dict(outdated)), [key])
 
     for chain in rules.dispatch.in_write_order(chains):
         if chain[0] == table:

@@ -58,6 +58,18 @@ def test_the_chains_of_one_service_stay_in_one_batch() -> None:
     assert [text.count("\n:") for text in with_endpoint] == [2] * COUNT
 
 
+def test_thousands_of_ports_take_several_batches_that_split_no_port() -> None:
+    ports = [{"name": f"p{number}", "port": number} for number in range(1, 1201)]
+    node = IptablesNode(batch=100_000)
+    node.put(ports=ports)
+    node.store.put_slice(endpoint_slice("10.1.0.1", ports=ports))
+    node.sync()
+
+    with_endpoint = [text for text in node.kernel.inputs if ":KUBE-SEP-" in text]
+    counts = [(text.count(":KUBE-SVC-"), text.count(":KUBE-SEP-")) for text in with_endpoint]
+    assert counts == [(1000, 1000), (200, 200)]
+
+
 @pytest.mark.parametrize("layout", ["flat", "tree"])
 def test_a_rewrite_interrupts_no_service(layout: Layout) -> None:
     node = IptablesNode(COUNT, batch=1000, layout=layout)
