@@ -136,7 +136,7 @@ TRY_ON_KIND = [
 #: The commands that tests/extended/kernel/neighbors runs, with its own values for the variables.
 FIREWALL_COMMANDS = [
     example.normalized
-    for heading in ("Host firewalls", "firewalld", "ufw", "netfilter-persistent")
+    for heading in ("Host firewalls", "firewalld", "ufw", "netfilter-persistent", "nftables")
     for example in read_examples(FIREWALLS_PAGE, heading)
 ]
 COMMANDS = [command for command in _read_all_commands() if not command.startswith(RUN_ELSEWHERE)]

@@ -6,7 +6,7 @@ in a private mount namespace, where all writes go to a tmpfs, so the host isn't 
 
     with Neighbors(node) as neighbors:
         neighbors.start("firewalld")
-        neighbors.configure_as_documented("firewalld", ["10.64.0.0/16"], ["192.168.0.2/31"])
+        neighbors.configure_as_documented("firewalld", [Networks("ipv4", pods, nodes, balancer)])
 
 A command that fails raises ``NamespaceError``.
 """
@@ -17,7 +17,7 @@ import contextlib
 import json
 import os
 import subprocess
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self
 
 from agent.testbed.namespaces import Child
 from tests.support import programs
@@ -79,6 +79,15 @@ _BUS_CONFIG = """
 """
 
 
+class Networks(NamedTuple):
+    """One IP family's values for the variables in the guide to host firewalls."""
+
+    family: Literal["ipv4", "ipv6"]
+    pod_cidr: str
+    node_cidr: str
+    lb_cidr: str
+
+
 class Neighbors(contextlib.ExitStack):
     """A context manager that makes the programs available on a node, or skips the test.
 
@@ -120,12 +129,11 @@ class Neighbors(contextlib.ExitStack):
         else:
             self._start_firewalld()
 
-    def configure_as_documented(
-        self, firewall: Firewall, pod_cidrs: Sequence[str], node_cidrs: Sequence[str]
-    ) -> None:
-        """Run the docs' commands for a running firewall. Each list has one CIDR per IP family."""
-        for pod_cidr, node_cidr in zip(pod_cidrs, node_cidrs, strict=True):
-            self.run(f"POD_CIDR={pod_cidr} NODE_CIDR={node_cidr}\n{documented_script(firewall)}")
+    def configure_as_documented(self, firewall: Firewall, families: Sequence[Networks]) -> None:
+        """Run the docs' commands for a running firewall, once per IP family."""
+        for networks in families:
+            variables = [f"{name.upper()}={value}" for name, value in networks._asdict().items()]
+            self.run("\n".join([*variables, documented_script(firewall)]))
 
     @contextlib.contextmanager
     def attached(self, pod: Namespace, plugins: Sequence[dict[str, Any]]) -> Iterator[list[str]]:

@@ -31,7 +31,7 @@ from tests.support.fakes import dns_server
 from tests.support.fakes.exec_cluster import ExecCluster, FakeNode
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.kubeproxy import KubeProxy
-from tests.support.netns.neighbors import Neighbors
+from tests.support.netns.neighbors import Neighbors, Networks
 from tests.support.netns.running import ALL_EXTERNAL_IPS, RunningAgent, serve_api
 from tests.support.scene import EXTERNAL, NODES, node_ip
 from tests.support.wait import DEADLINE
@@ -102,7 +102,8 @@ class OverlayCluster(contextlib.ExitStack):
                 if scene.firewall:
                     neighbors = stack.enter_context(Neighbors(self._hosts[number]))
                     neighbors.start(scene.firewall)
-                    neighbors.configure_as_documented(scene.firewall, _POD_CIDRS[:1], [_NODE_CIDR])
+                    networks = Networks("ipv4", _POD_CIDRS[0], _NODE_CIDR, EXTERNAL)
+                    neighbors.configure_as_documented(scene.firewall, [networks])
                 if not scene.proxy:
                     self._write_rules(scene, number)
                 self._hosts[number].call(_flush_conntrack)

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Pod
+from agent.testbed.testbed import CLIENT_IPS, CLUSTER_CIDRS, NODE_IPS, Pod
 from tests.support import objects
 from tests.support.netns.connections import Connection, DialTarget, dial
-from tests.support.netns.neighbors import FIREWALLS, Neighbors
+from tests.support.netns.neighbors import FIREWALLS, Neighbors, Networks
 from tests.support.netns.running import NFTABLES, fetch, without_history
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import FAMILIES, NODE, OTHER_NODE, TARGET
@@ -28,8 +28,15 @@ if TYPE_CHECKING:
     from agent.testbed.testbed import Testbed
     from tests.support.netns.running import RunningAgent
 
-#: These cover both nodes, but not the external client.
-NODE_CIDRS = ("192.168.0.2/31", "2001:db8::2/127")
+#: The node CIDRs cover both nodes, but not the external client, which is also the load balancer.
+NETWORKS = (
+    Networks("ipv4", CLUSTER_CIDRS[0], "192.168.0.2/31", CLIENT_IPS[0]),
+    Networks("ipv6", CLUSTER_CIDRS[1], "2001:db8::2/127", CLIENT_IPS[1]),
+)
+#: The one port of host-network endpoints that the guide opens. Nothing listens on it here.
+API_SERVER_PORT = 6443
+#: ufw drops the SYN, while firewalld responds with ICMP "administratively prohibited".
+BLOCKED = {"dropped", "EHOSTUNREACH", "EACCES"}
 RELOAD_COMMANDS = {"firewalld": "firewall-cmd --reload", "ufw": "ufw reload"}
 PROTOCOLS = ("tcp", "udp")
 HEALTH_CHECK_PORT = 32000
@@ -99,7 +106,7 @@ def _cluster(request: pytest.FixtureRequest) -> Iterator[FirewalledCluster]:
         cluster.agent.stop()
         for neighbors in (local, remote):
             neighbors.start(firewall)
-            neighbors.configure_as_documented(firewall, CLUSTER_CIDRS, NODE_CIDRS)
+            neighbors.configure_as_documented(firewall, NETWORKS)
         cluster.agent.start()
 
         create_services(cluster)
@@ -138,6 +145,12 @@ def servers_reached(
     return {outcome.split()[0] for outcome in dial(client, targets).values()}
 
 
+def outcomes(client: Namespace, ips: Sequence[str], port: int) -> set[str]:
+    """Return how TCP connections to each IP end, without waiting long for a reply."""
+    targets = {ip: DialTarget(ip, port, may_be_dropped=True) for ip in ips}
+    return set(dial(client, targets).values())
+
+
 def reload_and_wait_for_repair(cluster: FirewalledCluster) -> None:
     """Reload the firewall, and wait until the agent's rules are as they were before."""
 
@@ -171,6 +184,10 @@ def test_every_client_reaches_pods_on_both_nodes(
         assert servers_reached(testbed.client, NODE_IPS, service.node_port) == {server}
 
 
+def test_an_external_client_reaches_a_host_network_endpoint(cluster: FirewalledCluster) -> None:
+    assert servers_reached(cluster.testbed.client, NODE_IPS, HOST.node_port, ["tcp"]) == {"host"}
+
+
 def test_a_pod_reaches_a_host_network_endpoint(cluster: FirewalledCluster) -> None:
     assert servers_reached(cluster.testbed.pods[1].namespace, HOST.ips, 80, ["tcp"]) == {"host"}
 
@@ -181,7 +198,7 @@ def test_connections_translated_by_another_node_are_accepted(cluster: Firewalled
 
     for client in (testbed.remote_pods[0].namespace, testbed.remote_node):
         assert servers_reached(client, testbed.pods[0].ips, TARGET) == {"pod-1"}
-        assert servers_reached(client, NODE_IPS, TARGET, ["tcp"]) == {"host"}
+        assert servers_reached(client, NODE_IPS, API_SERVER_PORT, ["tcp"]) == {"refused"}
 
 
 def test_a_load_balancer_reaches_the_health_check_node_port(cluster: FirewalledCluster) -> None:
@@ -190,13 +207,23 @@ def test_a_load_balancer_reaches_the_health_check_node_port(cluster: FirewalledC
     assert fetch(cluster.testbed.client, url).status == 200
 
 
-def test_other_ports_stay_closed_to_external_clients(cluster: FirewalledCluster) -> None:
-    """ufw drops the SYN, while firewalld responds with ICMP "administratively prohibited"."""
-    targets = {ip: DialTarget(ip, TARGET, may_be_dropped=True) for ip in NODE_IPS}
+def test_the_nodes_other_ports_stay_closed_to_every_client(cluster: FirewalledCluster) -> None:
+    testbed = cluster.testbed
 
-    outcomes = dial(cluster.testbed.client, targets)
+    for client in (testbed.client, testbed.pods[1].namespace, testbed.remote_node):
+        assert outcomes(client, NODE_IPS, TARGET) <= BLOCKED
 
-    assert set(outcomes.values()) <= {"dropped", "EHOSTUNREACH", "EACCES"}
+
+def test_unused_node_ports_are_only_open_to_the_load_balancer(cluster: FirewalledCluster) -> None:
+    assert outcomes(cluster.testbed.remote_node, NODE_IPS, HEALTH_CHECK_PORT + 1) <= BLOCKED
+
+
+def test_an_external_client_cannot_reach_a_pod_directly(cluster: FirewalledCluster) -> None:
+    testbed = cluster.testbed
+    for cidr, gateway in zip(CLUSTER_CIDRS, NODE_IPS, strict=True):
+        testbed.client.run(["ip", "route", "replace", cidr, "via", gateway])
+
+    assert outcomes(testbed.client, testbed.pods[0].ips, TARGET) <= BLOCKED
 
 
 def test_an_open_connection_survives_a_reload(cluster: FirewalledCluster) -> None:

@@ -1,4 +1,4 @@
-"""Test saving and reloading a node's rules with the real netfilter-persistent."""
+"""Test saving and reloading a node's rules with the real netfilter-persistent and nft."""
 
 from __future__ import annotations
 
@@ -84,3 +84,19 @@ def test_the_current_rules_are_back_after_a_reload(
     neighbors.run("netfilter-persistent reload")
 
     until(lambda: without_history(agent.tables()) == current, what=agent.recent_log)
+
+
+@pytest.mark.parametrize("backend", ["nft", NFTABLES])
+def test_an_nftables_firewall_saved_as_documented_loads_without_the_agents_rules(
+    host: Host, neighbors: Neighbors, backend: str, make_namespace: Callable[[], Namespace]
+) -> None:
+    host.agent(backend=backend).start()
+    neighbors.run("nft 'table inet filter { chain input { tcp dport 23 drop; }; }'")
+
+    neighbors.run(documented_script("nftables"))
+
+    booted = make_namespace()
+    booted.run(["nft", "--file", "-"], stdin=neighbors.run("cat /etc/nftables.conf"))
+    assert booted.run(["nft", "list", "ruleset"]).stdout == neighbors.run(
+        "nft list table inet filter"
+    )

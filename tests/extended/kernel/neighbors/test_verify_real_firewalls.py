@@ -14,7 +14,7 @@ import pytest
 
 from tests.support import cases
 from tests.support.netns.forked import run_onenth
-from tests.support.netns.neighbors import FIREWALLS, Firewall, Neighbors
+from tests.support.netns.neighbors import FIREWALLS, Firewall, Neighbors, Networks
 from tests.support.netns.overlay_cluster import OverlayCluster
 from tests.support.plugin import kubectl_onenth
 from tests.support.scene import NODES, WEB_IP, Scene, node_ip
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 POD_CIDR = "10.244.0.0/16"
 NODE_CIDR = "192.168.50.8/29"
+LB_CIDR = "198.51.100.0/28"
 NETWORKS = ("overlay", "routed")
 CAUSES = {
     "firewalld": "rejected by inet firewalld ",
@@ -85,7 +86,9 @@ def test_a_firewall_is_blamed_until_it_is_set_up_as_documented(
         assert any(CAUSES[firewall] in text for text in findings(cluster))
         assert CAUSES[firewall] in verdict(cluster, "client")
 
-        neighbors.configure_as_documented(firewall, [POD_CIDR], [NODE_CIDR])
+        neighbors.configure_as_documented(
+            firewall, [Networks("ipv4", POD_CIDR, NODE_CIDR, LB_CIDR)]
+        )
 
         assert works(cluster, "client", is_patient=True)
         assert works(cluster, "ext", is_patient=True)
