@@ -65,17 +65,22 @@ SERVICES = {
     "shop/orders:http": (4, 1200),
 }
 FONT = 'font-family="sans-serif" font-size="13"'
-#: The failover chart's headings, keyed by scenario and client as named in failover-results.json.
+#: The failover chart's headings, keyed by scenario, client and onenth's level, as named in
+#: failover-results.json.
 FAILOVER_HEADINGS = {
-    ("crash", "new-connection"): "Pods crash: new connections",
-    ("power-failure", "new-connection"): "A node dies: new connections",
-    ("power-failure", "http2"): "A node dies: open HTTP/2 connections",
+    ("crash", "new-connection", "eject"): "Pods crash: new connections",
+    ("power-failure", "new-connection", "eject"): "A node dies: new connections",
+    ("power-failure", "http2", "full"): "A node dies: open HTTP/2 connections",
 }
-FAILOVER_FOOTNOTE = "Medians of three runs on kind. A node is dead for two minutes."
+FAILOVER_FOOTNOTES = (
+    "* At the opt-in level full. By default, these gain nothing.",
+    "Medians of three runs on kind. A node is dead for two minutes.",
+)
 #: Each bar's label and color, keyed by proxy name in failover-results.json.
 FAILOVER_BARS = {
     "kube-proxy": ("kube-proxy", "#9aa1ab"),
     "eject": ("onenth", "#2f6fb7"),
+    "full": ("onenth *", "#2f6fb7"),
 }
 
 
@@ -208,18 +213,19 @@ def failover_chart(results: dict[str, Any]) -> str:
         (scenario, client, proxy): median_failed_percent(
             results["scenarios"][scenario], proxy, client
         )
-        for scenario, client in FAILOVER_HEADINGS
-        for proxy in FAILOVER_BARS
+        for scenario, client, level in FAILOVER_HEADINGS
+        for proxy in ("kube-proxy", level)
     }
     regular = 'font-family="sans-serif" font-size="17"'
     bold = 'font-family="sans-serif" font-weight="bold"'
 
     y = 34
     parts = [f'<text x="16" y="{y}" {bold} font-size="21">Failed requests (fewer is better)</text>']
-    for (scenario, client), heading in FAILOVER_HEADINGS.items():
+    for (scenario, client, level), heading in FAILOVER_HEADINGS.items():
         y += 44
         parts.append(f'<text x="16" y="{y}" {bold} font-size="17">{heading}</text>')
-        for proxy, (label, color) in FAILOVER_BARS.items():
+        for proxy in ("kube-proxy", level):
+            label, color = FAILOVER_BARS[proxy]
             y += 28
             percent = failed[scenario, client, proxy]
             width = round(2 + 240 * percent / max(failed.values()), 1)
@@ -228,8 +234,10 @@ def failover_chart(results: dict[str, Any]) -> str:
                 f'<rect x="124" y="{y - 17}" width="{width}" height="22" fill="{color}"/>',
                 f'<text x="{132 + width:.1f}" y="{y}" {regular}>{_percent(percent)}</text>',
             ]
-    y += 36
-    parts.append(f'<text x="16" y="{y}" {FONT} fill="#555">{FAILOVER_FOOTNOTE}</text>')
+    y += 18
+    for footnote in FAILOVER_FOOTNOTES:
+        y += 18
+        parts.append(f'<text x="16" y="{y}" {FONT} fill="#555">{footnote}</text>')
     return _svg(parts, 440, y + 16)
 
 
