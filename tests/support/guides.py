@@ -22,6 +22,7 @@ _ROLL_BACK = "docs/install/roll-back.md"
 _FROM_IPVS = "docs/install/from-ipvs.md"
 _SWITCH = "docs/install/switch-modes.md"
 _UPGRADE = "docs/install/upgrade-and-uninstall.md"
+_CHANGELOG = "CHANGELOG.md"
 RELEASED_IMAGE = "ghcr.io/acme/proxy"
 
 
@@ -30,11 +31,14 @@ class Section(enum.Enum):
 
     INSTALL_WITH_HELM = NEW_CLUSTER, "Helm"
     INSTALL_WITH_KUSTOMIZE = NEW_CLUSTER, "kustomize"
+    INSTALL_ALONGSIDE = NEW_CLUSTER, "Alongside a running kube-proxy"
+    OTHER_DISTRIBUTIONS = _REPLACE, "Other distributions"
     CHECK_MODE = _REPLACE, "Check kube-proxy's mode"
     INSTALL = _REPLACE, "Install onenth"
     PATCH_KUBE_PROXY = _REPLACE, "Patch kube-proxy"
     MIGRATE_CANARY = _REPLACE, "2. Migrate a canary node"
     MIGRATE_ALL = _REPLACE, "3. Migrate the remaining nodes"
+    CLOSE_DEFAULTS = _REPLACE, "Optional: close external IPs and 127.0.0.1"
     MAKE_DEFAULT = _REPLACE, "Optional: make onenth the default"
     UNDO_DEFAULT = _REPLACE, "Make kube-proxy the default again"
     PATCH_AGAIN = _REPLACE, "If kube-proxy comes back"
@@ -57,6 +61,13 @@ class Section(enum.Enum):
     CLEAN_UP_WITH_HELM = _UPGRADE, "With Helm"
     CLEAN_UP_WITH_KUSTOMIZE = _UPGRADE, "With kustomize"
     DROP_PRIVILEGES = "docs/concepts/security.md", "Privileges"
+    FIND_EXTERNAL_IPS = _CHANGELOG, "Unreleased"
+    ALLOW_EXTERNAL_IPS = _CHANGELOG, "If you use external IPs"
+    ALLOW_LOCALHOST = _CHANGELOG, "If clients use node ports on 127.0.0.1"
+    GRANT_EVENTS = _CHANGELOG, "If you manage the agent's RBAC"
+    REMOVE_FULL = _CHANGELOG, "If a Service is annotated with `full`"
+    ASK_FOR_FULL = _CHANGELOG, "If open connections must leave a dead node quickly"
+    OPEN_OTHER_FAMILY = _CHANGELOG, "If a load balancer has source ranges"
 
     @property
     def examples(self) -> list[Example]:

@@ -44,6 +44,7 @@ BOTH = "kube-proxy and onenth and stale rules"
 SET = "helm upgrade onenth deploy/chart -n kube-system --reset-then-reuse-values --set"
 NEEDS_KUBELET = re.compile(r"kubectl .*\b(exec|logs) ")
 MAX_ATTEMPTS = 30
+SHOP_SERVICES = "/api/v1/namespaces/shop/services"
 KUBEADM_CONFIG = {
     "apiVersion": "kubeadm.k8s.io/v1beta4",
     "kind": "ClusterConfiguration",
@@ -101,6 +102,13 @@ class Reader:
         for command in self.commands(*sections):
             assert self.run(command)[0] == 0
 
+    def follow_and_compare(self, section: Section) -> None:
+        """Follow a section, whose commands must print the output that it shows, if any."""
+        for example in section.examples:
+            status, output = self.run(example.command)
+            assert status == 0
+            assert not example.output or output.splitlines() == example.output
+
     def fail(self, section: Section) -> str:
         """Run a section's first command, which must fail, and return its output."""
         status, output = self.run(next(self.commands(section)))
@@ -148,6 +156,11 @@ class Reader:
 
     def settings(self, node: str) -> dict[str, str]:
         return {item["name"]: item.get("value") for item in self.agent(node)["env"]}
+
+    def expect_settings(self, **settings: str) -> None:
+        """Wait for the rollout, and check that the agents have these variables."""
+        assert self.run("kubectl -n kube-system rollout status daemonset/onenth")[0] == 0
+        assert settings.items() <= self.settings(OTHER).items()
 
     def daemonsets(self) -> list[str]:
         return [item["metadata"]["name"] for item in self.nodes.send("GET", DAEMONSETS)["items"]]
@@ -265,6 +278,79 @@ def _installed(reader: Reader) -> Reader:
     reader.follow(Section.INSTALL_WITH_HELM)
     reader.expect(ONENTH, ONENTH)
     return reader
+
+
+@pytest.fixture(name="shop")
+def _shop(reader: Reader) -> Iterator[Reader]:
+    """A reader with the Service shop/web, which needs every upgrade step, and one that doesn't."""
+    plain = {"ports": [{"port": 80}]}
+    spec = plain | {
+        "type": "LoadBalancer",
+        "ipFamilyPolicy": "RequireDualStack",
+        "externalIPs": ["198.51.100.7"],
+        "loadBalancerSourceRanges": ["0.0.0.0/0"],
+    }
+    reader.nodes.send("POST", "/api/v1/namespaces", {"metadata": {"name": "shop"}})
+    for name, level, content in (("web", "full", spec), ("plain", "retry", plain)):
+        metadata = {"name": name, "annotations": {"onenth.dev/failover": level}}
+        reader.nodes.send("POST", SHOP_SERVICES, {"metadata": metadata, "spec": content})
+    yield reader
+    reader.nodes.send("DELETE", SHOP_SERVICES)
+
+
+# upgrade steps and defaults ---------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "section", [Section.FIND_EXTERNAL_IPS, Section.INSTALL_ALONGSIDE, Section.OTHER_DISTRIBUTIONS]
+)
+def test_the_first_command_lists_the_external_ips_in_use(shop: Reader, section: Section) -> None:
+    assert shop.run(section.examples[0].command) == (0, "shop/web 198.51.100.7\n")
+
+
+def test_the_full_annotation_can_be_found_removed_and_added(shop: Reader) -> None:
+    def annotations() -> object:
+        return shop.nodes.send("GET", f"{SHOP_SERVICES}/web")["metadata"].get("annotations")
+
+    shop.follow_and_compare(Section.REMOVE_FULL)
+    assert annotations() is None
+
+    shop.follow(Section.ASK_FOR_FULL)
+    assert annotations() == {"onenth.dev/failover": "full"}
+
+
+def test_source_ranges_can_be_found_and_opened_to_the_other_family(shop: Reader) -> None:
+    shop.follow_and_compare(Section.OPEN_OTHER_FAMILY)
+
+    spec = shop.nodes.send("GET", f"{SHOP_SERVICES}/web")["spec"]
+    assert spec["loadBalancerSourceRanges"] == ["0.0.0.0/0", "::/0"]
+
+
+def test_the_upgrade_step_lets_the_agent_create_events_in_any_namespace(reader: Reader) -> None:
+    account = "system:serviceaccount:kube-system:onenth"
+    check = f"kubectl auth can-i create events.events.k8s.io -A --as {account}"
+    assert reader.run(check) == (1, "no\n")
+
+    reader.follow(Section.GRANT_EVENTS)
+
+    until(lambda: reader.run(check) == (0, "yes\n"))
+    reader.run("kubectl delete clusterrole,clusterrolebinding onenth-events")
+
+
+def test_the_upgrade_steps_open_external_ips_and_localhost(installed: Reader) -> None:
+    installed.follow(Section.ALLOW_EXTERNAL_IPS, Section.ALLOW_LOCALHOST)
+
+    installed.expect_settings(
+        ONENTH_ALLOWED_EXTERNAL_IPS="198.51.100.0/24", ONENTH_IPTABLES_LOCALHOST_NODEPORTS="true"
+    )
+
+
+def test_a_migrated_cluster_can_close_external_ips_and_localhost(migrated: Reader) -> None:
+    migrated.follow(Section.CLOSE_DEFAULTS)
+
+    migrated.expect_settings(
+        ONENTH_ALLOWED_EXTERNAL_IPS="none", ONENTH_IPTABLES_LOCALHOST_NODEPORTS="false"
+    )
 
 
 # failing commands -------------------------------------------------------------------------------
