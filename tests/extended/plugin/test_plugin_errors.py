@@ -74,14 +74,24 @@ def test_missing_permission_error_names_the_resource_and_the_rbac_manifest(
 
 
 def test_invalid_object_is_skipped_with_a_warning(cluster: ExecCluster) -> None:
-    """The slice has port -1, which can really occur: kube-apiserver accepts any number there."""
-    invalid = endpoint_slice("web", namespace="shop", suffix="bad", ports=[{"port": -1}])
+    invalid = endpoint_slice("web", namespace="shop", suffix="bad", ports=[{"port": "http"}])
     cluster.reset([FakeNode("node-1", with_rules())], *web_objects(), invalid)
 
     result = kubectl_onenth(cluster, "explain", "svc/web")
 
     assert result.exit_code == 0
     assert result.stderr.startswith("Warning: invalid object shop/web-bad ignored: ")
+
+
+def test_a_port_out_of_range_does_not_make_a_slice_invalid(cluster: ExecCluster) -> None:
+    """Port -1 can really occur: kube-apiserver accepts any number in an EndpointSlice."""
+    service, its_slice = web_objects()
+    its_slice["ports"] = [*its_slice["ports"], {"name": "odd", "port": -1}]
+    cluster.reset([FakeNode("node-1", with_rules())], service, its_slice)
+
+    result = kubectl_onenth(cluster, "explain", "svc/web")
+
+    assert (result.exit_code, result.stderr) == (0, "")
 
 
 @pytest.mark.parametrize("command", ["explain", "top"])
