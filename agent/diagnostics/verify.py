@@ -15,12 +15,15 @@ from agent.errors import PRIVILEGE_REMEDY, InspectionError, KernelError, Leftove
 from agent.kernel.agent_socket import ask_agent
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import routes_localnet
-from agent.modes.registry import all_modes, configured_mode
+from agent.modes.iptables.kernel import backend_choice
+from agent.modes.iptables.kernel.backend_choice import Backend
+from agent.modes.iptables.kernel.leftovers import has_service_chains
+from agent.modes.registry import all_modes
 from agent.node.findings import Finding, FindingKind
 from agent.node.leftovers import list_leftovers
 from agent.serve.agent_status import AgentState
 from agent.serve.audit_report import AgentReport
-from agent.state.model import Family, Proxy
+from agent.state.model import Family
 from agent.text import pluralize
 
 if TYPE_CHECKING:
@@ -250,18 +253,19 @@ def _leftovers(family: Family, mode: str, backend: str) -> Iterator[Finding]:
             expected="removed by restarting the agent, after stopping any other proxy",
         )
 
-    # Only iptables mode has rules whose owner is unknown, and it lists them once per backend.
-    for leftover in configured_mode(config, runner).leftovers(family, {Proxy.EITHER}):
-        if leftover.name and not leftover.name.endswith(f"({backend})"):
-            other = "legacy" if backend == "nft" else "nft"
-            yield Finding(
-                kind=FindingKind.BOTH_BACKENDS,
-                family=family,
-                table="nat",
-                text=f"iptables-{other} also has Service proxy chains, and packets traverse both"
-                " backends",
-                expected=f"no such chains; run 'onenth cleanup --force --backend {other}'",
-            )
+    if mode != "iptables":
+        return
+    other = Backend(backend).other
+    tool = backend_choice.installed(runner)[other]
+    if has_service_chains(backend_choice.readable_chains(tool, family, ["nat"], runner)):
+        yield Finding(
+            kind=FindingKind.BOTH_BACKENDS,
+            family=family,
+            table="nat",
+            text=f"iptables-{other.value} also has Service proxy chains, and packets traverse both"
+            " backends",
+            expected=f"no such chains; run 'onenth cleanup --force --backend {other.value}'",
+        )
 
 
 def _open_loopback() -> Iterator[Finding]:

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING
 from agent.state.addresses import canonical_addresses
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
+_COUNTS = re.compile(r" packets \d+ bytes \d+")
 _BRACES = re.compile(r"\{ ([^}]*) \}")
 _DURATION = re.compile(r"(?<=timeout )(?:\d+[dhms])+\b")
 _SECONDS = {"d": 86_400, "h": 3600, "m": 60, "s": 1}
@@ -25,7 +26,7 @@ _HOST = re.compile(r"(\.\d+)/32\b|/128\b")
 _PRIORITIES = {"dstnat": -100, "filter": 0, "srcnat": 100}
 _PRIORITY = re.compile(r"(?<=priority )(dstnat|filter|srcnat)( [+-] \d+|)")
 _REPLACEMENTS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], str]], ...] = (
-    (re.compile(r" packets \d+ bytes \d+"), lambda _: ""),
+    (_COUNTS, lambda _: ""),
     (_RANGE, lambda match: _range_to_cidrs(match[1], match[2])),
     (_BRACES, lambda match: match[1]),
     (re.compile(r"\S+(?:, [^\s,]+)+"), lambda match: ",".join(sorted(match[0].split(", ")))),
@@ -47,6 +48,16 @@ def canonical(rule: str) -> str:
     for pattern, replacement in _REPLACEMENTS:
         rule = pattern.sub(replacement, rule)
     return rule
+
+
+def equal(written: Sequence[str], printed: Sequence[str]) -> bool:
+    """Return whether two lists of rules have the same meaning, in the same order."""
+    return len(written) == len(printed) and all(map(_is_same_rule, written, printed))
+
+
+def _is_same_rule(written: str, printed: str) -> bool:
+    # Normalizing is slow, and most rules are printed as they were written, apart from the counts.
+    return written == _COUNTS.sub("", printed) or canonical(written) == canonical(printed)
 
 
 def _range_to_cidrs(first: str, last: str) -> str:

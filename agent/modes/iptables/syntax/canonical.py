@@ -12,6 +12,7 @@ import functools
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.errors import ParseError
 from agent.modes.iptables.syntax.probability import denominator
 from agent.modes.iptables.syntax.tokenizer import tokens
 from agent.state.addresses import canonical_addresses
@@ -34,6 +35,7 @@ _DEFAULTS: set[Option] = {
     ("--reject-with", "icmp6-port-unreachable"),
 }
 _PROTOCOL_NAMES = {"6": "tcp", "17": "udp", "132": "sctp"}
+_PROBABILITY = " --probability "
 _SOURCE_HOST = re.compile(r"(-s [0-9.]+)/32|(-s [0-9a-f:]+)/128")
 #: Captures an option that names a Service, an address or a list, along with any negation.
 _PARTICULAR = re.compile(
@@ -78,6 +80,8 @@ def _is_same_rule(text: str, other: str) -> bool:
         host = _SOURCE_HOST.fullmatch(other_matches)
         if host and matches in host.groups():
             return True
+        if _differ_only_by_rounding(matches, other_matches):
+            return True
         text, other = matches, other_matches
 
     # Without its names and addresses, a rule is like thousands of others, and hits the cache.
@@ -87,6 +91,17 @@ def _is_same_rule(text: str, other: str) -> bool:
         if values == other_values and _is_equivalent(form, other_form):
             return True
     return _is_equivalent(text, other)
+
+
+def _differ_only_by_rounding(matches: str, other: str) -> bool:
+    """Compare a load-balancing rule, of which a large Service has too many for any cache."""
+    start, found, probability = matches.rpartition(_PROBABILITY)
+    if not (found and other.startswith(start + found)):
+        return False
+    try:
+        return denominator(probability) == denominator(other[len(start + found) :]) != 0
+    except ParseError:
+        return False
 
 
 def _generalize(text: str) -> tuple[str, list[str]]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.modes.nftables.rules.chains import TABLE, declarations
-from agent.nft.listing import Listing, canonical
+from agent.nft.listing import Listing, equal
 from agent.sync.drift import MAX_AUDITED_ELEMENTS, Drift, TableChecks
 from agent.text import unique
 
@@ -146,7 +146,7 @@ def find_drift(
     for name in desired.chains.keys() & actual.chains.keys():
         written, hook = desired.chains[name]
         lines = (hook, *written) if hook else written
-        if list(map(canonical, lines)) != list(map(canonical, actual.chains[name])):
+        if not equal(lines, actual.chains[name]):
             found.add((name, "", "changed"))
     # This skips the session affinity sets, whose elements come from packets.
     for name in desired.elements.keys() & actual.elements.keys():
