@@ -71,42 +71,31 @@ _LEAVE_FULL_SCREEN = "\x1b[?25h\x1b[?1049l"
 _CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
-class Screen(Reading, frozen=True):
-    """The data for one refresh of the display: a reading with its rows filtered and sorted.
+def selector(pattern: str, namespace: str) -> Callable[[str], bool] | None:
+    """Return the test for a ``namespace/name:port`` to be shown, or None if all are.
 
-    Attributes:
-        hidden: The number of rows excluded by ``--filter`` or ``--namespace``.
+    It must contain ``pattern`` or match it as a glob, and be in ``namespace``, unless that's empty.
     """
 
-    hidden: int = 0
+    def is_wanted(service: str) -> bool:
+        matches = pattern in service or fnmatch.fnmatchcase(service, pattern)
+        return matches and in_namespace(service, namespace)
+
+    return is_wanted if pattern or namespace else None
 
 
-def measure(meter: ConnectionMeter, pattern: str, order: str, namespace: str = "") -> Screen:
-    """Read the connection counters once, then filter and sort the rows.
-
-    Args:
-        meter: Reads the counters, and computes rates since its previous reading.
-        pattern: Keep only the rows whose ``namespace/name:port`` contains this string, or matches
-            it as a glob.
-        order: A key of ``SORT_KEYS``.
-        namespace: The namespace to show, or empty for all.
+def measure(meter: ConnectionMeter, order: str) -> Reading:
+    """Take a reading, and sort its rows by ``order``, which is a key of ``SORT_KEYS``.
 
     Raises:
         ReadError, KernelError: The counters can't be read.
     """
     reading = meter.read()
-    rows = [
-        row
-        for row in reading.rows
-        if in_namespace(row.service, namespace)
-        and (pattern in row.service or fnmatch.fnmatchcase(row.service, pattern))
-    ]
-    rows.sort(key=SORT_KEYS[order])
-    hidden = len(reading.rows) - len(rows)
-    return Screen(reading.seconds, rows, reading.not_counted, hidden)
+    reading.rows.sort(key=SORT_KEYS[order])
+    return reading
 
 
-def lines(screen: Screen, *, endpoints: bool, limit: int = 0) -> Iterator[tuple[str, str]]:
+def lines(screen: Reading, *, endpoints: bool, limit: int = 0) -> Iterator[tuple[str, str]]:
     """Yield the lines of an 80-column table as ``(text, key of _STYLES)`` pairs.
 
     Args:
@@ -257,16 +246,20 @@ def top(
         if isinstance(reader, Absence):
             raise Failure(f"{reader}, and top only reads onenth's counters", EXIT_CANNOT_INSPECT)
         meter = ConnectionMeter(
-            reader, families, with_conntrack=connections, since_written=not since_start
+            reader,
+            families,
+            with_conntrack=connections,
+            since_written=not since_start,
+            is_wanted=selector(pattern, namespace),
         )
-        update = functools.partial(measure, meter, pattern, order, namespace)
+        update = functools.partial(measure, meter, order)
 
         if output == "text" and not once:
             _watch(update, interval, endpoints=endpoints)
             return
 
         if interval:  # a rate needs two samples
-            update()
+            meter.start()
             time.sleep(interval)
         heading = {"backend": reader.where.removeprefix("iptables-")}
         if not once:
@@ -287,7 +280,7 @@ def _print_update(output: str, result: dict[str, Any]) -> None:
     click.echo(json.dumps(result) if is_json else yaml.safe_dump(result, explicit_start=True))
 
 
-def _watch(update: Callable[[], Screen], interval: float, *, endpoints: bool) -> None:
+def _watch(update: Callable[[], Reading], interval: float, *, endpoints: bool) -> None:
     """Redraw the table until Ctrl-C. If stdout isn't a terminal, append each update instead."""
     with contextlib.suppress(KeyboardInterrupt):
         while not sys.stdout.isatty() or os.environ.get("TERM") == "dumb":
@@ -303,7 +296,7 @@ def _watch(update: Callable[[], Screen], interval: float, *, endpoints: bool) ->
             click.echo(_LEAVE_FULL_SCREEN, nl=False)
 
 
-def _redraw(screen: Screen, *, endpoints: bool) -> None:
+def _redraw(screen: Reading, *, endpoints: bool) -> None:
     width, height = shutil.get_terminal_size()
     shown = list(lines(screen, endpoints=endpoints, limit=height))[:height]
     text = "\n".join(click.style(line[:width], **_STYLES[style]) for line, style in shown)

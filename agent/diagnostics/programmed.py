@@ -95,5 +95,8 @@ def shares(rules: Iterable[EndpointRule]) -> dict[str, str]:
 def counts(rules: Sequence[EndpointRule]) -> tuple[tuple[str, ...], tuple[int, ...]]:
     """Return the ``endpoints`` and ``counters`` of a ``ChainCounters``."""
     balanced = {rule.endpoint: rule.packets for rule in rules if rule.probability is not None}
-    pinned = {rule.endpoint: rule.packets for rule in rules if rule.probability is None}
-    return tuple(balanced), (*balanced.values(), *(pinned.get(name, 0) for name in balanced))
+    pinned = dict.fromkeys(balanced, 0)
+    for endpoint, probability, packets in rules:
+        if probability is None and endpoint in pinned:  # an endpoint can have several such rules
+            pinned[endpoint] += packets
+    return tuple(balanced), (*balanced.values(), *pinned.values())

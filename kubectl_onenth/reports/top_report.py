@@ -64,8 +64,7 @@ class EndpointTotals(msgspec.Struct, kw_only=True):
 
     Attributes:
         per_second: The rate of new connections.
-        total: The number of load-balanced connections. Connections pinned by session affinity
-            bypass load balancing, so they aren't counted.
+        total: The number of connections, including those pinned by session affinity.
         unanswered: The number of connections still waiting for their first reply.
         failures: Maps each failure state to the nodes that report it. The states are ``REFUSES``,
             ``NO ANSWER`` and ``ejected`` (avoided because the endpoint's node is unreachable).

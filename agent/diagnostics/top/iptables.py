@@ -20,6 +20,7 @@ from agent.kernel import nftables_netlink
 from agent.modes.iptables.kernel import backend_choice
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool
 from agent.modes.iptables.kernel.iptables import Iptables
+from agent.modes.iptables.kernel.save_by_chain import save_chains
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.chain_names import (
     EXT,
@@ -41,8 +42,12 @@ if TYPE_CHECKING:
     from agent.kernel.subprocess_runner import Runner
     from agent.state.model import SocketAddress
 
-#: A rule in one of our chains. Captures the packet count (if any), the line, the chain and target.
-_RULE = re.compile(r"^(?:\[(\d+):\d+\] )?(-A (KUBE-\S+) (?:.*-j (\S+))?.*)", re.MULTILINE)
+#: Captures consecutive rules of one of our chains, and its name.
+_CHAIN_RULES = re.compile(
+    r"^((?:\[\d+:\d+\] )?-A (KUBE-\S+) .*\n?(?:(?:\[\d+:\d+\] )?-A \2 .*\n?)*)", re.MULTILINE
+)
+#: Captures a rule's packet count (if any), its line and its target.
+_RULE = re.compile(r"^(?:\[(\d+):\d+\] )?(-A \S+ (?:.*-j (\S+))?.*)", re.MULTILINE)
 #: A dispatch rule. Captures the IP (if any), the protocol, the Service port and the port number.
 _DISPATCH = re.compile(
     r"-A \S+ (?:-d ([\da-f.:]+)/(?:32|128) )?-p (tcp|udp|sctp) "
@@ -52,6 +57,10 @@ _STATISTIC = re.compile(r"--probability ([\d.]+)|--every (\d+)")
 #: The prefixes of a Service port's chains, in the order in which a packet traverses them.
 _CHAIN_ORDER = (FW, EXT, SVC, SVL, SEP)
 _DISPATCH_CHAINS = {each.chain for each in DispatchChain}
+#: The time limit for listing one batch of chains.
+_TIMEOUT_SECONDS = 10.0
+#: A chain costs more to list than to dump, so the table is dumped to read more destinations.
+_MAX_LISTED_DESTINATIONS = 1000
 
 
 class _Rule(NamedTuple):
@@ -73,24 +82,30 @@ class Table:
     """
 
     def __init__(self, text: str, fetch: Callable[[set[str]], str] | None = None) -> None:
-        self._chains: dict[str, list[_Rule]] = {}
+        self._texts: dict[str, str] = {}
+        self._parsed: dict[str, list[_Rule]] = {}
         self._fetch = fetch
         self._add(text)
 
     def _add(self, text: str) -> None:
-        for packets, line, chain, target in _RULE.findall(canonical_addresses(text)):
-            self._chains.setdefault(chain, []).append(_Rule(line, target, int(packets or 0)))
+        for rules, chain in _CHAIN_RULES.findall(text):
+            self._texts[chain] = self._texts.get(chain, "") + rules
 
     def load(self, chains: Iterable[str], is_needed: Callable[[str], bool]) -> None:
         """Fetch the needed ones of ``chains``, and then those that they jump to, level by level."""
-        while self._fetch and (new := set(filter(is_needed, chains)) - self._chains.keys()):
-            self._chains |= {chain: [] for chain in new}
+        while self._fetch and (new := set(filter(is_needed, chains)).difference(self._texts)):
+            self._texts |= dict.fromkeys(new, "")
             self._add(self._fetch(new))
-            chains = [rule.target for chain in new for rule in self._chains[chain]]
+            chains = [rule.target for chain in new for rule in self.rules(chain)]
 
     def rules(self, chain: str) -> list[_Rule]:
         """Return a chain's rules, or an empty list if it doesn't exist."""
-        return self._chains.get(chain, [])
+        if chain in self._texts and chain not in self._parsed:
+            found = _RULE.findall(canonical_addresses(self._texts[chain]))
+            self._parsed[chain] = [
+                _Rule(line, target, int(packets or 0)) for packets, line, target in found
+            ]
+        return self._parsed.get(chain, [])
 
     def dispatch_rules(self, chain: str) -> Iterator[_Dispatch]:
         """Yield the dispatch rules in a chain, and in the dispatch chains that it jumps to."""
@@ -142,7 +157,7 @@ def _sibling(chain: str, prefix: str) -> str:
 
 
 def _probability(line: str) -> Fraction | None:
-    if "-m recent " in line:
+    if "-m recent " in line or "-m set " in line:  # session affinity
         return None
     match = _STATISTIC.search(line)
     return _statistic(*match.groups("")) if match else Fraction(1)
@@ -155,11 +170,17 @@ def _statistic(probability: str, every: str) -> Fraction:
     return Fraction(1, one_in) if one_in else Fraction(probability).limit_denominator(1000)
 
 
-def read_counters(nat: Table) -> TableCounters:
-    """Extract each Service port's connection counts from the nat table."""
+def read_counters(nat: Table, is_wanted: Callable[[str], bool] | None = None) -> TableCounters:
+    """Extract the Service ports' connection counts from the nat table."""
     counters = TableCounters(chains={}, services={})
-    for service, destination, rule in nat.dispatch_rules(SERVICES):
-        counters.services.setdefault(destination, service)
+    wanted = []
+    for dispatch in nat.dispatch_rules(SERVICES):
+        counters.services.setdefault(dispatch.destination, dispatch.service)
+        if not is_wanted or is_wanted(dispatch.service):
+            wanted.append(dispatch)
+
+    nat.load([dispatch.rule.target for dispatch in wanted], chain_names.is_service_chain)
+    for service, destination, rule in wanted:
         for chain in nat.balancing_chains(rule.target):
             if chain in counters.chains:
                 continue
@@ -192,10 +213,11 @@ class IptablesReader:
 
     def _open(self, family: Family, table: str) -> Table:
         """iptables-nft takes ten times as long as legacy to dump a table, but can list chains."""
-        if self._tool.backend is Backend.LEGACY:
+        if self._tool.backend is Backend.LEGACY or not self._tool.has_table(family, table):
             return self._dump(family, table)
-        iptables = Iptables(self._tool, family, runner=self._runner)
-        return Table("", functools.partial(iptables.save_chains, table))
+        restore = self._tool.command(family, "-restore")
+        save = functools.partial(save_chains, restore, family, self._runner, table=table)
+        return Table("", lambda names: save(names=names, counters=True, timeout=_TIMEOUT_SECONDS))
 
     def destinations(
         self, family: Family, select: Callable[[ProgrammedDestination], bool] | None = None
@@ -239,9 +261,16 @@ class IptablesReader:
         rules += _rules_of(service, self._table(family, "filter"), roots)
         return [rule.line for rule in rules]
 
-    def counters(self, family: Family) -> TableCounters:
-        """Read each endpoint's connection count with ``iptables-save -c``."""
-        return read_counters(self._dump(family, "nat"))
+    def counters(
+        self, family: Family, is_wanted: Callable[[str], bool] | None = None
+    ) -> TableCounters:
+        """Read each endpoint's connection count."""
+        if is_wanted:
+            nat = self._open(family, "nat")
+            wanted = sum(is_wanted(each.service) for each in nat.dispatch_rules(SERVICES))
+            if wanted <= _MAX_LISTED_DESTINATIONS or self._tool.backend is Backend.LEGACY:
+                return read_counters(nat, is_wanted)
+        return read_counters(self._dump(family, "nat"), is_wanted)
 
 
 def _rules_of(service: str, table: Table, roots: Iterable[str]) -> list[_Rule]:

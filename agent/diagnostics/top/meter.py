@@ -8,18 +8,21 @@ The failover table tells us which endpoints have refused connections, and which 
 
 from __future__ import annotations
 
+import functools
+import operator
 import time
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from agent.diagnostics.top.failover import ejected_endpoints, read_refusals, retryable_connections
-from agent.diagnostics.top.statistics import ConnectionStats, Row
+from agent.diagnostics.top.statistics import ConnectionStats, Row, Unanswered
 from agent.errors import KernelError
 from agent.kernel import conntrack, sysctl
+from agent.text import group_by
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
     from agent.diagnostics.top.reader import RuleReader
     from agent.kernel.conntrack import ConntrackEntry
@@ -33,6 +36,7 @@ _REPLY_WAIT_SECONDS = 0.2
 #: limit is needed because a conntrack entry can remain for minutes after the client has given up.
 _RECENT_SECONDS = 10
 _UDP_TIMEOUT_SYSCTL = "net/netfilter/nf_conntrack_udp_timeout"
+_PATH = operator.attrgetter("protocol", "destination", "endpoint")
 
 
 class Reading(msgspec.Struct, frozen=True):
@@ -42,11 +46,13 @@ class Reading(msgspec.Struct, frozen=True):
         seconds: The time since the previous reading, or 0 for the first.
         rows: The statistics for each Service port.
         not_counted: Why connections weren't counted from conntrack, or empty if they were.
+        hidden: The number of Service ports that were left out, counted in each IP family.
     """
 
     seconds: float
     rows: list[Row]
     not_counted: str = msgspec.field(default="", name="connections")
+    hidden: int = 0
 
 
 class ConnectionMeter:
@@ -58,6 +64,7 @@ class ConnectionMeter:
         with_conntrack: Whether to count established and unanswered connections.
         since_written: If True, totals include every connection since the rules were written. If
             False, they start from zero at the first reading.
+        is_wanted: Selects Service ports by their ``namespace/name:port``. None selects all.
     """
 
     def __init__(
@@ -67,14 +74,20 @@ class ConnectionMeter:
         *,
         with_conntrack: bool,
         since_written: bool,
+        is_wanted: Callable[[str], bool] | None = None,
     ) -> None:
         self._reader = reader
         self._with_conntrack = with_conntrack
+        self._is_wanted = is_wanted
         self._stats = {
             family: ConnectionStats(family.value, since_written=since_written)
             for family in families
         }
         self._last: float | None = None
+
+    def start(self) -> None:
+        """Read only the counters, as the baseline for the next reading's rates."""
+        self._update()
 
     def read(self) -> Reading:
         """Take a reading, with rates averaged over the time since the previous call.
@@ -84,42 +97,57 @@ class ConnectionMeter:
             HostError: A required binary or privilege is missing.
             KernelError: The failover table can't be read.
         """
+        seconds, hidden = self._update()
         for family, stats in self._stats.items():
-            stats.update(self._reader.counters(family))
             stats.set_ejected(ejected_endpoints(family))
             stats.set_refusals(*read_refusals(family, _RECENT_SECONDS))
+
+        not_counted = self._count() if self._with_conntrack else "not requested"
+        rows = [row for stats in self._stats.values() for row in stats.rows(seconds)]
+        return Reading(seconds, rows, not_counted, hidden)
+
+    def _update(self) -> tuple[float, int]:
+        """Read the counters, and return a reading's ``seconds`` and ``hidden``."""
+        hidden = 0
+        for family, stats in self._stats.items():
+            counters = self._reader.counters(family, self._is_wanted)
+            stats.update(counters)
+            if self._is_wanted:
+                hidden += sum(not self._is_wanted(name) for name in set(counters.services.values()))
 
         now = time.monotonic()
         seconds = 0.0 if self._last is None else now - self._last
         self._last = now
-        not_counted = self._count() if self._with_conntrack else "not requested"
-        rows = [row for stats in self._stats.values() for row in stats.rows(seconds)]
-        return Reading(seconds, rows, not_counted)
+        return seconds, hidden
 
     def _count(self) -> str:
         """Update the conntrack-based counts. Return the last error message, or an empty string."""
         error = ""
         for family, stats in self._stats.items():
+            destinations = stats.destinations(self._is_wanted) if self._is_wanted else None
             try:
-                stats.count_established(conntrack.established_dnat(family))
-                stats.count_unanswered(_unanswered(family))
+                stats.count_established(conntrack.established_dnat(family, destinations))
+                stats.count_unanswered(_unanswered(family, destinations))
             except KernelError as failure:
                 error = str(failure)
         return error
 
 
-def _unanswered(family: Family) -> Iterator[tuple[SocketAddress, SocketAddress, bool]]:
-    """Yield ``(destination, endpoint, is_unresponsive)`` for each unanswered connection.
+def _unanswered(
+    family: Family, destinations: Collection[SocketAddress] | None
+) -> Iterator[Unanswered]:
+    """Count the unanswered connections from each destination to each of its endpoints.
 
     Conntrack is dumped twice, a short time apart, to skip connections whose reply is in flight.
 
-    ``is_unresponsive`` says whether the connection is evidence that the endpoint is failing. It is
-    False if the connection has been idle for over ``_RECENT_SECONDS``. It is also False if the
-    endpoint recently replied to other clients but not to this one, which suggests a NetworkPolicy.
+    A connection is no evidence that its endpoint is failing if it has been idle for over
+    ``_RECENT_SECONDS``, or if the endpoint recently replied to other clients but not to this one,
+    which suggests a NetworkPolicy.
     """
-    before = {
-        conntrack.identity(family, entry) for entry in conntrack.dnat_entries(family, replied=False)
-    }
+    dump = functools.partial(
+        conntrack.dnat_entries, family, replied=False, destinations=destinations
+    )
+    before = {conntrack.identity(family, entry) for entry in dump()}
     if not before:
         return
 
@@ -128,7 +156,7 @@ def _unanswered(family: Family) -> Iterator[tuple[SocketAddress, SocketAddress, 
     time.sleep(_REPLY_WAIT_SECONDS)
     entries = [
         entry
-        for entry in conntrack.dnat_entries(family, replied=False)
+        for entry in dump()
         # For TCP, require SYN_SENT. If conntrack first sees a connection after its handshake, it
         # also marks the entry as unreplied, even though the endpoint accepted the connection.
         if conntrack.identity(family, entry) in before
@@ -136,19 +164,26 @@ def _unanswered(family: Family) -> Iterator[tuple[SocketAddress, SocketAddress, 
     ]
 
     served = _served_clients(family, {entry.endpoint for entry in entries}, timeouts)
-    for entry in entries:
-        client = conntrack.client_of(family, entry)
+
+    def is_evidence(entry: ConntrackEntry) -> bool:
         # Count a connection that failover may still retry as recent. ``_is_recent`` would mistake
         # it for an old one, because failover shortens the timeout of its conntrack entry.
         awaits_retry = (
-            conntrack.seconds_left(entry) <= 1 and (*client, *entry.destination) in retryable
+            entry.protocol == "tcp"
+            and conntrack.seconds_left(entry) <= 1
+            and (*conntrack.client_of(family, entry), *entry.destination) in retryable
         )
-        is_denied = entry.endpoint in served and client[0] not in served[entry.endpoint]
-        is_unresponsive = (awaits_retry or _is_recent(entry, timeouts)) and not is_denied
-        yield (
-            (entry.protocol, *entry.destination),
-            (entry.protocol, *entry.endpoint),
-            is_unresponsive,
+        if not (awaits_retry or _is_recent(entry, timeouts)):
+            return False
+        clients = served.get(entry.endpoint)
+        return clients is None or conntrack.client_of(family, entry)[0] in clients
+
+    for (protocol, destination, endpoint), group in group_by(entries, _PATH).items():
+        yield Unanswered(
+            (protocol, *destination),
+            (protocol, *endpoint),
+            len(group),
+            is_unresponsive=any(map(is_evidence, group)),
         )
 
 

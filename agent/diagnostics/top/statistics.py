@@ -26,7 +26,7 @@ from agent.state.addresses import bracketed, split_endpoint
 from agent.state.model import Algorithm
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from agent.state.model import SocketAddress
 
@@ -70,14 +70,9 @@ class ChainCounters(msgspec.Struct, frozen=True):
     algorithm: Algorithm = Algorithm.RANDOM
 
     @property
-    def selected(self) -> tuple[int, ...]:
-        """Each endpoint's total of load-balanced connections, which excludes session affinity."""
-        return self.total[: len(self.endpoints)]
-
-    @property
     def tested(self) -> tuple[int, ...]:
-        """The counts that the chi-square test uses: ``selected`` minus ``untested``."""
-        selected = self.selected
+        """The counts that the chi-square test uses: the load-balanced ones, less ``untested``."""
+        selected = self.total[: len(self.endpoints)]
         return tuple(map(operator.sub, selected, self.untested)) if self.untested else selected
 
     def after(self, before: ChainCounters | None) -> ChainCounters:
@@ -136,6 +131,18 @@ class TableCounters(NamedTuple):
     services: dict[SocketAddress, str]
 
 
+class Unanswered(NamedTuple):
+    """The connections to one destination and endpoint that have had no reply.
+
+    ``is_unresponsive`` says whether any of them is evidence that the endpoint is failing right now.
+    """
+
+    destination: SocketAddress
+    endpoint: SocketAddress
+    connections: int
+    is_unresponsive: bool
+
+
 class EndpointRow(msgspec.Struct, frozen=True):
     """One endpoint's line in ``onenth top``. The counts have the same meaning as in ``Row``.
 
@@ -164,7 +171,7 @@ class Row(msgspec.Struct, frozen=True):
 
     Attributes:
         per_second: The rate of new connections, including those pinned by session affinity.
-        total: The number of load-balanced connections, which excludes session affinity.
+        total: The number of connections, also including those.
         expected: Each endpoint's expected share, formatted like ``1/3``.
         p: The p-value of the chi-square test for an even distribution. None if there are too few
             connections or endpoints, or with source-hash, whose distribution depends on client IPs.
@@ -231,23 +238,28 @@ class ConnectionStats:
             }
         self._chains = {name: chain.after(before.get(name)) for name, chain in chains.items()}
 
+    def destinations(self, is_wanted: Callable[[str], bool]) -> list[SocketAddress]:
+        """Return the destinations of the wanted Service ports, as of the last reading."""
+        return [address for address, service in self._services.items() if is_wanted(service)]
+
     def count_established(self, connections: Iterable[tuple[SocketAddress, SocketAddress]]) -> None:
         """Replace the established counts, given each connection's pre- and post-DNAT address."""
         self._established = None  # stays unknown if iterating over the connections raises
-        self._established = self._by_endpoint(connections)
+        counts: _Connections = Counter()
+        for (destination, endpoint), number in Counter(connections).items():
+            counts[self._service_at(destination), *endpoint] += number
+        self._established = counts
 
-    def count_unanswered(
-        self, connections: Iterable[tuple[SocketAddress, SocketAddress, bool]]
-    ) -> None:
-        """Replace the counts of connections that have had no reply.
-
-        Each item has the pre-DNAT destination, the endpoint, and whether the connection is evidence
-        that the endpoint is currently unresponsive.
-        """
+    def count_unanswered(self, groups: Iterable[Unanswered]) -> None:
+        """Replace the counts of connections that have had no reply."""
         self._unanswered = None  # stays unknown if iterating over the connections raises
-        listed = list(connections)
-        self._unanswered = self._by_endpoint(item[:2] for item in listed)
-        self._recent_unanswered = self._by_endpoint(item[:2] for item in listed if item[2])
+        counts: _Connections = Counter()
+        self._recent_unanswered = Counter()
+        for destination, endpoint, connections, is_unresponsive in groups:
+            key = self._service_at(destination), *endpoint
+            counts[key] += connections
+            self._recent_unanswered[key] += connections if is_unresponsive else 0
+        self._unanswered = counts
 
     def set_ejected(self, by_cluster_ip: Mapping[str, Sequence[str]]) -> None:
         """Replace the ejected endpoints, given as a mapping from cluster IP to endpoint IPs."""
@@ -279,15 +291,6 @@ class ConnectionStats:
         """Return the Service port that owns an address or node port, or an empty string."""
         protocol, _, port = destination
         return self._services.get(destination) or self._services.get((protocol, "", port), "")
-
-    def _by_endpoint(
-        self, connections: Iterable[tuple[SocketAddress, SocketAddress]]
-    ) -> _Connections:
-        counts: _Connections = Counter()
-        for destination, endpoint in connections:
-            if service := self._service_at(destination):
-                counts[service, *endpoint] += 1
-        return counts
 
     def rows(self, seconds: float) -> list[Row]:
         """Return a row for each Service port and traffic policy, in no particular order.
@@ -357,7 +360,7 @@ class ConnectionStats:
             protocol=chain.protocol,
             local=chain.local,
             per_second=sum(endpoint.per_second for endpoint in endpoints),
-            total=sum(chain.selected),
+            total=sum(chain.total),
             expected=f"1/{len(chain.endpoints)}",
             p=p,
             fair=fair,
@@ -369,15 +372,14 @@ class ConnectionStats:
         )
 
     def _endpoint_rows(self, chain: ChainCounters, seconds: float) -> Iterator[EndpointRow]:
-        selected = chain.selected
         tested = chain.tested
         all_tested = sum(tested)
         for position, endpoint in enumerate(chain.endpoints):
-            new = sum(chain.new[position :: len(chain.endpoints)])  # with and without affinity
+            both_kinds = slice(position, None, len(chain.endpoints))  # with and without affinity
             yield EndpointRow(
                 endpoint=endpoint,
-                per_second=new / seconds if seconds else 0.0,
-                total=selected[position],
+                per_second=sum(chain.new[both_kinds]) / seconds if seconds else 0.0,
+                total=sum(chain.total[both_kinds]),
                 proportion=tested[position] / all_tested if all_tested else None,
                 established=_count(self._established, chain, [endpoint]),
                 unanswered=_count(self._unanswered, chain, [endpoint]),

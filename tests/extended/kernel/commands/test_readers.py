@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import socket
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +15,7 @@ from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.render import render_rules
 from agent.diagnostics.top.meter import ConnectionMeter
 from agent.diagnostics.top.reader import RuleReader, detect_reader
-from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
 from agent.modes.iptables.rules.chain_names import SVC, endpoint_chain, service_hash
 from agent.state.algorithms import AlgorithmPolicy
 from agent.state.model import Algorithm, Family, NodeConfig
@@ -326,4 +327,97 @@ def test_top_reports_no_imbalance_for_a_client_with_affinity(node: Node) -> None
 
     (row,) = reading.rows
     assert sorted(round(each.per_second * reading.seconds) for each in row.endpoints) == [0, 0, 30]
-    assert (row.total, row.fair) == (1, None)
+    assert row.fair is None
+
+
+def test_top_totals_include_connections_with_affinity(node: Node) -> None:
+    node.load(web(*PODS, sessionAffinity="ClientIP"))
+    node.connect(30)
+    meter = ConnectionMeter(node.reader(), [V4], with_conntrack=False, since_written=True)
+
+    (row,) = node.namespace.call(meter.read).rows
+
+    assert (row.total, sorted(each.total for each in row.endpoints)) == (30, [0, 0, 30])
+
+
+@IPTABLES
+def test_rules_that_match_an_ip_set_count_as_affinity(node: Node) -> None:
+    node.load(web(*PODS, sessionAffinity="ClientIP"))
+    node.connect(2)
+    chain = f"KUBE-SVC-{service_hash('shop/web:http', 'tcp')}"
+    target = endpoint_chain("shop/web:http", "tcp", f"{THERE}:8080")
+    script = f"""
+        ipset create onenth4-TEST hash:ip timeout 60 && ipset add onenth4-TEST {HERE} &&
+        {node.where} -t nat -I {chain} -m set --match-set onenth4-TEST src -j {target} &&
+        {node.where} -t nat -I {target} 2 -j SET --add-set onenth4-TEST src --exist --timeout 60
+    """
+    node.namespace.run(["sh", "-c", script])
+    node.connect(3)
+
+    counters = node.namespace.call(node.reader().counters, V4).chains[chain].counters
+
+    assert (sum(counters[:3]), sum(counters[3:])) == (1, 4)
+    assert node.endpoints() == {"10.96.0.1": (THIRDS, {})}
+
+
+@pytest.mark.parametrize("family", list(Family))
+def test_reading_selected_services_gives_the_same_as_reading_all(
+    node: Node, family: Family
+) -> None:
+    ip, pods = ("10.96.0.1", PODS) if family is V4 else ("fd00:96::1", ("fd00::1", "fd00::2"))
+    local = {**LOAD_BALANCER, "externalTrafficPolicy": "Local"}
+    for algorithm, spec in itertools.product(
+        Algorithm, ({}, local, {**local, "sessionAffinity": "ClientIP"})
+    ):
+        node.load(web(*pods, algorithm=algorithm, ip=ip, **spec), family)
+        if family is V4:
+            node.connect(2)
+        reader, call = node.reader(), node.namespace.call
+
+        counters = call(reader.counters, family, lambda _: True)
+        destinations = call(reader.destinations, family, lambda _: True)
+
+        assert counters.chains
+        assert counters == call(reader.counters, family)
+        assert sorted(destinations, key=str) == sorted(node.destinations(family), key=str)
+
+
+@pytest.mark.parametrize("node", ["iptables-nft", "nftables"], indirect=True)
+def test_top_for_one_service_reads_no_other_endpoints(node: Node) -> None:
+    store = web(*PODS)
+    store.put_service(service(name="other", ip="10.96.0.2"))
+    store.put_slice(endpoint_slice(endpoint("10.64.9.9"), service="other"))
+    node.load(store)
+    printed = []
+
+    class Recorder(SubprocessRunner):
+        def run(self, *args: Any, **kwargs: Any) -> ToolResult:
+            result = super().run(*args, **kwargs)
+            printed.append(result.out)
+            return result
+
+    reader = node.namespace.call(detect_reader, default_config(), Recorder())
+    assert not isinstance(reader, Absence)
+    meter = ConnectionMeter(
+        reader, [V4], with_conntrack=False, since_written=True, is_wanted=lambda name: "web" in name
+    )
+
+    reading = node.namespace.call(meter.read)
+
+    assert ([row.service for row in reading.rows], reading.hidden) == (["shop/web:http"], 1)
+    assert "10.64.9.9" not in "".join(printed)
+
+
+@NFTABLES
+def test_sync_during_a_read_does_not_make_endpoints_look_missing(node: Node) -> None:
+    node.load(web(*PODS))
+    changes = [web(HERE)]
+
+    def select_and_sync(_: ProgrammedDestination) -> bool:
+        if changes:
+            node.load(changes.pop())
+        return True
+
+    (found,) = node.namespace.call(node.reader().destinations, V4, select_and_sync)
+
+    assert found.endpoints == ONLY_HERE

@@ -270,6 +270,29 @@ def test_thousands_of_entries_are_read_and_deleted(namespace: Namespace) -> None
     assert namespace.call(lambda: list(conntrack.connections(Family.V4))) == []
 
 
+@pytest.mark.parametrize(
+    ("destinations", "expected"),
+    [
+        ([], 0),
+        ([("udp", "10.96.0.1", 80), ("tcp", "10.96.0.2", 80)], 0),
+        ([("tcp", "10.96.0.1", 80)], 3),
+        ([("tcp", "10.96.0.1", 80), ("tcp", "", 80)], 3),
+        ([("tcp", "10.96.0.1", port) for port in range(70, 90)], 3),
+    ],
+)
+def test_connections_to_the_given_destinations_are_counted_once(
+    testbed: Testbed, destinations: list[tuple[str, str, int]], expected: int
+) -> None:
+    testbed.serve(protocols=["tcp"])
+    testbed.node.run(["iptables-nft-restore"], stdin=RULES)
+    client = testbed.start_client(testbed.client, "10.96.0.1", 80, count=3, hold=True)
+    assert client.tally().answered == 3
+
+    found = testbed.node.call(lambda: list(conntrack.established_dnat(Family.V4, destinations)))
+
+    assert len(found) == expected
+
+
 def test_established_connections_of_all_protocols_are_counted(testbed: Testbed) -> None:
     """Open DNAT connections are reported, but closed, direct and refused connections are not."""
     protocols = [protocol for protocol in ("tcp", "udp", "sctp") if has_protocol(protocol)]

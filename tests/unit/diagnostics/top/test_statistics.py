@@ -20,6 +20,7 @@ from agent.diagnostics.top.statistics import (
     ConnectionStats,
     Row,
     TableCounters,
+    Unanswered,
     p_value,
 )
 from tests.support.counted_rules import ENDPOINTS, STICKY, WEB, dump_with_counters
@@ -264,7 +265,10 @@ def row_with_failures(
     stats = ConnectionStats("IPv4", since_written=True)
     stats.update(TableCounters({"web": chain}, {address: "shop/web"}))
     stats.count_established((address, (protocol, f"10.64.0.{n}", 81)) for n in answered)
-    stats.count_unanswered((address, (protocol, f"10.64.0.{n}", 81), True) for n in unanswered)
+    stats.count_unanswered(
+        Unanswered(address, (protocol, f"10.64.0.{n}", 81), 1, is_unresponsive=True)
+        for n in unanswered
+    )
     stats.set_ejected({"10.96.0.1": [f"10.64.0.{n}" for n in ejected]})
     refusing = {("10.96.0.1", 80, f"10.64.0.{n}") for n in refused} | {
         ("10.96.0.1", 81, "10.64.0.2")
