@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import datetime as dt
+import functools
 import os
 import sys
 import time
@@ -22,6 +24,7 @@ from bench.cases import (
     endpoint,
     failover,
     first,
+    mixed,
     nftables,
     nodes,
     packets,
@@ -30,7 +33,6 @@ from bench.cases import (
     rollouts,
     sizing,
     storm,
-    verify,
 )
 from bench.harness import figures
 from bench.harness.empty_testbed import tool
@@ -59,7 +61,8 @@ BENCHMARKS: dict[str, Callable[[Scale], Iterator[Figure]]] = {
     "refusals": refusals.measure,
     "rollouts": rollouts.measure,
     "nodes": nodes.measure,
-    "verify": verify.measure,
+    "mixed-iptables": functools.partial(mixed.measure, "iptables"),
+    "mixed-nftables": functools.partial(mixed.measure, "nftables"),
     "api-server": api_server.measure,
     "sizing": sizing.measure,
 }
@@ -70,6 +73,8 @@ SLOW = {
     "algorithms-large",
     "api-server",
     "failover",
+    "mixed-iptables",
+    "mixed-nftables",
     "nodes",
     "refusals",
     "repair",
@@ -91,11 +96,17 @@ def main() -> int:
     parser.add_argument(
         "--output", type=Path, help="JSON file to write (default: bench-results/DATE.json)"
     )
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=FULL.seed,
+        help="seed of the mixed cluster",
+    )
     options = parser.parse_args()
     if os.geteuid() != 0:
         sys.stderr.write("the benchmarks create network namespaces and must be run as root\n")
         return 3
-    scale = QUICK if options.quick else FULL
+    scale = dataclasses.replace(QUICK if options.quick else FULL, seed=options.seed)
     namespaces.sweep()
     started = time.monotonic()
     skipped = SLOW if options.quick else set()

@@ -16,7 +16,6 @@ Terms used below:
 - "On nft" and "on legacy" refer to the two backends of iptables mode.
 - A *first sync* writes all rules to a node that has none.
 - A *bare* restore or nft run invokes iptables-restore or nft directly, without the agent.
-- A *single restore* loads all rules with one bare restore, as kube-proxy does.
 - The agent's *own* CPU time excludes iptables-restore.
 - An *audit* is the agent's periodic check that the kernel still has the rules it wrote.
 """
@@ -26,7 +25,7 @@ Terms used below:
 #: MB that the API server sends to one starting agent. All nodes may start at the same time.
 START_TRAFFIC_MB = 3.5
 #: The API server's CPU time for an agent's startup, relative to kube-proxy's startup. The agent
-#: uses JSON, which costs more than kube-proxy's Protobuf. Results range from 1.3 to 2.3.
+#: uses JSON, which costs more than kube-proxy's Protobuf.
 START_SERVER_CPU = 2.4
 
 # Memory
@@ -39,27 +38,30 @@ AGENT_RSS = {
 
 # Full syncs in iptables mode
 
-#: Minimum speedup of a first sync over a single restore on nft, at 2,000 Services. The time for a
-#: single restore grows more than quadratically, so the speedup is lower in a quick run.
-#: Results depend on the host: 13 to 24, or from 4.4 in a quick run. These limits and the next two
-#: only catch a return to single transactions, which would bring the speedup close to 1.
-FIRST_SYNC_SPEEDUP = 7.0
-FIRST_SYNC_SPEEDUP_QUICK = 2.5
-#: A first sync on nft, relative to a single restore on legacy. With five times as many Services,
-#: the restore takes 8 to 12 times as long but the sync only 5 to 6 times. The ratio is therefore
-#: higher in the smaller cluster of a quick run: up to 5, where a single transaction gives about 20.
-FIRST_SYNC_OVER_LEGACY = 6.0
-FIRST_SYNC_OVER_LEGACY_QUICK = 9.0
 #: A first sync on legacy, relative to a bare restore of the same input. Before writing, the agent
-#: spends a fixed 5 to 10 ms reading the existing tables. The limit is higher in a quick run, where
-#: that cost is a larger share of the 0.2 s sync.
+#: reads the existing tables. The limit is higher in a quick run, where that is a larger share.
 FIRST_SYNC_OVER_BARE = 1.35
 FIRST_SYNC_OVER_BARE_QUICK = 1.4
 #: One first sync of 10,000 Services, relative to ten of 1,000. This catches quadratic costs.
 FIRST_SYNC_GROWTH = 1.5
-#: A later full sync, relative to the first sync. It rewrites chains that are in use, so each of its
-#: transactions makes the kernel validate the whole table.
-RESYNC_OVER_FIRST = 4.5
+#: The sync after a restart on nft, relative to a first sync. It only has to read the rules, and an
+#: upgrade restarts every node's agent.
+RESTART_OVER_FIRST = 1.0
+#: The container's peak memory after a restart on legacy, relative to its peak in the first sync. A
+#: memory limit that lets the agent start must also let it restart.
+LEGACY_RESTART_MEMORY = 1.0
+
+# The mixed cluster of 3,000 Services
+
+#: A start, a restart, each kind of change and a cleanup, relative to kube-proxy in the same mode.
+#: Replacing kube-proxy must save CPU time on a realistic cluster, not just on a uniform one.
+MIXED_OVER_KUBE_PROXY = {"iptables": 0.5}
+#: ``onenth verify`` and the agent's audit, relative to a dump by iptables-save or nft, which is the
+#: minimum cost of reading the rules.
+MIXED_VERIFY_OVER_DUMP = 3.0
+#: ``top``, ``explain`` or ``inspect`` for one Service, relative to a cluster of 50 Services. The
+#: kubectl plugin runs them on every node, so they must not read the other Services' endpoints.
+MIXED_COMMAND_GROWTH = 3.0
 
 # Single changes in iptables mode
 
@@ -69,8 +71,7 @@ CHANGE_MEDIAN_NFT = 1.5
 CHANGE_P99_NFT = 3.0
 CHANGE_MEDIAN_LEGACY = 1.1
 #: Replaces ``CHANGE_MEDIAN_NFT`` in a quick run when the changed Service has 1,000 endpoints. In
-#: the smaller cluster the restore takes less than half as long, but the agent's own CPU time stays
-#: the same.
+#: the smaller cluster the restore is quicker, but the agent's own CPU time stays the same.
 WIDE_CHANGE_MEDIAN_QUICK = 2.0
 #: The agent's own CPU time for one change with 10,000 Services, relative to the same change with
 #: 100 Services. The cost must depend on the size of the change, not of the cluster.
@@ -89,24 +90,19 @@ STORM_CPU_SHARE = 0.5
 # 20 changes per second in nftables mode, relative to a bare nft run that replaces one endpoint
 
 #: The p99 time until a change is in the kernel, during which connections still go to a removed
-#: endpoint. The ratio is about 13, but varies between machines: a faster machine shortens the bare
-#: nft run, but not the agent's fixed minimum interval between syncs.
+#: endpoint. The limit leaves room for a faster machine, which shortens the bare nft run, but not
+#: the agent's fixed minimum interval between syncs.
 CHURN_LATENCY = 35.0
 #: CPU time of the agent and nft per change. This guards against lowering the latency by syncing
-#: more often at the expense of CPU time. With a sync for nearly every change, it is about 1.7.
+#: more often at the expense of CPU time.
 CHURN_CPU = 2.2
 
-# Audits and verify
+# Audits
 
 #: An average audit, relative to iptables-save. On nft, it lists only its sample of the chains.
 AUDIT_OVER_SAVE_NFT = 0.5
 #: The same on legacy, where an audit has to run iptables-save, and then compare its sample.
 AUDIT_OVER_SAVE_LEGACY = 2.0
-#: ``onenth verify`` and the agent's audit, relative to iptables-save, which is the minimum cost of
-#: reading the rules.
-VERIFY_OVER_SAVE = 3.0
-#: The elapsed time of ``onenth verify`` with 1,000 Services, in either mode.
-VERIFY_SECONDS = 30
 
 # nftables mode
 
@@ -129,7 +125,7 @@ NFTABLES_CHANGE_SPEEDUP_FIXED = 2.0
 FLOW_IN_TREE = 1.2
 #: A flow in nftables mode, which needs one map lookup.
 FLOW_IN_MAP = 1.1
-#: Like ``FLOW_IN_MAP``, but each flow goes to a different Service. CPU cache misses add 8 to 20%.
+#: Like ``FLOW_IN_MAP``, but each flow goes to a different Service. That adds CPU cache misses.
 COLD_FLOW_IN_MAP = 1.3
 
 # Load-balancing algorithms, with 1,000 Services
@@ -151,17 +147,15 @@ ALGORITHM_COMMAND = 4
 # Load-balancing algorithms, with the largest Services that docs/concepts/security.md allows
 
 #: Syncing maximum-size Services, relative to the ``random`` algorithm. Any tenant can select an
-#: algorithm, so none may be far more expensive. The worst case varies from 3.3 to 4.8 between runs.
+#: algorithm, so none may be far more expensive.
 ALGORITHM_COSTLY = 6
 
 # Failover overhead, relative to running with failover disabled
 
 #: A new TCP connection with ``--failover retry``, which retries failed attempts on another
-#: endpoint. Failures are rare, but every connection incurs this overhead. Results range from 1.07
-#: to 1.13, depending on the machine.
+#: endpoint. Failures are rare, but every connection incurs this overhead.
 RETRY_CONNECTION = 1.15
 #: A new TCP connection with the default ``--failover eject``, which also stops using dead nodes.
-#: Results range from 1.12 to 1.17, depending on the machine.
 EJECT_CONNECTION = 1.2
 #: A one-byte round trip on an open connection with ``--failover eject``. Every packet of every
 #: connection to a Service incurs this overhead.
@@ -180,8 +174,8 @@ ROLLOUTS_CPU = 1.65
 #: The overhead of monitoring 1,000 other nodes for failures. The limit applies to the agent's
 #: memory, and to the data that the API server sends it at startup.
 NODES_OVERHEAD = 1.1
-#: The same for the API server's CPU time. A startup costs it only half a second, so its background
-#: work makes the results noisy: they range from 0.96 to 1.12.
+#: The same for the API server's CPU time. A startup costs it so little that its background work
+#: makes the results noisy.
 NODES_SERVER_CPU = 1.3
 
 # Failover while endpoints refuse connections, for a client on Linux 6.5 or newer

@@ -6,6 +6,8 @@ in URL-safe base64. ``onenth explain`` handles its own requests in the same way.
 
 from __future__ import annotations
 
+import base64
+import zlib
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -43,6 +45,12 @@ class NodeRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     connections: tuple[ConnectTarget, ...] = ()
     dns_servers: tuple[ConnectTarget, ...] = ()
     dns_name: str = ""
+
+
+def encode_request(request: NodeRequest) -> str:
+    """Return the argument of ``onenth inspect``."""
+    # The command travels in a URL, which proxies in front of the API server limit to 8 KiB.
+    return base64.urlsafe_b64encode(zlib.compress(msgspec.json.encode(request))).decode()
 
 
 class NodeReport(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -13,7 +13,8 @@ and goes through these phases once:
    all rules.
 
 The results are printed as Markdown tables. The only limits are on the RSS of the agent's own
-process, since the rest depends on the kernel and on the versions of iptables and nft.
+process and on the peak of a restart on iptables-legacy relative to a first sync, since the rest
+depends on the kernel and on the versions of iptables and nft.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import psutil
 
 from bench import limits
 from bench.harness import objects
-from bench.harness.cgroup import Cgroup, CgroupError
+from bench.harness.cgroup import Cgroup, missing_cgroup
 from bench.harness.daemon import MIN_SYNC_PERIOD
 from bench.harness.empty_testbed import TIMEOUT
 from bench.harness.figures import Figure
@@ -51,9 +52,6 @@ _DUMP_COMMANDS = {
 _MODES = tuple(_DUMP_COMMANDS)
 _SINGLE_CHANGES = 3
 _CHANGES_PER_SECOND = 5
-#: A container has settled once it uses no more CPU than this for ``_SETTLE_SECONDS``.
-_SETTLED_MILLICORES = 50
-_SETTLE_SECONDS = 0.5
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -94,7 +92,7 @@ def measure(scale: Scale) -> Iterator[Figure]:
 
     The figures that are yielded along the way carry the raw results in their ``details``.
     """
-    if problem := missing_program() or _missing_cgroup():
+    if problem := missing_program() or missing_cgroup():
         sys.stdout.write(f"sizing benchmark skipped: it {problem}\n")
         return
     proxies = (ONENTH,) if scale.quick else (ONENTH, KUBE_PROXY)
@@ -107,15 +105,31 @@ def measure(scale: Scale) -> Iterator[Figure]:
             for mode, proxy in itertools.product(_MODES, proxies):
                 rows.append(Row(services, mode, proxy, _measure_proxy(cluster, proxy, mode, scale)))
                 yield from _figures(rows[-1], scale)
+        if not scale.quick:
+            yield _legacy_restart(cluster)
     sys.stdout.write(f"\n{tables(rows)}\n")
 
 
-def _missing_cgroup() -> str:
-    try:
-        with Cgroup():
-            return ""
-    except CgroupError as error:
-        return str(error)
+def _legacy_restart(cluster: RealCluster) -> Figure:
+    """Compare the container's peak memory after a restart on legacy with that of its first sync.
+
+    This must come last, because ``reset_node`` doesn't remove legacy rules.
+    """
+    cluster.reset_node()
+    argv = [*cluster.proxy_command(ONENTH, "iptables"), "--iptables-backend=legacy"]
+    peaks = []
+    with Cgroup() as cgroup:
+        for _ in range(2):
+            with cluster.running(ONENTH, cgroup.command(argv)) as proxy:
+                proxy.wait_synced()
+                cgroup.settle()
+                peaks.append(cgroup.memory().peak)
+
+    first, restart = peaks
+    name = f"peak memory of a restart, legacy, {cluster.services} x {cluster.endpoints}"
+    note = f"{restart:.0f} MiB vs. {first:.0f} MiB"
+    limit = limits.LEGACY_RESTART_MEMORY
+    return Figure(f"{name}, vs. first sync", restart / first, "x", limit, note=note)
 
 
 def _warm_page_cache(cluster: RealCluster, proxies: Sequence[str]) -> None:
@@ -159,12 +173,12 @@ class _Container:
         with cluster.running(self._name, argv) as proxy:
             proxy.wait_synced()
             startup_seconds = cgroup.cpu_seconds()
-            self._settle()
+            self._cgroup.settle()
             peak["first sync"], rss["the first sync"] = cgroup.memory().peak, _rss_mib(proxy)
 
             if self._name == KUBE_PROXY:
                 cluster.collect_garbage()
-            idle_millicores = self._idle_millicores(scale.idle_seconds)
+            idle_millicores = cgroup.millicores(scale.idle_seconds)
             steady = cgroup.memory()
             change_seconds = self._single_change_seconds(proxy)
             churn_millicores = self._churn_millicores(scale.churn_seconds)
@@ -173,7 +187,7 @@ class _Container:
         if self._name == ONENTH:
             with cluster.running(self._name, argv) as proxy:
                 proxy.wait_synced()
-                self._settle()
+                self._cgroup.settle()
                 peak["restart"], rss["a restart"] = cgroup.memory().peak, _rss_mib(proxy)
                 cluster.run(cgroup.command(cluster.verify_command()))
                 peak["verify"] = cgroup.memory().peak
@@ -188,18 +202,6 @@ class _Container:
             idle_millicores=idle_millicores,
             churn_millicores=churn_millicores,
         )
-
-    def _settle(self) -> None:
-        """Wait for the work that follows a sync, such as writing the failover table."""
-        deadline = time.monotonic() + TIMEOUT
-        while self._idle_millicores(_SETTLE_SECONDS) > _SETTLED_MILLICORES:
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"{self._name} is still busy after {TIMEOUT:.0f} s")
-
-    def _idle_millicores(self, seconds: float) -> float:
-        before = self._cgroup.cpu_seconds()
-        time.sleep(seconds)
-        return 1000 * (self._cgroup.cpu_seconds() - before) / seconds
 
     def _single_change_seconds(self, proxy: Proxy) -> float:
         before = self._cgroup.cpu_seconds()
@@ -218,7 +220,7 @@ class _Container:
         millicores = 1000 * (self._cgroup.cpu_seconds() - before) / (time.monotonic() - began)
 
         time.sleep(MIN_SYNC_PERIOD)
-        self._settle()
+        self._cgroup.settle()
         until(
             lambda: re.search(
                 rf"\b{re.escape(ip)}\b", self._cluster.run(_DUMP_COMMANDS[self._mode])

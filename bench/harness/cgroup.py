@@ -12,10 +12,12 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from agent.testbed.namespaces import owned_name
+from bench.harness.empty_testbed import TIMEOUT
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -23,6 +25,9 @@ if TYPE_CHECKING:
 
 _MOUNT = Path("/sys/fs/cgroup")
 _MIB = 2**20
+#: A cgroup has settled once it uses no more CPU than this for ``_SETTLE_SECONDS``.
+_SETTLED_MILLICORES = 50
+_SETTLE_SECONDS = 0.5
 
 
 class CgroupError(Exception):
@@ -109,12 +114,34 @@ class Cgroup(contextlib.ExitStack):
             return _read_keyed(self._cpu / "cpu.stat")["usage_usec"] / 1e6
         return _read_int(self._cpu / "cpuacct.usage") / 1e9
 
+    def millicores(self, seconds: float) -> float:
+        """Wait for ``seconds``, and return the CPU usage during that time."""
+        before = self.cpu_seconds()
+        time.sleep(seconds)
+        return 1000 * (self.cpu_seconds() - before) / seconds
+
+    def settle(self) -> None:
+        """Wait for the work that follows a sync, such as writing the failover table."""
+        deadline = time.monotonic() + TIMEOUT
+        while self.millicores(_SETTLE_SECONDS) > _SETTLED_MILLICORES:
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the proxy is still busy after {TIMEOUT:.0f} s")
+
     def _create(self, parent: Path) -> Path:
         directory = parent / owned_name("bench")
         directory.mkdir()
         self.callback(directory.rmdir)
         self.callback(_kill_members, directory)
         return directory
+
+
+def missing_cgroup() -> str:
+    """Return why this machine can't provide a ``Cgroup``, or "" if it can."""
+    try:
+        with Cgroup():
+            return ""
+    except CgroupError as error:
+        return str(error)
 
 
 def _own_cgroups() -> dict[str, str]:

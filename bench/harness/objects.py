@@ -27,6 +27,10 @@ NODE_IP = "192.0.2.10"
 #: The pod CIDR, passed to the agent as --cluster-cidr.
 CLUSTER_CIDR = "10.128.0.0/9"
 SERVICE_CIDR = "10.64.0.0/16"
+#: Their counterparts in a dual-stack cluster.
+NODE_IPV6 = "2001:db8::10"
+CLUSTER_CIDR_IPV6 = "fd00:128::/64"
+SERVICE_CIDR_IPV6 = "fd00:64::/108"
 #: Number of namespaces. Services are assigned to them round-robin.
 NAMESPACES = 40
 #: Number of other nodes that the endpoints are spread over.
@@ -121,9 +125,10 @@ def pods_of(number: int, endpoints: int) -> range:
     return range(number * endpoints, (number + 1) * endpoints)
 
 
-def node() -> Object:
+def node(*, dual_stack: bool = False) -> Object:
     """Return the Node that the agent runs on."""
-    return builders.node(NODE_IP, name=NODE, podCIDR="10.128.0.0/24")
+    ips = (NODE_IP, NODE_IPV6) if dual_stack else (NODE_IP,)
+    return builders.node(*ips, name=NODE, podCIDR="10.128.0.0/24")
 
 
 def worker_ip(number: int) -> str:

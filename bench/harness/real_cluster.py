@@ -108,7 +108,10 @@ class RealCluster:
         endpoints: The number of endpoints per Service.
     """
 
-    def __init__(self, testbed: EmptyTestbed, server: RealApiServer, endpoints: int) -> None:
+    def __init__(
+        self, testbed: EmptyTestbed, server: RealApiServer, endpoints: int, cluster_cidrs: str
+    ) -> None:
+        self._cluster_cidrs = cluster_cidrs
         self.testbed = testbed
         self.server = server
         self.services = 0
@@ -156,6 +159,12 @@ class RealCluster:
         # Don't change the host-wide conntrack limit.
         return [*argv, *self._flags(mode), "--conntrack-max-per-core=0"]
 
+    def cleanup_command(self, proxy: str) -> list[str]:
+        """Return the command that removes a stopped proxy's rules."""
+        if proxy == ONENTH:
+            return [sys.executable, "-m", "agent", "cleanup"]
+        return [programs.require(KUBE_PROXY), "--cleanup"]
+
     def verify_command(self) -> list[str]:
         """Return the command that has the running agent audit its rules."""
         return [sys.executable, "-m", "agent", "verify", f"--timeout={TIMEOUT}"]
@@ -188,18 +197,22 @@ class RealCluster:
             f"--kubeconfig={self._kubeconfig}",
             f"--proxy-mode={mode}",
             f"--hostname-override={objects.NODE}",
-            f"--cluster-cidr={objects.CLUSTER_CIDR}",
+            f"--cluster-cidr={self._cluster_cidrs}",
         ]
 
 
 @contextlib.contextmanager
-def real_cluster(endpoints: int) -> Iterator[RealCluster]:
-    """Yield a cluster with one Node. Each Service added later has ``endpoints`` endpoints."""
+def real_cluster(endpoints: int = 0, *, dual_stack: bool = False) -> Iterator[RealCluster]:
+    """Yield a cluster with one Node. Each Service that ``grow`` adds has ``endpoints``."""
+    service_cidrs, cluster_cidrs = objects.SERVICE_CIDR, objects.CLUSTER_CIDR
+    if dual_stack:
+        service_cidrs += f",{objects.SERVICE_CIDR_IPV6}"
+        cluster_cidrs += f",{objects.CLUSTER_CIDR_IPV6}"
     with (
         EmptyTestbed(Backend.NFT) as testbed,
-        RealApiServer(testbed.namespace, testbed.directory / "api", objects.SERVICE_CIDR) as server,
+        RealApiServer(testbed.namespace, testbed.directory / "api", service_cidrs) as server,
     ):
         names = map(objects.namespace, range(objects.NAMESPACES))
         server.create({"kind": "Namespace", "metadata": {"name": name}} for name in names)
-        server.put(objects.node())
-        yield RealCluster(testbed, server, endpoints)
+        server.put(objects.node(dual_stack=dual_stack))
+        yield RealCluster(testbed, server, endpoints, cluster_cidrs)

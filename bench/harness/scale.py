@@ -19,17 +19,12 @@ class Scale:
     """The cluster sizes, sample counts and size-dependent limits of one run.
 
     Below, nft and legacy are the two iptables backends. A *first sync* is the agent writing all
-    rules to an empty node. Its baseline is a *single restore*: one iptables-restore of all rules,
-    in kube-proxy's order.
+    rules to an empty node.
 
     Attributes:
         quick: Whether this is a ``--quick`` run.
         services: The number of Services in most benchmarks.
         endpoints: The number of endpoints per Service.
-        single: The number of Services when comparing a first sync with a single restore on nft.
-        single_times: The minimum speedup of a first sync over a single restore, both on nft.
-        legacy_times: A first sync on nft may use at most this many times the CPU time of a single
-            restore on legacy.
         bare_times: A first sync on legacy may use at most this many times the CPU time of running
             iptables-restore directly on the same input.
         growth: A small and a large Service count, for measuring how a first sync scales.
@@ -56,14 +51,12 @@ class Scale:
             one sync period, so that it includes each proxy's periodic work.
         rounds: The maximum number of batches of UDP flows that ``bench.cases.packets`` sends to
             each kind of destination.
+        seed: Determines the Services of the mixed cluster.
     """
 
     quick: bool
     services: int
     endpoints: int
-    single: int
-    single_times: float
-    legacy_times: float
     bare_times: float
     growth: tuple[int, int]
     runs: int
@@ -81,6 +74,7 @@ class Scale:
     sizing: tuple[int, ...]
     idle_seconds: int
     rounds: int
+    seed: int = 1
 
     def of(self, fixed: float, whole: float) -> float:
         """Scale a limit linearly to this run's number of Services.
@@ -96,9 +90,6 @@ QUICK = Scale(
     quick=True,
     services=1000,
     endpoints=ENDPOINTS,
-    single=1000,
-    single_times=limits.FIRST_SYNC_SPEEDUP_QUICK,
-    legacy_times=limits.FIRST_SYNC_OVER_LEGACY_QUICK,
     bare_times=limits.FIRST_SYNC_OVER_BARE_QUICK,
     growth=(250, 1000),
     runs=3,
@@ -121,9 +112,6 @@ FULL = Scale(
     quick=False,
     services=SERVICES,
     endpoints=ENDPOINTS,
-    single=2000,
-    single_times=limits.FIRST_SYNC_SPEEDUP,
-    legacy_times=limits.FIRST_SYNC_OVER_LEGACY,
     bare_times=limits.FIRST_SYNC_OVER_BARE,
     growth=(1000, 10_000),
     runs=3,

@@ -10,17 +10,14 @@ tenant chooses where some probes go through an ExternalName, an EndpointSlice or
 
 from __future__ import annotations
 
-import base64
 import dataclasses
 import functools
 import time
-import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
-from agent.diagnostics.node_report import NodeReport, NodeRequest
+from agent.diagnostics.node_report import NodeReport, NodeRequest, encode_request
 from agent.diagnostics.probe import judge, plan
 from agent.diagnostics.probe.model import (
     CONNECT_TIMEOUT_SECONDS,
@@ -254,9 +251,7 @@ def _ask(
             *(endpoint.target for endpoint in connections.get(name, ())),
             *request.connections,
         ]
-        encoded = msgspec.json.encode(replace(request, connections=tuple(unique(targets))))
-        # The command travels in a URL, which proxies in front of the API server limit to 8 KiB.
-        argument = base64.urlsafe_b64encode(zlib.compress(encoded)).decode()
+        argument = encode_request(replace(request, connections=tuple(unique(targets))))
         commands.append(NodeCommand(nodes[name], ["inspect", argument]))
 
     duration = max((request.delay or 0 for request in requests.values()), default=0)

@@ -230,6 +230,12 @@ class RealApiServer:
                 response = self.request("POST", collection_of(obj), _encode(obj))
             _raise_for_status(response)
 
+    def put_status(self, obj: Object) -> None:
+        """Set the status of an existing object, which ``create`` and ``put`` ignore."""
+        patch = json.dumps({"status": obj["status"]}).encode()
+        path, kind = f"{path_of(obj)}/status", "application/merge-patch+json"
+        _raise_for_status(self.request("PATCH", path, patch, content_type=kind))
+
     def delete(self, kind: str, name: str, namespace: str = "default") -> None:
         obj = {"kind": kind, "metadata": {"name": name, "namespace": namespace}}
         _raise_for_status(self.request("DELETE", path_of(obj)))
