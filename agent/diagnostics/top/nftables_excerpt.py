@@ -58,10 +58,11 @@ def cluster_ips(family: Family) -> set[str]:
 
 
 def verdict_map(family: Family, name: str) -> dict[str, str]:
-    """Map the keys of a verdict map, with their comments, to their verdicts."""
+    """Map the keys of a verdict map, with their comments, to their verdicts, in nft's order."""
+    elements = nftables_netlink.all_elements(family, chains.TABLE, name)
+    by_key = {_value(element[_ELEMENT_KEY]): element for element in elements}
     result = {}
-    for element in nftables_netlink.all_elements(family, chains.TABLE, name):
-        key = _value(element[_ELEMENT_KEY])
+    for key, element in sorted(by_key.items()):
         ip = key[: -_PROTOCOL_AND_PORT.size]
         protocol, port = _PROTOCOL_AND_PORT.unpack_from(key, len(ip))
         address = f"{_ip(family, ip)} . " if ip else ""

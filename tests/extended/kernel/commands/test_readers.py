@@ -379,7 +379,7 @@ def test_reading_selected_services_gives_the_same_as_reading_all(
 
         assert counters.chains
         assert counters == call(reader.counters, family)
-        assert sorted(destinations, key=str) == sorted(node.destinations(family), key=str)
+        assert destinations == node.destinations(family)
 
 
 @pytest.mark.parametrize("node", ["iptables-nft", "nftables"], indirect=True)
