@@ -11,13 +11,11 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.config.click_options import default_config
+from agent.diagnostics.top.iptables import other_backend_with_rules
 from agent.errors import PRIVILEGE_REMEDY, InspectionError, KernelError, LeftoverError, ReadError
 from agent.kernel.agent_socket import ask_agent
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import routes_localnet
-from agent.modes.iptables.kernel import backend_choice
-from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.modes.iptables.kernel.leftovers import has_service_chains
 from agent.modes.registry import all_modes
 from agent.node.findings import Finding, FindingKind
 from agent.node.leftovers import list_leftovers
@@ -253,18 +251,14 @@ def _leftovers(family: Family, mode: str, backend: str) -> Iterator[Finding]:
             expected="removed by restarting the agent, after stopping any other proxy",
         )
 
-    if mode != "iptables":
-        return
-    other = Backend(backend).other
-    tool = backend_choice.installed(runner)[other]
-    if has_service_chains(backend_choice.readable_chains(tool, family, ["nat"], runner)):
+    if mode == "iptables" and (other := other_backend_with_rules(backend, family, runner)):
         yield Finding(
             kind=FindingKind.BOTH_BACKENDS,
             family=family,
             table="nat",
-            text=f"iptables-{other.value} also has Service proxy chains, and packets traverse both"
+            text=f"iptables-{other} also has Service proxy chains, and packets traverse both"
             " backends",
-            expected=f"no such chains; run 'onenth cleanup --force --backend {other.value}'",
+            expected=f"no such chains; run 'onenth cleanup --force --backend {other}'",
         )
 
 

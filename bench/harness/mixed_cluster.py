@@ -85,13 +85,15 @@ class Workload:
         for part, pods in enumerate(list(batched(self.pods, _ENDPOINTS_PER_SLICE)) or [()]):
             yield self._slice(pods, 2 * part)
             if self.is_dual_stack:
-                ipv6 = self._slice(pods, 2 * part + 1) | {"addressType": "IPv6"}
+                ipv6 = self._slice(pods, 2 * part + 1)
+                ipv6["addressType"] = "IPv6"
                 for endpoint, pod in zip(ipv6["endpoints"], pods, strict=True):
                     endpoint["addresses"] = [str(_FIRST_IPV6_POD + pod)]
                 yield ipv6
 
     def _slice(self, pods: Sequence[int], part: int) -> Object:
-        result = objects.endpoint_slice(self.number, pods, part=part) | {"ports": self._ports()}
+        result = objects.endpoint_slice(self.number, pods, part=part)
+        result["ports"] = self._ports()
         for endpoint in result["endpoints"]:
             if endpoint["nodeName"] == "worker-0":
                 endpoint["nodeName"] = objects.NODE

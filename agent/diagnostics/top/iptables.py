@@ -20,6 +20,7 @@ from agent.kernel import nftables_netlink
 from agent.modes.iptables.kernel import backend_choice
 from agent.modes.iptables.kernel.backend_choice import Backend, Tool
 from agent.modes.iptables.kernel.iptables import Iptables
+from agent.modes.iptables.kernel.leftovers import has_service_chains
 from agent.modes.iptables.kernel.save_by_chain import save_chains
 from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.chain_names import (
@@ -293,6 +294,14 @@ def find_iptables_rules(backend: str, runner: Runner) -> IptablesReader | None:
     if len(tools) > 1:
         return IptablesReader(backend_choice.choose(backend, runner).tool, runner)
     return IptablesReader(tools[0], runner) if tools else None
+
+
+def other_backend_with_rules(backend: str, family: Family, runner: Runner) -> str:
+    """Return the backend that isn't ``backend`` if it has a Service proxy's chains, or else ""."""
+    other = Backend(backend).other
+    tool = backend_choice.installed(runner)[other]
+    chains = backend_choice.readable_chains(tool, family, ["nat"], runner)
+    return other.value if has_service_chains(chains) else ""
 
 
 def _has_services_chain(tool: Tool, family: Family, runner: Runner) -> bool:

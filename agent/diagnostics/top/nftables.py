@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from agent.diagnostics.programmed import EndpointRule, ProgrammedDestination, counts, shares
-from agent.diagnostics.top import nftables_excerpt as excerpt
 from agent.diagnostics.top.statistics import ChainCounters, TableCounters
 from agent.errors import ReadError
 from agent.kernel import nftables_netlink
+from agent.modes.nftables.kernel.program import encode_key
 from agent.modes.nftables.rules import chains
+from agent.nft import excerpt
 from agent.nft.chain import MAX_COMMENT
 from agent.nft.listing import Listing
 from agent.nft.runner import NftRunner
@@ -157,27 +158,29 @@ class _Excerpt(Table):
     def __init__(self, family: Family) -> None:
         super().__init__("")
         self.has_gaps = False
-        self._family = family
-        self._cluster_ips = functools.cache(lambda: excerpt.cluster_ips(family))
+        self._table = family, chains.TABLE
+        self._cluster_ips = functools.cache(
+            lambda: excerpt.ip_set(*self._table, chains.CLUSTER_IPS)
+        )
 
     def is_cluster_ip(self, address: str) -> bool:
         return address in self._cluster_ips()
 
     def _verdicts(self, name: str) -> Mapping[str, str]:
         if name not in self.elements:
-            self.elements[name] = excerpt.verdict_map(self._family, name)
+            self.elements[name] = excerpt.verdict_map(*self._table, name)
         return self.elements[name]
 
     def _rules(self, chain: str) -> Sequence[str]:
         if chain and chain not in self.chains:
-            self.chains[chain] = excerpt.abridged_rules(self._family, chain)
+            self.chains[chain] = excerpt.abridged_rules(*self._table, chain)
             self.has_gaps |= not self.chains[chain]
         return super()._rules(chain)
 
     def _endpoints(self, name: str, keys: Sequence[str]) -> list[str]:
         elements, counters = self.elements.setdefault(name, {}), self.packets.setdefault(name, {})
-        if unread := [key for key in keys if key not in elements]:
-            for key, endpoint, packets in excerpt.slots(self._family, name, unread):
+        if unread := {encode_key(name, key): key for key in keys if key not in elements}:
+            for key, endpoint, packets in excerpt.endpoints(*self._table, name, unread):
                 elements[key], counters[key] = endpoint, packets
         endpoints = super()._endpoints(name, keys)
         self.has_gaps |= not all(endpoints)

@@ -1,4 +1,4 @@
-"""Read single chains and elements of onenth's nftables table over netlink, and spell them like nft.
+"""Read single chains and elements of an nftables table over netlink, and spell them like nft.
 
 Whatever it is asked for, the nft command first loads every chain and set in the table, and starts
 over if anyone commits in the meantime. These requests only cost as much as what they return.
@@ -15,13 +15,11 @@ from typing import TYPE_CHECKING
 from agent.kernel import nftables_netlink
 from agent.kernel.netlink import FAMILIES, values
 from agent.kernel.nftables_netlink import decode_string
-from agent.modes.nftables.kernel.program import encode_key
-from agent.modes.nftables.rules import chains
 from agent.state.addresses import bracketed, canonical_addresses
 from agent.state.model import PROTOCOL_NUMBERS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
     from agent.kernel.nftables_netlink import Expression
     from agent.state.model import Family
@@ -51,15 +49,15 @@ _PROTOCOL_AND_PORT = struct.Struct(">B3xH2x")
 _PORT = struct.Struct(">H2x")
 
 
-def cluster_ips(family: Family) -> set[str]:
-    """Return the elements of the set of cluster IPs."""
-    elements = nftables_netlink.all_elements(family, chains.TABLE, chains.CLUSTER_IPS)
+def ip_set(family: Family, table: str, name: str) -> set[str]:
+    """Return the elements of a set of IPs."""
+    elements = nftables_netlink.all_elements(family, table, name)
     return {_ip(family, _value(element[_ELEMENT_KEY])) for element in elements}
 
 
-def verdict_map(family: Family, name: str) -> dict[str, str]:
-    """Map the keys of a verdict map, with their comments, to their verdicts, in nft's order."""
-    elements = nftables_netlink.all_elements(family, chains.TABLE, name)
+def verdict_map(family: Family, table: str, name: str) -> dict[str, str]:
+    """Read a map from ``[IP .] PROTOCOL . PORT``, with a comment, to a verdict, in nft's order."""
+    elements = nftables_netlink.all_elements(family, table, name)
     by_key = {_value(element[_ELEMENT_KEY]): element for element in elements}
     result = {}
     for key, element in sorted(by_key.items()):
@@ -72,21 +70,25 @@ def verdict_map(family: Family, name: str) -> dict[str, str]:
     return result
 
 
-def slots(family: Family, name: str, keys: Iterable[str]) -> Iterator[tuple[str, str, int]]:
-    """Yield ``(key, "IP . PORT", packet count)`` for those of ``keys`` that an endpoint map has."""
-    encoded = {encode_key(name, key): key for key in keys}
-    for element in nftables_netlink.find_elements(family, chains.TABLE, name, list(encoded)):
+def endpoints(
+    family: Family, table: str, name: str, keys: Mapping[bytes, str]
+) -> Iterator[tuple[str, str, int]]:
+    """Yield ``(key, "IP . PORT", packet count)`` for those of ``keys`` that an endpoint map has.
+
+    ``keys`` maps each key from the kernel's format to nft's.
+    """
+    for element in nftables_netlink.find_elements(family, table, name, list(keys)):
         data = _value(element[_ELEMENT_DATA])
         ip = data[: -_PORT.size]
         (port,) = _PORT.unpack_from(data, len(ip))
         _, counter = nftables_netlink.decode_expression(element[_ELEMENT_EXPRESSION])
-        key = encoded[_value(element[_ELEMENT_KEY])]
+        key = keys[_value(element[_ELEMENT_KEY])]
         yield key, f"{_ip(family, ip)} . {port}", _number(counter[_COUNTER_PACKETS])
 
 
-def abridged_rules(family: Family, chain: str) -> list[str]:
+def abridged_rules(family: Family, table: str, chain: str) -> list[str]:
     """Return a chain's rules with only the parts that choose, count or lead to an endpoint."""
-    rules = nftables_netlink.rule_expressions(family, chains.TABLE, chain)
+    rules = nftables_netlink.rule_expressions(family, table, chain)
     return [" ".join(_statements(family, rule)) for rule in rules]
 
 
