@@ -55,7 +55,7 @@ LEGACY_RESTART_MEMORY = 1.0
 
 #: A start, a restart, each kind of change and a cleanup, relative to kube-proxy in the same mode.
 #: Replacing kube-proxy must save CPU time on a realistic cluster, not just on a uniform one.
-MIXED_OVER_KUBE_PROXY = {"iptables": 0.5}
+MIXED_OVER_KUBE_PROXY = 0.5
 #: ``onenth verify`` and the agent's audit, relative to a dump by iptables-save or nft, which is the
 #: minimum cost of reading the rules.
 MIXED_VERIFY_OVER_DUMP = 3.0

@@ -250,7 +250,7 @@ def _delete_flows() -> None:
 def _figures(mode: str, size: int, costs: dict[tuple[int, str], Costs]) -> Iterator[Figure]:
     """Compare each of onenth's costs with its baseline, or report it alone if it has none."""
     own = costs[size, ONENTH]
-    share = limits.MIXED_OVER_KUBE_PROXY.get(mode)
+    share = limits.MIXED_OVER_KUBE_PROXY
     baselines = {
         work: (KUBE_PROXY, seconds, share) for work, seconds in costs[size, KUBE_PROXY].items()
     }
