@@ -1,7 +1,8 @@
 """Decide which of a Service's external IPs and load balancer IPs are served, and to which clients.
 
 ``loadBalancerSourceRanges`` *fails closed*: if a Service lists any ranges, its load balancer IPs
-accept only the clients in the ranges that could be applied, even if that leaves none.
+accept only the clients in the ranges that could be applied, even if that leaves none. The same goes
+for the older annotation, which Kubernetes' cloud providers read if the field is empty.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.cluster.objects import ANNOTATION_SOURCE_RANGES
 from agent.state.addresses import contains, is_loopback, parse_cidr, parse_ip, prefix_length
 from agent.state.limits import MAX_ADDRESSES, MAX_PORTS, MAX_SOURCE_RANGES
 from agent.state.model import Family
@@ -100,6 +102,14 @@ def proxy_ips(service: Service, allowlist: Allowlist) -> list[str]:
     return [ip for ip in ips if is_allowed(ip, allowlist)]
 
 
+def _source_ranges_of(service: Service) -> tuple[Sequence[str], str]:
+    """Return a Service's unparsed source ranges, and what messages call their origin."""
+    if ranges := service.spec.load_balancer_source_ranges:
+        return ranges, "loadBalancerSourceRanges"
+    text = (service.metadata.annotations or {}).get(ANNOTATION_SOURCE_RANGES, "").strip()
+    return text.split(",") if text else (), "the load-balancer-source-ranges annotation"
+
+
 class AddressReader:
     """Parses one Service's IP and CIDR lists once, up to the size limits.
 
@@ -127,7 +137,7 @@ class AddressReader:
         ingress = ingress_of(service)
         vips = [entry.ip or "" for entry in ingress if entry.ip_mode in {None, "", "VIP"}]
         self._vips = self._parse(vips, LOAD_BALANCER_IP, parse_ip, MAX_ADDRESSES)
-        ranges = service.spec.load_balancer_source_ranges or ()
+        ranges, self._ranges_origin = _source_ranges_of(service)
         what = "load balancer source range"
         self._ranges = self._parse(ranges, what, parse_cidr, MAX_SOURCE_RANGES)
         self._has_ranges = bool(ranges)
@@ -150,13 +160,13 @@ class AddressReader:
         served = self._usable_ips(list(dict.fromkeys((*vips, *shared))), LOAD_BALANCER_IP)
         self.denied += (
             f"external IP {ip} is also its load balancer IP, so clients outside"
-            " loadBalancerSourceRanges are denied there"
+            f" {self._ranges_origin} are denied there"
             for ip in shared
         )
         if external and len(self._ingress) > MAX_ADDRESSES:
             self.denied.append(
                 "its external IPs are not served, because they may be among the load balancer IPs"
-                " that are too many to read, to which loadBalancerSourceRanges applies"
+                f" that are too many to read, to which {self._ranges_origin} applies"
             )
             external = ()
 
@@ -164,7 +174,7 @@ class AddressReader:
         if served and not usable:
             self.denied.append(
                 f"its load balancer denies all {family.value} clients, because"
-                f" loadBalancerSourceRanges has no usable {family.value} range; add one"
+                f" {self._ranges_origin} has no usable {family.value} range; add one"
             )
         elif served and len(usable) < len(ranges):
             self.denied.append(

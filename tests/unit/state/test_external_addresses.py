@@ -6,11 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from agent.cluster.objects import Kind, decode
 from agent.state.external_addresses import EXTERNAL_IP, NO_CLIENTS, IgnoredAddress
 from agent.state.limits import MAX_ADDRESSES, MAX_SOURCE_RANGES
 from agent.state.model import Family
 from agent.state.services import CLIENTS_DENIED, AddressPolicy, service_ports
 from agent.state.store import Store
+from tests.support import objects
 from tests.support.decoded import NODE, key, service
 
 if TYPE_CHECKING:
@@ -60,6 +62,42 @@ def test_an_ip_family_without_a_usable_range_denies_everyone(
 
     assert [f for f in Family if ports[f][0].source_ranges == NO_CLIENTS[f]] == told == closed
     assert [ports[family][0].load_balancer_ips for family in Family] == [(IP,), (IPV6,)]
+
+
+def annotated(text, **spec):
+    obj = objects.service("web", "10.96.0.1", type="LoadBalancer", ingress=[IP], **spec)
+    obj["metadata"]["annotations"] = {
+        "service.beta.kubernetes.io/load-balancer-source-ranges": text
+    }
+    return decode(Kind.SERVICE, obj)
+
+
+@pytest.mark.parametrize(
+    ("text", "allowed"),
+    [
+        (RANGE, (RANGE,)),
+        (f" {RANGE}, 10.0.0.0/8,\n", (RANGE, "10.0.0.0/8")),
+        ("bogus", NO_CLIENTS[V4]),
+        (",", NO_CLIENTS[V4]),
+        ("::/0", NO_CLIENTS[V4]),
+        ("0.0.0.0/0", ()),
+        (" ", ()),
+    ],
+)
+def test_the_annotation_restricts_clients_like_the_field(text, allowed):
+    assert service_ports(annotated(text))[0][V4][0].source_ranges == allowed
+
+
+def test_the_field_overrides_the_annotation():
+    obj = annotated("0.0.0.0/0", loadBalancerSourceRanges=[RANGE])
+
+    assert service_ports(obj)[0][V4][0].source_ranges == (RANGE,)
+
+
+def test_the_owner_learns_that_the_annotation_denies_everyone():
+    (text,) = denials(service_ports(annotated("bogus"))[1])
+
+    assert text.endswith("load-balancer-source-ranges annotation has no usable IPv4 range; add one")
 
 
 @pytest.mark.parametrize("ingress", [[], [{"ip": IP, "ipMode": "Proxy"}]])
