@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from agent.kernel import conntrack
 from agent.kernel.conntrack_cleaner import Cleaner, with_protocol
+from agent.state.addresses import is_loopback
 from agent.state.model import FailoverLevel
 from agent.text import batched
 
@@ -32,7 +33,8 @@ class UdpCleaner(Cleaner):
     policies are ignored, to leave working flows alone. Any translated flow to an unused port of a
     cluster IP is stale. A flow to any other address may have been translated by another program, so
     it is only stale if it leads to an endpoint that a Service has just had at that address, or had
-    there in the rules that the agent found when it started.
+    there in the rules that the agent found when it started. That includes a node port on an IP that
+    has stopped serving node ports.
 
     An ejected node may be back in seconds, so flows to it are kept unless their Service is at
     ``full``, by its annotation or by the node's ``level``. DNS is the exception: its flows are over
@@ -70,10 +72,13 @@ class UdpCleaner(Cleaner):
                     destination = current.at("udp", ("", port)) or destination
                 is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
                 return is_ejected or not destination.serves(entry.endpoint)
+            is_translated = entry.endpoint != entry.destination
             if current.is_cluster_ip(ip):
-                return entry.endpoint != entry.destination
-            return had_endpoint(("udp", ip, port), entry.endpoint) or (
-                ip in current.node_ips and had_endpoint(("udp", "", port), entry.endpoint)
+                return is_translated
+            return (
+                had_endpoint(("udp", ip, port), entry.endpoint)
+                or (is_translated and had_endpoint(("udp", "", port), entry.endpoint))
+                or (is_translated and _uses_node_port_on_closed_ip(entry, current))
             )
 
         if not (current.services() or former_at or abandoned):
@@ -107,6 +112,15 @@ class UdpCleaner(Cleaner):
     def _moves(self, destination: Destination) -> bool:
         port = destination.port
         return port.port == _DNS_PORT or port.failover_on(self._level) is FailoverLevel.FULL
+
+
+def _uses_node_port_on_closed_ip(entry: ConntrackEntry, current: Destinations) -> bool:
+    """Return whether a flow to an IP outside ``node_ips`` leads to a node port's endpoint."""
+    ip, port = entry.destination
+    if is_loopback(ip) and "127.0.0.1" in current.node_ips:  # it stands for all of 127.0.0.0/8
+        return False
+    node_port = current.at("udp", ("", port))
+    return node_port is not None and node_port.serves(entry.endpoint)
 
 
 def _by_rules(destinations: Sequence[Destination]) -> dict[object, Destination]:

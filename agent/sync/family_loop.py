@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from agent.errors import LeftoverError, ReadError, RestoreError
+from agent.state.addresses import is_loopback
 from agent.state.destinations import Destinations
 from agent.state.health_check_ports import HealthCheckPortState
 from agent.sync import events
@@ -106,10 +107,15 @@ class FamilyLoop:
 
     def set_node_port_ips(self, ips: frozenset[str]) -> None:
         """Tell the observers of ``destinations`` which IPs node ports are served on."""
+        if not self.syncer.node.localhost_node_ports:
+            ips = frozenset(ip for ip in ips if not is_loopback(ip))
         before, self.destinations.node_ips = self.destinations.node_ips, ips
         if ips != before and self.is_synced:  # otherwise, the first sync reports the IPs
-            is_new = not ips <= before  # earlier flows to a new IP have bypassed its node ports
-            self.report(events.DestinationsChanged(self.name, self.destinations, (), is_new))
+            # Flows to a new IP have bypassed its node ports, and those to a former IP still use
+            # them, so all flows need checking.
+            self.report(
+                events.DestinationsChanged(self.name, self.destinations, (), is_restored=True)
+            )
 
     def _report_request(self) -> None:
         self.report(events.SyncRequested(self.name, self.store.has_services(self.name)))

@@ -53,3 +53,12 @@ def test_abandoned_addresses_are_reported_again_once_a_delayed_takeover_succeeds
         harness.later(30)
 
     assert [event.abandoned for event in reported(harness)] == [ABANDONED, ABANDONED]
+
+
+def test_all_flows_are_checked_when_an_ip_stops_serving_node_ports():
+    harness = ControllerHarness()
+    harness.list_all(cluster.service())
+    harness.families[V4].set_node_port_ips(frozenset(["192.0.2.2", "192.0.2.3"]))
+    harness.families[V4].set_node_port_ips(frozenset(["192.0.2.2"]))
+
+    assert reported(harness)[-1].is_restored

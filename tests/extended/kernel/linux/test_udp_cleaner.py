@@ -108,6 +108,27 @@ def test_a_port_that_was_removed_while_the_agent_was_down_loses_its_flows(node: 
     assert not node.keeps((CLUSTER_IP, (A, 8080)))
 
 
+@pytest.mark.parametrize(
+    ("ip", "node_ips", "is_kept"),
+    [
+        ("192.0.2.3", [NODE_IP], False),
+        ("127.0.0.1", [NODE_IP], False),
+        ("127.0.0.2", [NODE_IP, "127.0.0.1"], True),
+    ],
+)
+def test_flows_to_a_node_port_are_kept_only_on_ips_that_serve_it(node, ip, node_ips, is_kept):
+    node.services.destinations.node_ips = frozenset(node_ips)
+    node.cleaner.observe(node.services.put(A, protocol="UDP", **EXPOSED)._replace(is_restored=True))
+
+    assert node.keeps(((ip, 30080), (A, 8080))) is is_kept
+
+
+def test_a_direct_flow_to_an_endpoint_that_listens_on_the_node_ports_number_is_kept(node):
+    node.put(A, target_port=30080, **EXPOSED)
+
+    assert node.keeps(((A, 30080), (A, 30080)))
+
+
 def test_a_contested_address_keeps_the_flows_of_its_owner(node: Node) -> None:
     node.put(A, externalIPs=[EXTERNAL_IP[0]], created="2026-01-01")
     node.put(name="newer", ip="10.96.0.2", externalIPs=[EXTERNAL_IP[0]], created="2026-01-02")
