@@ -18,6 +18,7 @@ import contextlib
 import errno
 import functools
 import http.client
+import ipaddress
 import socket
 import threading
 import time
@@ -27,7 +28,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import quote, urlsplit
 
 import msgspec
-from kubernetes.client import ApiClient, ApiException
+from kubernetes.client import ApiClient, ApiException, Configuration
 from kubernetes.dynamic import DynamicClient
 from kubernetes.utils.keepalive import tcp_keepalive_socket_options
 from urllib3 import BaseHTTPResponse, HTTPHeaderDict, exceptions
@@ -135,8 +136,6 @@ class Client:
     ) -> None:
         if api_server:
             api_server = _validate_server_url(api_server)
-        if urlsplit(api_server).scheme == "http":
-            log.warning("sending credentials to the API server unencrypted", api_server=api_server)
 
         #: Receives the status and latency of every request. The default observer ignores them.
         self.observer: WatchObserver = WatchObserver()
@@ -145,6 +144,10 @@ class Client:
         self._tls_server_name = tls_server_name
         self._lock = threading.Lock()
         self._api = self._make_api_client()
+        if _is_exposed(self._api.configuration):
+            log.warning("not sending credentials over HTTP, use an https URL", api_server=self.url)
+        elif urlsplit(api_server).scheme == "http":
+            log.warning("sending credentials to the API server unencrypted", api_server=api_server)
 
     @property
     def url(self) -> str:
@@ -331,6 +334,9 @@ class Client:
         configuration.socket_options = _socket_options()
         configuration.proxy_ssl_context = credentials.tls
         configure_proxy(configuration)
+        if _is_exposed(configuration):
+            configuration.api_key.clear()
+            configuration.refresh_api_key_hook = None
 
         api = _MeasuredApiClient(credentials, self._report_request)
         api.user_agent = f"onenth/{__version__}"
@@ -376,6 +382,19 @@ class _MeasuredApiClient(ApiClient):
             with contextlib.closing(result.response) as response:
                 raise _status_error(response)
         return result
+
+
+def _is_exposed(configuration: Configuration) -> bool:
+    """Return whether requests may leave this host unencrypted, and so mustn't carry credentials.
+
+    client-go ignores a kubeconfig's credentials for any ``http`` server, even one on loopback.
+    """
+    url = urlsplit(configuration.host)
+    try:
+        is_loopback = ipaddress.ip_address(url.hostname or "").is_loopback
+    except ValueError:
+        is_loopback = url.hostname == "localhost"
+    return url.scheme == "http" and (bool(configuration.proxy) or not is_loopback)
 
 
 def _socket_options() -> list[tuple[int, int, int]]:

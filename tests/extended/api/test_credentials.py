@@ -322,3 +322,32 @@ def test_rejected_credentials_are_logged_as_errors(
     denied = [entry["log_level"] for entry in logs if "401" in entry.get("error", "")]
 
     assert set(denied) == {"error"}
+
+
+@pytest.mark.parametrize(
+    ("cluster", "api_server", "is_sent"),
+    [
+        ({"server": "http://192.0.2.1"}, "", False),
+        ({"server": "HTTP://127.example"}, "", False),
+        ({"server": "https://192.0.2.1"}, "HTTP://192.0.2.1", False),
+        ({"server": "http://127.0.0.1", "proxy-url": "http://192.0.2.1"}, "", False),
+        ({"server": "http://192.0.2.1"}, "https://192.0.2.1", True),
+        ({"server": "http://localhost:8001"}, "", True),
+        ({"server": "http://[::1]:8001"}, "", True),
+    ],
+)
+@pytest.mark.parametrize("user", [{"token": "secret"}, {"tokenFile": "token"}, {"username": "me"}])
+def test_credentials_never_leave_the_node_unencrypted(tmp_path, user, cluster, api_server, is_sent):
+    (tmp_path / "token").write_text("secret")
+    kubeconfig = tmp_path / "kubeconfig"
+    kubeconfig.write_text(yaml.safe_dump(single_context(cluster=cluster, user=user)))
+    client = make_client(str(kubeconfig), api_server=api_server)
+
+    assert ("Authorization" in dict(client.headers())) is is_sent
+
+
+def test_the_service_account_token_is_not_sent_over_http(tmp_path):
+    (tmp_path / "token").write_text("secret")
+    client = make_client("", api_server="http://192.0.2.1", service_account=tmp_path)
+
+    assert "Authorization" not in dict(client.headers())
