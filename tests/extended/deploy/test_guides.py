@@ -320,6 +320,9 @@ def test_the_full_annotation_can_be_found_removed_and_added(shop: Reader) -> Non
 
 
 def test_source_ranges_can_be_found_and_opened_to_the_other_family(shop: Reader) -> None:
+    annotation = "service.beta.kubernetes.io/load-balancer-source-ranges=0.0.0.0/0"
+    shop.run(f"kubectl -n shop annotate service web {annotation}")
+
     shop.follow_and_compare(Section.OPEN_OTHER_FAMILY)
 
     spec = shop.nodes.send("GET", f"{SHOP_SERVICES}/web")["spec"]
