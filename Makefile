@@ -19,9 +19,10 @@ KIND_NODE_IMAGE ?=
 DOCKER_BUILD_ARGS ?=
 REPOSITORY ?= example/onenth
 VM_TESTS ?= $(addprefix tests/extended/kernel/,failover/test_refusals.py takeover/test_takeover.py \
-  linux/test_conntrack.py linux/test_testbed.py packets/test_services.py) \
+  linux/test_conntrack.py linux/test_testbed.py packets/test_sctp.py packets/test_affinity.py) \
   -k 'ipvs_mode or virtual_servers or nft-ipvs or sctp or all_protocols or flowtable \
-  or nftables-second_syn or nftables-nudge or nftables-third_syn or nftables-unresponsive_alternate'
+  or nftables-second_syn or nftables-nudge or nftables-third_syn or nftables-unresponsive_alternate \
+  or outgrow or handover or returning or destroyed'
 BIN := .venv/bin
 # Many tests spend their time waiting for an agent process, so it takes five workers to keep two
 # cores busy.

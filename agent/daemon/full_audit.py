@@ -109,7 +109,7 @@ class FullAudit:
 
         try:
             result.kernel = yield from self._check_kernel(family.name)
-        except (KernelError, OSError) as error:
+        except (KernelError, OSError, ReadError) as error:
             result.kernel_error = str(error)
         return result
 

@@ -10,12 +10,12 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.errors import KernelError
+from agent.errors import KernelError, ReadError
 from agent.kernel.interface_addresses import CILIUM_INTERFACE, has_interface
 from agent.kernel.routes import egress_interfaces
+from agent.node.affinity import check_affinity
 from agent.node.findings import Finding, FindingKind
 from agent.node.kernel_settings import (
-    check_affinity_lists,
     check_bridges,
     check_cluster_ips,
     check_configured_sysctls,
@@ -89,7 +89,7 @@ class KernelCheck:
             return
         try:
             self._check_all()
-        except (KernelError, OSError) as error:  # usually a lack of file descriptors
+        except (KernelError, OSError, ReadError) as error:  # usually a lack of file descriptors
             logs.get().warning("cannot check kernel settings, retrying", error=str(error))
             failure = {f"kernel settings cannot be checked: {error}": _CHECK_REMEDY}
             for family, problems in self._reported.items():
@@ -122,7 +122,7 @@ class KernelCheck:
         self._previous_problems = problems
 
     def check(self, family: Family, size: int = _MAX_SAMPLE_SIZE) -> Iterator[Finding]:
-        """Check once, with samples of up to ``size`` IPs. Raises KernelError or OSError."""
+        """Check once, sampling up to ``size`` IPs. Raises KernelError, OSError or ReadError."""
         endpoints = egress_interfaces(self._sample_endpoints(family, size))
         yield from check_kernel_settings(family, endpoints, EXAMPLE_EXTERNAL_IPS[family])
         yield from check_cluster_ips(family, self._sample_cluster_ips(family, size))
@@ -130,7 +130,7 @@ class KernelCheck:
             yield from check_pod_routes(family, endpoints, self._pod_ranges)
         if not self._masquerade_all:
             yield from check_bridges(family, endpoints)
-        yield from check_affinity_lists(family, self._syncers[family].affinity_lists())
+        yield from check_affinity(family, self._syncers[family])
         yield from self._check_node_ports(family)
         if family is next(iter(self._syncers)):  # the families share these sysctls
             yield from check_configured_sysctls(family, self._sysctls)

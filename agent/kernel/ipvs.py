@@ -22,16 +22,16 @@ from typing import TYPE_CHECKING
 
 from pyroute2 import IPVS, IPRoute, IPSet, IPVSService
 from pyroute2 import NetlinkError as PyrouteError
-from pyroute2.netlink.nfnetlink.ipset import IPSET_FLAG_LIST_SETNAME
 
 from agent.errors import (
     LeftoverError,
     NetlinkError,
 )
+from agent.kernel import ip_sets
 from agent.kernel.interface_addresses import IPVS_INTERFACE, has_interface, list_addresses
 from agent.kernel.ipvs_addresses import reasons_to_keep
 from agent.kernel.netlink import FAMILIES
-from agent.kernel.pyroute2_query import as_text, query
+from agent.kernel.pyroute2_query import query
 from agent.kernel.sysctl import NODE_PORTS
 from agent.state.addresses import canonical_addresses
 from agent.state.model import Family
@@ -53,11 +53,6 @@ _SET_PREFIXES = (
     "HEALTH-CHECK",
     "IPVS-IPS",
 )
-#: IPSET_ERR_BUSY (linux/netfilter/ipset/ip_set.h).
-_SET_IN_USE = 4100
-#: Exists if the ``ip_set`` kernel module is loaded. We check this before listing IP sets, because
-#: the listing would load the module as a side effect.
-_IPSET_MODULE = Path("/sys/module/ip_set")
 #: The attributes that identify a virtual server (linux/ip_vs.h).
 _SERVER_KEY = ("af", "protocol", "addr", "port")
 
@@ -72,7 +67,7 @@ def leftovers(family: Family, *, keep_connections: bool) -> Iterator[Leftover]:
     Raises:
         KernelError: The IP sets or the interfaces can't be listed.
     """
-    for name in ip_sets(family):
+    for name in set_names(family):
         yield Leftover(f"IP set {name}", partial(_destroy_set, name))
     if has_interface(IPVS_INTERFACE):
         remove = partial(_remove_virtual_servers, family, keep_connections=keep_connections)
@@ -106,29 +101,18 @@ def _require_no_dependency() -> None:
         )
 
 
-def ip_sets(family: Family) -> list[str]:
+def set_names(family: Family) -> list[str]:
     """Return the names of kube-proxy's IP sets. Raises KernelError if they can't be listed."""
-    if not _IPSET_MODULE.exists():
-        return []
     prefix = "KUBE-" if family is Family.V4 else "KUBE-6-"
-    names = query("listing IP sets", IPSet, _set_names)
-    return [
-        name
-        for name in names
-        if name.startswith(tuple(prefix + suffix for suffix in _SET_PREFIXES))
-    ]
-
-
-def _set_names(sock: IPSet) -> list[str]:
-    sets = sock.list(flags=IPSET_FLAG_LIST_SETNAME)  # names only, no members
-    return [as_text(message.get_attr("IPSET_ATTR_SETNAME")) for message in sets]
+    prefixes = tuple(prefix + suffix for suffix in _SET_PREFIXES)
+    return [name for name in ip_sets.names() if name.startswith(prefixes)]
 
 
 def _destroy_set(name: str) -> None:
     try:
         query(f"deleting IP set {name}", IPSet, lambda sock: sock.destroy(name))
     except NetlinkError as error:
-        if error.number != _SET_IN_USE:
+        if error.number not in ip_sets.BUSY_ERRORS:
             raise
         raise LeftoverError(
             f"cannot delete IP set {name}: another program's rule uses it; find that rule with"

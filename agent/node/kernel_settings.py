@@ -8,7 +8,6 @@ between a client and an endpoint. The checks take ``endpoints`` as returned by
 from __future__ import annotations
 
 import ipaddress
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent.kernel.interface_addresses import pod_networks
@@ -32,9 +31,6 @@ BRIDGE_SETTINGS = {
     Family.V4: ("net/bridge/bridge-nf-call-iptables", "nf_call_iptables"),
     Family.V6: ("net/bridge/bridge-nf-call-ip6tables", "nf_call_ip6tables"),
 }
-#: The module parameter that limits session affinity clients per endpoint in iptables mode.
-_AFFINITY_LIMIT_PATH = "/sys/module/xt_recent/parameters/ip_list_tot"
-_XT_RECENT_DIR = Path("/proc/thread-self/net/xt_recent")
 
 
 def check_kernel_settings(
@@ -131,46 +127,6 @@ def check_bridges(family: Family, endpoints: Mapping[str, str | None]) -> Iterat
             else:
                 yield _sysctl_finding(family, name, effect)
             return
-
-
-def check_affinity_lists(family: Family, chains: Iterable[tuple[str, str]]) -> Iterator[Finding]:
-    """Report Services that have more session affinity clients than ``xt_recent`` can track.
-
-    ``chains`` holds ``(endpoint chain name, Service port name)`` pairs.
-    """
-    if full := _full_affinity_lists():
-        text = (
-            "session affinity is lost before its timeout: the kernel remembers"
-            f" {read_int(_AFFINITY_LIMIT_PATH)} clients per endpoint, which is not enough"
-        )
-        fix = (
-            "'options xt_recent ip_list_tot=10000' in /etc/modprobe.d, followed by a node reboot;"
-            " or nftables mode"
-        )
-        for service in sorted({service for chain, service in chains if chain in full}):
-            yield Finding(
-                kind=FindingKind.KERNEL_SETTING,
-                family=family,
-                text=text,
-                service=service,
-                expected=fix,
-            )
-
-
-def _full_affinity_lists() -> set[str]:
-    """Return the names of the ``xt_recent`` lists that have reached their size limit.
-
-    For session affinity, iptables mode keeps one such list of client IPs per endpoint. Returns an
-    empty set if the module isn't loaded or the lists can't be read.
-    """
-    limit = read_int(_AFFINITY_LIMIT_PATH)
-    if limit is None:
-        return set()
-    try:
-        lists = list(_XT_RECENT_DIR.iterdir())
-        return {path.name for path in lists if path.read_bytes().count(b"\n") >= limit}
-    except OSError:  # there are no lists, or one was deleted while we were reading
-        return set()
 
 
 def _check_forwarding(

@@ -11,6 +11,7 @@ import difflib
 import gzip
 import json
 import os
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -73,6 +74,10 @@ def _count_endpoints(case: Case) -> int:
     )
 
 
+#: Captures the comment, timeout and target of a rule that finds a client in an xt_recent list.
+_RECENT_LOOKUP = re.compile(r"^(.*)-m recent .*--rcheck --seconds (\d+) .*-j (\S+)$", re.MULTILINE)
+
+
 def case_node(config: dict[str, Any]) -> NodeConfig:
     """Convert a case's ``config`` to the equivalent onenth node configuration."""
     detect = config["detectLocal"]
@@ -103,7 +108,7 @@ def case_node(config: dict[str, Any]) -> NodeConfig:
     return node_config(Family(config["ipFamily"]), settings, info, facts)
 
 
-def build(case: Case) -> tuple[Store, RuleSet]:
+def build(case: Case, *, client_sets: bool = False) -> tuple[Store, RuleSet]:
     """Load a case into the agent's object cache, and return the cache and the resulting rules."""
     node = case_node(case["config"])
     store = Store(_tracker_name(case))
@@ -112,6 +117,7 @@ def build(case: Case) -> tuple[Store, RuleSet]:
     store.replace_services([obj for obj in services if isinstance(obj, Service)])
     store.replace_slices([obj for obj in slices if isinstance(obj, EndpointSlice)])
     rules = RuleSet(node)
+    rules.has_set = lambda _name: client_sets
     rules.update(store.snapshot(0).records, store)
     return store, rules
 
@@ -187,7 +193,7 @@ def _sort_rules(rules: Iterable[str]) -> list[str]:
 
 def differences(case: Case) -> str:
     """Return a diff between a case's expected rules and onenth's, or "" if they match."""
-    _, rules = build(case)
+    _, rules = build(case, client_sets=True)
     if difference := diff(case["expected"], desired_tables(rules)):
         return f"case {case['name']}: config {json.dumps(case['config'])}\n{difference}"
     return ""
@@ -205,9 +211,31 @@ def without_loopback_source_rules(tables: AnyTables) -> AnyTables:
     return {**tables, "filter": {**chains, "KUBE-FIREWALL": firewall, "KUBE-FORWARD": forward}}
 
 
+def with_client_sets(tables: AnyTables) -> AnyTables:
+    """Add the two rules per sticky endpoint with which onenth also keeps clients in an IP set."""
+    nat = {chain: list(rules) for chain, rules in tables.get("nat", {}).items()}
+    additions = {}
+    for rules in nat.values():
+        lookups = []
+        for note, seconds, chain in _RECENT_LOOKUP.findall("\n".join(rules)):
+            dnat = nat[chain][-1]
+            name = f"onenth{6 if '[' in dnat else 4}-{chain.removeprefix('KUBE-SEP-')}"
+            lookups.append(f"{note}-m set --match-set {name} src -j {chain}")
+            add = f"-j SET --add-set {name} src --exist --timeout {seconds}"
+            additions[chain] = "".join(re.findall(r"-m comment --comment \S+ ", dnat)) + add
+        first = next((n for n, rule in enumerate(rules) if "--rcheck" in rule), 0)
+        rules[first:first] = lookups
+    for chain, rule in additions.items():
+        nat[chain].insert(-1, rule)
+    return {**tables, "nat": nat} if additions else tables
+
+
 def diff(kube_proxy: AnyTables, onenth: AnyTables) -> str:
     """Return a unified diff, or "" if the rules match. Order is ignored in ``UNORDERED`` chains."""
-    left, right = normalize(kube_proxy), normalize(without_loopback_source_rules(onenth))
+    left, right = (
+        normalize(with_client_sets(kube_proxy)),
+        normalize(without_loopback_source_rules(onenth)),
+    )
     if left == right:
         return ""
     lines = difflib.unified_diff(

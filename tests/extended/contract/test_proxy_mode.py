@@ -27,6 +27,7 @@ from agent.diagnostics.top.reader import RuleReader, detect_reader
 from agent.kernel.netlink import NetlinkSocket
 from agent.kernel.ruleset import Ruleset
 from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.modes.iptables.kernel.set_keeper import SetKeeper
 from agent.modes.nftables.kernel.program import list_table
 from agent.modes.registry import MODES, configured_mode
 from agent.node.leftovers import list_leftovers
@@ -116,6 +117,7 @@ def empty(request: pytest.FixtureRequest, namespace: Namespace) -> Iterator[Node
     """A node with no rules yet, parametrized over the proxy modes."""
     node = Node(namespace, request.param)
     yield node
+    node.syncer.close()
     node.ruleset.close()
 
 
@@ -140,7 +142,7 @@ def test_a_node_without_rules_has_no_proxy(empty: Node) -> None:
 
 
 def test_the_rendered_rules_are_those_that_a_sync_writes(empty: Node) -> None:
-    """Loading the output of ``render`` by hand leaves nothing for a sync to change.
+    """Loading the output of ``render`` leaves nothing for a sync to change, but for IP sets.
 
     The test takes the load command from the comment on the output's first line.
     """
@@ -148,7 +150,8 @@ def test_the_rendered_rules_are_those_that_a_sync_writes(empty: Node) -> None:
     program = text.splitlines()[0].removeprefix("# IPv4: for ").split()
     empty.namespace.run([*program, "/dev/stdin"], stdin=text)
 
-    assert empty.differences() == []
+    with mock.patch.object(SetKeeper, "may_have", return_value=False):
+        assert empty.differences() == []
 
 
 # Syncs and audits ----------------------------------------------------------------------------

@@ -191,7 +191,9 @@ def differences_from_first_sync(
     def sync() -> None:
         mode.probe()
         with contextlib.closing(Ruleset()) as ruleset:
-            mode.syncer(node, SubprocessRunner(), contextlib.nullcontext, ruleset).sync(store)
+            syncer = mode.syncer(node, SubprocessRunner(), contextlib.nullcontext, ruleset)
+            with contextlib.closing(syncer):
+                syncer.sync(store)
 
     with contextlib.closing(Namespace.create(owned_name("oracle"))) as scratch:
         scratch.call(sync)

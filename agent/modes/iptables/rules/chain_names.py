@@ -12,6 +12,8 @@ import base64
 import hashlib
 import re
 
+from agent.state.model import Family
+
 SVC = "KUBE-SVC-"
 SVL = "KUBE-SVL-"
 EXT = "KUBE-EXT-"
@@ -52,6 +54,11 @@ def service_hash(port_name: str, protocol: str, endpoint: str = "") -> str:
 def endpoint_chain(port_name: str, protocol: str, endpoint: str) -> str:
     """Return the KUBE-SEP-* chain name for an endpoint, given as ``ip:port``."""
     return SEP + service_hash(port_name, protocol, endpoint)
+
+
+def client_set(chain: str, family: Family) -> str:
+    """Return the name of the IP set that holds the sticky clients of a KUBE-SEP-* chain."""
+    return f"onenth{4 if family is Family.V4 else 6}-{chain.removeprefix(SEP)}"
 
 
 def tree_chain(root: str, path: str) -> str:

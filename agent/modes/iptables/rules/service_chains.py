@@ -16,6 +16,10 @@ probability (n-i)/n * 1/(n-i) = 1/n.
 
 With round robin, rule i uses a counter to match exactly one in every n-i connections that reach it.
 Any n consecutive connections then go to n different endpoints, whatever the counters start at.
+
+With session affinity, the SEP chain records the client in an IP set and in an ``xt_recent`` list,
+and SVC or SVL looks it up in both before load balancing. The list holds only 100 clients, but it is
+what kube-proxy uses, so those stay put when either proxy takes over. It also needs no IP sets.
 """
 
 from __future__ import annotations
@@ -80,25 +84,44 @@ class CompiledServicePort(msgspec.Struct, frozen=True, gc=False):
     chains: tuple[NamedRules, ...] = ()  # all in the nat table
     dispatch_rules: tuple[DispatchRule, ...] = ()
     round_robins: tuple[NamedRules, ...] = ()  # the subset of ``chains`` that uses round robin
+    #: For each SEP chain with session affinity, its IP set, or "" if it has none.
+    client_sets: tuple[tuple[str, str], ...] = ()
     no_local_internal: bool = False  # traffic to the cluster IP is dropped: no endpoint is local
     no_local_external: bool = False  # external traffic is dropped: no endpoint is local
 
 
+def no_sets(_name: str) -> bool:
+    """The default for ``has_set``: the rules must load on a node that has no IP sets."""
+    return False
+
+
 def compile_port(
-    port: ServicePort, selection: Selection, node: NodeConfig, *, comments: bool
+    port: ServicePort,
+    selection: Selection,
+    node: NodeConfig,
+    *,
+    comments: bool,
+    has_set: Callable[[str], bool] = no_sets,
 ) -> CompiledServicePort:
     """Compile a Service port's rules, given the endpoints selected for this node.
 
     If ``comments`` is False, as in large clusters, per-endpoint rules are written without comments.
+    ``has_set`` says whether the rules for session affinity may use the IP set with a given name.
     """
-    return _Compiler(port, selection, node, comments=comments).run()
+    return _Compiler(port, selection, node, comments=comments, has_set=has_set).run()
 
 
 class _Compiler:
     """The working state of a single ``compile_port`` call."""
 
     def __init__(
-        self, port: ServicePort, selection: Selection, node: NodeConfig, *, comments: bool
+        self,
+        port: ServicePort,
+        selection: Selection,
+        node: NodeConfig,
+        *,
+        comments: bool,
+        has_set: Callable[[str], bool],
     ) -> None:
         self.port = port
         self.selection = selection
@@ -116,6 +139,10 @@ class _Compiler:
             endpoint.address: chain_names.endpoint_chain(self.name, port.protocol, endpoint.address)
             for endpoint in selection.reachable
         }
+        self.client_sets: dict[str, str] = {}
+        for chain in self.sep.values() if port.affinity_seconds else ():
+            name = chain_names.client_set(chain, node.family)
+            self.client_sets[chain] = name if has_set(name) else ""
 
         usable = selection.usable  # whether any node has a usable endpoint
         # With a Local traffic policy, only the endpoints on this node count.
@@ -135,6 +162,7 @@ class _Compiler:
             chains=(*own.items(), *map(self._endpoint_chain, self.selection.reachable)),
             dispatch_rules=tuple(self.dispatch),
             round_robins=tuple([(chain, own[chain]) for chain in self.round_robins]),
+            client_sets=tuple(self.client_sets.items()),
             no_local_internal=usable and not self.has_internal_endpoints,
             no_local_external=usable and not self.has_external_endpoints,
         )
@@ -334,6 +362,10 @@ class _Compiler:
         rules = []
         for endpoint in endpoints:
             chain = self.sep[endpoint.address]
+            if name := self.client_sets[chain]:
+                rules.append(rule(self._comment(endpoint), match_set(name), to=chain))
+        for endpoint in endpoints:
+            chain = self.sep[endpoint.address]
             is_known = f"-m recent --name {chain} --rcheck --seconds {seconds} --reap"
             rules.append(rule(self._comment(endpoint), is_known, to=chain))
         return rules
@@ -349,7 +381,20 @@ class _Compiler:
         # to itself directly, and the DNAT would never be reversed.
         hairpin = rule(note, f"-s {endpoint.ip}", to=MARK_MASQ)
         dnat = rule(note, remember, self.protocol, to=f"DNAT --to-destination {endpoint.address}")
+        if name := self.client_sets.get(chain):
+            add = rule(note, to=add_to_set(name, self.port.affinity_seconds))
+            return chain, (hairpin, add, dnat)
         return chain, (hairpin, dnat)
+
+
+def match_set(name: str) -> str:
+    """Return the match for the clients in an IP set."""
+    return f"-m set --match-set {name} src"
+
+
+def add_to_set(name: str, seconds: int) -> str:
+    """Return the target that adds a client to an IP set, or restarts its timeout there."""
+    return f"SET --add-set {name} src --exist --timeout {seconds}"
 
 
 def _random_share(one_in: int) -> str:

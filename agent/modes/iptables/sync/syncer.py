@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.modes.iptables.rules.dispatch import ChainId
     from agent.modes.iptables.rules.ruleset import ChainOwners, RuleSet
-    from agent.modes.iptables.sync.kernel_interface import Kernel
+    from agent.modes.iptables.sync.kernel_interface import ClientSets, Kernel, PortSets
     from agent.state.model import NodeConfig
     from agent.state.store import ServiceRecord, Store
     from agent.sync.drift import Drift
@@ -57,6 +57,7 @@ class IptablesSyncer(FamilySyncer):
         kernel: Reads and writes the tables.
         clock: Returns monotonic time in seconds.
         measure: Given the input of an iptables-restore run, returns a context manager to time it.
+        sets: Without these, session affinity uses only ``xt_recent``.
     """
 
     def __init__(
@@ -66,10 +67,14 @@ class IptablesSyncer(FamilySyncer):
         clock: Callable[[], float],
         *,
         measure: Measure = contextlib.nullcontext,
+        sets: ClientSets | None = None,
     ) -> None:
         super().__init__(clock, TransactionWriter(kernel.batch_characters))
         self.rules = rules
         rules.quarantined = self.quarantine.entries.keys()
+        if sets:
+            rules.has_set = sets.may_have
+        self._sets = sets
         self._kernel = kernel
         self._clock = clock
         self._measure = measure
@@ -99,14 +104,25 @@ class IptablesSyncer(FamilySyncer):
         )
 
     def affinity_lists(self) -> Iterator[tuple[str, str]]:
-        """Yield ``(chain name, Service port name)`` for every per-Service chain.
+        """Yield ``(chain name, Service port name)`` for each sticky endpoint without an IP set."""
+        return ((chain, port) for port, chain, name in self._sticky_endpoints() if not name)
 
-        The ``xt_recent`` lists for session affinity are named after endpoint chains, so this tells
-        the caller which Service port a list belongs to.
-        """
+    def crowded_ports(self) -> set[str]:
+        """Return the Service ports with an endpoint whose IP set is full."""
+        crowded = self._sets.crowded() if self._sets else ()
+        endpoints = self._sticky_endpoints() if crowded else ()
+        return {port for port, _, name in endpoints if name in crowded}
+
+    def _sticky_endpoints(self) -> Iterator[tuple[str, str, str]]:
         for ports in self.rules.services.values():
             for owner, compiled in ports.items():
-                yield from ((chain, port_name(owner)) for chain, _ in compiled.chains)
+                for chain, name in compiled.client_sets:
+                    yield port_name(owner), chain, name
+
+    def close(self) -> None:
+        """Stop the thread that maintains the IP sets."""
+        if self._sets:
+            self._sets.stop()
 
     def due_at(self) -> float:
         """Return when to retry a quarantined Service or a failed deletion, or infinity."""
@@ -121,6 +137,8 @@ class IptablesSyncer(FamilySyncer):
         if not self._has_tested_sample:
             self._test_sample()
             self._has_tested_sample = True
+        if self._sets and self.needs_full:
+            self._sets.refresh()
         return super().sync(store)
 
     def _recompile(self, store: Store, node: NodeConfig) -> None:
@@ -128,8 +146,13 @@ class IptablesSyncer(FamilySyncer):
 
     def _compile(self, store: Store, records: Iterable[ServiceRecord]) -> int:
         self.rules.update(records, store)
+        while self._sets and (lacking := self._sets.provide(self._pending_sets())):
+            self.rules.update(filter(None, map(store.get, lacking)), store)
         self._doubtful |= self.rules.take_changed()
         return len(self.rules.pending)
+
+    def _pending_sets(self) -> dict[Key, PortSets]:
+        return {key: self.rules.client_sets(key) for key in self.rules.pending}
 
     def _start_full_sync(self, _store: Store, result: SyncResult) -> None:
         existing = {(table, name) for table in BASE_CHAINS for name in self._kernel.chains(table)}
@@ -235,11 +258,19 @@ class IptablesSyncer(FamilySyncer):
             with self._measure(text):
                 self._kernel.restore(text)
         except RestoreError as error:
-            if error.kind is RestoreErrorKind.INPUT and self._audit.has_lost_stamp():
-                message = "another program has flushed the nat table or restored a saved copy"
+            if error.kind is RestoreErrorKind.INPUT and (interference := self._interference()):
+                message = f"another program has {interference}"
                 raise RestoreError(message, RestoreErrorKind.BUSY) from error
             error.service = self.rules.owner_of(update.table, error.rule)
             raise
+
+    def _interference(self) -> str:
+        """Say what another program has done that would explain a rejected write, if anything."""
+        if self._audit.has_lost_stamp():
+            return "flushed the nat table or restored a saved copy"
+        if self._sets and self._sets.has_lost_set():
+            return "destroyed an IP set that session affinity needs"
+        return ""
 
     def _delete_if_possible(self, chains: Sequence[ChainId], result: SyncResult) -> None:
         """Delete chains. Those that another program jumps to are emptied, and retried later."""

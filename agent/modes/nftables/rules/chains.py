@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import itertools
 import re
+import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.nft.chain import NftChain
@@ -66,6 +67,9 @@ LOOPBACK_GUARD = "loopback-guard"
 #: ``onenth`` table doesn't exist, such as after ``onenth cleanup``.
 GUARD_TABLE = "onenth-loopback"
 
+#: Set with the ``port_number`` of each Service port whose affinity set has recently refused a
+#: client. It exists while any Service has session affinity.
+AFFINITY_OVERFLOWS = "affinity-overflows"
 #: Chain that drops packets to ServiceCIDR IPs that aren't allocated to any Service.
 UNALLOCATED = "unallocated-cluster-ips"
 
@@ -80,6 +84,11 @@ _CHAIN_WITH_ALGORITHM = re.compile(rf"(?:[^/]*/){{4}}({'|'.join(Algorithm)})")
 def port_id(port: ServicePort) -> str:
     """Return ``NAMESPACE/NAME/PROTOCOL/PORT_NAME``, used in naming a port's own chains and sets."""
     return f"{port.service}/{port.protocol}/{port.port_name}"
+
+
+def port_number(port: ServicePort) -> int:
+    """Return a hash of the port's ``port_id``, as a rule can't add a name to a set."""
+    return zlib.crc32(port_id(port).encode()) >> 1 or 1  # nft omits an offset of 0
 
 
 def with_algorithm(chain: str, algorithm: Algorithm) -> str:
@@ -137,9 +146,12 @@ def declarations(family: Family) -> dict[str, str]:
 def declaration(family: Family, name: str) -> str:
     """Return the declaration of the endpoint map or affinity set with this name.
 
-    Any name that isn't an endpoint map's is taken to be an affinity set, which holds the IPs of the
-    clients that session affinity has pinned to one endpoint.
+    Any name that isn't an endpoint map's or ``AFFINITY_OVERFLOWS`` is taken to be an affinity set,
+    which holds the IPs of the clients that session affinity has pinned to one endpoint.
     """
+    if name == AFFINITY_OVERFLOWS:
+        return f"set {name} {{ typeof numgen inc mod 1 ; flags dynamic,timeout ; }}"
+
     ip = family.nft_name
     match = _ENDPOINT_MAP.fullmatch(name)
     if match is None:

@@ -39,8 +39,8 @@ Slots = tuple[str, ...]
 #: A Service port's endpoints under the Cluster and the Local traffic policy, in that order.
 PortSlots = tuple[Slots, Slots]
 _NO_SLOTS: PortSlots = ((), ())
-#: An object that several Services may need: an entry chain, the name of a numbered endpoint map,
-#: or a set element as ``(set name, element)``.
+#: An object that several Services may need: an entry chain, the name of a map or set, or a set
+#: element as ``(set name, element)``.
 Shared = EntryChain | str | tuple[str, str]
 
 #: Only ports with at most this many endpoints, and local endpoints under a Local policy, share
@@ -49,6 +49,8 @@ MAX_SHARED_ENDPOINTS = 64
 MAX_SHARED_LOCAL_ENDPOINTS = 2
 #: A port with more IPs than this, counting the cluster IP, gets its own chains.
 MAX_MAPPED_ADDRESSES = 4
+#: How long a port stays in ``AFFINITY_OVERFLOWS`` after one of its sets has refused a client.
+_OVERFLOW_SECONDS = 300
 
 
 class ServiceContent(msgspec.Struct, gc=False):
@@ -59,6 +61,7 @@ class ServiceContent(msgspec.Struct, gc=False):
         shared: The objects it needs that other Services may need too.
         chains: The rules of its own chains, by chain name. Jump targets come before their users.
         clients: The timeout of each affinity set in seconds, by set name.
+        sticky_ports: The name of each port that has affinity sets, by its ``port_number``.
         slots: The slot assignments, keyed by ``(port name, protocol, algorithm)``.
         no_local_internal: The number of ports whose internal traffic is dropped because the traffic
             policy is Local and only other nodes have endpoints.
@@ -69,6 +72,7 @@ class ServiceContent(msgspec.Struct, gc=False):
     shared: set[Shared] = set()
     chains: dict[str, tuple[str, ...]] = {}
     clients: dict[str, int] = {}
+    sticky_ports: dict[int, str] = {}
     slots: dict[tuple[str, str, Algorithm], PortSlots] = {}
     no_local_internal: int = 0
     no_local_external: int = 0
@@ -352,13 +356,24 @@ class _PortCompiler:
         if not seconds:
             return []
 
+        # A full set refuses new clients silently. "mod 1" makes numgen return just its offset.
+        number = chains.port_number(self.port)
+        key = f"numgen inc mod 1 offset {number}"
+        report = f"update @{chains.AFFINITY_OVERFLOWS} {{ {key} timeout {_OVERFLOW_SECONDS}s }}"
+        self.content.shared.add(chains.AFFINITY_OVERFLOWS)
+        self.content.sticky_ports[number] = self.port.name
+
         ip = self.node.family.nft_name
         rules = []
         for slot in sorted(slots):
             name = self._endpoint_name(slot)
             remember = f"update @{name} {{ {ip} saddr timeout {seconds}s }}"
             self.content.clients[name] = seconds
-            self.content.chains[name] = (remember, self._dnat(slot))
+            self.content.chains[name] = (
+                remember,
+                f"{ip} saddr != @{name} {report}",
+                self._dnat(slot),
+            )
             rules.append(f"{ip} saddr @{name} counter goto {name}")
         return rules
 

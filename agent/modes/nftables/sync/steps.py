@@ -117,6 +117,7 @@ class StepPlanner:
         owners: dict[Element, Key] = {}
         entry_chains: dict[str, Key | None] = {}
         yield from self._sets(chains.endpoint_maps(sorted(self._new.sets)))
+        yield from self._sets(self._new.sets & {chains.AFFINITY_OVERFLOWS})
         for key in services:
             content = self._table.services[key]
             owners |= {

@@ -40,6 +40,7 @@ KERNEL_FILES = re.compile(
     r"/proc/(stat|self/(stat|limits|fd|status)|thread-self/status)"
     r"|/proc/(thread-self/)?net/ip6?_tables_names"
     r"|/proc/thread-self/net/(netlink|tcp6?)"  # to see whether kube-proxy is running
+    r"|/proc/thread-self/net/snmp6?"  # to see whether a set of sticky clients can have filled up
     r"|/proc/net/psched"  # pyroute2 reads it when it is imported
     r"|/proc/sys/net/(netfilter/nf_conntrack_\w+|ipv4/(conf/\w+/route_localnet|ip_local_\w+))"
     r"|/proc/sys/net/bridge/bridge-nf-call-ip6?tables"

@@ -120,7 +120,7 @@ def test_a_family_without_services_needs_no_cluster_cidr(host: Host) -> None:
 
 
 def test_verify_reports_a_full_session_affinity_list(node: Node, tmp_path: Path) -> None:
-    """Session affinity uses xt_recent, which by default remembers 100 clients per endpoint.
+    """Without NET_RAW, session affinity has only xt_recent, which remembers 100 clients.
 
     ``verify`` must pass quietly with 99 clients in the list, and with a warning with 100.
     """
@@ -128,7 +128,8 @@ def test_verify_reports_a_full_session_affinity_list(node: Node, tmp_path: Path)
     items = [service, objects.endpoint_slice("web", objects.endpoint("10.64.0.11"))]
     text = json.dumps({"kind": "List", "items": items})
     (node.manifests / "all.json").write_text(text, "utf-8")
-    agent = RunningAgent(node.namespace, tmp_path, node.manifests, *FLAGS).start()
+    prefix = ("setpriv", "--bounding-set", "-net_raw")
+    agent = RunningAgent(node.namespace, tmp_path, node.manifests, *FLAGS, prefix=prefix).start()
     try:
         node.namespace.call(remember_clients, 99)
         assert "affinity" not in node.onenth("verify").stderr
@@ -138,7 +139,7 @@ def test_verify_reports_a_full_session_affinity_list(node: Node, tmp_path: Path)
     finally:
         agent.stop()
     assert warning.startswith("default/web: ")
-    assert "the kernel remembers 100 clients" in warning
+    assert "the kernel remembers only 100 clients" in warning
 
 
 def remember_clients(count: int) -> None:

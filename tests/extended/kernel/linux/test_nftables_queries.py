@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.kernel.nftables_netlink import active_table_handle, read_counter, set_size
+from agent.kernel.nftables_netlink import active_table_handle, read_counter, set_keys
 from agent.state.model import Family
 
 if TYPE_CHECKING:
@@ -42,4 +42,4 @@ def test_elements_are_counted_up_to_a_limit(
     table = f"table ip t {{ set s {{ type inet_service; elements = {{ {ports} }}; }}; }}"
     namespace.run(["nft", "-f", "-"], stdin=f"{table}\n")
 
-    assert namespace.call(set_size, Family.V4, "t", name, limit) == expected
+    assert len(namespace.call(set_keys, Family.V4, "t", name, limit)) == expected

@@ -189,7 +189,7 @@ def test_the_table_has_the_affinity_sets_of_all_services() -> None:
 
     table.put(service("b", "10.96.0.2"))
 
-    assert table.rules.content().sets == {CLIENT_SET}
+    assert table.rules.content().sets == {CLIENT_SET, "affinity-overflows"}
 
 
 def test_a_service_of_the_other_ip_family_causes_no_pending_change() -> None:

@@ -102,16 +102,18 @@ def test_affinity_set_is_flushed_only_when_the_timeout_is_shortened() -> None:
     table.put(sticky(60), endpoint_slice("a", "10.64.1.1", name="a"))
     name = "endpoint-default/a/tcp//10.64.1.1/8080"
     shorter, longer = table.put(sticky(30)), table.put(sticky(90))
+    key = "numgen inc mod 1 offset 141560950 timeout 300s"
 
     assert shorter == [
         f"add chain ip onenth {name}",
         f"flush chain ip onenth {name}",
         f"add rule ip onenth {name} update @{name} {{ ip saddr timeout 30s }}",
+        f"add rule ip onenth {name} ip saddr != @{name} update @affinity-overflows {{ {key} }}",
         f"add rule ip onenth {name} meta l4proto tcp dnat ip to 10.64.1.1:8080",
         f"flush set ip onenth {name}",
     ]
     assert [line for line in longer if "flush set" in line] == []
-    assert len(longer) == 4
+    assert len(longer) == 5
 
 
 def test_affinity_rules_do_not_depend_on_the_order_of_changes() -> None:
