@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 _MAX_STAMPS = 10
 #: How often a Service's dry run must fail before it counts, unless iptables names a rejected line.
 _DRY_RUN_ATTEMPTS = 4
+#: The message for EMLINK, with which nf_tables rejects jumps that are nested too deeply.
+_TOO_DEEP = "Too many links"
 
 
 class IptablesSyncer(FamilySyncer):
@@ -210,6 +212,13 @@ class IptablesSyncer(FamilySyncer):
         self._maybe_bypassed = set()
         self._is_full_sync_unfinished = False
         self.rules.pending.clear()
+
+    def _start_over(self, error: RestoreError) -> bool:
+        """Fall back to the flat layout if another program's jumps leave no room for the tree."""
+        if _TOO_DEEP not in str(error) or not self.rules.abandon_tree():
+            return False
+        self._doubtful |= self.rules.take_changed()
+        return True
 
     def _commit(self, result: SyncResult, updates: Sequence[TableUpdate]) -> None:
         """Apply updates to one table atomically."""

@@ -41,16 +41,21 @@ def test_generated_services_are_created_restored_and_deleted(
         assert trial.problems() == []
 
 
-def test_the_deepest_tree_leaves_room_for_three_jumps(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("jumps", "is_tree"), [(3, True), (4, False)])
+def test_a_tree_is_used_only_if_it_leaves_room_for_other_programs_jumps(
+    tmp_path: Path, jumps: int, *, is_tree: bool
+) -> None:
     """Another program reaches KUBE-SERVICES through nested chains of its own."""
     with new_trial(objects(DEEP_TREE), "nft", tmp_path) as trial:
         trial.start(DEADLINE)
-        path = ["OUTPUT", *(f"OTHER-{n}" for n in range(3)), "KUBE-SERVICES"]
+        path = ["OUTPUT", *(f"OTHER-{n}" for n in range(jumps)), "KUBE-SERVICES"]
         lines = [f":{chain} - [0:0]" for chain in path[1:-1]]
         lines += [f"-A {source} -j {target}" for source, target in itertools.pairwise(path)]
         restore = ["xtables-nft-multi", "iptables-restore", "--noflush"]
         trial.proxy.namespace.run(restore, stdin="\n".join(["*nat", *lines, "COMMIT", ""]))
         trial.create(DEADLINE)
+        trial.restart(DEADLINE)
 
-        assert "KUBE-SVC-TREE-" in trial.proxy.rules()
+        assert trial.problems() == []
+        assert ("KUBE-SVC-TREE-" in trial.proxy.rules()) is is_tree
         assert trial.proxy.metric("onenth_quarantined_services", ip_family="IPv4") == 0
