@@ -199,8 +199,17 @@ class NodeAddress(Struct, frozen=True):
     address: str = ""
 
 
+class DaemonEndpoint(Struct, frozen=True):
+    port: int | None = msgspec.field(default=None, name="Port")  # capitalized in the API
+
+
+class NodeDaemonEndpoints(Struct, frozen=True):
+    kubelet: DaemonEndpoint | None = msgspec.field(default=None, name="kubeletEndpoint")
+
+
 class NodeStatus(Struct, frozen=True):
     addresses: list[NodeAddress] | None = None
+    daemons: NodeDaemonEndpoints | None = msgspec.field(default=None, name="daemonEndpoints")
 
 
 class Node(Struct, frozen=True):
