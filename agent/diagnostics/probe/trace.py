@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import select
 import socket
 import struct
@@ -168,8 +167,7 @@ class TraceSocket(contextlib.ExitStack):
     def add_legacy(self, families: Collection[Family]) -> str:
         """Also receive iptables-legacy's events, if it has tables. Return the reason on failure.
 
-        This takes over the default logger, unless it couldn't be restored afterward: netlink can
-        only unset it, and /proc/sys is read-only in the agent's container.
+        This takes over the default logger, and afterward restores it if /proc/sys is writable.
         """
         families = list(filter(_has_legacy, families))
         if not families:
@@ -189,21 +187,16 @@ class TraceSocket(contextlib.ExitStack):
 
         for number in (netlink.FAMILIES[family].value for family in families):
             setting = Path(f"/proc/sys/net/netfilter/nf_log/{number}")
-            logger = setting.read_text("ascii").strip()
-            if logger == "nfnetlink_log":
-                continue
-            if logger == "NONE":
-                unbind = netlink.attribute(_CFG_COMMAND, _PF_UNBIND)
-                self.callback(self._send_log_config, number, unbind)
-            elif os.access(setting, os.W_OK):
-                self.callback(setting.write_text, logger, "ascii")
-            else:
-                return (
-                    f"that would replace the logger {logger} for good; to allow it, run"
-                    f" 'sysctl -w net.netfilter.nf_log.{number}=NONE' on the node"
-                )
-            self._configure_log(number, netlink.attribute(_CFG_COMMAND, _PF_BIND))
+            if (logger := setting.read_text("ascii")).strip() != "nfnetlink_log":
+                self._configure_log(number, netlink.attribute(_CFG_COMMAND, _PF_BIND))
+                self.callback(self._restore_logger, number, setting, logger)
         return ""
+
+    def _restore_logger(self, family: int, setting: Path, logger: str) -> None:
+        try:
+            setting.write_text(logger, "ascii")
+        except OSError:
+            self._send_log_config(family, netlink.attribute(_CFG_COMMAND, _PF_UNBIND))
 
     def _configure_log(self, family: int, body: bytes) -> int:
         """Send a request about NFLOG group 0, and return the errno in the reply, or 0."""

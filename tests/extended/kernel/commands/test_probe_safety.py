@@ -41,7 +41,6 @@ CONTAINER = (
     *("unshare", "--mount", "sh", "-ec", 'mount --bind -o ro /proc/sys /proc/sys; exec "$@"', "-"),
     *("setpriv", "--no-new-privs", "--bounding-set=-all,+net_admin,+net_raw"),
 )
-LOGGER = Path("/proc/sys/net/netfilter/nf_log/2")
 ONENTH = (sys.executable, "-m", "agent")
 
 
@@ -96,24 +95,11 @@ def captured(node: Node, ip: str) -> Iterator[list[bytes]]:
 
 
 def test_probes_need_only_the_privileges_of_the_container(node: Node) -> None:
-    node.namespace.call(LOGGER.write_text, "NONE")
     iptables(node, "-I FORWARD -p tcp --dport 8080 -j DROP")
 
     output, status = run_with(node, CONTAINER, *EXPLAIN, f"--from={CLIENT}")
 
     assert ("-A FORWARD -p tcp -m tcp --dport 8080 -j DROP" in output, status) == (True, 1), output
-
-
-@pytest.mark.parametrize("node", ["legacy"], indirect=True)
-def test_a_logger_that_the_container_cannot_restore_is_left_alone(node: Node) -> None:
-    iptables(node, "-I FORWARD -p tcp --dport 8080 -j DROP")
-    iptables(node, "-A FORWARD -p sctp -j LOG")  # loads the logger's module
-    node.namespace.call(LOGGER.write_text, "nf_log_ipv4")
-
-    output, status = run_with(node, CONTAINER, *EXPLAIN, f"--from={CLIENT}")
-
-    assert node.namespace.call(LOGGER.read_text).strip() == "nf_log_ipv4"
-    assert ("net.netfilter.nf_log.2=NONE" in output, status) == (True, 1), output
 
 
 def test_without_net_raw_only_plain_connections_are_made(node: Node) -> None:
@@ -263,12 +249,13 @@ def test_concurrent_runs_each_name_their_own_rule(node: Node) -> None:
 
 
 def test_tracing_iptables_legacy_restores_the_default_logger(node: Node) -> None:
-    before = node.namespace.call(LOGGER.read_text, "ascii")
+    logger = Path("/proc/sys/net/netfilter/nf_log/2")
+    before = node.namespace.call(logger.read_text, "ascii")
     iptables(node, "-I FORWARD -j DROP")
 
     node.onenth(*EXPLAIN, f"--from={CLIENT}", status=1)
 
-    assert node.namespace.call(LOGGER.read_text, "ascii") == before
+    assert node.namespace.call(logger.read_text, "ascii") == before
 
 
 @pytest.mark.parametrize(
