@@ -85,7 +85,7 @@ class IptablesSyncer(FamilySyncer):
         self._doubtful: ChainOwners = {}
         self._maybe_bypassed: set[str] = set()  # tables that may lack jumps, or be dormant
         self._is_full_sync_unfinished = False
-        self._has_tested_sample = False
+        self._has_working_matches = False
         self._deletion_failures = 0
         self._deletion_retry_at = math.inf
 
@@ -133,12 +133,7 @@ class IptablesSyncer(FamilySyncer):
     # Writing -----------------------------------------------------------------------------
 
     def sync(self, store: Store) -> SyncResult:
-        """Like ``FamilySyncer.sync``, but begin the first one by testing a sample Service."""
-        # A broken image should stop a rollout now, rather than fail once a Service needs a match.
-        # On legacy, the test copies the whole table, so do it before our own rules fill memory.
-        if not self._has_tested_sample:
-            self._test_sample()
-            self._has_tested_sample = True
+        """Like ``FamilySyncer.sync``, but begin a full sync by listing the IP sets."""
         if self._sets and self.needs_full:
             self._sets.refresh()
         return super().sync(store)
@@ -176,13 +171,21 @@ class IptablesSyncer(FamilySyncer):
         if is_active or is_retry:
             self._trust_intact_chains(existing & doubtful.keys(), result)
 
+        # A broken image should stop a rollout now, rather than fail once a Service needs a match.
+        if not self._has_working_matches:
+            self._test_sample()
+            self._has_working_matches = True
+
     def _trust_intact_chains(self, chains: Collection[ChainId], result: SyncResult) -> None:
         """Stop doubting those of ``chains`` that are right. What can't be read is written."""
         if not self._audit.stamps:  # nothing else would reveal a flush during the read
             self._commit(result, [TableUpdate("nat")])
         with contextlib.suppress(ReadError):
             for chain in self._audit.intact_chains(chains):
-                del self._doubtful[chain]
+                # On legacy, a sample would copy the whole table twice, to show little more than
+                # that iptables can print a Service's rules.
+                if self._doubtful.pop(chain) and self._kernel.is_legacy:
+                    self._has_working_matches = True
 
     def _write(self, result: SyncResult) -> None:
         """Write the doubtful chains and any missing jumps, and delete the unused chains."""

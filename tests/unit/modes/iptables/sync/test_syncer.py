@@ -269,7 +269,7 @@ def test_failed_read_fails_the_sync_before_any_write() -> None:
     node.kernel.fail_reads(1)
     with pytest.raises(ReadError):
         node.sync()
-    assert "10.0.0.1" not in str(node.tables())
+    assert node.kernel.inputs == []
     node.sync()
     assert node.matches_full_sync()
 
