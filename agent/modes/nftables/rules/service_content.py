@@ -356,7 +356,8 @@ class _PortCompiler:
         if not seconds:
             return []
 
-        # A full set refuses new clients silently. "mod 1" makes numgen return just its offset.
+        # If a set is full, its update ends the rule, and the next one reports that. "mod 1" makes
+        # numgen return just its offset.
         number = chains.port_number(self.port)
         key = f"numgen inc mod 1 offset {number}"
         report = f"update @{chains.AFFINITY_OVERFLOWS} {{ {key} timeout {_OVERFLOW_SECONDS}s }}"
@@ -369,11 +370,8 @@ class _PortCompiler:
             name = self._endpoint_name(slot)
             remember = f"update @{name} {{ {ip} saddr timeout {seconds}s }}"
             self.content.clients[name] = seconds
-            self.content.chains[name] = (
-                remember,
-                f"{ip} saddr != @{name} {report}",
-                self._dnat(slot),
-            )
+            dnat = self._dnat(slot)
+            self.content.chains[name] = (f"{remember} {dnat}", f"{report} {dnat}")
             rules.append(f"{ip} saddr @{name} counter goto {name}")
         return rules
 

@@ -125,7 +125,9 @@ def test_ipv6_addresses_in_chain_names_use_dots_instead_of_colons() -> None:
     )
 
     name = "endpoint-default/a/tcp//fd00.64..1/8080"
-    assert f"add rule ip6 onenth {name} meta l4proto tcp dnat ip6 to [fd00:64::1]:8080" in lines
+    remember = f"update @{name} {{ ip6 saddr timeout 10800s }}"
+    dnat = "meta l4proto tcp dnat ip6 to [fd00:64::1]:8080"
+    assert f"add rule ip6 onenth {name} {remember} {dnat}" in lines
 
 
 def test_zone_hints_select_the_endpoints_for_this_zone() -> None:

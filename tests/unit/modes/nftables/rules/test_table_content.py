@@ -103,17 +103,17 @@ def test_affinity_set_is_flushed_only_when_the_timeout_is_shortened() -> None:
     name = "endpoint-default/a/tcp//10.64.1.1/8080"
     shorter, longer = table.put(sticky(30)), table.put(sticky(90))
     key = "numgen inc mod 1 offset 141560950 timeout 300s"
+    dnat = "meta l4proto tcp dnat ip to 10.64.1.1:8080"
 
     assert shorter == [
         f"add chain ip onenth {name}",
         f"flush chain ip onenth {name}",
-        f"add rule ip onenth {name} update @{name} {{ ip saddr timeout 30s }}",
-        f"add rule ip onenth {name} ip saddr != @{name} update @affinity-overflows {{ {key} }}",
-        f"add rule ip onenth {name} meta l4proto tcp dnat ip to 10.64.1.1:8080",
+        f"add rule ip onenth {name} update @{name} {{ ip saddr timeout 30s }} {dnat}",
+        f"add rule ip onenth {name} update @affinity-overflows {{ {key} }} {dnat}",
         f"flush set ip onenth {name}",
     ]
     assert [line for line in longer if "flush set" in line] == []
-    assert len(longer) == 5
+    assert len(longer) == 4
 
 
 def test_affinity_rules_do_not_depend_on_the_order_of_changes() -> None:
