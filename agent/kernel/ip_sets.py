@@ -1,7 +1,7 @@
-"""List and copy IP sets, in the calling thread's network namespace.
+"""Do what takes a request or a message per IP set or member, of which there can be thousands.
 
-pyroute2 creates, swaps and destroys sets, but takes 0.1 ms to decode each set or member, and there
-can be thousands. The message format is defined in ``linux/netfilter/ipset/ip_set.h``.
+pyroute2 needs 0.1 to 0.3 ms for each, and so only swaps, empties and destroys sets. The format is
+defined in ``linux/netfilter/ipset/ip_set.h``. Requests go to this thread's network namespace.
 
 All functions raise KernelError if a request fails.
 """
@@ -14,23 +14,42 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_IPSET, ipset
 
-from agent.kernel.netlink import NetlinkSocket, attribute, messages, nested_values, string, values
+from agent.errors import KernelError
+from agent.kernel.netlink import (
+    FAMILIES,
+    NetlinkSocket,
+    attribute,
+    messages,
+    nested_values,
+    string,
+    values,
+)
 from agent.kernel.nftables_netlink import decode_string
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
+
+    from agent.state.model import Family
 
 #: The errors for a set that a rule uses, or that another program is listing.
 BUSY_ERRORS = (ipset.IPSET_ERR_BUSY, errno.EBUSY)
 
 #: Exists if the ``ip_set`` module is loaded or built in. Any request would load it.
 _MODULE = Path("/sys/module/ip_set")
+_CREATE = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_CREATE
 _LIST = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_LIST
 _ADD = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_ADD
 _PROTOCOL = attribute(1, b"\6")  # the oldest version that every kernel speaks
 _BIG_ENDIAN = 0x4000  # a flag in an attribute's type
+#: Revision 0 of a set's type. An older ipset binary, such as Calico's, fails to list all sets if
+#: one has a newer revision than it knows (projectcalico/calico#8372).
+_OLDEST = attribute(4, b"\0")
+#: The buckets are the only limit. At this one, every packet would scan the set, and be logged.
+_MAX_MEMBERS = 1 << 24
 
 _NAME = 2
+_TYPE = 3
+_FAMILY = 5
 _FLAGS = 6
 _DATA = 7
 _MEMBERS = 8
@@ -38,6 +57,7 @@ _LINE_NUMBER = 9
 _DATA_IP = 1
 _DATA_TIMEOUT = 6
 _DATA_BUCKETS = 18
+_DATA_MAX_MEMBERS = 19
 _DATA_MEMBERS = 24
 _DATA_REFERENCES = 25
 
@@ -69,12 +89,36 @@ def usages(prefix: str) -> dict[str, SetUsage]:
 def _list(flags: int, prefix: str) -> Iterator[dict[int, bytes]]:
     if not _MODULE.exists():
         return
-    body = _PROTOCOL + attribute(_FLAGS | _BIG_ENDIAN, flags.to_bytes(4, "big"))
+    body = _PROTOCOL + _number(_FLAGS, flags)
     with NetlinkSocket() as channel:
         dump = channel.dump_all("listing IP sets", 0, _LIST, body)
     start = prefix.encode()
     items = (values(message) for message in messages(dump) if start in message)
     yield from (item for item in items if item[_NAME].startswith(start))
+
+
+def create(family: Family, buckets: Mapping[str, int], *, timeout: int) -> dict[str, KernelError]:
+    """Create ``hash:ip`` sets of these sizes, and return the error for each that failed.
+
+    A set that exists stays as it is, if it is of the same kind. ``timeout`` is the default for its
+    members, in seconds.
+    """
+    kind = string(_TYPE, "hash:ip") + attribute(_FAMILY, bytes([FAMILIES[family]])) + _OLDEST
+    limits = _number(_DATA_MAX_MEMBERS, _MAX_MEMBERS) + _number(_DATA_TIMEOUT, timeout)
+    errors = {}
+    with NetlinkSocket() as channel:
+        for name, size in buckets.items():
+            data = attribute(_DATA, _number(_DATA_BUCKETS, size), limits, nested=True)
+            body = _PROTOCOL + string(_NAME, name) + kind + data
+            try:
+                channel.request(f"creating IP set {name}", 0, _CREATE, body)
+            except KernelError as error:
+                errors[name] = error
+    return errors
+
+
+def _number(kind: int, value: int) -> bytes:
+    return attribute(kind | _BIG_ENDIAN, value.to_bytes(4, "big"))
 
 
 def copy_members(source: str, target: str) -> None:

@@ -12,9 +12,7 @@ These functions raise KernelError if a request fails. ``set_keeper`` decides whe
 
 from __future__ import annotations
 
-import contextlib
 import errno
-import functools
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +21,6 @@ from pyroute2 import NetlinkError as PyrouteError
 
 from agent.errors import LeftoverError
 from agent.kernel import ip_sets
-from agent.kernel.netlink import FAMILIES
 from agent.kernel.pyroute2_query import query
 from agent.modes.iptables.rules.chain_names import client_set
 from agent.text import abbreviate_list
@@ -31,6 +28,7 @@ from agent.text import abbreviate_list
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
 
+    from agent.errors import KernelError
     from agent.state.model import Family
 
 #: The sizes of a set. The kernel needs about 16 bytes per bucket, and 64 per client.
@@ -40,8 +38,6 @@ MAX_CLIENTS = 100_000
 #: Rules bring their own timeout. This one only sets how often the kernel scans the set for expired
 #: clients: every three minutes, whereas 0 would mean every second.
 _TIMEOUT_SECONDS = 86400
-#: The buckets are the only limit. At ``maxelem``, every packet would scan the set, and be logged.
-_MAXELEM = 1 << 24
 #: The kernel releases a set a little after iptables-nft has deleted its rules.
 _RELEASE_SECONDS = 10.0
 _RELEASE_POLL_SECONDS = 0.1
@@ -57,33 +53,28 @@ def buckets_for(clients: int) -> int:
     return next((size for size in _BUCKETS if 2 * clients <= size), _BUCKETS[-1])
 
 
-def create(family: Family, buckets: Mapping[str, int]) -> dict[str, str]:
-    """Create empty sets of these sizes, and return the reason for each that failed."""
-
-    def create_each(sock: Any) -> dict[str, str]:
-        errors = {}
-        for name, size in buckets.items():
-            try:
-                _create_empty(sock, family, name, size)
-            except PyrouteError as error:
-                errors[name] = str(error)
-        return errors
-
-    return query("creating IP sets", _open, create_each)
+def create(family: Family, buckets: Mapping[str, int]) -> dict[str, KernelError]:
+    """Create empty sets of these sizes, and return the error for each that failed."""
+    # A set may be left from before, or another program may have restored it at a newer revision.
+    existing = buckets.keys() & ip_sets.names()
+    if existing:
+        destroy(existing)
+    errors = ip_sets.create(family, buckets, timeout=_TIMEOUT_SECONDS)
+    if old := existing - errors.keys():  # one that is in use can only be emptied
+        query("emptying IP sets", IPSet, lambda sock: [sock.flush(name) for name in old])
+    return errors
 
 
 def enlarge(family: Family, name: str, buckets: int) -> None:
     """Replace a set with a larger one that has the same clients."""
     spare = client_set("spare", family)
+    if error := create(family, {spare: buckets}).get(spare):
+        raise error
 
-    def replace(sock: Any) -> None:
-        _create_empty(sock, family, spare, buckets)
-        ip_sets.copy_members(name, spare)
-        sock.swap(name, spare)
-        ip_sets.copy_members(spare, name)  # the clients that arrived during the first copy
-        sock.destroy(spare)
-
-    query(f"enlarging IP set {name}", _open, replace)
+    ip_sets.copy_members(name, spare)
+    query(f"enlarging IP set {name}", IPSet, lambda sock: sock.swap(name, spare))
+    ip_sets.copy_members(spare, name)  # the clients that arrived during the first copy
+    destroy([spare])
 
 
 def destroy(names: Iterable[str]) -> None:
@@ -97,7 +88,7 @@ def destroy(names: Iterable[str]) -> None:
                 if error.code not in {errno.ENOENT, *ip_sets.BUSY_ERRORS}:
                     raise
 
-    query("destroying IP sets", _open, destroy_each)
+    query("destroying IP sets", IPSet, destroy_each)
 
 
 def destroy_when_released(family: Family, names: Container[str]) -> None:
@@ -114,30 +105,3 @@ def destroy_when_released(family: Family, names: Container[str]) -> None:
             destroy(released)
             deadline += time.monotonic() - started  # thousands of sets can take a minute
         time.sleep(_RELEASE_POLL_SECONDS)
-
-
-def _open() -> Any:
-    # An older ipset binary, such as Calico's, fails to list all sets if one has a newer revision
-    # than it knows (projectcalico/calico#8372).
-    return IPSet(attr_revision=0)
-
-
-def _create_empty(sock: Any, family: Family, name: str, buckets: int) -> None:
-    """Create a set, replacing any that is left from before or that another program has restored."""
-    create_set = functools.partial(
-        sock.create,
-        name,
-        family=FAMILIES[family],
-        hashsize=buckets,
-        maxelem=_MAXELEM,
-        timeout=_TIMEOUT_SECONDS,
-    )
-    try:
-        create_set()
-    except PyrouteError as error:
-        if error.code != errno.EEXIST:
-            raise
-        with contextlib.suppress(PyrouteError):  # a set that is in use can only be emptied
-            sock.destroy(name)
-        create_set(exclusive=False)  # fails if the old set is of another kind
-        sock.flush(name)

@@ -144,7 +144,7 @@ class SetKeeper(Worker):
         for service, error in {self._wanted[name][0]: why for name, why in errors.items()}.items():
             effect = "some of its endpoints remember only their last 100 clients"
             text = "cannot create an IP set for session affinity"
-            logs.get().warning(text, service=str(service), error=error, effect=effect)
+            logs.get().warning(text, service=str(service), error=str(error), effect=effect)
         return errors.keys()
 
     def _can_use_sets(self) -> bool:
@@ -165,7 +165,8 @@ class SetKeeper(Worker):
     def _write_sample_rule(self) -> None:
         name = next(iter(self._ready), client_set("probe", self._family))
         if name not in self._ready:
-            client_sets.create(self._family, {name: client_sets.buckets_for(0)})
+            if errors := client_sets.create(self._family, {name: client_sets.buckets_for(0)}):
+                raise errors[name]
             self._usages = client_sets.usages(self._family)  # so that the thread destroys it
         self._kernel.check_rules("filter", [rule(match_set(name), to=add_to_set(name, 1))])
 
