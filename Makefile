@@ -150,7 +150,7 @@ flood: ## measure sync and health check latency while the agent's ports are floo
 	@hack/setup.sh test-all
 	@$(BIN)/python -m tests.long.soak.flood $(BACKEND:%=--backend %)
 
-vm: ## run IPVS, SCTP, flowtable and failover tests on Debian 12's kernel in QEMU (VM_TESTS=pytest arguments, BLOCKED_MODULES=names)
+vm: ## run IPVS, SCTP, flowtable, affinity and failover tests on Debian 12's kernel in QEMU (VM_TESTS=pytest arguments, BLOCKED_MODULES=names)
 	@hack/setup.sh vm
 	@hack/vm.sh $(VM_TESTS) $(PYTEST_ARGS)
 

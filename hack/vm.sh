@@ -23,7 +23,7 @@ run_guest() {
   export TMPDIR=/var/tmp HYPOTHESIS_STORAGE_DIRECTORY=/var/tmp/hypothesis # writable, in memory
   install -D "$results/blocked" /run/modprobe.d/onenth-blocked.conf
   # Load br_netfilter up front, because tests can only turn it off once its sysctls exist.
-  modprobe --all ip_vs sctp br_netfilter
+  modprobe --all ip_vs sctp br_netfilter tun
   uname --kernel-name --kernel-release
   "${pytest[@]}" --verbose --timeout 1800 "@$results/arguments" || status=$?
   echo "$status" >"$results/status"
