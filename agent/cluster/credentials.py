@@ -112,14 +112,16 @@ def load_credentials(
 
     urls = (api_server or configuration.host, configuration.proxy)
     uses_tls = any(url.lower().startswith("https:") for url in urls)
-    tls = _load_certificates(cluster | user if uses_tls else {}, verify=configuration.verify_ssl)
+    verify = configuration.verify_ssl
+    if uses_tls:
+        tls = _load_certificates(cluster, user, verify=verify)
+    else:
+        tls = _load_certificates({}, {}, verify=verify)
     return Credentials(configuration, tls, _impersonation_headers(user), refresh_remedy)
 
 
 def _skips_verification(cluster: Fields) -> bool:
     value = cluster.get("insecure-skip-tls-verify", False)
-    if value in ("y", "Y", "n", "N"):  # booleans in Go's YAML parser, but not in PyYAML
-        return value in ("y", "Y")
     if not isinstance(value, bool):
         raise TypeError(f"insecure-skip-tls-verify is {value!r}; use true or false, without quotes")
     return value
@@ -159,11 +161,11 @@ def _stored_token(provider: Fields) -> str:
     )
 
 
-def _load_certificates(fields: Fields, *, verify: bool) -> ssl.SSLContext:
-    """Load the certificates in a cluster's and a user's fields. Embedded ones take precedence."""
+def _load_certificates(cluster: Fields, user: Fields, *, verify: bool) -> ssl.SSLContext:
+    """Load the cluster's CA and the user's client certificate. Embedded ones take precedence."""
     with contextlib.ExitStack() as temporary_files:
 
-        def as_file(name: str) -> str | None:
+        def as_file(fields: Fields, name: str) -> str | None:
             if f"{name}-data" not in fields:
                 return fields.get(name)
             try:
@@ -176,12 +178,17 @@ def _load_certificates(fields: Fields, *, verify: bool) -> ssl.SSLContext:
             path.write_bytes(data)
             return str(path)
 
-        ca = as_file("certificate-authority")
-        certificate = as_file("client-certificate")
-        key = as_file("client-key") if certificate else None
+        ca = as_file(cluster, "certificate-authority")
+        if ca and not verify:
+            raise ValueError(
+                "the cluster has both insecure-skip-tls-verify and a certificate authority;"
+                " remove one of them"
+            )
+        certificate = as_file(user, "client-certificate")
+        key = as_file(user, "client-key") if certificate else None
         for file in filter(None, (certificate, key)):
             Path(file).stat()  # OpenSSL's error wouldn't name a missing file
-        key_name = fields.get("client-key") or fields.get("client-certificate", "client-key-data")
+        key_name = user.get("client-key") or user.get("client-certificate", "client-key-data")
         return client_context(ca, certificate, key, key_name=key_name, verify=verify)
 
 

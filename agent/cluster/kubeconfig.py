@@ -33,6 +33,8 @@ Fields = dict[str, Any]
 NOT_A_KUBECONFIG = "it is not a kubeconfig"
 _read_once = functools.cache(Path.read_bytes)
 _PATH_FIELDS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
+#: Booleans in Go's YAML parser, but not in PyYAML.
+_SHORT_BOOLEANS = {"y": "true", "Y": "true", "n": "false", "N": "false"}
 
 
 class _Loader(KubernetesLoader):
@@ -42,6 +44,15 @@ class _Loader(KubernetesLoader):
         first: [item for item in resolvers if not re.search(":(int|float|value)$", item[0])]
         for first, resolvers in KubernetesLoader.yaml_implicit_resolvers.items()
     }
+
+    def flatten_mapping(self, node: yaml.MappingNode) -> None:
+        """Also read an unquoted y or n as a boolean, in the one field where that matters."""
+        super().flatten_mapping(node)
+        for key, value in node.value:
+            is_unquoted = isinstance(value, yaml.ScalarNode) and not value.style
+            boolean = _SHORT_BOOLEANS.get(value.value) if is_unquoted else None
+            if boolean and key.value == "insecure-skip-tls-verify":
+                value.tag, value.value = "tag:yaml.org,2002:bool", boolean
 
 
 class _Entry(msgspec.Struct):

@@ -102,6 +102,9 @@ ACCEPTED = {
     "insecure": edited(CA, "insecure-skip-tls-verify: true"),
     "insecure as y": edited(CA, "insecure-skip-tls-verify: y"),
     "not insecure": edited(CA, f"{CA}\n    insecure-skip-tls-verify: false"),
+    "not insecure as n": edited(CA, f"{CA}\n    insecure-skip-tls-verify: n"),
+    "CA under the user": edited(USER, f"{USER}\n    certificate-authority-data: AAAA"),
+    "certificate under the cluster": edited(CA, f"{CA}\n    client-certificate: absent"),
     "token file": edited(USER, "tokenFile: token"),
     "token file wins": edited(USER, "token: wrong\n    tokenFile: token"),
     "key without certificate": edited(USER, f"{USER}\n    client-key: absent"),
@@ -118,6 +121,12 @@ REJECTED = {
     "untrusted, insecure as n": edited(CA, "insecure-skip-tls-verify: n"),
     "untrusted, null insecure": edited(CA, "insecure-skip-tls-verify: null"),
     "untrusted, quoted false": edited(CA, 'insecure-skip-tls-verify: "false"'),
+    "untrusted, quoted y": edited(CA, "insecure-skip-tls-verify: 'y'"),
+    "untrusted, CA under the user": edited(CA, "color: red", USER, f"{USER}\n    {CA}"),
+    "insecure with a CA": edited(CA, f"{CA}\n    insecure-skip-tls-verify: true"),
+    "insecure with an embedded CA": edited(
+        CA, "certificate-authority-data: CA_DATA\n    insecure-skip-tls-verify: true"
+    ),
     "wrong server name": edited(CA, f"{CA}\n    tls-server-name: other.example"),
 }
 
