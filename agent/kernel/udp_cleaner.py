@@ -5,6 +5,7 @@ Most of a node's UDP flows are DNS queries, so a scan only reads those that its 
 
 from __future__ import annotations
 
+import ipaddress
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
@@ -12,16 +13,18 @@ from agent.kernel import conntrack
 from agent.kernel.conntrack_cleaner import Cleaner, with_protocol
 from agent.state.addresses import is_loopback
 from agent.state.model import FailoverLevel
+from agent.sync.events import NodeConfigChanged
 from agent.text import batched
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from agent.cluster.objects import Key
     from agent.kernel.conntrack import ConntrackEntry
     from agent.kernel.conntrack_cleaner import Measure
     from agent.state.destinations import Destination, DestinationChange, Destinations
-    from agent.state.model import Family, SocketAddress
-    from agent.sync.events import DestinationsChanged
+    from agent.state.model import Family, ServicePort, SocketAddress
+    from agent.sync.events import DestinationsChanged, SyncEvent
 
 _DNS_PORT = 53
 
@@ -34,7 +37,8 @@ class UdpCleaner(Cleaner):
     cluster IP is stale. A flow to any other address may have been translated by another program, so
     it is only stale if it leads to an endpoint that a Service has just had at that address, or had
     there in the rules that the agent found when it started. That includes a node port on an IP that
-    has stopped serving node ports.
+    has stopped serving node ports. A flow to a load balancer IP is also stale if the Service's
+    source ranges deny its client.
 
     An ejected node may be back in seconds, so flows to it are kept unless their Service is at
     ``full``, by its annotation or by the node's ``level``. DNS is the exception: its flows are over
@@ -45,6 +49,13 @@ class UdpCleaner(Cleaner):
     def __init__(self, measure: Measure, level: FailoverLevel) -> None:
         super().__init__("conntrack-udp", measure)
         self._level = level
+        self._node_ip: dict[Family, str] = {}
+
+    def observe(self, event: SyncEvent) -> None:
+        """Also note the node's primary IP, on which the source range rules depend."""
+        if isinstance(event, NodeConfigChanged):
+            self._node_ip[event.view.family] = event.view.ip
+        super().observe(event)
 
     def _is_relevant(self, change: DestinationChange) -> bool:
         return list(with_protocol(change.before, "udp")) != list(with_protocol(change.after, "udp"))
@@ -59,6 +70,8 @@ class UdpCleaner(Cleaner):
             for address in port.port.socket_addresses:
                 former_at[address].append(port)
 
+        firewall = _Firewall(family, self._node_ip.get(family, ""))
+
         def had_endpoint(address: SocketAddress, endpoint: tuple[str, int]) -> bool:
             return any(port.serves(endpoint) for port in former_at.get(address, ())) or any(
                 address in addresses and endpoint[0] in ips for addresses, ips in abandoned
@@ -71,7 +84,8 @@ class UdpCleaner(Cleaner):
                     # An external IP without endpoints has no DNAT rule, so a node port applies.
                     destination = current.at("udp", ("", port)) or destination
                 is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
-                return is_ejected or not destination.serves(entry.endpoint)
+                is_denied = firewall.denies(entry, destination.port)
+                return is_ejected or is_denied or not destination.serves(entry.endpoint)
             is_translated = entry.endpoint != entry.destination
             if current.is_cluster_ip(ip):
                 return is_translated
@@ -112,6 +126,40 @@ class UdpCleaner(Cleaner):
     def _moves(self, destination: Destination) -> bool:
         port = destination.port
         return port.port == _DNS_PORT or port.failover_on(self._level) is FailoverLevel.FULL
+
+
+class _SourceRanges:
+    """A set of CIDRs, in which finding an IP takes one lookup per prefix length."""
+
+    def __init__(self, cidrs: Sequence[str]) -> None:
+        self._networks = frozenset(map(ipaddress.ip_network, cidrs))
+        self._lengths = {network.prefixlen for network in self._networks}
+
+    def __contains__(self, ip: str) -> bool:
+        host = ipaddress.ip_network(ip)
+        return any(host.supernet(new_prefix=length) in self._networks for length in self._lengths)
+
+
+class _Firewall:
+    """Applies source ranges to the flows of one scan, as the rules do to new flows."""
+
+    def __init__(self, family: Family, node_ip: str) -> None:
+        self._family = family
+        self._node_ip = node_ip
+        self._ranges: dict[Key, _SourceRanges] = {}
+
+    def denies(self, entry: ConntrackEntry, port: ServicePort) -> bool:
+        ip, number = entry.destination
+        if not (port.source_ranges and number == port.port and ip in port.load_balancer_ips):
+            return False
+        if port.service not in self._ranges:
+            self._ranges[port.service] = _SourceRanges(port.source_ranges)
+        ranges = self._ranges[port.service]
+        client, _ = conntrack.client_of(self._family, entry)
+        if client in ranges:
+            return False
+        # If a load balancer IP is on one of its interfaces, the node connects from that IP.
+        return not (self._node_ip and client in port.load_balancer_ips and self._node_ip in ranges)
 
 
 def _uses_node_port_on_closed_ip(entry: ConntrackEntry, current: Destinations) -> bool:

@@ -6,11 +6,13 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from agent.errors import KernelError
 from agent.kernel import conntrack
 from agent.kernel.udp_cleaner import UdpCleaner
 from agent.state.model import FailoverLevel
+from agent.sync.events import NodeConfigChanged
 from tests.support.decoded import endpoint
 from tests.support.destinations import A, B, IndexedStore
 from tests.support.netns.running import add_flows, flows
@@ -127,6 +129,46 @@ def test_a_direct_flow_to_an_endpoint_that_listens_on_the_node_ports_number_is_k
     node.put(A, target_port=30080, **EXPOSED)
 
     assert node.keeps(((A, 30080), (A, 30080)))
+
+
+CLIENT_IP = "172.16.0.0"  # the source of the flows from ``add_flows``
+
+
+def balancer(*ranges, ip="203.0.113.1"):
+    fields = {"type": "LoadBalancer", "ingress": [ip], "loadBalancerSourceRanges": list(ranges)}
+    return EXPOSED | fields
+
+
+@pytest.mark.parametrize(
+    ("ranges", "is_kept"),
+    [
+        (["10.0.0.0/8"], False),
+        (["fd00::/64"], False),
+        (["10.0.0.0/8", "172.16.0.0/12"], True),
+        ([f"{CLIENT_IP}/32"], True),
+    ],
+)
+def test_new_source_ranges_end_only_the_flows_that_they_deny(node, ranges, is_kept):
+    node.put(A, **balancer())
+    node.namespace.call(node.cleaner.step)
+    node.put(A, **balancer(*ranges))
+
+    assert node.keeps((("203.0.113.1", 80), (A, 8080))) is is_kept
+
+
+@pytest.mark.parametrize("to", ADDRESSES)
+def test_source_ranges_leave_the_flows_to_other_addresses_alone(node, to):
+    node.put(A, **balancer("10.0.0.0/8", ip=NODE_IP))
+
+    assert node.keeps((to, (A, 8080)))
+
+
+@pytest.mark.parametrize(("cidr", "is_kept"), [(f"{NODE_IP}/32", True), ("10.0.0.0/8", False)])
+def test_a_flow_from_the_load_balancer_ip_is_kept_if_the_node_is_allowed(node, cidr, is_kept):
+    node.cleaner.observe(NodeConfigChanged(replace(node.services.node, ip=NODE_IP)))
+    node.put(A, **balancer(cidr, ip=CLIENT_IP))
+
+    assert node.keeps(((CLIENT_IP, 80), (A, 8080))) is is_kept
 
 
 def test_a_contested_address_keeps_the_flows_of_its_owner(node: Node) -> None:
