@@ -114,6 +114,7 @@ class ServiceSpec(Struct, frozen=True):
     cluster_ips: list[str] | None = msgspec.field(default=None, name="clusterIPs")
     ports: list[ServicePortSpec] | None = None
     external_ips: list[str] | None = msgspec.field(default=None, name="externalIPs")
+    load_balancer_ip: str | None = msgspec.field(default=None, name="loadBalancerIP")
     load_balancer_source_ranges: list[str] | None = None
     external_traffic_policy: str | None = None
     internal_traffic_policy: str | None = None

@@ -102,7 +102,7 @@ def proxy_ips(service: Service, allowlist: Allowlist) -> list[str]:
     return [ip for ip in ips if is_allowed(ip, allowlist)]
 
 
-def _source_ranges_of(service: Service) -> tuple[Sequence[str], str]:
+def source_ranges_of(service: Service) -> tuple[Sequence[str], str]:
     """Return a Service's unparsed source ranges, and what messages call their origin."""
     if ranges := service.spec.load_balancer_source_ranges:
         return ranges, "loadBalancerSourceRanges"
@@ -137,13 +137,15 @@ class AddressReader:
         ingress = ingress_of(service)
         vips = [entry.ip or "" for entry in ingress if entry.ip_mode in {None, "", "VIP"}]
         self._vips = self._parse(vips, LOAD_BALANCER_IP, parse_ip, MAX_ADDRESSES)
-        ranges, self._ranges_origin = _source_ranges_of(service)
+        ranges, self._ranges_origin = source_ranges_of(service)
         what = "load balancer source range"
         self._ranges = self._parse(ranges, what, parse_cidr, MAX_SOURCE_RANGES)
         self._has_ranges = bool(ranges)
         external_ips = service.spec.external_ips or ()
         self._external = self._parse(external_ips, EXTERNAL_IP, parse_ip, MAX_ADDRESSES)
         self._ingress = ingress
+        requested = parse_ip(service.spec.load_balancer_ip or "")
+        self._requested_ip = requested[1] if requested else ""
 
     def in_family(self, family: Family) -> FamilyAddresses:
         """Return what is served in one IP family, and add the reasons for the rest."""
@@ -163,6 +165,15 @@ class AddressReader:
             f" {self._ranges_origin} are denied there"
             for ip in shared
         )
+        # Anyone can request an IP. Serving it as a load balancer IP before it is assigned would
+        # give it precedence over other Services' addresses.
+        if self._requested_ip in external:
+            external = tuple(ip for ip in external if ip != self._requested_ip)
+            self.denied.append(
+                f"external IP {self._requested_ip} is also its loadBalancerIP, to which"
+                f" {self._ranges_origin} applies, so it is not served until the load balancer"
+                " has that IP"
+            )
         if external and len(self._ingress) > MAX_ADDRESSES:
             self.denied.append(
                 "its external IPs are not served, because they may be among the load balancer IPs"

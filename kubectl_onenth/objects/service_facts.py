@@ -24,7 +24,12 @@ from agent.cluster.objects import (
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind, matching_ports
 from agent.state.addresses import bracketed, parse_ip
 from agent.state.endpoint_slices import merge
-from agent.state.external_addresses import EXTERNAL_IP, LOAD_BALANCER_IP, NO_CLIENTS
+from agent.state.external_addresses import (
+    EXTERNAL_IP,
+    LOAD_BALANCER_IP,
+    NO_CLIENTS,
+    source_ranges_of,
+)
 from agent.state.model import Family
 from agent.state.store import ServiceRecord, Store
 from agent.state.topology import Topology, ready_or_draining, select, topology
@@ -306,13 +311,12 @@ class ServiceFacts:
 
     def describe_source_ranges(self, destination: Destination) -> str:
         """Return a clause that says which clients may use a restricted destination."""
+        _, origin = source_ranges_of(self._service)
         if self.denies_everyone(destination):
             family = destination.family.value
-            return (
-                f"loadBalancerSourceRanges has no {family} range, so it allows no {family} client"
-            )
+            return f"{origin} has no {family} range, so it allows no {family} client"
         ranges = abbreviate_list(self.source_ranges(destination))
-        return f"loadBalancerSourceRanges allows only {ranges}"
+        return f"{origin} allows only {ranges}"
 
     def address_kind(self, destination: Destination) -> str:
         """Return ``LOAD_BALANCER_IP`` or ``EXTERNAL_IP`` for an external destination."""

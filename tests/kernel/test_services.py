@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.cluster.objects import ANNOTATION_SOURCE_RANGES
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.support import objects as builders
 from tests.support.netns.connections import DialTarget, dial, dial_all
@@ -278,6 +279,25 @@ def test_source_ranges_filter_only_the_load_balancer_address(
     assert {name: outcome.split()[0] for name, outcome in with_addresses.items()} == {
         name: outcome for name, outcome in expected.items() if ", node, " in name
     }
+
+
+@FAMILIES
+def test_the_source_ranges_annotation_filters_clients(cluster: SmallCluster, family: int) -> None:
+    testbed = cluster.testbed
+    allowed = add_sources(testbed, family)[0]
+    objects = range_objects(testbed, family, allowed)
+    for obj in objects[::2]:
+        ranges = ",".join(obj["spec"].pop("loadBalancerSourceRanges"))
+        obj["metadata"]["annotations"] = {ANNOTATION_SOURCE_RANGES: ranges}
+    ip = balancer_ip(105, family)
+    calls = {
+        "allowed": DialTarget(ip, 80, source=allowed),
+        "other": DialTarget(ip, 80, source=CLIENT_IPS[family], may_be_dropped=True),
+    }
+    with cluster.putting(*objects):
+        outcomes = dial(testbed.client, calls)
+
+    assert (outcomes["allowed"].split()[0], outcomes["other"]) == ("pod-1", "dropped")
 
 
 @pytest.mark.usefixtures("counters")

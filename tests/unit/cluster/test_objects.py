@@ -91,6 +91,7 @@ def test_service_fields_are_decoded_from_their_api_names() -> None:
         b'"clusterIP":"10.0.0.1","clusterIPs":["10.0.0.1","2001:db8::1"],'
         b'"ports":[{"name":"a","port":80,"nodePort":30080,"protocol":"UDP"}],'
         b'"externalIPs":["192.0.2.1"],"loadBalancerSourceRanges":["192.0.2.0/24"],'
+        b'"loadBalancerIP":"192.0.2.9",'
         b'"externalTrafficPolicy":"Local","internalTrafficPolicy":"Cluster",'
         b'"healthCheckNodePort":31000,"sessionAffinity":"ClientIP",'
         b'"sessionAffinityConfig":{"clientIP":{"timeoutSeconds":60}}},'
@@ -106,6 +107,7 @@ def test_service_fields_are_decoded_from_their_api_names() -> None:
         "cluster_ip": "10.0.0.1",
         "cluster_ips": ["10.0.0.1", "2001:db8::1"],
         "external_ips": ["192.0.2.1"],
+        "load_balancer_ip": "192.0.2.9",
         "load_balancer_source_ranges": ["192.0.2.0/24"],
         "external_traffic_policy": "Local",
         "internal_traffic_policy": "Cluster",

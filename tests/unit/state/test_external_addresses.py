@@ -124,6 +124,30 @@ def test_the_ranges_apply_to_a_load_balancer_ip_that_is_also_an_external_ip(mode
     assert IP in denials(problems)[0]
 
 
+@pytest.mark.parametrize(("ingress", "served"), [([], ()), ([IP], (IP,))])
+def test_a_requested_load_balancer_ip_stays_closed_as_an_external_ip(ingress, served):
+    obj = balancer([RANGE], ingress, externalIPs=[IP, "8.8.8.8"], loadBalancerIP=f"::ffff:{IP}")
+    ports, problems = service_ports(obj)
+    (port,) = ports[V4]
+
+    assert (port.external_ips, port.load_balancer_ips) == (("8.8.8.8",), served)
+    assert IP in denials(problems)[0]
+
+
+def test_a_requested_load_balancer_ip_without_ranges_is_served_as_an_external_ip():
+    obj = balancer([], [], externalIPs=[IP], loadBalancerIP=IP)
+
+    assert service_ports(obj)[0][V4][0].external_ips == (IP,)
+
+
+def test_requesting_a_load_balancer_ip_does_not_take_it_from_another_service():
+    store = Store(NODE)
+    store.put_service(service("other", "10.96.0.2", ingress=[IP], created="2026"))
+    store.put_service(balancer([RANGE], [], externalIPs=[IP], loadBalancerIP=IP, created="2020"))
+
+    assert store.get(key("other")).service_ports(V4)[0].load_balancer_ips == (IP,)
+
+
 def test_a_load_balancer_ip_that_is_not_allowed_stays_closed_as_an_external_ip() -> None:
     obj = balancer([RANGE], externalIPs=[IP])
 
