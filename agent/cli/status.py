@@ -73,19 +73,27 @@ def _fetch_status(url: str, metrics_address: str, timeout: float) -> tuple[int, 
     """Get the status from ``url`` or, if that is empty, from the agent on this node."""
     if url:
         return fetch(url, "/statusz", timeout)
-    if metrics_address:
-        url = agent_url(status_address(metrics_address), "metricsBindAddress")
-        return fetch(url, "/statusz", timeout)
+    if not (address := status_address(metrics_address)):
+        cause = f"metricsBindAddress {'has port 0' if metrics_address else 'is empty'}"
+        return _ask_over_netlink(cause, timeout)
+    code, body = fetch(agent_url(address, "metricsBindAddress"), "/statusz", timeout)
+    if code == http.HTTPStatus.NOT_FOUND:  # the agent's health server may have that address
+        return _ask_over_netlink(f"the server at {address} has no status page", timeout)
+    return code, body
+
+
+def _ask_over_netlink(cause: str, timeout: float) -> tuple[int, bytes]:
+    """Get the status from an agent that has no status page. ``cause`` says why it has none."""
     try:
         return http.HTTPStatus.OK, ask_status(timeout)
     except PermissionError as error:
         raise LocalHttpError(
-            "metricsBindAddress is empty, so reading the status takes CAP_NET_ADMIN; run as root"
+            f"{cause}, so reading the status takes CAP_NET_ADMIN; run as root"
         ) from error
     except OSError as error:
         raise LocalHttpError(
-            "metricsBindAddress is empty, and no agent with that setting responds; check that it"
-            " is running, or use --url"
+            f"{cause}, and no agent with that setting responds; check that it is running, or use"
+            " --url"
         ) from error
 
 

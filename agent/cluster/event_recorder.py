@@ -42,6 +42,12 @@ _MAX_EVENTS = 64
 _MAX_SERVICE_EVENTS = 48
 _MAX_EVENTS_PER_NAMESPACE = 16
 _TIMEOUT_SECONDS = 10.0
+#: How often undelivered Events are offered again. One that failed also waits out its window.
+_RETRY_SECONDS = 30.0
+_PERMANENT_FAILURES = frozenset(
+    {HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND, HTTPStatus.UNPROCESSABLE_ENTITY}
+)
+_TERMINATING = "because it is being terminated"
 
 
 class NodeEvent(msgspec.Struct, frozen=True):
@@ -55,6 +61,11 @@ class NodeEvent(msgspec.Struct, frozen=True):
     #: Tells the Service's problems with this ``reason`` apart. Unlike ``note``, it must be the same
     #: on every node.
     problem: str = ""
+
+    @property
+    def topic(self) -> tuple[Key | None, str]:
+        """What an Event about a Service has in common with the earlier ones that it supersedes."""
+        return self.service, self.reason
 
     @property
     def identity(self) -> str:
@@ -75,23 +86,55 @@ class EventRecorder:
         self._clock = clock
         #: The time and Service of each Event in the current window, by its identity.
         self._sent: dict[str, tuple[float, Key | None]] = {}
-        self._first_denial = threading.Lock()  # never released: only one thread gets to log
+        #: The latest Event per Service and reason that the API server doesn't have, next one first.
+        self._undelivered: dict[tuple[Key | None, str], NodeEvent] = {}
+        self._retry_at = 0.0
+        #: The namespaces that got a 403. Retries wait until one of them accepts a new Event.
+        self._denied_in: set[str] = set()
+        self._has_logged_denial = False
+        self._lock = threading.Lock()
 
     def record(self, event: NodeEvent) -> None:
         """Send an Event in the background, unless it is a recent duplicate or exceeds a rate limit.
 
-        A failed request is logged and not retried.
+        An Event about a Service is kept for ``retry`` until it is delivered.
         """
+        if not self._client:
+            return
+        with self._lock:
+            self._slide_window(now := self._clock())
+            if event.service:
+                self._undelivered[event.topic] = event
+            self._offer(self._client, event, now)
+
+    def retry(self, is_current: Callable[[NodeEvent], bool]) -> None:
+        """Offer the undelivered Events again if that is due, and drop those that are outdated."""
         now = self._clock()
+        if not self._client or now < self._retry_at:
+            return
+        self._retry_at = now + _RETRY_SECONDS
+        with self._lock:
+            self._slide_window(now)
+            for event in list(self._undelivered.values()):
+                if not is_current(event):
+                    del self._undelivered[event.topic]
+                elif not self._denied_in:
+                    self._offer(self._client, event, now)
+
+    def _slide_window(self, now: float) -> None:
         self._sent = {
             identity: (at, service)
             for identity, (at, service) in self._sent.items()
             if now - at < _WINDOW_SECONDS
         }
-        if self._client and self._is_within_limits(event) and event.identity not in self._sent:
-            self._sent[event.identity] = now, event.service
-            arguments = (self._client, event)
-            threading.Thread(target=self._send, args=arguments, name="event", daemon=True).start()
+
+    def _offer(self, client: Client, event: NodeEvent, now: float) -> None:
+        if not self._is_within_limits(event) or event.identity in self._sent:
+            return
+        self._sent[event.identity] = now, event.service
+        if event.service:  # go to the back, so that Events that keep failing can't starve the rest
+            self._undelivered[event.topic] = self._undelivered.pop(event.topic)
+        threading.Thread(target=self._send, args=(client, event), name="event", daemon=True).start()
 
     def _is_within_limits(self, event: NodeEvent) -> bool:
         if len(self._sent) >= _MAX_EVENTS:
@@ -105,19 +148,31 @@ class EventRecorder:
 
     def _send(self, client: Client, event: NodeEvent) -> None:
         body = make_event(event, self._node_name, dt.datetime.now(dt.UTC))
+        namespace = body["metadata"]["namespace"]
         try:
             client.create_event(body, timeouts=(_TIMEOUT_SECONDS, _TIMEOUT_SECONDS))
-        except ApiError as error:  # don't retry: logs and metrics report the same problem
-            self._log_failure(event, error)
+        except ApiError as error:
+            status = error.status if isinstance(error, StatusError) else 0
+            # The API server also responds with 403 in a namespace that is being deleted.
+            is_needless = status == HTTPStatus.CONFLICT or _TERMINATING in str(error)
+            if not is_needless:
+                self._note_failure(event, namespace, status, error)
+                if status not in _PERMANENT_FAILURES:
+                    return
+        with self._lock:
+            if namespace in self._denied_in:
+                self._denied_in.clear()
+            if self._undelivered.get(event.topic) == event:
+                del self._undelivered[event.topic]
 
-    def _log_failure(self, event: NodeEvent, error: ApiError) -> None:
-        status = error.status if isinstance(error, StatusError) else 0
-        # The API server also responds with 403 in a namespace that is being deleted.
-        if status == HTTPStatus.CONFLICT or "because it is being terminated" in str(error):
-            return
+    def _note_failure(self, event: NodeEvent, namespace: str, status: int, error: ApiError) -> None:
         if status != HTTPStatus.FORBIDDEN:
             log.warning("cannot send Event", reason=event.reason, error=str(error))
-        elif self._first_denial.acquire(blocking=False):
+            return
+        with self._lock:
+            self._denied_in.add(namespace)
+            is_first, self._has_logged_denial = not self._has_logged_denial, True
+        if is_first:
             log.warning(
                 "cannot send Event",
                 reason=event.reason,

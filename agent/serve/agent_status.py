@@ -378,9 +378,12 @@ def _failover_problem(families: Sequence[FamilyStatus]) -> str:
 def status_address(metrics_address: str) -> str:
     """Return the ``ip:port`` at which loopback clients find the status page.
 
-    That is the metrics address itself, unless the metrics server doesn't listen on loopback.
+    That is the metrics address itself, unless the metrics server doesn't listen on loopback. It is
+    empty if that server is disabled, or has port 0 and so can't be found.
     """
-    host, port = split_endpoint(metrics_address)
+    host, port = split_endpoint(metrics_address) if metrics_address else ("", 0)
+    if not port:
+        return ""
     ip = ipaddress.ip_address(host)
     return metrics_address if ip.is_loopback or ip.is_unspecified else f"127.0.0.1:{port}"
 

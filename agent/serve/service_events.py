@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from agent.state.store import Store
 
 _TOO_LARGE = "ServiceTooLarge"
+_SYNC = "Sync"
 _IP = re.compile(r"[0-9]+(\.[0-9]+){3}|[0-9a-f]*(:[0-9a-f]*){2,7}")
 
 
@@ -75,7 +76,18 @@ class ServiceEvents:
         Each node has its own ``note``, so the failure only counts as new if the ports change.
         """
         record = self._record(key)
-        self._create_event(_event(record, reason, "Sync", note, problem=_ports(record)))
+        self._create_event(_event(record, reason, _SYNC, note, problem=_ports(record)))
+
+    def is_current(self, event: NodeEvent) -> bool:
+        """Return whether an Event that was posted earlier is still worth delivering."""
+        record = self._store.get(event.service) if event.service else None
+        if record is None or record.uid != event.uid:
+            return False
+        if event.action == _SYNC:  # a failure on a node is news even if it has passed
+            return True
+        return event in self._invalid.get(record.key, ()) or event == self._oversized.get(
+            record.key
+        )
 
     def _record(self, key: Key) -> ServiceRecord:
         return self._store.get(key) or ServiceRecord(key)

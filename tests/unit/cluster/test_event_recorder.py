@@ -5,11 +5,14 @@ from __future__ import annotations
 import datetime as dt
 import queue
 import re
+import threading
 from typing import Any
 
 import kubernetes_validate
 import pytest
+import structlog.testing
 
+from agent.cluster.api_errors import StatusError
 from agent.cluster.event_recorder import EventRecorder, NodeEvent, make_event
 from agent.cluster.objects import Key
 from tests.support.wait import DEADLINE
@@ -108,3 +111,87 @@ def test_one_namespace_cannot_exhaust_the_rate_limit() -> None:
         "shop",
         *["tenant"] * 16,
     ]
+
+
+class Retries:
+    """A recorder with a manual clock, and an API server that fails while ``status`` is set."""
+
+    def __init__(self, status=0):
+        self.status = status
+        self.now = 0.0
+        self.requests = []
+        self.recorder = EventRecorder(self, "node-1", lambda: self.now)
+
+    def create_event(self, event, timeouts):
+        assert timeouts
+        self.requests.append(event["regarding"]["name"])
+        if self.status:
+            raise StatusError(self.status, "no")
+
+    def record(self, count, namespace="shop"):
+        for number in range(count):
+            self.recorder.record(NodeEvent("A", "B", "C", Key(namespace, f"s{number}")))
+        return self._take_requests()
+
+    def later(self, seconds, is_current=lambda _: True):
+        self.now += seconds
+        self.recorder.retry(is_current)
+        return self._take_requests()
+
+    def _take_requests(self):
+        for thread in threading.enumerate():
+            if thread.name == "event":
+                thread.join(DEADLINE)
+        requests, self.requests = self.requests, []
+        return requests
+
+
+def test_events_over_the_limit_are_sent_once_each_in_later_windows():
+    retries = Retries()
+    batches = [retries.record(40), *(retries.later(300) for _ in range(6))]
+
+    assert [len(batch) for batch in batches] == [16, 0, 16, 0, 8, 0, 0]
+    assert len(set().union(*batches)) == 40
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"), [(500, ["s0"]), (429, ["s0"]), (409, []), (422, [])]
+)
+def test_an_event_is_sent_again_only_after_a_failure_that_can_pass(status, expected):
+    retries = Retries(status)
+    retries.record(1)
+
+    assert [retries.later(300), retries.later(300)] == [[], expected]
+
+
+def test_events_that_keep_failing_do_not_starve_the_rest():
+    retries = Retries(500)
+
+    assert len({*retries.record(20), *retries.later(600), *retries.later(600)}) == 20
+
+
+def test_an_outdated_event_is_not_sent():
+    retries = Retries()
+    retries.record(20)
+
+    assert retries.later(600, lambda event: event.service.name == "s19") == ["s19"]
+    assert retries.later(600) == []
+
+
+def test_a_missing_permission_causes_no_retries_and_one_log_line():
+    retries = Retries(403)
+    with structlog.testing.capture_logs() as logs:
+        retries.record(20)
+        requests = retries.later(600) + retries.later(600)
+
+    assert (requests, len(logs)) == ([], 1)
+
+
+def test_retries_resume_once_a_namespace_that_denied_an_event_accepts_one():
+    retries = Retries(403)
+    retries.record(3)
+    retries.later(600)
+    retries.status = 0
+    retries.record(1)
+
+    assert sorted(retries.later(600)) == ["s1", "s2"]

@@ -61,6 +61,22 @@ def test_an_unchanged_problem_is_reported_once() -> None:
     assert [notice.uid for notice in harness.notices] == ["uid-1"]
 
 
+@pytest.mark.parametrize(
+    ("change", "is_current"),
+    [
+        (upsert(web(annotation="odd", ip="10.96.0.2")), True),
+        (upsert(web()), False),
+        (upsert(web("uid-2", "odd")), False),
+        (Deleted(Kind.SERVICE, WEB), False),
+    ],
+)
+def test_an_event_is_current_while_its_problem_lasts(change, is_current):
+    harness = started(web(annotation="odd"))
+    harness.handle(change)
+
+    assert harness.reporter.is_current(harness.notices[0]) is is_current
+
+
 def test_a_changed_problem_gets_another_event() -> None:
     harness = started(web(annotation="odd"))
     harness.handle(upsert(web(annotation="odder")))

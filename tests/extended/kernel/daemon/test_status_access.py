@@ -20,12 +20,21 @@ SPECIFIC = (f"{HOST_IPS[0]}:10249", f"[{HOST_IPS[1]}]:10249")
 WILDCARDS = ("0.0.0.0:10249", "[::]:10249")
 
 
-@pytest.mark.parametrize("address", [*SPECIFIC, *WILDCARDS, "[::1]:10249", ""])
+@pytest.mark.parametrize("address", [*SPECIFIC, *WILDCARDS, "[::1]:10249", "127.0.0.1:0", ""])
 def test_the_status_command_works_with_any_metrics_address(host: Host, address: str) -> None:
     flag = f"--metrics-bind-address={address}"
     host.agent(flag).start()
 
     result = host.namespace.call(onenth, "status", flag, "-o", "json")
+
+    assert json.loads(result.stdout)["facts"]["node"] == NODE
+
+
+def test_the_status_command_works_if_the_health_server_has_the_same_port(host: Host) -> None:
+    flags = f"--metrics-bind-address={HOST_IPS[0]}:10256", "--healthz-bind-address=127.0.0.1:10256"
+    host.agent(*flags).start()
+
+    result = host.namespace.call(onenth, "status", *flags, "-o", "json")
 
     assert json.loads(result.stdout)["facts"]["node"] == NODE
 
