@@ -319,9 +319,10 @@ def test_protocol_filter_encoding_matches_pyroute2() -> None:
     """
     wanted = NFCTAttrTuple(family=socket.AF_INET, proto=17)
     attrs = wanted.attrs()  # also sets wanted.flags
+    flags = [("CTA_FILTER_ORIG_FLAGS", wanted.flags), ("CTA_FILTER_REPLY_FLAGS", 0)]
 
-    assert conntrack._protocol_filter(17) == encoded(
+    assert conntrack._tuple_filter("udp") == encoded(
         socket.AF_INET,
         ("CTA_TUPLE_ORIG", {"attrs": attrs}),
-        ("CTA_FILTER", {"attrs": [("CTA_FILTER_ORIG_FLAGS", wanted.flags)]}),
+        ("CTA_FILTER", {"attrs": flags}),
     )
