@@ -67,6 +67,7 @@ class NodeInfo(msgspec.Struct, frozen=True):
     ips: tuple[str, ...] = ()  # InternalIPs first, then ExternalIPs
     pod_cidrs: tuple[str, ...] = ()
     zone: str = ""
+    kubelet_port: int | None = None
     deleting: bool = False  # has a deletionTimestamp or the autoscaler's TO_BE_DELETED taint
     exists: bool = True  # if False, the other fields hold the last known values
 
@@ -77,10 +78,12 @@ def node_info(node: Node) -> NodeInfo:
     texts, cidrs = _addresses_and_cidrs(node)
     taints = spec.taints if spec and spec.taints else ()
     has_deletion_taint = any(taint.key == TO_BE_DELETED for taint in taints)
+    kubelet = node.status.daemons.kubelet if node.status and node.status.daemons else None
     return NodeInfo(
         ips=tuple(parsed[1] for parsed in map(parse_ip, texts) if parsed),
         pod_cidrs=tuple(parsed[1] for parsed in map(parse_cidr, cidrs) if parsed),
         zone=(node.metadata.labels or {}).get(LABEL_ZONE, ""),
+        kubelet_port=kubelet.port if kubelet else None,
         deleting=bool(node.metadata.deletion_timestamp) or has_deletion_taint,
     )
 
@@ -122,7 +125,7 @@ def node_problems(name: str, node: Node | None, info: NodeInfo | None) -> tuple[
 
 
 def last_known(before: NodeInfo | None, node: Node | None) -> NodeInfo | None:
-    """Parse this node's Node object, falling back to ``before`` for missing IPs and pod CIDRs.
+    """Parse this node's Node object, falling back to ``before`` for missing addresses and ports.
 
     The node must keep serving traffic if its object is deleted (``node`` is None), or has been
     recreated and is still empty. Returns None if the object has never been seen.
@@ -133,7 +136,10 @@ def last_known(before: NodeInfo | None, node: Node | None) -> NodeInfo | None:
     if before is None:
         return info
     return msgspec.structs.replace(
-        info, ips=info.ips or before.ips, pod_cidrs=info.pod_cidrs or before.pod_cidrs
+        info,
+        ips=info.ips or before.ips,
+        pod_cidrs=info.pod_cidrs or before.pod_cidrs,
+        kubelet_port=info.kubelet_port or before.kubelet_port,
     )
 
 

@@ -46,6 +46,13 @@ class ProtectedPorts:
         self._numbers = policy.host_ports | {port for _, port in policy.api_server}
         self._api_endpoints: set[tuple[str, int]] = set()
 
+    def add_host_port(self, number: int) -> bool:
+        """Protect one more TCP port on this node's IPs, and return whether it is new."""
+        is_new = number not in self._host_ports
+        self._host_ports |= {number}
+        self._numbers |= {number}
+        return is_new
+
     def add_api_endpoints(self, state: SliceState) -> None:
         """Learn the API servers' own addresses from a slice of ``KUBERNETES_SERVICE``.
 
@@ -79,11 +86,7 @@ class ProtectedPorts:
                 reason = "it would intercept connections to the API server"
                 port = _without_ips(port, api_ips, reason, at_api_server)
                 if port.port in self._host_ports and port.port != SSH_PORT:
-                    reason = "on a node's own IP, that port belongs to the kubelet or to onenth"
-                    port = _without_ips(port, self.host_ips, reason, at_host)
-                    port = replace(
-                        port, spares_node=bool(port.external_ips or port.load_balancer_ips)
-                    )
+                    port = self._spare_node(port, at_host)
                 at_host.extend(self._host_port_warnings(port))
             if port.source_ranges:
                 on_node = tuple(filter(self.host_ips.__contains__, port.load_balancer_ips))
@@ -95,6 +98,18 @@ class ProtectedPorts:
             *make_problems(key, at_api_server),
             *make_problems(key, at_host, HOST_PORT_COVERED),
         )
+
+    def _spare_node(self, port: ServicePort, messages: list[str]) -> ServicePort:
+        """Take this node's IPs from a port, including any that it may get before we notice.
+
+        A load balancer that lists none of them has addresses of its own. The kernel may consider
+        those local too, as on GCE, so the rules must not skip local addresses for its sake.
+        """
+        lists_nodes = not self.host_ips.isdisjoint(port.load_balancer_ips)
+        reason = "on a node's own IP, that port belongs to the kubelet or to onenth"
+        port = _without_ips(port, self.host_ips, reason, messages)
+        may_become_local = port.external_ips or (lists_nodes and port.load_balancer_ips)
+        return replace(port, spares_node=bool(may_become_local))
 
     def _host_port_warnings(self, port: ServicePort) -> Iterator[str]:
         if port.port in self._host_ports:

@@ -180,8 +180,10 @@ class Store:
         self._algorithms = algorithms
         self._claims = AddressClaims()
         self._protected = ProtectedPorts(policy)
-        #: The Services that ``_protected`` may adjust, as they were before it did.
-        self._guarded: dict[Key, _ParsedService] = {}
+        #: The Services with external or load balancer IPs, before ``_protected`` adjusted them.
+        self._parsed: dict[Key, _ParsedService] = {}
+        #: The Services that ``_protected`` may adjust.
+        self._guarded: set[Key] = set()
         #: Services whose problems a slice has changed. A slice's result only has room for its own.
         self._unreported: set[Key] = set()
         self._records: OrderedDict[Key, ServiceRecord] = OrderedDict()
@@ -249,15 +251,19 @@ class Store:
         reserved = proxy_ips(service, self._policy.load_balancer)
         parsed = _ParsedService(ports, problems, created, reserved)
         self._get_or_create_record(key).uid = service.metadata.uid or ""
+        self._parsed.pop(key, None)
+        if any(p.external_ips or p.load_balancer_ips for p in itertools.chain(*ports.values())):
+            self._parsed[key] = parsed
         if self._protected.may_affect(itertools.chain(*ports.values())):
-            self._guarded[key] = parsed
+            self._guarded.add(key)
             return self._declare(key, self._guard(key))
-        self._guarded.pop(key, None)
+        self._guarded.discard(key)
         return self._declare(key, parsed)
 
     def delete_service(self, key: Key) -> StoreChange:
         """Delete a Service if it exists, releasing its addresses but keeping its slices."""
-        self._guarded.pop(key, None)
+        self._parsed.pop(key, None)
+        self._guarded.discard(key)
         if key not in self._records:
             return StoreChange(problems={key: ()})
         return self._declare(key, _ParsedService({}))
@@ -285,9 +291,18 @@ class Store:
             changes.append(self._guard_again(self._guarded))
         return join(changes)
 
+    def protect_host_port(self, number: int) -> StoreChange:
+        """Protect a TCP port on this node's IPs from here on, like those in the policy."""
+        if not self._protected.add_host_port(number):
+            return StoreChange()
+        for key, parsed in self._parsed.items():
+            if self._protected.may_affect(itertools.chain(*parsed.ports.values())):
+                self._guarded.add(key)
+        return self._guard_again(self._guarded)
+
     def _guard(self, key: Key) -> _ParsedService:
         """Return a Service in ``_guarded`` without the addresses that it may not have."""
-        parsed = self._guarded[key]
+        parsed = self._parsed[key]
         slices = self._records[key].slices.values()
         ports, problems = self._protected.apply(key, parsed.ports, slices)
         return parsed._replace(ports=ports, problems=parsed.problems + problems)
@@ -295,7 +310,7 @@ class Store:
     def _guard_again(self, services: Iterable[Key]) -> StoreChange:
         """Update those of these Services for which ``_guard`` has a different result by now."""
         changes = []
-        for key in services:
+        for key in sorted(services):
             record, parsed = self._records[key], self._guard(key)
             if (parsed.ports, parsed.problems) != (record.declared, record.problems):
                 changes.append(self._declare(key, parsed))

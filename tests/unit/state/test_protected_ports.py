@@ -52,6 +52,22 @@ def api_slice(*ips: str, name: str = "kubernetes", namespace: str = "default") -
 
 
 @FIELDS
+@pytest.mark.parametrize("is_service_first", [False, True])
+def test_a_port_that_is_learned_later_is_left_alone_too(
+    field: str, *, is_service_first: bool
+) -> None:
+    store = new_store()
+    store.set_host_ips([NODE_IP])
+    web = service(ports=[{"port": 10260}], **listing(field, NODE_IP, VIP))
+    steps = [lambda: store.protect_host_port(10260), lambda: store.put_service(web)]
+
+    _, change = (step() for step in (steps[::-1] if is_service_first else steps))
+
+    assert served(store) == {(VIP, 10260)}
+    assert {problem.event for problem in change.all_problems()} == {HOST_PORT_COVERED}
+
+
+@FIELDS
 def test_the_kubelets_port_is_left_alone_while_the_node_has_the_ip(field: str) -> None:
     store = new_store()
     ports = [{"name": f"p{number}", "port": number} for number in (22, 80, 10250)]

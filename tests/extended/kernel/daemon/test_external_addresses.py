@@ -19,6 +19,7 @@ from tests.support.netns.connections import DialTarget, dial
 from tests.support.netns.running import NFTABLES
 from tests.support.netns.small_cluster import SmallCluster
 from tests.support.objects import FAMILIES, endpoint, endpoint_slice, port, service
+from tests.support.objects import node as node_object
 from tests.support.wait import until
 
 if TYPE_CHECKING:
@@ -108,6 +109,25 @@ def test_the_kubelet_keeps_its_port_even_on_an_ip_that_the_agent_has_not_seen(
         node.run(["ip", "address", "del", new_ip, "dev", "lo"])
 
     assert elsewhere == "pod-1"
+
+
+def test_a_load_balancer_ip_that_is_local_through_a_route_keeps_the_kubelets_port(
+    cluster: SmallCluster,
+) -> None:
+    node, ip = cluster.testbed.node, "203.0.113.10"
+    node.run(["ip", "route", "add", "local", ip, "dev", "lo"])
+    with cluster.putting(*web(cluster, ports=[port(KUBELET_PORT)], ingress=[ip])):
+        assert outcome(cluster, ip, KUBELET_PORT) == "pod-1"
+
+
+def test_the_kubelet_keeps_the_port_that_its_node_object_names(cluster: SmallCluster) -> None:
+    ip, number = NODE_IPS[0], 10260
+    own = node_object(*NODE_IPS)
+    own["status"]["daemonEndpoints"] = {"kubeletEndpoint": {"Port": number}}
+    with cluster.putting(*web(cluster, ports=[port(number)], externalIPs=[ip])):
+        assert outcome(cluster, ip, number) == "pod-1"
+        cluster.api.put(own)
+        until(lambda: outcome(cluster, ip, number) == "refused")
 
 
 def test_the_audit_recognizes_the_rules_that_protect_the_node(cluster: SmallCluster) -> None:
