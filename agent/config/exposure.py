@@ -11,14 +11,22 @@ Both are modified in place.
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.config.click_options import SETTINGS
 from agent.config.kube_proxy_flags import EXTERNAL_IPS_GATE, EXTERNAL_IPS_GATE_KEY
-from agent.config.settings import NONE
+from agent.config.settings import IPVS, NONE
 from agent.state.model import Family
-from agent.state.node import ALL, NodeSettings, is_explicit_loopback, needs_route_localnet
+from agent.state.node import (
+    ALL,
+    LOCALHOST,
+    NodeSettings,
+    is_explicit_loopback,
+    needs_route_localnet,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,6 +48,10 @@ def apply_external_ip_defaults(
     whatever that setting says. ``gate_flags`` holds the values of ``--feature-gates``, which
     override the file. Returns a message for each value that has no effect.
     """
+    # click treats an empty variable as unset, which must not bring back a default of ``all``.
+    if sources[_EXTERNAL_IPS] == "default" and SETTINGS[_EXTERNAL_IPS].envvar[0] in os.environ:
+        sources[_EXTERNAL_IPS] = "env"
+
     text = file.values.get(EXTERNAL_IPS_GATE_KEY, "true") if file.is_kube_proxy else None
     source: Source = "file"
     ignored = []
@@ -67,13 +79,21 @@ def apply_external_ip_defaults(
 
 def apply_localhost_default(
     file: FileContent, values: dict[str, Any], sources: dict[str, Source], *, is_ipvs: bool
-) -> None:
+) -> list[str]:
     """Turn on node ports on 127.0.0.1 if other settings ask for them, unless they are forbidden.
 
-    ``is_ipvs`` says whether the mode in ``values`` is a replacement for ipvs mode.
+    ``is_ipvs`` says whether the mode in ``values`` is a replacement for ipvs mode. Returns a
+    message for each value that has no effect.
     """
+    if _has_idle_loopback_cidr(file, values, sources):
+        values[_LOCALHOST], sources[_LOCALHOST] = False, "default"
+        note = (
+            f"{_ADDRESSES}: kube-proxy doesn't serve a loopback CIDR in {file.values['mode']} mode;"
+            f" to serve node ports on 127.0.0.1, add {LOCALHOST}"
+        )
+        return [note]
     if sources[_LOCALHOST] != "default":
-        return
+        return []
 
     # kube-proxy serves 127.0.0.1 only in iptables mode, and only if the addresses include it.
     modes = {file.values.get("mode", "iptables"), values["mode"]}
@@ -83,3 +103,21 @@ def apply_localhost_default(
         values[_LOCALHOST], sources[_LOCALHOST] = True, sources[_ADDRESSES]
     elif is_kube_proxy_iptables and needs_route_localnet(Family.V4, if_enabled):
         values[_LOCALHOST], sources[_LOCALHOST] = True, "file"
+    return []
+
+
+def _has_idle_loopback_cidr(
+    file: FileContent, values: dict[str, Any], sources: dict[str, Source]
+) -> bool:
+    """Return whether only a CIDR that kube-proxy ignores in the file's mode asks for 127.0.0.1.
+
+    It ignores the file's ``iptables.localhostNodePorts`` in those modes too.
+    """
+    return (
+        file.is_kube_proxy
+        and file.values.get("mode") in {IPVS, "nftables"}
+        and sources[_ADDRESSES] == "file"
+        and sources[_LOCALHOST] in {"file", "default"}
+        and LOCALHOST not in values[_ADDRESSES]
+        and is_explicit_loopback(values[_ADDRESSES])
+    )

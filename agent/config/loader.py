@@ -253,7 +253,7 @@ def _resolve(context: click.Context, ipvs_replacement: str = PREFERRED_MODE) -> 
     else:
         ignored += [f"{value}: only used in ipvs mode" for value in ipvs_values.values()]
 
-    apply_localhost_default(file, values, sources, is_ipvs=is_ipvs)
+    ignored += apply_localhost_default(file, values, sources, is_ipvs=is_ipvs)
 
     has_fallback = is_ipvs and ipvs_replacement != FALLBACK_MODE
     _check_conflicts(values)
@@ -303,7 +303,7 @@ def _unused_variables(
     for key, setting in SETTINGS.items():
         name = setting.envvar[0]
         text = os.environ.get(name)
-        if text == "" and (value := values[key]):
+        if text == "" and sources[key] != "env" and (value := values[key]):
             yield f"{name}=: an empty value is treated as unset, so {key} is {as_text(value)}"
         elif (
             text

@@ -58,7 +58,8 @@ MODE_ALGORITHMS = {
 DEFAULT_CONNTRACK_PER_CORE = 32768
 _BIT = GoInteger(0, 31)
 _COUNT = GoInteger(0, 2**31 - 1)
-_KUBELET_PORT = 10250
+#: The kubelet's default port, and its read-only port.
+_KUBELET_PORTS = (10250, 10255)
 
 
 def setting(
@@ -134,7 +135,8 @@ class IPTables:
         "--iptables-localhost-nodeports",
         "Serve node ports on 127.0.0.1 (never on ::1), if `nodePortAddresses` includes it. This "
         "turns on the `route_localnet` sysctl. Defaults to `true` if `nodePortAddresses` lists "
-        "`localhost` or a loopback CIDR, and with a KubeProxyConfiguration for iptables mode.",
+        "`localhost` or a loopback CIDR, and with a KubeProxyConfiguration for iptables mode. In "
+        "one for another mode, only `localhost` counts.",
         "false",
     )
     sync_period: float = setting(
@@ -315,7 +317,8 @@ class Config:
     allowed_external_ips: tuple[str, ...] = setting(
         "--allowed-external-ips",
         "CIDRs allowed in a Service's `externalIPs`, or `all` or `none`. Other IPs are reported "
-        "and ignored. An empty list allows none. Defaults to `all` with a KubeProxyConfiguration.",
+        "and ignored. An empty list allows none. Defaults to `all` with a KubeProxyConfiguration, "
+        "unless the variable is set and empty.",
         NONE,
         cidrs(ALL, NONE),
         key="allowedExternalIPs",
@@ -438,7 +441,7 @@ def address_policy(config: Config, api_server: Iterable[tuple[str, int]] = ()) -
     return AddressPolicy(
         external=_allowed_cidrs(config.allowed_external_ips),
         load_balancer=_allowed_cidrs(config.allowed_load_balancer_ips or (ALL,)),
-        host_ports=frozenset({SSH_PORT, _KUBELET_PORT, *own_ports}),
+        host_ports=frozenset({SSH_PORT, *_KUBELET_PORTS, *own_ports}),
         api_server=frozenset(api_server),
     )
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 Loader = Callable[..., LoadedConfig]
 KUBE_PROXY = "kind: KubeProxyConfiguration"
+LOOPBACK = "nodePortAddresses: [127.0.0.0/8]"
 ANY_IP = None
 NO_IP = ()
 
@@ -88,6 +89,20 @@ def test_external_ips_are_allowed_only_on_request(
         (f"{KUBE_PROXY}, mode: nftables", "--proxy-mode=iptables", False),
         (f"{KUBE_PROXY}, mode: ipvs", "--proxy-mode=iptables", False),
         (KUBE_PROXY, "--iptables-localhost-nodeports=false", False),
+        (f"{KUBE_PROXY}, {LOOPBACK}", "", True),
+        (f"{KUBE_PROXY}, {LOOPBACK}", "--proxy-mode=nftables", True),
+        (f"{KUBE_PROXY}, {LOOPBACK}, mode: ipvs", "", False),
+        (f"{KUBE_PROXY}, {LOOPBACK}, mode: ipvs", "--proxy-mode=iptables", False),
+        (f"{KUBE_PROXY}, {LOOPBACK}, mode: nftables", "", False),
+        (
+            f"{KUBE_PROXY}, {LOOPBACK}, mode: ipvs, iptables: {{localhostNodePorts: true}}",
+            "",
+            False,
+        ),
+        (f"{KUBE_PROXY}, {LOOPBACK}, mode: nftables", "--iptables-localhost-nodeports", True),
+        (f"{KUBE_PROXY}, mode: nftables", "--nodeport-addresses=127.0.0.0/8", True),
+        (f"{KUBE_PROXY}, mode: nftables, nodePortAddresses: [primary, localhost]", "", True),
+        (f"{LOOPBACK}, mode: nftables", "", True),
     ],
 )
 def test_localhost_is_served_only_on_request(
@@ -107,14 +122,29 @@ def test_the_environment_closes_what_a_kube_proxy_file_opens(
     assert loaded.ignored == []
 
 
-@pytest.mark.parametrize(("fields", "value"), [("", "none"), (KUBE_PROXY, "all")])
-def test_an_empty_variable_is_reported_with_the_value_in_effect(
-    load_with: Loader, monkeypatch: pytest.MonkeyPatch, fields: str, value: str
+@pytest.mark.parametrize("fields", ["", KUBE_PROXY])
+def test_an_empty_variable_allows_no_external_ip(
+    load_with: Loader, monkeypatch: pytest.MonkeyPatch, fields: str
 ) -> None:
     monkeypatch.setenv("ONENTH_ALLOWED_EXTERNAL_IPS", "")
-    (note,) = load_with(fields).ignored
+    loaded = load_with(fields)
 
-    assert note.endswith(f"so allowedExternalIPs is {value}")
+    assert (address_policy(loaded.config).external, loaded.ignored) == (NO_IP, [])
+
+
+def test_an_empty_variable_that_leaves_the_files_list_in_effect_is_reported(
+    load_with: Loader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ONENTH_ALLOWED_EXTERNAL_IPS", "")
+    (note,) = load_with("allowedExternalIPs: [192.0.2.0/24]").ignored
+
+    assert note.endswith("so allowedExternalIPs is 192.0.2.0/24")
+
+
+def test_a_loopback_cidr_that_is_not_served_is_reported_with_the_remedy(load_with: Loader) -> None:
+    (note,) = load_with(f"{KUBE_PROXY}, {LOOPBACK}, mode: nftables").ignored
+
+    assert note.endswith("to serve node ports on 127.0.0.1, add localhost")
 
 
 @pytest.mark.parametrize("fields", ["", KUBE_PROXY, "nodePortAddresses: [localhost]"])
@@ -136,4 +166,4 @@ def test_a_keyword_among_cidrs_is_refused() -> None:
 def test_the_ports_of_the_kubelet_and_the_agent_are_protected() -> None:
     config = load("--healthz-bind-address=:1001", "--metrics-bind-address=:1002").config
 
-    assert address_policy(config).host_ports >= {1001, 1002, 10250}
+    assert address_policy(config).host_ports >= {1001, 1002, 10250, 10255}

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.kernel.sysctl import ROOT, ROUTE_LOCALNET
+from agent.kernel.sysctl import ROOT
 from tests.support import programs
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import Host
@@ -144,7 +144,7 @@ def test_both_proxies_set_the_same_sysctls(
 def test_sysctls_differ_as_documented(run_both: Compare) -> None:
     """Unlike kube-proxy, onenth never shrinks the conntrack table or rounds a timeout down to zero.
 
-    It also enables ``route_localnet`` in nftables mode if ``nodePortAddresses`` includes loopback.
+    Like kube-proxy, it leaves ``route_localnet`` off for a loopback CIDR in nftables mode.
     """
     settings = {
         "mode": "nftables",
@@ -154,5 +154,4 @@ def test_sysctls_differ_as_documented(run_both: Compare) -> None:
     assert differences(*run_both(settings)) == {
         "max": ("8000", "100000"),
         UDP_TIMEOUT: ("0", "1"),
-        ROUTE_LOCALNET: (None, "1"),
     }
