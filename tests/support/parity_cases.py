@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from agent.cluster.objects import LABEL_ZONE, EndpointSlice, Kind, Service
-from agent.modes.iptables.rules.base_chains import LOOPBACK_SOURCE_COMMENT, NODE_PORTS_COMMENT
+from agent.modes.iptables.rules.base_chains import INPUT_FIREWALL, NODE_PORTS_COMMENT, NOT_LOOPBACK
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.state.model import Family, NodeConfig
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
@@ -199,16 +199,18 @@ def differences(case: Case) -> str:
     return ""
 
 
-def without_loopback_source_rules(tables: AnyTables) -> AnyTables:
-    """Remove the two rules that onenth adds to kube-proxy's guard, if it has that guard."""
-    chains = tables.get("filter", {})
-    if not chains.get("KUBE-FIREWALL"):
+def without_guard_additions(tables: AnyTables) -> AnyTables:
+    """Remove what onenth adds to kube-proxy's localnet guard, if it has that guard."""
+    chains = dict(tables.get("filter", {}))
+    added = chains.pop(INPUT_FIREWALL, None)
+    if not added:
         return tables
-    *firewall, delivered = chains["KUBE-FIREWALL"]
-    forwarded, *forward = chains["KUBE-FORWARD"]
-    assert LOOPBACK_SOURCE_COMMENT in delivered
-    assert LOOPBACK_SOURCE_COMMENT in forwarded
-    return {**tables, "filter": {**chains, "KUBE-FIREWALL": firewall, "KUBE-FORWARD": forward}}
+    additions = {*added, f"-j {INPUT_FIREWALL}"}
+    for chain, rules in chains.items():
+        chains[chain] = [
+            rule.replace(f"{NOT_LOOPBACK} ", "") for rule in rules if rule not in additions
+        ]
+    return {**tables, "filter": chains}
 
 
 def with_client_sets(tables: AnyTables) -> AnyTables:
@@ -234,7 +236,7 @@ def diff(kube_proxy: AnyTables, onenth: AnyTables) -> str:
     """Return a unified diff, or "" if the rules match. Order is ignored in ``UNORDERED`` chains."""
     left, right = (
         normalize(with_client_sets(kube_proxy)),
-        normalize(without_loopback_source_rules(onenth)),
+        normalize(without_guard_additions(onenth)),
     )
     if left == right:
         return ""

@@ -122,7 +122,10 @@ _FILTER_SERVICES = _no_endpoints_forms(_PORTAL) + _saved_forms("address")
 _NODE = "-m addrtype --dst-type LOCAL <proto> --dport <port>"
 _EXTERNAL = _FILTER_SERVICES + _no_endpoints_forms(_NODE) + _saved_forms("node")
 _FILTER_NODEPORTS = [
-    '-m comment --comment "<name> health check node port" -m tcp -p tcp --dport <port> -j ACCEPT'
+    (
+        '-m comment --comment "<name> health check node port"'
+        f"(?: ! -s {_LOOPBACK} ! -d {_LOOPBACK})? -m tcp -p tcp --dport <port> -j ACCEPT"
+    )
 ]
 _FIREWALL = [
     f'-m comment --comment "<name> traffic not accepted by <fw>" {_PORTAL} -j DROP',
@@ -167,11 +170,18 @@ _SEP = [
         " -j DNAT --to-destination <to>"
     ),
 ]
-_FORGED_SOURCE = (
-    f'-m comment --comment "block incoming packets with a loopback source" -s {_LOOPBACK}'
-)
+_INCOMING_GUARD = [
+    (
+        '-m comment --comment "block incoming packets with a loopback source"'
+        f" -s {_LOOPBACK} ! -i lo -j DROP"
+    ),
+    (
+        '-m comment --comment "block incoming packets sent to a loopback address"'
+        f" ! -i lo -m conntrack --ctorigdst {_LOOPBACK} --ctdir ORIGINAL -j DROP"
+    ),
+]
 _FORWARD = [
-    f"{_FORGED_SOURCE} -j DROP",
+    *_INCOMING_GUARD,
     "-m conntrack --ctstate INVALID(?: <accounted> ct_state_invalid_dropped_pkts)? -j DROP",
     (
         '-m comment --comment "kubernetes forwarding rules" -m mark --mark <mark>/<same_mark>'
@@ -196,7 +206,6 @@ _KUBELET = [
         f" -d {_LOOPBACK} ! -s {_LOOPBACK} -m conntrack"
         " ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP"
     ),
-    f"{_FORGED_SOURCE} ! -i lo ! -o lo -m addrtype ! --dst-type UNICAST -j DROP",
 ]
 _OUTSIDE = _NEW + _ENTRY.format("externally-visible service portals", "EXTERNAL-SERVICES")
 _LB_FIREWALL = _NEW + _ENTRY.format("load balancer firewall", "PROXY-FIREWALL")
@@ -226,6 +235,7 @@ WRITTEN: dict[str, dict[str, list[str]]] = {
         "KUBE-SVC-TREE-": _with_tree(_EXTERNAL + _FILTER_NODEPORTS + _FIREWALL),
         "KUBE-FORWARD": _FORWARD,
         "KUBE-FIREWALL": _KUBELET,
+        "KUBE-FIREWALL-INPUT": _INCOMING_GUARD,
         "KUBE-PROXY-CANARY": [],
         "KUBE-PROXY-PROBE": _with_tree(_EXTERNAL + _FILTER_NODEPORTS + _FIREWALL),
     },
@@ -241,7 +251,7 @@ JUMPS: dict[str, dict[str, list[str]]] = {
     "filter": {
         "INPUT": [
             _OUTSIDE, _LB_FIREWALL, _ENTRY.format("health check service ports", "NODEPORTS"),
-            "-j KUBE-FIREWALL",
+            "-j KUBE-FIREWALL", "-j KUBE-FIREWALL-INPUT",
         ],
         "FORWARD": [
             _OUTSIDE, _LB_FIREWALL, _NEW + _PORTALS, _ENTRY.format("forwarding rules", "FORWARD"),

@@ -160,7 +160,8 @@ def test_every_kind_of_chain_is_written_and_matches_the_grammar(number: int, lay
         if line.startswith(":")
     }
     missing = {(table, chain) for table, chains in WRITTEN.items() for chain in chains} - written
-    missing.discard(("filter", "KUBE-FIREWALL"))  # written only if localhost node ports are on
+    # These are written only if localhost node ports are on.
+    missing -= {("filter", "KUBE-FIREWALL"), ("filter", "KUBE-FIREWALL-INPUT")}
     if layout == "flat":
         missing -= {("nat", "KUBE-SVC-TREE-"), ("filter", "KUBE-SVC-TREE-")}
     assert missing == {("filter", "KUBE-PROXY-PROBE")}

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from agent.errors import RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules import chain_names, dispatch, ruleset
-from agent.modes.iptables.rules.base_chains import NODE_PORTS_COMMENT
+from agent.modes.iptables.rules.base_chains import KUBELET_JUMPS, NODE_PORTS_COMMENT, guard_chains
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.state.model import DetectLocal, Family, NodeConfig
@@ -366,15 +366,15 @@ ROUNDS = st.lists(
 def comparable_rules(kernel: FakeKernel) -> dict[str, dict[str, list[str]]]:
     """Return ``{table: {chain: rules}}``, without the parts that may depend on the history.
 
-    Rules are sorted in the ``UNORDERED`` chains. KUBE-FIREWALL and the jumps to it are left out,
-    because that chain is shared with the kubelet and onenth never removes it.
+    Rules are sorted in the ``UNORDERED`` chains. The localnet guard's chains and the jumps to them
+    are left out, because onenth never removes them.
     """
-    kubelet_jump = f"-j {chain_names.KUBELET_FIREWALL}"
+    kept = {jump.rule for jump in KUBELET_JUMPS}
     return {
         table: {
-            chain: sorted(rules) if chain in UNORDERED else [r for r in rules if r != kubelet_jump]
+            chain: sorted(rules) if chain in UNORDERED else [r for r in rules if r not in kept]
             for chain, rules in without_stamp(kernel.texts(table)).items()
-            if chain != chain_names.KUBELET_FIREWALL
+            if chain not in guard_chains()
         }
         for table in ("nat", "filter", "mangle")
     }

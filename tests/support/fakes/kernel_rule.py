@@ -30,8 +30,7 @@ TARGET_HOOKS = {
 VERDICTS = {"ACCEPT", "DROP", "RETURN", "QUEUE"}
 _TOKEN = re.compile(r'"((?:[^"\\]|\\.)*)"|(\S+)')
 _UNQUOTED = re.compile(r"[-_0-9A-Za-z]+")
-_INTERFACE = re.compile(r"[^\s/!]{1,15}")
-_FIELDS = {"-i": _INTERFACE, "-o": _INTERFACE, "-p": re.compile("|".join(PROTOCOLS))}
+_FIELDS = {"-i": re.compile(r"[^\s/!]{1,15}"), "-p": re.compile("|".join(PROTOCOLS))}
 
 
 #: A validator for an option. It takes the option's value and the IP version (4 or 6), and returns
@@ -89,7 +88,6 @@ class KernelRule:
     source: tuple[Network, bool] | None = None
     destination: tuple[Network, bool] | None = None
     interface: tuple[str, bool] | None = None
-    out_interface: tuple[str, bool] | None = None
     protocol: tuple[str, bool] | None = None
     matches: tuple[Match, ...] = ()
     target: str = ""
@@ -102,7 +100,6 @@ class KernelRule:
             ("-s", self.source),
             ("-d", self.destination),
             ("-i", self.interface),
-            ("-o", self.out_interface),
             ("-p", self.protocol),
         ):
             if pair is not None:
@@ -155,7 +152,6 @@ class _Parser:
             source=self.networks.get("-s"),
             destination=self.networks.get("-d"),
             interface=self.fields.get("-i"),
-            out_interface=self.fields.get("-o"),
             protocol=self.fields.get("-p"),
             matches=matches,
             target=self.target,
@@ -313,9 +309,9 @@ def _one_of(*values: str) -> Callable[[str, int], str]:
 _MODULES: dict[str, dict[str, Check]] = {
     "comment": {"--comment": _any},
     **{protocol: {"--dport": _port} for protocol in PROTOCOLS},
-    "addrtype": {"--src-type": _one_of("LOCAL"), "--dst-type": _one_of("LOCAL", "UNICAST")},
+    "addrtype": {"--src-type": _one_of("LOCAL"), "--dst-type": _one_of("LOCAL")},
     "mark": {"--mark": _mark},
-    "conntrack": {"--ctstate": _states},
+    "conntrack": {"--ctstate": _states, "--ctorigdst": _any, "--ctdir": _one_of("ORIGINAL")},
     "recent": {
         "--name": _any,
         "--set": None,

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.modes.iptables.rules import chain_names
+from agent.modes.iptables.rules.base_chains import NOT_LOOPBACK, needs_localnet_guard
 from agent.modes.iptables.rules.chain_names import MARK_MASQ
 from agent.modes.iptables.syntax.rule import comment, protocol_match, rule
 from agent.state.addresses import contains
@@ -193,7 +194,8 @@ class _Compiler:
             self._add_node_port(port.node_port)
         if number := port.health_check_node_port:
             note = comment(f"{self.name} health check node port")
-            text = rule(note, protocol_match("tcp"), f"--dport {number}", to="ACCEPT")
+            unguarded = NOT_LOOPBACK if needs_localnet_guard(self.node) else ""
+            text = rule(note, unguarded, protocol_match("tcp"), f"--dport {number}", to="ACCEPT")
             self._append(DispatchChain.NODEPORTS, ("tcp", "", number), text)
 
     def _add(self, place: DispatchChain, address: str, what: str, target: str) -> None:

@@ -348,7 +348,7 @@ def test_rules_omit_the_counter_if_the_kernel_rejects_the_nfacct_match(
     shim = Shim(tmp_path)
     shim.refuse("-m nfacct" if both else "localhost_nps_accepted_pkts")
     agent = host.agent(LOCALHOST_NODE_PORTS, prefix=shim.prefix).start()
-    invalid = agent.tables()["filter"]["KUBE-FORWARD"][1]
+    invalid = agent.tables()["filter"]["KUBE-FORWARD"][2]  # after the localnet guard
     name = "kubeproxy_iptables_ct_state_invalid_dropped_packets_total"
 
     assert f"{POD}:8080" in str(agent.tables()["nat"])

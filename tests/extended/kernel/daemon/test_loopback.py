@@ -35,11 +35,12 @@ def read_route_localnet(host: Host) -> str:
 
 
 def is_loopback_protected(host: Host, backend: str) -> bool:
-    """Return whether the two DROP rules and the jumps from INPUT and OUTPUT each exist once."""
+    """Return whether the three DROP rules and the jumps to their chains each exist once."""
     chains = tables(host.namespace, backend).get("filter", {})
-    rules = " ".join(chains.get("KUBE-FIREWALL", ()))
+    rules = " ".join([*chains.get("KUBE-FIREWALL", ()), *chains.get("KUBE-FIREWALL-INPUT", ())])
     jumps = [chains.get(chain, []).count("-j KUBE-FIREWALL") for chain in ("INPUT", "OUTPUT")]
-    return "block incoming localnet" in rules and rules.count("DROP") == 2 and jumps == [1, 1]
+    jumps.append(chains.get("INPUT", []).count("-j KUBE-FIREWALL-INPUT"))
+    return "block incoming localnet" in rules and rules.count("DROP") == 3 and jumps == [1, 1, 1]
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -67,7 +68,7 @@ def test_loopback_firewall_rule_exists_before_the_first_sync(
     assert read_route_localnet(host) == "1"
     assert [chains[chain].count("-j KUBE-FIREWALL") for chain in ("INPUT", "OUTPUT")] == [1, 1]
     assert "block incoming localnet connections" in chains["KUBE-FIREWALL"][0]
-    assert len(chains["KUBE-FIREWALL"]) == 2 + kubelet
+    assert len(chains["KUBE-FIREWALL"]) == 1 + kubelet
     assert "KUBE-SERVICES" not in chains  # nothing has been synced
 
     host.api.resume()

@@ -1,19 +1,21 @@
-"""Test that a neighbor can't pose as the node's loopback address while route_localnet is on."""
+"""Test that a neighbor can't use the node's loopback addresses while route_localnet is on."""
 
 from __future__ import annotations
 
 import select
 import socket
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int
-from agent.testbed.testbed import NODE_IPS, PORT
+from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT
 from tests.support import objects
+from tests.support.netns.connections import DialTarget, dial
 from tests.support.netns.forked import run_onenth
+from tests.support.netns.loopback import route_client_loopback_to_node
 from tests.support.netns.running import BACKENDS, NFTABLES, RunningAgent, serve_api
-from tests.support.wait import DEADLINE
+from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 MODES = [*BACKENDS, NFTABLES]
 FORGED = ("127.0.0.2", 4000)
 NODE_PORT = 30080
+HEALTH_PORT = 31000
+CLUSTER_IP = "10.96.0.1"
 NO_CONNTRACK = ("--conntrack-max-per-core", "0")
 #: The rule as the kubelet passes it to iptables.
 KUBELET_RULE = (
@@ -65,17 +69,19 @@ def _server(testbed: Testbed) -> Iterator[socket.socket]:
         yield server
 
 
-def start_agent(testbed: Testbed, directory: Path, backend: str, endpoint: str) -> RunningAgent:
-    """Start an agent with default settings, and a UDP node port that leads to ``endpoint``."""
+def start_agent(
+    testbed: Testbed, directory: Path, backend: str, endpoint: str, *flags: str, **spec: Any
+) -> RunningAgent:
+    """Start an agent, with a UDP node port that leads to ``endpoint``."""
     api = testbed.enter_context(serve_api(testbed.node))
     ports = [objects.port(protocol="UDP", node_port=NODE_PORT)]
     targets = [{"name": "", "port": PORT, "protocol": "UDP"}]
     api.put(
         objects.node(*NODE_IPS),
-        objects.service("a", "10.96.0.1", type="NodePort", ports=ports),
+        objects.service("a", CLUSTER_IP, type="LoadBalancer", ports=ports, **spec),
         objects.endpoint_slice("a", objects.endpoint(endpoint), ports=targets),
     )
-    agent = RunningAgent(testbed.node, directory, api, backend=backend)
+    agent = RunningAgent(testbed.node, directory, api, *flags, backend=backend)
     testbed.callback(agent.close)
     return agent.start()
 
@@ -103,6 +109,56 @@ def test_forged_datagrams_are_not_forwarded_to_pods(
 
     with udp_socket(pod.namespace, ("", PORT)) as server:
         assert not forged_datagram_arrives(testbed, server, (NODE_IPS[0], NODE_PORT))
+
+
+@pytest.mark.parametrize("backend", MODES)
+def test_a_client_bound_to_loopback_reaches_a_cluster_ip_with_an_endpoint_on_the_node(
+    testbed: Testbed, server: socket.socket, tmp_path: Path, backend: str
+) -> None:
+    start_agent(testbed, tmp_path, backend, NODE_IPS[0])
+
+    server.settimeout(DEADLINE)
+    with udp_socket(testbed.node, ("127.0.0.1", 0)) as client:
+        client.sendto(b"own", (CLUSTER_IP, objects.port()["port"]))
+        assert server.recv(100) == b"own"
+
+
+@pytest.mark.parametrize("backend", MODES)
+@pytest.mark.parametrize("is_host_network", [False, True])
+def test_only_the_node_reaches_a_node_port_on_loopback(
+    testbed: Testbed, tmp_path: Path, backend: str, *, is_host_network: bool
+) -> None:
+    pod = testbed.pods[0]
+    namespace, ip = (testbed.node, NODE_IPS[0]) if is_host_network else (pod.namespace, pod.ips[0])
+    start_agent(testbed, tmp_path, backend, ip, "--nodeport-addresses=primary,localhost")
+    route_client_loopback_to_node(testbed)
+    calls = [
+        (testbed.client, CLIENT_IPS[0], "127.0.0.1", b"neighbor"),
+        (testbed.client, CLIENT_IPS[0], NODE_IPS[0], b"honest"),
+        (testbed.node, NODE_IPS[0], "127.0.0.1", b"node"),
+    ]
+
+    with udp_socket(namespace, ("", PORT)) as server:
+        server.settimeout(DEADLINE)
+        for client, source, destination, payload in calls:
+            with udp_socket(client, (source, 0)) as sender:
+                sender.sendto(payload, (destination, NODE_PORT))
+            assert payload == b"neighbor" or server.recv(100) == payload
+
+
+@pytest.mark.parametrize("backend", MODES)
+@pytest.mark.usefixtures("server")
+def test_a_neighbor_does_not_reach_a_health_check_node_port_on_loopback(
+    testbed: Testbed, tmp_path: Path, backend: str
+) -> None:
+    spec = {"externalTrafficPolicy": "Local", "healthCheckNodePort": HEALTH_PORT}
+    start_agent(testbed, tmp_path, backend, NODE_IPS[0], **spec)
+    route_client_loopback_to_node(testbed)
+
+    call = DialTarget("127.0.0.1", HEALTH_PORT, source=CLIENT_IPS[0], may_be_dropped=True)
+    with testbed.client.call(socket.socket) as probe:
+        until(lambda: probe.connect_ex((NODE_IPS[0], HEALTH_PORT)) == 0)
+    assert dial(testbed.client, {"call": call}) == {"call": "dropped"}
 
 
 @pytest.mark.usefixtures("server")

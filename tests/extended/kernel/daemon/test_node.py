@@ -17,6 +17,7 @@ from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, Testbed
 from tests.long.faults.tools import Tools
 from tests.support import objects
 from tests.support.netns.connections import DialTarget, dial
+from tests.support.netns.loopback import route_client_loopback_to_node
 from tests.support.netns.other_programs import restore
 from tests.support.netns.running import (
     BACKENDS,
@@ -178,7 +179,7 @@ def test_route_localnet_is_set_only_for_localhost_node_ports(
     assert jumps == (["INPUT", "OUTPUT"] if needed else [])
     assert "KUBE-FIREWALL" not in str(agent.tables("IPv6"))
     if firewall is not None:
-        rule, _ = firewall
+        (rule,) = firewall
         assert "! -s 127.0.0.0/8" in rule
         assert " -d 127.0.0.0/8" in rule
         assert "! --ctstate RELATED,ESTABLISHED,DNAT" in rule
@@ -288,16 +289,6 @@ def test_localhost_keyword_enables_loopback_node_ports_in_nftables_mode(tmp_path
         foreign = dial(testbed.client, {"call": attack})
 
     assert (own["call"], foreign["call"]) == ("pod-1 10.64.0.1", "dropped")
-
-
-def route_client_loopback_to_node(testbed: Testbed) -> None:
-    """Make the testbed's client a hostile neighbor that routes 127.0.0.1 to the node."""
-    testbed.client.write_sysctl("net/ipv4/conf/all/route_localnet", 1)
-    for route in (["127.0.0.0/8"], ["127.0.0.1"], ["127.255.255.255"]):
-        command = ["ip", "route", "del", "table", "local", *route, "dev", "lo"]
-        testbed.client.run(command, check=False)
-    testbed.client.run(["ip", "address", "flush", "dev", "lo"])
-    testbed.client.run(["ip", "route", "add", "127.0.0.1/32", "via", NODE_IPS[0]])
 
 
 #: The nat rules of an older kube-proxy. They masquerade without clearing the mark, and include

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from agent.modes.iptables.rules.base_chains import LOOPBACK_SOURCE_COMMENT
 from agent.modes.iptables.syntax.canonical import canonical
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.support import objects, programs
@@ -35,7 +34,7 @@ from tests.support.netns.takeover import (
     sets_and_interfaces,
 )
 from tests.support.objects import generated_cluster
-from tests.support.parity_cases import UNORDERED
+from tests.support.parity_cases import UNORDERED, with_client_sets, without_guard_additions
 from tests.support.wait import until
 
 needs_ipvs = pytest.mark.skipif(
@@ -46,10 +45,14 @@ TARGETS = ((A, 80), (NODE_IPS[0], NODE_PORT))
 
 
 def canonical_rules(actual: Tables) -> dict[str, list[str]]:
-    """Return the filter and nat chains in canonical form, sorted if order is irrelevant."""
+    """Return the filter and nat chains in canonical form, sorted if order is irrelevant.
+
+    onenth's additions to the localnet guard are left out. They outlast a rollback.
+    """
+    shared = without_guard_additions(actual)
     shown = {}
     for table in ("filter", "nat"):
-        for chain, rules in actual[table].items():
+        for chain, rules in shared[table].items():
             texts = [repr(canonical(rule)) for rule in rules]
             shown[f"{table} {chain}"] = sorted(texts) if chain in UNORDERED else texts
     return shown
@@ -80,9 +83,7 @@ def test_takeover_and_rollback_break_no_connection(
         snapshots = []
 
         def snapshot_rules() -> None:
-            snapshots.append(
-                {f: canonical_rules(tables(testbed.node, backend, f)) for f in objects.FAMILIES}
-            )
+            snapshots.append({f: tables(testbed.node, backend, f) for f in objects.FAMILIES})
 
         proxy.start()
         with no_connection_fails(testbed, *TARGETS):
@@ -102,12 +103,9 @@ def test_takeover_and_rollback_break_no_connection(
     kube_proxy, onenth, after_rollback = snapshots
     assert ("TREE" in str(onenth)) is is_large
     for family in objects.FAMILIES:
-        shared = {
-            chain: [rule for rule in rules if LOOPBACK_SOURCE_COMMENT not in rule]
-            for chain, rules in onenth[family].items()
-        }
-        assert is_large or shared == kube_proxy[family]
-        assert after_rollback[family] == kube_proxy[family]
+        expected = canonical_rules(with_client_sets(kube_proxy[family]))
+        assert is_large or canonical_rules(onenth[family]) == expected
+        assert canonical_rules(after_rollback[family]) == canonical_rules(kube_proxy[family])
 
 
 @pytest.mark.parametrize("backend", [NFTABLES, "nft"])

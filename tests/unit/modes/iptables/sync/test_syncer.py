@@ -145,7 +145,7 @@ def test_localnet_guard_is_written_only_with_localhost_node_ports() -> None:
     node.sync()
     filters = node.kernel.texts("filter")
 
-    assert len(filters["KUBE-FIREWALL"]) == 2
+    assert len(filters["KUBE-FIREWALL"]) == 1
     assert filters["INPUT"].count("-j KUBE-FIREWALL") == 1
     assert filters["OUTPUT"].count("-j KUBE-FIREWALL") == 1
     other = IptablesNode()
