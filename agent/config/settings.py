@@ -310,25 +310,25 @@ class Config:
         "--nodeport-addresses",
         "Node IPs on which to serve node ports: any combination of CIDRs, `primary` (the node's "
         "main IP in each family), `localhost` and `all`. Default: `all`, or `primary` in nftables "
-        "mode. Add `localhost` to either for 127.0.0.1. Listing only one family's CIDRs leaves "
-        "the other unrestricted. New IPs are picked up within `iptables.syncPeriod`.",
+        "mode. For 127.0.0.1, see `iptables.localhostNodePorts`. Listing only one family's CIDRs "
+        "leaves the other unrestricted. New IPs are picked up within `iptables.syncPeriod`.",
         type=cidrs_and_keywords(PRIMARY, LOCALHOST, ALL),
     )
     allowed_external_ips: tuple[str, ...] = setting(
         "--allowed-external-ips",
-        "CIDRs allowed in a Service's `externalIPs`, or `all` or `none`. Other IPs are reported "
-        "and ignored. An empty list allows none. Defaults to `all` with a KubeProxyConfiguration, "
-        "unless the variable is set and empty.",
+        "IPs and CIDRs allowed in a Service's `externalIPs`, or `all` or `none`. Other IPs are "
+        "reported and ignored. An empty list allows none. Defaults to `all` with a "
+        "KubeProxyConfiguration, unless the variable is set and empty.",
         NONE,
-        cidrs(ALL, NONE),
+        cidrs(ALL, NONE, allow_ips=True),
         key="allowedExternalIPs",
         means_default=("",),
     )
     allowed_load_balancer_ips: tuple[str, ...] = setting(
         "--allowed-load-balancer-ips",
-        "CIDRs allowed in a Service's `status.loadBalancer`, or `all` or `none`. Other IPs are "
-        "reported and ignored. If unset or empty, all IPs are allowed.",
-        type=cidrs(ALL, NONE),
+        "IPs and CIDRs allowed in a Service's `status.loadBalancer`, or `all` or `none`. Other IPs "
+        "are reported and ignored. If unset or empty, all IPs are allowed.",
+        type=cidrs(ALL, NONE, allow_ips=True),
         key="allowedLoadBalancerIPs",
     )
     mode: Literal["iptables", "nftables"] = setting(

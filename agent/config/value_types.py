@@ -191,19 +191,23 @@ def host_port(default_port: int, port_option: str) -> ValueType:
     return _HostPort(read, port_option)
 
 
-def cidrs(*keywords: str) -> ValueType:
+def cidrs(*keywords: str, allow_ips: bool = False) -> ValueType:
     """Return a parameter type that parses comma-separated CIDRs into a tuple.
 
-    Each of ``keywords``, such as ``none``, is accepted in place of the whole list.
+    Each of ``keywords``, such as ``none``, is accepted in place of the whole list. With
+    ``allow_ips``, an IP stands for the CIDR that contains only that IP.
     """
+    parse = _parse_ip_or_cidr if allow_ips else parse_cidr
     expected = 'a CIDR such as "10.244.0.0/16"'
+    if allow_ips:
+        expected = f"an IP address or {expected}"
     if keywords:
         expected += f" ({' or '.join(keywords)} can replace the whole list)"
 
     def read(text: str) -> tuple[str, ...]:
         if text in keywords:
             return (text,)
-        return tuple(_parse(parse_cidr, word, expected)[1] for word in _split_commas(text))
+        return tuple(_parse(parse, word, expected)[1] for word in _split_commas(text))
 
     return ValueType("CIDRs", read, is_list=True)
 
@@ -216,6 +220,13 @@ def cidrs_and_keywords(*keywords: str) -> ValueType:
         return word if word in keywords else _parse(parse_cidr, word, expected)[1]
 
     return ValueType("CIDRs", lambda text: tuple(map(read_word, _split_commas(text))), is_list=True)
+
+
+def _parse_ip_or_cidr(text: str) -> tuple[Family, str] | None:
+    if parsed := parse_ip(text):
+        family, ip = parsed
+        return family, f"{ip}/{family.host_bits}"
+    return parse_cidr(text)
 
 
 def _split_commas(text: str) -> list[str]:

@@ -25,6 +25,7 @@ from agent.errors import InspectionError
 from agent.kernel.interface_addresses import list_node_addresses
 from agent.nft.chain import MAX_COMMENT
 from agent.node.findings import Finding
+from agent.state.addresses import is_loopback
 from agent.state.model import Family
 from agent.text import group_by, unique
 
@@ -64,7 +65,7 @@ class Explanation(msgspec.Struct, frozen=True):
         where: The proxy mode and backend, such as ``iptables-nft``, or why no rules were read.
         ejected: The endpoint IPs that failover avoids, because their node is unreachable.
         traffic: None without ``--connect``.
-        ignored: A message for each of the target's addresses that the agent gives no rules.
+        ignored: A message for each of the target's addresses that the agent serves to no client.
     """
 
     where: str
@@ -98,6 +99,8 @@ def explain_target(
         ReadError, KernelError: The rules or routes can't be read.
     """
     source = _source(client) if client else None
+    if is_loopback(client) and not (target.service or target.address):
+        target = replace(target, address=client)  # a loopback client connects to a loopback IP
     reader = detect_reader(config, runner)
     families = [target.family] if target.family else list(Family)
     if source and source.ip:
@@ -111,7 +114,11 @@ def explain_target(
     ignored = []
     uses_cluster_ip = target.service and source and source.origin is not Origin.OUTSIDE
     if not (isinstance(reader, Absence) or uses_cluster_ip):
-        ignored = list(_ignored_messages(target, families, ports, addresses_ignored))
+        ignored = [
+            *_loopback_messages(target, ports, reader),
+            *_ignored_messages(target, families, ports, addresses_ignored),
+            *_denial_messages(target, ports, reader, config),
+        ]
     if not destinations and connect and target.port and families:
         kind = DestinationKind.DIRECT if target.address else DestinationKind.NODE_PORT
         address = target.address, target.port, target.protocol or "tcp"
@@ -143,7 +150,10 @@ def explain_target(
 
 def _source(client: str) -> Source:
     """Interpret ``node``, ``outside`` or an IP."""
-    if client in {"node", *(address.ip for address in list_node_addresses())}:
+    if is_loopback(client) or client in {
+        "node",
+        *(address.ip for address in list_node_addresses()),
+    }:
         return Source(Origin.NODE)
     if client == "outside":
         return Source(Origin.OUTSIDE)
@@ -185,6 +195,37 @@ def _destinations(
         is_outside = source.origin is Origin.OUTSIDE
         destinations = [d for d in destinations if d.is_external == is_outside] or destinations
     return sorted(destinations, key=lambda destination: destination.is_external)
+
+
+def _loopback_messages(
+    target: ExplainTarget, ports: Sequence[PortRules], reader: RuleReader
+) -> Iterator[str]:
+    """Say so if the target is a node port on a loopback IP that the rules leave out."""
+    if not (ports and is_loopback(target.address)):
+        return
+    if target.family is Family.V6:
+        yield f"node ports never work on {target.address}"
+    elif not reader.serves_node_ports_on(target.address):
+        yield (
+            f"node ports on {target.address} are off: set iptables.localhostNodePorts"
+            " (ONENTH_IPTABLES_LOCALHOST_NODEPORTS) to true. In nftables mode, or if"
+            " nodePortAddresses is set, also add localhost to nodePortAddresses"
+        )
+
+
+def _denial_messages(
+    target: ExplainTarget, ports: Iterable[PortRules], reader: RuleReader, config: Config
+) -> Iterator[str]:
+    """Describe each IP family in which the target's load balancer denies every client."""
+    restricted = unique(
+        (rule.service.partition(":")[0], port.family)
+        for port in ports
+        for rule in port.destinations
+        if rule.is_external and rule.address and reader.has_source_ranges(port.family, rule)
+    )
+    for service, family in restricted:
+        for text in IgnoredAddresses(config, service).denials(family):
+            yield text if target.service else f"Service {service}: {text}"
 
 
 def _ignored_messages(

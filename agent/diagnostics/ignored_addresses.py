@@ -1,4 +1,4 @@
-"""Find out why a Service's external IP or load balancer IP has no rules on this node."""
+"""Find out why a Service's external IP or load balancer IP isn't served on this node."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from agent.state.external_addresses import EXTERNAL_IP, LOAD_BALANCER_IP, Ignore
 if TYPE_CHECKING:
     from agent.config.settings import Config
     from agent.diagnostics.target import Destination
+    from agent.state.model import Family
 
 _TIMEOUT_SECONDS = 3
 
@@ -34,8 +35,7 @@ class IgnoredAddresses:
         self._about = about
 
     @functools.cached_property
-    def reported(self) -> dict[str, list[IgnoredAddress]] | None:
-        """Those in the agent's status, by ``namespace/name``. None if it can't be read."""
+    def _problems(self) -> dict[str, tuple[str, ...]] | None:
         try:
             if address := self._config.metrics_bind_address:
                 path = "/statusz?" + urlencode({"about": self._about}, errors="replace")
@@ -46,10 +46,25 @@ class IgnoredAddresses:
         except (LocalHttpError, OSError, msgspec.DecodeError):
             return None
         return {
-            invalid.object: list(filter(None, map(IgnoredAddress.from_message, invalid.reasons)))
+            invalid.object: invalid.reasons
             for invalid in status.invalid_objects
             if invalid.kind == Kind.SERVICE.value
         }
+
+    @functools.cached_property
+    def reported(self) -> dict[str, list[IgnoredAddress]] | None:
+        """Those in the agent's status, by ``namespace/name``. None if it can't be read."""
+        if self._problems is None:
+            return None
+        return {
+            service: list(filter(None, map(IgnoredAddress.from_message, texts)))
+            for service, texts in self._problems.items()
+        }
+
+    def denials(self, family: Family) -> list[str]:
+        """Return the status's message, if any, that the Service's ranges deny a whole family."""
+        texts = (self._problems or {}).get(self._about, ())
+        return [text for text in texts if f"denies all {family.value} clients" in text]
 
     def at(self, destination: Destination) -> list[IgnoredAddress]:
         """Return the possible reasons why a destination of the Service has no rules."""

@@ -248,6 +248,19 @@ class IptablesReader:
             for destination, target in selected
         ]
 
+    def serves_node_ports_on(self, ip: str) -> bool:
+        """Return whether KUBE-SERVICES sends packets for a loopback IP to KUBE-NODEPORTS."""
+        nat = self._table(Family.of(ip), "nat")
+        nat.load([SERVICES], _is_dispatch_chain)
+        jumps = (rule.line for rule in nat.rules(SERVICES) if rule.target == chain_names.NODEPORTS)
+        return any(" -d " not in line or f"{SERVICES} -d {ip}/" in line for line in jumps)
+
+    def has_source_ranges(self, family: Family, destination: ProgrammedDestination) -> bool:
+        """Return whether a destination's dispatch rule jumps to a KUBE-FW chain."""
+        key = destination.protocol, destination.address, destination.port
+        rules = self._table(family, "nat").dispatch_rules(SERVICES)
+        return any(each.destination == key and each.rule.target.startswith(FW) for each in rules)
+
     def listing(self, family: Family, service: str) -> list[str]:
         """Return the port's rules in the nat table, followed by those in the filter table."""
         nat = self._table(family, "nat")

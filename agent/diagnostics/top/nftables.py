@@ -294,6 +294,23 @@ class NftablesReader:
             return _read_destinations(self._list(family), None)
         return self._from_excerpt(family, lambda table: _read_destinations(table, select))
 
+    def serves_node_ports_on(self, ip: str) -> bool:
+        """Return whether packets for a loopback IP are looked up in the map of node ports."""
+        family = Family.of(ip)
+        listed = self._list_chains(family, chain="translate", terse=True)
+        rules = "\n".join(listed.chains.get("translate", ()))
+        if f"@{chains.NODE_PORT_IPS}" not in rules:
+            return bool(rules) and "daddr != " not in rules
+        name = family.nft_name, chains.TABLE, chains.NODE_PORT_IPS
+        table = Table(NftRunner(self._runner).output("list", "set", *name))
+        return ip in table.elements.get(chains.NODE_PORT_IPS, ())
+
+    def has_source_ranges(self, family: Family, destination: ProgrammedDestination) -> bool:
+        """Return whether a destination is in the map of restricted ones."""
+        key = destination.protocol, destination.address, destination.port
+        found = self._from_excerpt(family, lambda table: [*table.destinations([chains.RESTRICTED])])
+        return any((each.protocol, each.address, each.port) == key for each in found)
+
     def listing(self, family: Family, service: str) -> list[str]:
         """Return the port's elements, and the chains that they lead to."""
         return self._from_excerpt(family, lambda table: self._listing(family, table, service))

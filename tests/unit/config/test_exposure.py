@@ -167,3 +167,14 @@ def test_the_ports_of_the_kubelet_and_the_agent_are_protected() -> None:
     config = load("--healthz-bind-address=:1001", "--metrics-bind-address=:1002").config
 
     assert address_policy(config).host_ports >= {1001, 1002, 10250, 10255}
+
+
+def test_the_allowlists_accept_bare_ips(load_with: Loader) -> None:
+    loaded = load_with(
+        "allowedExternalIPs: [192.0.2.7, 198.51.100.0/24]",
+        "--allowed-load-balancer-ips=2001:DB8::1,203.0.113.1",
+    )
+
+    policy = address_policy(loaded.config)
+    assert policy.external == ("192.0.2.7/32", "198.51.100.0/24")
+    assert policy.load_balancer == ("2001:db8::1/128", "203.0.113.1/32")
