@@ -164,8 +164,7 @@ def markdown(results: Mapping[str, Any]) -> str:
     blocks = [legend, _requests_table(scenarios.values())]
     if runs := scenarios.get("power-failure"):
         removal = median_and_range([run["seconds"]["endpoint removal"] for run in runs], ".1f")
-        recoveries = ([_recovery_seconds(run, proxy) for run in runs] for proxy in PROXIES)
-        cells = [median_and_range(values, ".1f", infinity="still failing") for values in recoveries]
+        cells = [_recovery_cell(runs, proxy) for proxy in PROXIES]
         blocks += [
             f"Kubernetes removed the dead node's endpoints after {removal} seconds.",
             _table(
@@ -199,6 +198,13 @@ def _requests_cell(runs: Sequence[Scenario], proxy: str, client: str) -> str:
     failed = median_and_range(_counts(runs, proxy, client, "failed"), ",.0f")
     slow = _median_count(runs, proxy, client, "slow")
     return f"{failed}; {slow:,} slow" if slow else failed
+
+
+def _recovery_cell(runs: Sequence[Scenario], proxy: str) -> str:
+    if proxy not in runs[0]["seconds"]["http2 recovery"]:
+        return "not run"
+    seconds = [_recovery_seconds(run, proxy) for run in runs]
+    return median_and_range(seconds, ".1f", infinity="still failing")
 
 
 def _target_row(target: Target) -> list[str]:

@@ -341,11 +341,18 @@ def test_the_upgrade_step_lets_the_agent_create_events_in_any_namespace(reader: 
 
 
 def test_the_upgrade_steps_open_external_ips_and_localhost(installed: Reader) -> None:
-    installed.follow(Section.ALLOW_EXTERNAL_IPS, Section.ALLOW_LOCALHOST)
+    installed.follow(Section.UPGRADE_WITH_VALUES)
 
     installed.expect_settings(
-        ONENTH_ALLOWED_EXTERNAL_IPS="198.51.100.0/24", ONENTH_IPTABLES_LOCALHOST_NODEPORTS="true"
+        ONENTH_ALLOWED_EXTERNAL_IPS="198.51.100.0/24,203.0.113.0/24",
+        ONENTH_IPTABLES_LOCALHOST_NODEPORTS="true",
     )
+
+
+def test_the_security_page_allows_several_external_ips(installed: Reader) -> None:
+    installed.follow(Section.ALLOW_EXTERNAL_IPS)
+
+    installed.expect_settings(ONENTH_ALLOWED_EXTERNAL_IPS="198.51.100.7,203.0.113.0/24")
 
 
 def test_a_migrated_cluster_can_close_external_ips_and_localhost(migrated: Reader) -> None:
