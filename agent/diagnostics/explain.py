@@ -6,6 +6,7 @@ have, or whether a NetworkPolicy is why another node's pod doesn't reply. The ku
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -217,11 +218,12 @@ def _denial_messages(
     target: ExplainTarget, ports: Iterable[PortRules], reader: RuleReader, config: Config
 ) -> Iterator[str]:
     """Describe each IP family in which the target's load balancer denies every client."""
+    restricted_ips = functools.cache(reader.restricted_ips)
     restricted = unique(
         (rule.service.partition(":")[0], port.family)
         for port in ports
         for rule in port.destinations
-        if rule.is_external and rule.address and reader.has_source_ranges(port.family, rule)
+        if rule.is_external and rule.address in restricted_ips(port.family)
     )
     for service, family in restricted:
         for text in IgnoredAddresses(config, service).denials(family):

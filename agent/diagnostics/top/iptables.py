@@ -255,11 +255,10 @@ class IptablesReader:
         jumps = (rule.line for rule in nat.rules(SERVICES) if rule.target == chain_names.NODEPORTS)
         return any(" -d " not in line or f"{SERVICES} -d {ip}/" in line for line in jumps)
 
-    def has_source_ranges(self, family: Family, destination: ProgrammedDestination) -> bool:
-        """Return whether a destination's dispatch rule jumps to a KUBE-FW chain."""
-        key = destination.protocol, destination.address, destination.port
+    def restricted_ips(self, family: Family) -> set[str]:
+        """Return the IPs whose dispatch rules jump to a KUBE-FW chain."""
         rules = self._table(family, "nat").dispatch_rules(SERVICES)
-        return any(each.destination == key and each.rule.target.startswith(FW) for each in rules)
+        return {ip for _, (_, ip, _), rule in rules if rule.target.startswith(FW)}
 
     def listing(self, family: Family, service: str) -> list[str]:
         """Return the port's rules in the nat table, followed by those in the filter table."""

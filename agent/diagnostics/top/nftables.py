@@ -305,11 +305,10 @@ class NftablesReader:
         table = Table(NftRunner(self._runner).output("list", "set", *name))
         return ip in table.elements.get(chains.NODE_PORT_IPS, ())
 
-    def has_source_ranges(self, family: Family, destination: ProgrammedDestination) -> bool:
-        """Return whether a destination is in the map of restricted ones."""
-        key = destination.protocol, destination.address, destination.port
+    def restricted_ips(self, family: Family) -> set[str]:
+        """Return the IPs in the map of restricted destinations."""
         found = self._from_excerpt(family, lambda table: [*table.destinations([chains.RESTRICTED])])
-        return any((each.protocol, each.address, each.port) == key for each in found)
+        return {each.address for each in found}
 
     def listing(self, family: Family, service: str) -> list[str]:
         """Return the port's elements, and the chains that they lead to."""

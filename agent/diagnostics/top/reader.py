@@ -7,7 +7,7 @@ A reader's ``where`` is ``iptables-nft``, ``iptables-legacy`` or ``nftables``. I
 - ``listing`` returns a Service port's rules as the kernel's tools print them, in the order in which
   a packet meets them.
 - ``serves_node_ports_on`` says whether packets for a loopback IP reach the node ports.
-- ``has_source_ranges`` says whether a destination is restricted to some clients.
+- ``restricted_ips`` returns the load balancer IPs that have source ranges.
 - ``counters`` reads how many connections each endpoint has received. Unlike the others, which may
   reuse what they have read, it always asks the kernel. ``is_wanted`` selects Service ports by name,
   and for the others, only the destinations are read.
