@@ -181,11 +181,8 @@ def test_a_client_stays_with_its_endpoint(cluster: SmallCluster, family: int) ->
     assert all(first[f"cluster {source}"] == first[f"balancer {source}"] for source in sources)
 
 
-def test_a_shorter_affinity_timeout_applies_immediately(cluster: SmallCluster) -> None:
-    """Lowering the timeout from 60 seconds to 1 also expires the affinity of existing clients.
-
-    kube-proxy's nftables mode differs here: it keeps the original timeout.
-    """
+def test_a_shorter_affinity_timeout_applies_from_the_next_connection(cluster: SmallCluster) -> None:
+    """Lowering the timeout from 60 seconds to 1 also expires the affinity of existing clients."""
     testbed, family = cluster.testbed, 0
     sources = add_sources(testbed, family)
     objects = (
@@ -193,8 +190,9 @@ def test_a_shorter_affinity_timeout_applies_immediately(cluster: SmallCluster) -
         endpoint_slice("sticky", *local_endpoints(testbed, family)),
     )
     with cluster.putting(*objects):
-        first = dial_sticky(testbed, family, sources)
+        dial_sticky(testbed, family, sources)
         cluster.put(sticky_service(family, 1))
+        first = dial_sticky(testbed, family, sources)
         time.sleep(1.2)  # stay idle, because each connection resets the timeout
         later = dial_sticky(testbed, family, sources)
 

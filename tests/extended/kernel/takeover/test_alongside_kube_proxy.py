@@ -115,7 +115,7 @@ def test_the_table_that_survives_a_cleanup_does_not_count(
     host.agent("--nodeport-addresses=all,localhost", backend=NFTABLES).start().stop()
     kube_proxy.start()
     run_onenth(host.namespace, "cleanup", check=True)
-    assert "onenth-loopback" in tables_and_ports(host)
+    assert "onenth-loopback" in tables_and_ports(host)[0]
 
     host.agent(backend=NFTABLES).launch().wait_logged(WAITING)
 
@@ -134,6 +134,6 @@ def test_another_server_on_a_port_of_kube_proxy_is_not_waited_for(host: Host, po
     argv = [sys.executable, "-m", "http.server", str(port), "--directory", str(host.directory)]
     with host.namespace.popen(argv) as server, contextlib.ExitStack() as stack:
         stack.callback(server.kill)
-        until(lambda: f":{port} " in tables_and_ports(host))
+        until(lambda: any(item.endswith(f":{port}") for item in tables_and_ports(host)[1]))
 
         host.agent().launch().wait_logged("synced")
