@@ -8,7 +8,7 @@ Unlike with an abstract Unix socket, the kernel requires CAP_NET_ADMIN both to j
 send a datagram to another process's socket (netlink(7)). A process that can't change the node's
 rules can therefore neither send requests nor pose as the agent, even if it runs as user 0.
 
-An agent without a metrics server offers its status in the same way, on a second socket.
+An agent without a status page offers its status in the same way, on a second socket.
 """
 
 from __future__ import annotations
