@@ -9,6 +9,7 @@ All functions raise KernelError if a request fails.
 from __future__ import annotations
 
 import errno
+import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -36,6 +37,8 @@ BUSY_ERRORS = (ipset.IPSET_ERR_BUSY, errno.EBUSY)
 
 #: Exists if the ``ip_set`` module is loaded or built in. Any request would load it.
 _MODULE = Path("/sys/module/ip_set")
+#: Set once this process has created a set, as a container may not show the module.
+_HAS_CREATED = threading.Event()
 _CREATE = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_CREATE
 _LIST = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_LIST
 _ADD = NFNL_SUBSYS_IPSET << 8 | ipset.IPSET_CMD_ADD
@@ -87,7 +90,7 @@ def usages(prefix: str) -> dict[str, SetUsage]:
 
 
 def _list(flags: int, prefix: str) -> Iterator[dict[int, bytes]]:
-    if not _MODULE.exists():
+    if not (_HAS_CREATED.is_set() or _MODULE.exists()):
         return
     body = _PROTOCOL + _number(_FLAGS, flags)
     with NetlinkSocket() as channel:
@@ -114,6 +117,8 @@ def create(family: Family, buckets: Mapping[str, int], *, timeout: int) -> dict[
                 channel.request(f"creating IP set {name}", 0, _CREATE, body)
             except KernelError as error:
                 errors[name] = error
+            else:
+                _HAS_CREATED.set()
     return errors
 
 
@@ -137,5 +142,6 @@ def _encode_member(listed: bytes) -> bytes:
     fields = values(listed, 0)
     ((version, address),) = values(fields[_DATA_IP], 0).items()
     ip = attribute(_DATA_IP, attribute(version | _BIG_ENDIAN, address), nested=True)
-    timeout = attribute(_DATA_TIMEOUT | _BIG_ENDIAN, fields[_DATA_TIMEOUT])
+    seconds = fields.get(_DATA_TIMEOUT)  # missing if the set has no timeouts
+    timeout = attribute(_DATA_TIMEOUT | _BIG_ENDIAN, seconds) if seconds else b""
     return attribute(_DATA, ip, timeout, nested=True)

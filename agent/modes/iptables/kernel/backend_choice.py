@@ -61,7 +61,12 @@ SERVICES_JUMP = re.compile(
 _VERSION_TIMEOUT_SECONDS = 60.0
 #: Timeout for iptables-save, which normally dumps 100,000 rules in one or two seconds.
 _SAVE_TIMEOUT_SECONDS = 120.0
-PRIVILEGE_ERRORS = ("must be root", "Permission denied", "Operation not permitted")
+PRIVILEGE_ERRORS = (
+    "must be root",
+    "Permission denied",
+    "Operation not permitted",
+    "Can't open socket to ipset",
+)
 #: Error messages that indicate a kernel without IPv6 or without netfilter's netlink sockets.
 _UNSUPPORTED_ERRORS = tuple(map(os.strerror, (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)))
 INSTALL_REMEDY = "install the iptables package (Alpine: iptables and iptables-legacy)"

@@ -13,6 +13,7 @@ These functions raise KernelError if a request fails. ``set_keeper`` decides whe
 from __future__ import annotations
 
 import errno
+import re
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +39,8 @@ MAX_CLIENTS = 100_000
 #: Rules bring their own timeout. This one only sets how often the kernel scans the set for expired
 #: clients: every three minutes, whereas 0 would mean every second.
 _TIMEOUT_SECONDS = 86400
+#: An endpoint's set, the one that replaces it in ``enlarge``, or the one that tests the kernel.
+_OUR_NAME = re.compile(r"onenth[46]-([A-Z2-7]{16}|spare|probe)")
 #: The kernel releases a set a little after iptables-nft has deleted its rules.
 _RELEASE_SECONDS = 10.0
 _RELEASE_POLL_SECONDS = 0.1
@@ -45,7 +48,8 @@ _RELEASE_POLL_SECONDS = 0.1
 
 def usages(family: Family) -> dict[str, ip_sets.SetUsage]:
     """Describe each of an IP family's client sets. This loads no kernel module."""
-    return ip_sets.usages(client_set("", family))
+    found = ip_sets.usages(client_set("", family))
+    return {name: use for name, use in found.items() if _OUR_NAME.fullmatch(name)}
 
 
 def buckets_for(clients: int) -> int:
@@ -97,8 +101,9 @@ def destroy_when_released(family: Family, names: Container[str]) -> None:
     while remaining := {name: use for name, use in usages(family).items() if name in names}:
         if time.monotonic() > deadline:
             raise LeftoverError(
-                f"cannot destroy the IP sets {abbreviate_list(sorted(remaining))}, because rules"
-                " still use them: find those with 'iptables-save | grep onenth', and delete them"
+                f"cannot destroy the IP sets {abbreviate_list(sorted(remaining))}, because"
+                " another program uses them: look for its rule in iptables-save, or for its"
+                " list:set in 'ipset save', and delete that"
             )
         if released := [name for name, use in remaining.items() if not use.references]:
             started = time.monotonic()

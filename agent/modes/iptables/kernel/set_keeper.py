@@ -12,7 +12,7 @@ import time
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.errors import KernelError, NetlinkError, RestoreError, as_restore_error
+from agent.errors import KernelError, NetlinkError, RestoreError, as_restore_error, error_from_errno
 from agent.kernel import ip_sets
 from agent.kernel.packet_count import received_packets
 from agent.kernel.subprocess_runner import is_transient
@@ -168,7 +168,12 @@ class SetKeeper(Worker):
             if errors := client_sets.create(self._family, {name: client_sets.buckets_for(0)}):
                 raise errors[name]
             self._usages = client_sets.usages(self._family)  # so that the thread destroys it
-        self._kernel.check_rules("filter", [rule(match_set(name), to=add_to_set(name, 1))])
+        try:
+            self._kernel.check_rules("filter", [rule(match_set(name), to=add_to_set(name, 1))])
+        except RestoreError as error:
+            if name in client_sets.usages(self._family):
+                raise
+            raise error_from_errno(f"testing IP set {name}", errno.EAGAIN) from error  # destroyed
 
     # The thread --------------------------------------------------------------------------
 
@@ -181,11 +186,14 @@ class SetKeeper(Worker):
         self._scan_at = time.monotonic() + _SCAN_SECONDS
         self._usages = usages = client_sets.usages(self._family)
 
-        for name, use in usages.items():
-            size = client_sets.buckets_for(use.members)
-            if size > use.buckets and name in self._ready and not self.is_stopping:
-                self._enlarge(name, size)
-        if self._destroy_unused():
+        try:
+            for name, use in usages.items():
+                size = client_sets.buckets_for(use.members)
+                if size > use.buckets and name in self._ready and not self.is_stopping:
+                    self._enlarge(name, size)
+        finally:  # at the kernel's limit on sets, this makes room for the next attempt
+            has_more = self._destroy_unused()
+        if has_more:
             return 0.0
         return _STEP_SECONDS if usages else None
 
@@ -193,9 +201,9 @@ class SetKeeper(Worker):
         try:
             client_sets.enlarge(self._family, name, buckets)
         except NetlinkError as error:
+            self._scan_at = 0.0
             if error.number not in {errno.ENOENT, *ip_sets.BUSY_ERRORS}:
                 raise
-            self._scan_at = 0.0
 
     def _destroy_unused(self) -> bool:
         """Destroy some of the unused sets, and return whether more are waiting."""

@@ -177,7 +177,7 @@ def test_a_returning_endpoint_does_not_take_its_clients_back(node, is_killed):
 
 
 def test_unused_sets_are_destroyed_but_not_those_of_other_programs(node):
-    node.ipset("create", "theirs", "hash:ip", "hashsize", "64")
+    node.ipset("create", "onenth4-theirs", "hash:ip", "hashsize", "64")
     node.set_pods(0, 1, 2)
     node.start()
     node.set_pods(0)
@@ -185,7 +185,7 @@ def test_unused_sets_are_destroyed_but_not_those_of_other_programs(node):
     node.agent.stop()
     run_onenth(node.host.namespace, "cleanup")
 
-    assert node.sets() == {"theirs": 64}
+    assert node.sets() == {"onenth4-theirs": 64}
 
 
 def test_sets_are_destroyed_in_a_change_to_nftables_mode(node):
@@ -276,6 +276,7 @@ def test_a_node_without_sticky_services_makes_no_request_that_would_load_a_modul
     threads = threading.active_count()
     with (
         mock.patch("agent.kernel.ip_sets._MODULE", tmp_path / "not loaded"),
+        mock.patch("agent.kernel.ip_sets._HAS_CREATED", threading.Event()),
         mock.patch("socket.socket", side_effect=AssertionError),
     ):
         keeper.refresh()
@@ -352,3 +353,31 @@ def test_a_full_set_degrades_the_status_and_names_the_service(make_node, backend
     (problem,) = until(lambda: [text for text in node.problems() if "affinity" in text])
 
     assert problem.startswith("default/web: new clients get no session affinity")
+
+
+def test_a_set_that_another_program_has_swapped_is_still_enlarged(make_node):
+    """The other set's members have no timeouts."""
+    node = make_node()
+    node.set_pods(0)
+    node.start()
+    node.ipset(
+        "restore", stdin=f"create other hash:ip hashsize 512\nswap other {min(node.sets())}\n"
+    )
+    node.visit(range(600))
+
+    node.wait_for_buckets(512, 4096)
+
+
+def test_a_set_that_was_in_use_during_a_change_of_mode_goes_later(make_node):
+    node = make_node()
+    node.set_pods(0)
+    node.start()
+    node.agent.stop()
+    node.host.namespace.run(["nft", "flush", "ruleset"])
+    node.ipset("restore", stdin=f"create holder list:set\nadd holder {min(node.sets())}\n")
+    flags = "--failover", "none", "--iptables-sync-period", "200ms"
+    agent = node.host.agent(*flags, backend=NFTABLES).start()
+    node.ipset("destroy", "holder")
+    node.wait_for_buckets()
+
+    assert [line for line in agent.logs() if line["level"] == "error"] == []
