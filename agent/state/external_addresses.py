@@ -30,7 +30,10 @@ LOAD_BALANCER_IP = "load balancer IP"
 #: The source ranges that deny every client. An empty tuple would allow them all, so this is one
 #: broadcast or multicast address, which the kernel never accepts as a packet's source.
 NO_CLIENTS = {Family.V4: ("255.255.255.255/32",), Family.V6: ("ff00::/128",)}
-_SETTINGS = {EXTERNAL_IP: "allowedExternalIPs", LOAD_BALANCER_IP: "allowedLoadBalancerIPs"}
+_SETTINGS = {
+    EXTERNAL_IP: "allowedExternalIPs (ONENTH_ALLOWED_EXTERNAL_IPS)",
+    LOAD_BALANCER_IP: "allowedLoadBalancerIPs (ONENTH_ALLOWED_LOAD_BALANCER_IPS)",
+}
 _IGNORED = re.compile(
     rf"({EXTERNAL_IP}|{LOAD_BALANCER_IP}) (\S+) is ignored(?: on port (\d+)/tcp)?: (.+)"
 )

@@ -22,7 +22,10 @@ def test_the_verdict_names_the_setting_for_the_kind_of_address(shop: Shop) -> No
     shop.report_fields = {"node-1": fields, "node-2": fields}
 
     assert shop.explain("svc/web", *service(**BALANCER)) == (
-        f"load balancer IP {ip} is ignored: not in allowedLoadBalancerIPs",
+        (
+            f"load balancer IP {ip} is ignored: not in allowedLoadBalancerIPs"
+            " (ONENTH_ALLOWED_LOAD_BALANCER_IPS)"
+        ),
         1,
     )
 

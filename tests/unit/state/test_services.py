@@ -497,9 +497,15 @@ def test_addresses_that_are_not_allowed_are_reported() -> None:
     policy = AddressPolicy(external=("198.51.100.0/24",), load_balancer=())
     _, problems_found = service_ports(SERVICE_WITH_PUBLIC_IPS, policy)
     assert [problem.text for problem in problems_found] == [
-        "external IP 8.8.8.8 is ignored: not in allowedExternalIPs",
-        "load balancer IP 203.0.113.1 is ignored: not in allowedLoadBalancerIPs",
-        "load balancer IP 9.9.9.9 is ignored: not in allowedLoadBalancerIPs",
+        "external IP 8.8.8.8 is ignored: not in allowedExternalIPs (ONENTH_ALLOWED_EXTERNAL_IPS)",
+        (
+            "load balancer IP 203.0.113.1 is ignored: not in allowedLoadBalancerIPs"
+            " (ONENTH_ALLOWED_LOAD_BALANCER_IPS)"
+        ),
+        (
+            "load balancer IP 9.9.9.9 is ignored: not in allowedLoadBalancerIPs"
+            " (ONENTH_ALLOWED_LOAD_BALANCER_IPS)"
+        ),
     ]
     assert {problem.event for problem in problems_found} == {"AddressNotAllowed"}
 

@@ -165,7 +165,10 @@ def test_explain_finds_an_ignored_ip_among_more_than_the_status_lists(
             for target in ("default/web", "192.0.2.200")
         )
 
-    assert by_name == "external IP 192.0.2.200 is ignored: not in allowedExternalIPs"
+    assert by_name == (
+        "external IP 192.0.2.200 is ignored: not in allowedExternalIPs"
+        " (ONENTH_ALLOWED_EXTERNAL_IPS)"
+    )
     assert by_ip.endswith(f"{by_name} (Service default/web)")
 
 
@@ -186,5 +189,8 @@ def test_the_plugin_learns_why_an_ip_has_no_rules(
         )
 
     assert list(map(str, report.ignored)) == [
-        "external IP 198.51.100.7 is ignored: not in allowedExternalIPs"
+        (
+            "external IP 198.51.100.7 is ignored: not in allowedExternalIPs"
+            " (ONENTH_ALLOWED_EXTERNAL_IPS)"
+        )
     ]
