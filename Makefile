@@ -58,7 +58,7 @@ test: ## run the unit tests, and send real packets in network namespaces (TESTS=
 	@hack/setup.sh test
 	@hack/userns.sh $(PYTEST) --dist loadfile $(TESTS) $(PYTEST_ARGS)
 
-lint: ## check types, imports, style, spelling and security
+lint: ## check types, imports, style, spelling, cited paths and security
 	@hack/setup.sh lint
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff check --quiet --preview --select PLC2701 .
@@ -66,6 +66,7 @@ lint: ## check types, imports, style, spelling and security
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports --no-cache
 	@$(BIN)/codespell
+	@$(BIN)/python hack/cited_paths.py
 	@$(BIN)/zizmor --offline --quiet .github
 	@if command -v actionlint >/dev/null; then actionlint; fi
 	@if command -v shellcheck >/dev/null; then shellcheck hack/*.sh deploy/*.sh .ci/run; fi
