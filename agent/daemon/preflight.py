@@ -50,10 +50,6 @@ _IPVS_MIGRATION_EFFECTS = (
         "move firewall rules for Services from INPUT to FORWARD, or use loadBalancerSourceRanges",
     ),
     (
-        "until kube-ipvs0 is deleted, the node's own servers are also reachable on Service IPs",
-        "block non-Service ports on public Service IPs in INPUT, or drain and reboot the node",
-    ),
-    (
         "without kube-ipvs0, Service IPs don't respond to ping or ARP, and cannot be bound",
         "monitor a Service port instead, and have a load balancer announce external IPs",
     ),

@@ -9,18 +9,21 @@ from __future__ import annotations
 
 from agent import logs
 from agent.errors import KernelError
-from agent.kernel.interface_addresses import node_cidrs
+from agent.kernel.interface_addresses import IPVS_INTERFACE, has_interface, node_cidrs
 from agent.kernel.sysctl import TCP_BE_LIBERAL, read_int, routes_localnet
 from agent.state.node import KernelFacts
 
 
-def read_facts(addresses: tuple[str, ...], *, localnet: bool) -> KernelFacts:
-    """Read the sysctls, and combine them with the node's ``addresses`` (CIDRs) and ``localnet``."""
+def read_facts(
+    addresses: tuple[str, ...], *, localnet: bool, has_service_ips: bool = False
+) -> KernelFacts:
+    """Read the sysctls, and combine them with the other fields of ``KernelFacts``."""
     return KernelFacts(
         tcp_liberal=bool(read_int(TCP_BE_LIBERAL)),
         localnet=localnet,
         route_localnet=routes_localnet(),
         addresses=addresses,
+        has_service_ips=has_service_ips,
     )
 
 
@@ -43,7 +46,9 @@ class FactsReader:
         The usual cause is a lack of file descriptors, which would make every sysctl look unset.
         """
         try:
-            self._last = read_facts(node_cidrs(), localnet=self._localnet)
+            self._last = read_facts(
+                node_cidrs(), localnet=self._localnet, has_service_ips=has_interface(IPVS_INTERFACE)
+            )
         except KernelError as error:
             logs.get().warning("cannot read node addresses", error=str(error))
         return self._last

@@ -1,8 +1,9 @@
 """Find and remove what kube-proxy's ipvs mode left behind in the kernel.
 
 The leftovers are IPVS virtual servers, the dummy interface ``kube-ipvs0`` that holds their IPs, and
-IP sets. An IP set can't be deleted while a rule refers to it, so the iptables chains must be
-removed first (see ``agent.modes.iptables.kernel.leftovers``).
+IP sets. They go in that order, with the iptables chains before the sets, which those refer to (see
+``agent.modes.iptables.kernel.leftovers``). One chain and its sets stay as long as the interface,
+because they keep clients from reaching the node's own servers on its IPs.
 
 Deleting a virtual server breaks its connections, so removal can be postponed until those
 connections have drained. The virtual servers get no new connections, because onenth's DNAT happens
@@ -57,32 +58,39 @@ _SET_PREFIXES = (
 _SERVER_KEY = ("af", "protocol", "addr", "port")
 
 
-def leftovers(family: Family, *, keep_connections: bool) -> Iterator[Leftover]:
-    """Yield a ``Leftover`` for each of the IP family's IP sets, then one for ``kube-ipvs0``.
+def interface_leftovers(family: Family, *, keep_connections: bool) -> Iterator[Leftover]:
+    """Yield a ``Leftover`` for ``kube-ipvs0``, if it exists.
 
-    Each ``Leftover`` has a description and a function that removes it. With ``keep_connections``,
-    the function for ``kube-ipvs0`` does nothing while any of kube-proxy's virtual servers still has
-    a connection.
+    With ``keep_connections``, its removal does nothing while any of kube-proxy's virtual servers
+    still has a connection, and leaves the other IP family's virtual servers alone.
 
     Raises:
-        KernelError: The IP sets or the interfaces can't be listed.
+        KernelError: The interfaces can't be listed.
     """
-    for name in set_names(family):
-        yield Leftover(f"IP set {name}", partial(_destroy_set, name))
     if has_interface(IPVS_INTERFACE):
         remove = partial(_remove_virtual_servers, family, keep_connections=keep_connections)
         yield Leftover(f"interface {IPVS_INTERFACE} with its virtual servers", remove)
+
+
+def set_leftovers(family: Family) -> Iterator[Leftover]:
+    """Yield a ``Leftover`` for each IP set. Raises KernelError if they can't be listed."""
+    for name in set_names(family):
+        yield Leftover(f"IP set {name}", partial(_destroy_set, name))
 
 
 def _remove_virtual_servers(family: Family, *, keep_connections: bool) -> None:
     """Delete the family's virtual servers, and ``kube-ipvs0`` if nothing else needs it."""
     try:
         with IPRoute() as route:
-            (index,) = route.link_lookup(ifname=IPVS_INTERFACE)
+            index = next(iter(route.link_lookup(ifname=IPVS_INTERFACE)), None)
+            if index is None:  # an administrator has just deleted it
+                return
             addresses = {item.ip for item in list_addresses() if item.interface == index}
             if keep_connections and has_connection(_CONNECTIONS, addresses):
                 return
-            if not delete_virtual_servers(FAMILIES[family], addresses):
+            for each in [family] if keep_connections else Family:
+                remaining = delete_virtual_servers(FAMILIES[each], addresses)
+            if not remaining:
                 _require_no_dependency()
                 route.link("del", index=index)
     except (OSError, PyrouteError) as error:
@@ -114,6 +122,8 @@ def _destroy_set(name: str) -> None:
     except NetlinkError as error:
         if error.number not in ip_sets.BUSY_ERRORS:
             raise
+        if has_interface(IPVS_INTERFACE):
+            return  # KUBE-IPVS-FILTER may still need it
         raise LeftoverError(
             f"cannot delete IP set {name}: another program's rule uses it; find that rule with"
             f" 'iptables-save | grep {name}' and delete it"

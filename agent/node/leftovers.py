@@ -37,10 +37,11 @@ def list_leftovers(config: Config, family: Family, runner: Runner) -> LeftoverLi
     modes = registry.all_modes(config, runner)
 
     def read() -> Iterator[Leftover]:
+        yield from ipvs.interface_leftovers(family, keep_connections=True)
         for mode in modes:
             keeps_own = mode.name == config.mode
             yield from mode.leftovers(family, {Proxy.KUBE_PROXY} if keeps_own else set(Proxy))
-        yield from ipvs.leftovers(family, keep_connections=True)
+        yield from ipvs.set_leftovers(family)
 
     return LeftoverList(read)
 
@@ -55,9 +56,10 @@ def list_unused(
     modes = registry.all_modes(config, runner)
 
     def read() -> Iterator[Leftover]:
+        yield from ipvs.interface_leftovers(family, keep_connections=False)
         for mode in modes:
             yield from mode.leftovers(family, proxies)
-        yield from ipvs.leftovers(family, keep_connections=False)
+        yield from ipvs.set_leftovers(family)
 
     return LeftoverList(read)
 

@@ -59,6 +59,7 @@ class KernelFacts(msgspec.Struct, frozen=True):
     localnet: bool = True  # the route_localnet sysctl is on or can be turned on
     route_localnet: bool = False  # route_localnet is currently on for at least one interface
     addresses: tuple[str, ...] = ()  # the addresses of all interfaces, as ip/prefix
+    has_service_ips: bool = False  # kube-ipvs0 exists, whose IPs are local but not in ``addresses``
 
 
 class NodeInfo(msgspec.Struct, frozen=True):
@@ -157,7 +158,7 @@ def node_config(
     ip = next(iter(_parse_for_family(family, (*settings.ips, *info.ips), parse_ip)), "")
     detect, value = _local_traffic_detector(family, settings, info)
     ranges = _node_port_ranges(family, settings, ip)
-    ips = _parse_for_family(family, [cidr.partition("/")[0] for cidr in facts.addresses], parse_ip)
+    ips = _interface_ips(family, facts)
     localhost = facts.localnet and needs_route_localnet(family, settings)
     networks = networks_in_use(settings, info, facts)
 
@@ -165,6 +166,8 @@ def node_config(
     if ranges is not None:
         allowed = (address for address in ips if any(contains(cidr, address) for cidr in ranges))
         allowed_ips = tuple(dict.fromkeys(allowed))
+    elif facts.has_service_ips:  # "every local address" would open node ports on public Service IPs
+        allowed_ips = _without_link_local(dict.fromkeys(ips))
 
     return NodeConfig(
         family=family,
@@ -207,9 +210,14 @@ def node_port_ips(config: NodeConfig, facts: KernelFacts) -> tuple[str, ...]:
     """
     if config.node_port_ips is not None:
         return config.node_port_ips
-    ips = _parse_for_family(
-        config.family, [cidr.partition("/")[0] for cidr in facts.addresses], parse_ip
-    )
+    return _without_link_local(_interface_ips(config.family, facts))
+
+
+def _interface_ips(family: Family, facts: KernelFacts) -> list[str]:
+    return _parse_for_family(family, [cidr.partition("/")[0] for cidr in facts.addresses], parse_ip)
+
+
+def _without_link_local(ips: Iterable[str]) -> tuple[str, ...]:
     return tuple(ip for ip in ips if not ip.startswith("fe80:"))
 
 

@@ -12,14 +12,17 @@ import socket
 from typing import TYPE_CHECKING
 
 import pytest
+from pyroute2 import IPSet
 
 from agent.kernel.interface_addresses import has_interface
 from agent.kernel.ipvs_addresses import prefer_node_address, reasons_to_keep
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.connections import DialTarget, dial
-from tests.support.netns.running import NFTABLES, RunningAgent, serve_api
-from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, service
+from tests.support.netns.other_programs import restore
+from tests.support.netns.running import BACKENDS, NFTABLES, RunningAgent, iptables, serve_api
+from tests.support.netns.takeover import sets_and_interfaces
+from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
 from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
@@ -32,6 +35,7 @@ CLUSTER_IPS = ("10.96.0.10", "fd00:96::10")
 #: These IPs are in the subnets that the client and the node share.
 EXTERNAL_IPS = ("192.168.0.50", "2001:db8::50")
 CANNOT_REMOVE_EVENT = "cannot remove kube-proxy leftovers, retrying"
+NODE_PORT = 30080
 
 
 def ip(namespace: Namespace, *commands: str) -> str:
@@ -63,7 +67,13 @@ def agent_on(network: Testbed, directory: Path, backend: str) -> Iterator[Runnin
     with serve_api(network.node) as api:
         api.put(
             objects.node(*NODE_IPS),
-            service("web", *CLUSTER_IPS, externalIPs=[EXTERNAL_IPS[0]]),
+            service(
+                "web",
+                *CLUSTER_IPS,
+                type="NodePort",
+                ports=[port(node_port=NODE_PORT)],
+                externalIPs=[EXTERNAL_IPS[0]],
+            ),
             endpoint_slice("web", endpoint(v4, OTHER_NODE), suffix="4"),
             endpoint_slice("web", endpoint(v6, OTHER_NODE), suffix="6"),
         )
@@ -124,7 +134,64 @@ def test_interface_stays_while_it_answers_arp(network: Testbed, tmp_path: Path) 
     assert at_start["reason"] in error
     assert answer.startswith("remote-1 ")
     warnings = agent.logged("behavior differs from ipvs mode")
-    assert [bool(line["remedy"]) for line in warnings] == [True] * 3
+    assert [bool(line["remedy"]) for line in warnings] == [True] * 2
+
+
+def add_guarded_interface(node, backend):
+    """Create kube-ipvs0 with an IP that keeps it in use, and kube-proxy's filter."""
+
+    def create_sets():
+        with IPSet() as sets:
+            for name in ("KUBE-IPVS-IPS", "KUBE-LOOP-BACK"):
+                sets.create(name)
+            sets.add("KUBE-IPVS-IPS", EXTERNAL_IPS[0])
+
+    add_interface(node, EXTERNAL_IPS[0])
+    node.call(create_sets)
+    is_unused = "-m conntrack --ctstate NEW -m set --match-set KUBE-IPVS-IPS dst"
+    rules = (
+        ":KUBE-IPVS-FILTER - [0:0]",
+        ":KUBE-NODE-PORT - [0:0]",
+        '-A INPUT -m comment --comment "kubernetes ipvs access filter" -j KUBE-IPVS-FILTER',
+        f"-A KUBE-IPVS-FILTER {is_unused} -j REJECT",
+    )
+    restore(node, backend, "filter", *rules)
+    restore(node, backend, "nat", ":KUBE-SERVICES - [0:0]")
+
+
+@pytest.mark.parametrize("mode", ["iptables", NFTABLES])
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_service_ip_on_the_interface_serves_only_the_service(network, tmp_path, backend, mode):
+    add_guarded_interface(network.node, backend)
+    with (
+        network.node.call(socket.create_server, ("", 22)),
+        agent_on(network, tmp_path, backend if mode == "iptables" else mode),
+    ):
+        ports = {"service": 80, "sshd": 22, "node port": NODE_PORT}
+        calls = {name: DialTarget(EXTERNAL_IPS[0], number) for name, number in ports.items()}
+        answers = dial(network.client, calls | {"node": DialTarget(NODE_IPS[0], NODE_PORT)})
+
+    assert {name: answer.split()[0] for name, answer in answers.items()} == {
+        "service": "remote-1",
+        "sshd": "refused",
+        "node port": "refused",
+        "node": "remote-1",
+    }
+
+
+@pytest.mark.parametrize("mode", ["iptables", NFTABLES])
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_filter_and_its_set_stay_as_long_as_the_interface(network, tmp_path, backend, mode):
+    node = network.node
+    add_guarded_interface(node, backend)
+    with agent_on(network, tmp_path, backend if mode == "iptables" else mode) as agent:
+        during = node.call(sets_and_interfaces), iptables(node, backend, "save")
+        ip(node, "link delete kube-ipvs0")
+        until(lambda: node.call(sets_and_interfaces) == (set(), False), what=agent.recent_log)
+
+    assert during[0] == ({"KUBE-IPVS-IPS"}, True)
+    assert "KUBE-NODE-PORT" not in during[1]
+    assert "IPVS" not in iptables(node, backend, "save")
 
 
 @pytest.mark.parametrize(

@@ -166,13 +166,13 @@ def test_virtual_servers_without_connections_are_deleted(tmp_path: Path, backend
         )
         proxy.start().stop()
         testbed.node.run(["ipvsadm", "--add-service", "--tcp-service", "192.0.2.1:80", "-s", "rr"])
-        agent = RunningAgent(testbed.node, tmp_path, api, backend=backend).start()
-        agent.wait_logged("removed leftovers from another proxy mode", family="IPv6")
+        flags = ("--iptables-sync-period", "500ms")
+        agent = RunningAgent(testbed.node, tmp_path, api, *flags, backend=backend).start()
+        until(lambda: testbed.node.call(sets_and_interfaces) == (set(), False))
         agent.stop()
         servers = testbed.node.run(["ipvsadm", "--save", "--numeric"]).stdout
 
         assert servers == "-A -t 192.0.2.1:80 -s rr\n", agent.recent_log()
-        assert testbed.node.call(sets_and_interfaces) == (set(), False)
 
 
 @pytest.mark.parametrize(
