@@ -81,6 +81,8 @@ def _share_lines(port: PortRules) -> Iterator[str]:
         yield from _shares(rule.local_endpoints)
         if not (rule.endpoints or rule.local_endpoints):
             yield "  no endpoints, so they are rejected or dropped"
+        if rule.has_affinity:
+            yield "Session affinity: these shares are for new clients. Others keep their endpoint."
 
 
 def _shares(endpoints: Mapping[str, str]) -> Iterator[str]:

@@ -53,6 +53,7 @@ class ProgrammedDestination(msgspec.Struct, frozen=True):
         endpoints: Maps each ``ip:port`` or ``[ip]:port`` to its share of the connections that
             session affinity doesn't pin, such as ``1/3`` or ``1/1``, in the order of the rules.
         local_endpoints: The same, for the endpoints on this node that a Local policy selects.
+        has_affinity: Whether returning clients keep their endpoint, whatever its share.
     """
 
     service: str
@@ -63,6 +64,7 @@ class ProgrammedDestination(msgspec.Struct, frozen=True):
     algorithm: Algorithm = Algorithm.RANDOM
     endpoints: dict[str, str] = {}
     local_endpoints: dict[str, str] = {}
+    has_affinity: bool = False
 
 
 class EndpointRule(NamedTuple):
@@ -90,6 +92,11 @@ def shares(rules: Iterable[EndpointRule]) -> dict[str, str]:
             remaining -= share
             totals[endpoint] = totals.get(endpoint, 0) + share
     return {name: f"{share.numerator}/{share.denominator}" for name, share in totals.items()}
+
+
+def has_affinity(rules: Iterable[EndpointRule]) -> bool:
+    """Return whether any of the rules sends returning clients to their previous endpoint."""
+    return any(rule.probability is None for rule in rules)
 
 
 def counts(rules: Sequence[EndpointRule]) -> tuple[tuple[str, ...], tuple[int, ...]]:

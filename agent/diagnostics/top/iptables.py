@@ -14,7 +14,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.diagnostics.programmed import EndpointRule, ProgrammedDestination, counts, shares
+from agent.diagnostics.programmed import (
+    EndpointRule,
+    ProgrammedDestination,
+    counts,
+    has_affinity,
+    shares,
+)
 from agent.diagnostics.top.statistics import ChainCounters, TableCounters
 from agent.kernel import nftables_netlink
 from agent.modes.iptables.kernel import backend_choice
@@ -235,11 +241,13 @@ class IptablesReader:
 
         nat = self._table(family, "nat")
         nat.load([chain for _, chain in selected], chain_names.is_service_chain)
-        shares_of = functools.cache(lambda chain: shares(nat.cascade(chain)))
+        cascade = functools.cache(nat.cascade)
+        shares_of = functools.cache(lambda chain: shares(cascade(chain)))
         return [
             replace(
                 destination,
                 algorithm=nat.algorithm(target),
+                has_affinity=any(map(has_affinity, map(cascade, nat.balancing_chains(target)))),
                 **{
                     "local_endpoints" if chain.startswith(SVL) else "endpoints": shares_of(chain)
                     for chain in nat.balancing_chains(target)

@@ -15,7 +15,13 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from agent.diagnostics.programmed import EndpointRule, ProgrammedDestination, counts, shares
+from agent.diagnostics.programmed import (
+    EndpointRule,
+    ProgrammedDestination,
+    counts,
+    has_affinity,
+    shares,
+)
 from agent.diagnostics.top.statistics import ChainCounters, TableCounters
 from agent.errors import ReadError
 from agent.kernel import nftables_netlink
@@ -233,7 +239,8 @@ def read_counters(table: Table, is_wanted: Callable[[str], bool] | None = None) 
 def _read_destinations(
     table: Table, select: Callable[[ProgrammedDestination], bool] | None
 ) -> list[ProgrammedDestination]:
-    shares_of = functools.cache(lambda chain: shares(table.cascade(chain)))
+    cascade = functools.cache(table.cascade)
+    shares_of = functools.cache(lambda chain: shares(cascade(chain)))
     found = {}
     for element in table.destinations(_SERVED + _UNAVAILABLE):
         key = element.protocol, element.address, element.port
@@ -251,6 +258,7 @@ def _read_destinations(
             algorithm=chains.algorithm_of(element.chain),
             endpoints=by_policy[False],
             local_endpoints=by_policy[True],
+            has_affinity=any(map(has_affinity, map(cascade, table.targets(element.chain)))),
         )
     return list(found.values())
 

@@ -27,10 +27,10 @@ def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 WEB = f"{VIPS[0]}:80"
 
 
-def load_service(node: Node, *endpoints: str, protocol: str = "TCP") -> None:
+def load_service(node: Node, *endpoints: str, protocol: str = "TCP", **spec) -> None:
     """Replace the IPv4 rules with those for a Service at ``WEB`` that has these endpoint IPs."""
     items = [
-        objects.service("web", VIPS[0], ports=[objects.port(protocol=protocol)]),
+        objects.service("web", VIPS[0], ports=[objects.port(protocol=protocol)], **spec),
         objects.endpoint_slice("web", *endpoints, ports=[objects.port(PORT, protocol=protocol)]),
     ]
     (node.manifests / "all.json").write_text(json.dumps({"kind": "List", "items": items}), "utf-8")
@@ -42,6 +42,12 @@ def test_the_cascade_is_shown_with_the_share_of_each_endpoint(node: Node) -> Non
 
     assert [line.split()[-3][:4] for line in lines if "--probability" in line] == ["0.33", "0.50"]
     assert lines[-5:-2] == [f"     1/3  10.64.0.{number}:8080" for number in (11, 12, 13)]
+
+
+def test_shares_of_a_sticky_service_are_said_to_be_for_new_clients(node):
+    load_service(node, "10.64.0.11", "10.64.0.12", sessionAffinity="ClientIP")
+
+    assert "these shares are for new clients" in node.onenth("explain", WEB).stdout
 
 
 def test_read_only_commands_change_nothing(node: Node) -> None:

@@ -174,6 +174,13 @@ def test_algorithms_are_recognized_and_give_equal_shares(node: Node, affinity: s
 
 
 @AFFINITY
+def test_session_affinity_is_recognized_on_every_destination(node, affinity):
+    node.load(web(*PODS, **LOAD_BALANCER, sessionAffinity=affinity))
+
+    assert {each.has_affinity for each in node.destinations()} == {affinity == "ClientIP"}
+
+
+@AFFINITY
 def test_ipv6_addresses_are_canonical(node: Node, affinity: str) -> None:
     """iptables and nft print ``::a40:1`` as ``::10.64.0.1``."""
     node.load(web("fd00:64::1", "::a40:1", ip="fd00:96::1", sessionAffinity=affinity), Family.V6)
