@@ -130,7 +130,7 @@ def cli() -> None:
     """Implement Kubernetes Services on this node, with iptables or nftables rules.
 
     Exit codes: 0 success, 1 failure or difference found, 2 invalid usage or unreadable rules,
-    3 missing privilege or program, 4 access denied by the API server.
+    3 missing privilege or program.
     """
 
 

@@ -70,6 +70,8 @@ def render(
 ) -> None:
     """Render manifests as input for iptables-restore or nft.
 
+    The output omits the IP sets for session affinity and their rules, so that it loads by itself.
+
     This needs no privileges and changes nothing. Objects that produce no rules (such as a Service
     without a clusterIP) and addresses claimed by several Services are reported on stderr. The exit
     status is 1 if a file or object is invalid. In that case the rules are incomplete, so do not

@@ -226,9 +226,10 @@ def top(
 
     p is the probability that random load balancing would produce a distribution at least this
     uneven. SPLIT shows "NOT random" if p is too small to be chance, given the number of Services.
-    It shows "in turn" or "NOT even" for round robin, and "by source" for source-hash. SPLIT also
-    flags endpoints that refuse connections, are unresponsive, or were ejected because their node is
-    unreachable.
+    It shows "in turn" or "NOT even" for round robin, "by source" for source-hash, and "too few"
+    below five connections per endpoint. With session affinity, p only counts new clients. SPLIT
+    also flags endpoints that refuse connections, are unresponsive, or were ejected because their
+    node is unreachable.
 
     Requires root. With -o json, each update is printed as one line. The exit status is 2 if the
     counters cannot be read, or if onenth is not this node's Service proxy.
