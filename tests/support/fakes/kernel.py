@@ -134,6 +134,9 @@ class FakeKernel:
         """Return False. The nftables ``dormant`` flag is only tested against a real kernel."""
         return False
 
+    def has_sets(self, _table: str) -> bool:
+        return False
+
     def wake(self, table: str) -> None:
         raise AssertionError(f"table {table} is not dormant")
 

@@ -156,12 +156,10 @@ class IptablesSyncer(FamilySyncer):
         doubtful = dict.fromkeys(existing) | self.rules.chains(self.rules.services)
         stamps, is_active = self._audit.nat_state()
 
-        # A retry keeps what the failed attempt has read or written, or it might never get further.
         is_retry = self._is_full_sync_unfinished
+        finished: list[ChainId] = []  # what the failed attempts have read or written
         if is_retry and stamps and stamps == self._audit.stamps:
-            for chain in existing - self._doubtful.keys():
-                if doubtful[chain]:
-                    del doubtful[chain]
+            finished = [chain for chain in existing - self._doubtful.keys() if doubtful[chain]]
         self._doubtful = doubtful
         self._audit.stamps = stamps
         self._maybe_bypassed = {"filter"} if is_active else {"filter", "nat"}
@@ -169,7 +167,11 @@ class IptablesSyncer(FamilySyncer):
 
         # Without their jumps, all Services are down, and mustn't wait for a read.
         if is_active or is_retry:
-            self._trust_intact_chains(existing & doubtful.keys(), result)
+            try:
+                self._trust_intact_chains(existing & doubtful.keys(), result)
+            except ReadError:  # write the rest, but not everything, or a retry might never finish
+                for chain in finished:
+                    self._doubtful.pop(chain, None)
 
         # A broken image should stop a rollout now, rather than fail once a Service needs a match.
         if not self._has_working_matches:
@@ -177,15 +179,14 @@ class IptablesSyncer(FamilySyncer):
             self._has_working_matches = True
 
     def _trust_intact_chains(self, chains: Collection[ChainId], result: SyncResult) -> None:
-        """Stop doubting those of ``chains`` that are right. What can't be read is written."""
+        """Stop doubting those of ``chains`` that are right, or raise ReadError partway."""
         if not self._audit.stamps:  # nothing else would reveal a flush during the read
             self._commit(result, [TableUpdate("nat")])
-        with contextlib.suppress(ReadError):
-            for chain in self._audit.intact_chains(chains):
-                # On legacy, a sample would copy the whole table twice, to show little more than
-                # that iptables can print a Service's rules.
-                if self._doubtful.pop(chain) and self._kernel.is_legacy:
-                    self._has_working_matches = True
+        for chain in self._audit.intact_chains(chains):
+            # On legacy, a sample would copy the whole table twice, to show little more than that
+            # iptables can print a Service's rules.
+            if self._doubtful.pop(chain) and self._kernel.is_legacy:
+                self._has_working_matches = True
 
     def _write(self, result: SyncResult) -> None:
         """Write the doubtful chains and any missing jumps, and delete the unused chains."""

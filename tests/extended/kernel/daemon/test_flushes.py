@@ -11,7 +11,7 @@ from agent.kernel.ruleset import Ruleset
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.registry import configured_mode
 from tests.support.netns.other_programs import restore
-from tests.support.netns.running import BACKENDS, NFTABLES, nftables_objects
+from tests.support.netns.running import BACKENDS, NFTABLES, iptables, nftables_objects
 from tests.support.objects import endpoint, endpoint_slice, service
 from tests.support.table_updates import NODE, TableUpdates
 
@@ -64,6 +64,10 @@ class Node:
 
     def audit(self):
         return self.namespace.call(lambda: [item for part in self.syncer.audit() for item in part])
+
+    def sync_fully(self):
+        self.syncer.distrust_rules()
+        self.namespace.call(self.syncer.sync, self._store)
 
     def finds_and_repairs(self, name):
         drift = self.audit()
@@ -137,3 +141,31 @@ def test_a_deleted_nftables_map_is_found_before_a_service_needs_it(start):
     node.namespace.run(["nft", "delete map ip onenth udp-endpoints"])
 
     assert node.finds_and_repairs("udp-endpoints")
+
+
+def chain_before(node, backend, text):
+    """Return the nat chain that jumps to the one whose rules contain ``text``."""
+    rules = iptables(node.namespace, backend, "save").splitlines()
+    target = next(line.split()[1] for line in rules if text in line)
+    return next(line.split()[1] for line in rules if line.endswith(f"-j {target}"))
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_jumps_of_another_program_hide_no_emptied_chain(start, backend):
+    node = start(backend)
+    name = chain_before(node, backend, "10.64.0.3:")
+    restore(node.namespace, backend, "nat", f"-F {name}", *[f"-A OUTPUT -j {name}"] * 5)
+
+    assert node.finds_and_repairs(name)
+
+
+def test_a_full_sync_rewrites_a_rule_whose_set_iptables_does_not_show(start):
+    node = start("nft")
+    name = chain_before(node, "nft", "10.64.0.3:")
+    listing = ["nft", "--handle", "list", "chain", "ip", "nat", name]
+    last = node.namespace.run(listing).stdout.splitlines()[-3].split()
+    rule = f"ip saddr {{ 10.1.1.1, 10.2.2.2 }} counter jump {last[-4]}"
+    node.namespace.run(["nft", f"replace rule ip nat {name} handle {last[-1]} {rule}"])
+    node.sync_fully()
+
+    assert "10.1.1.1" not in node.namespace.run(listing).stdout

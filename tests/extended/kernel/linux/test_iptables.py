@@ -381,3 +381,17 @@ def test_a_collision_with_a_writer_that_has_its_own_lock_is_not_a_rejected_rule(
     error = namespace.call(restore_error, iptables, "*nat", ":ONE - [0:0]", "COMMIT")
 
     assert error.kind is RestoreErrorKind.BUSY
+
+
+def test_a_rejected_rule_is_no_collision_beside_a_writer_that_shares_the_lock(namespace):
+    """The other program writes right after each attempt, unless it finds the lock taken."""
+    other = "iptables-legacy -t nat -A OUTPUT -j RETURN -w 1"
+    script = f'"$@"; status=$?; {other} 2>/dev/null; exit $status'
+    runner = NamespaceRunner(namespace, "sh", "-c", script, "sh")
+    iptables = Iptables(installed_tool(Backend.LEGACY), Family.V4, runner=runner)
+    restore(namespace, "legacy", "nat", "-A OUTPUT -j RETURN")
+    rule = "-A OUTPUT -m nfacct --nfacct-name no_such_counter -j RETURN"
+
+    error = namespace.call(restore_error, iptables, "*nat", rule, "COMMIT")
+
+    assert error.kind is RestoreErrorKind.INPUT

@@ -108,6 +108,18 @@ def test_a_retry_writes_again_what_was_flushed_since_the_failure():
     assert node.matches_full_sync()
 
 
+def test_a_retry_repairs_a_chain_that_was_emptied_since_the_failure():
+    node = IptablesNode(COUNT, batch=1000)
+    node.kernel.fail_if(lambda text: text.startswith("*mangle"), RestoreErrorKind.BROKEN)
+    with pytest.raises(RestoreError):
+        node.sync()
+    node.kernel.tamper("nat", f"-F {chain_of(node, 'destination 10.0.0.7:')}")
+    with pytest.raises(RestoreError):
+        node.sync()
+
+    assert node.broken() == set()
+
+
 def test_a_service_whose_rules_are_right_is_not_quarantined_for_a_failed_dry_run():
     """KUBE-SERVICES has a rule of every Service, so they are all suspects if its write fails."""
     node = IptablesNode(COUNT)
