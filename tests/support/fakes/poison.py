@@ -53,6 +53,7 @@ HONEST: dict[Kind, dict[str, Any]] = {
             ],
             "externalIPs": ["198.51.100.9", "2001:db8:9::9"],
             "loadBalancerSourceRanges": ["192.0.2.0/24", "198.51.100.0/24", "2001:db8::/64"],
+            "loadBalancerIP": "203.0.113.9",
             "externalTrafficPolicy": "Local",
             "internalTrafficPolicy": "Cluster",
             "healthCheckNodePort": 31999,
@@ -85,7 +86,10 @@ HONEST: dict[Kind, dict[str, Any]] = {
             "podCIDRs": ["10.64.0.0/24", "fd00:64::/64"],
             "taints": [{"key": "example.com/full"}],
         },
-        "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.10"}]},
+        "status": {
+            "addresses": [{"type": "InternalIP", "address": "192.0.2.10"}],
+            "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
+        },
     },
 }
 
@@ -162,6 +166,7 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
         "spec.loadBalancerSourceRanges[]": Cases(
             "source range", NO_RANGE, (*BLANK, "192.0.2.7/24", " 010.0.0.0/8 ", "0.0.0.0/0", "::/0")
         ),
+        "spec.loadBalancerIP": Cases(QUIET, (), (*BLANK, *NO_ADDRESS, "010.1.1.1")),
         "spec.externalTrafficPolicy": Cases(_ENUM, (" ", "\t\n", "local"), ("", "Cluster")),
         "spec.internalTrafficPolicy": Cases(_ENUM, (" ", "\t\n", "local"), ("", "Local")),
         "spec.healthCheckNodePort": Cases(_OUT_OF_RANGE, NO_PORT, (0, 65535)),
@@ -211,6 +216,7 @@ FIELD_CASES: dict[Kind, dict[str, Cases]] = {
         "status.addresses[].address": Cases(
             "invalid address", (*BLANK, *NO_ADDRESS), ("0.0.0.0", "::1", "010.0.0.1")
         ),
+        "status.daemonEndpoints.kubeletEndpoint.Port": Cases(QUIET, (), (0, 1, 65535, *NO_PORT)),
     },
 }  # fmt: skip
 #: Overrides the expected report for individual values, keyed by (kind, path, value). For example,
