@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from agent.modes.nftables.rules.chains import AFFINITY_OVERFLOWS
 from agent.state.model import Family
 from tests.support.netns.first_packets import DROPPED, REJECTED, Outcome, Packet, Router
 from tests.support.netns.nftables_cases import (
@@ -137,8 +138,8 @@ def compare(
         compile_case(case).full_sync_commands(),
     )
 
-    # Without the rules that remember clients for session affinity, every packet is a new client's.
-    forgetful = (re.sub(r".* update @.*", "", script) for script in scripts)
+    # If no rule remembers clients for session affinity, every packet is a new client's.
+    forgetful = (re.sub(r"update @\S+ \{.*?\}", "counter", script) for script in scripts)
     kube_proxy, onenth = (observe(namespace, router, script, sent) for script in forgetful)
     assert onenth == kube_proxy, case["name"]
 
@@ -147,7 +148,8 @@ def compare(
         pinned = (observe(namespace, router, script, sent) for script in scripts)
         want, have = ({packet: len(each[packet]) for packet in once} for each in pinned)
         assert have == want, case["name"]
-        timeouts = [sorted(re.findall(r"timeout (\d+)s", script)) for script in scripts]
+        for_clients = (re.sub(f".*{AFFINITY_OVERFLOWS}.*", "", script) for script in scripts)
+        timeouts = [sorted(re.findall(r"timeout (\d+)s", script)) for script in for_clients]
         assert timeouts[1] == timeouts[0], case["name"]
     return {outcome for outcomes in kube_proxy.values() for outcome in outcomes}
 
