@@ -63,6 +63,7 @@ def test_agent_is_unhealthy_if_the_primary_ip_family_is_unavailable(
         ' { echo "$1: Address family not supported by protocol" >&2; exit 3; };; esac\n'
     ):
         agent.launch().wait_logged("synced", family="IPv6")
+        until(lambda: json.loads(agent.get("/readyz").body)["synced"]["IPv6"])  # it is logged first
         ready, healthy = agent.get("/readyz"), agent.get("/healthz")
         status = json.loads(agent.get("/statusz", 10249).body)
 
