@@ -30,6 +30,7 @@ from agent.kernel.ruleset import Ruleset
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
 from agent.modes.registry import configured_mode
+from agent.state.addresses import is_loopback
 from agent.state.destinations import Destinations
 from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel, Family
 from agent.state.node import (
@@ -52,6 +53,7 @@ from tests.support.netns.running import (
     without_history,
 )
 from tests.support.objects import convert
+from tests.support.parity_cases import with_client_sets
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -143,7 +145,8 @@ class Oracle:
             node = node_config(family, settings.node, info, facts)
             rules = render_rules(settings.config(), DesiredState(node, store))
             self._restore(settings.backend, family, rules)
-            by_family[family] = own_rules(tables(self._scratch, settings.backend, family.value))
+            rendered = own_rules(tables(self._scratch, settings.backend, family.value))
+            by_family[family] = with_client_sets(rendered)  # which rendering leaves out
         return by_family
 
     def expected_failover(self, settings: Settings, api: FakeAPIServer) -> dict[Family, Tables]:
@@ -162,7 +165,11 @@ class Oracle:
         for family in settings.families:
             node = node_config(family, settings.node, info, facts)
             destinations = Destinations()
-            destinations.node_ips = frozenset(node_port_ips(node, facts))
+            destinations.node_ips = frozenset(
+                ip
+                for ip in node_port_ips(node, facts)
+                if node.localhost_node_ports or not is_loopback(ip)
+            )
             destinations.update(store, node)
             present = self._node.call(FailoverTable(family).elements)
             expected = elements.all_elements(destinations, settings.failover, present)
