@@ -31,7 +31,7 @@ from agent.state.model import Family
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from agent.config.settings import Config
     from agent.diagnostics.target import ExplainTarget
@@ -111,14 +111,15 @@ def explain_target(
     if not isinstance(reader, Absence):
         ports = [port for family in families for port in _find_ports(target, family, reader)]
     destinations = _destinations(target, ports, source)
-    addresses_ignored = IgnoredAddresses(config, target.service or target.address)
+    ignored_of = functools.cache(functools.partial(IgnoredAddresses, config))
+    addresses_ignored = ignored_of(target.service or target.address)
     ignored = []
     uses_cluster_ip = target.service and source and source.origin is not Origin.OUTSIDE
     if not (isinstance(reader, Absence) or uses_cluster_ip):
         ignored = [
             *_loopback_messages(target, ports, reader),
             *_ignored_messages(target, families, ports, addresses_ignored),
-            *_denial_messages(target, ports, reader, config),
+            *_denial_messages(target, ports, reader, ignored_of),
         ]
     if not destinations and connect and target.port and families:
         kind = DestinationKind.DIRECT if target.address else DestinationKind.NODE_PORT
@@ -215,7 +216,10 @@ def _loopback_messages(
 
 
 def _denial_messages(
-    target: ExplainTarget, ports: Iterable[PortRules], reader: RuleReader, config: Config
+    target: ExplainTarget,
+    ports: Iterable[PortRules],
+    reader: RuleReader,
+    ignored_of: Callable[[str], IgnoredAddresses],
 ) -> Iterator[str]:
     """Describe each IP family in which the target's load balancer denies every client."""
     restricted_ips = functools.cache(reader.restricted_ips)
@@ -226,7 +230,7 @@ def _denial_messages(
         if rule.is_external and rule.address in restricted_ips(port.family)
     )
     for service, family in restricted:
-        for text in IgnoredAddresses(config, service).denials(family):
+        for text in ignored_of(service).denials(family):
             yield text if target.service else f"Service {service}: {text}"
 
 
