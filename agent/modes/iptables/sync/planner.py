@@ -14,7 +14,6 @@ Packets can see a table between any two steps, so the order never exposes a half
 
 from __future__ import annotations
 
-import itertools
 import secrets
 from typing import TYPE_CHECKING
 
@@ -24,6 +23,7 @@ from agent.modes.iptables.rules.ruleset import iter_chains
 from agent.modes.iptables.sync.kernel_interface import TableUpdate
 from agent.modes.iptables.sync.starting_points import StartingPoints
 from agent.sync.transactions import Step
+from agent.text import batched
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -55,9 +55,8 @@ def write_steps(
             yield _shared_step(chain, rules.shared(chain))
 
     for key in sorted(set(filter(None, chains.values()))) if table == "nat" else ():
-        ports = iter(rules.services.get(key, {}).items())
-        while some_ports := dict(itertools.islice(ports, _MAX_STEP_PORTS)):
-            desired = iter_chains(some_ports)
+        for ports in batched(rules.services.get(key, {}).items(), _MAX_STEP_PORTS):
+            desired = iter_chains(dict(ports))
             if outdated := {name: texts for name, texts in desired if (table, name) in chains}:
                 yield _step(TableUpdate(table, dict(outdated)), [key])
 
