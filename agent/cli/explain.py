@@ -29,8 +29,7 @@ from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
 from agent.diagnostics.top.reader import detect_reader
 from agent.errors import KernelError, ReadError
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.state.addresses import parse_ip
-from agent.state.model import Family
+from agent.state.addresses import Family, parse_ip
 from agent.text import group_by, pluralize, unique, wrap_paragraph
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from agent.errors import KernelError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.registry import configured_mode
 from agent.node.prepare_node import prepare_node
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 
 @click.command(cls=GroupedHelpCommand)

@@ -16,7 +16,7 @@ from agent.config.grouped_help import GroupedHelpCommand
 from agent.config.loader import settings_options
 from agent.diagnostics.render import render_manifests
 from agent.errors import InspectionError
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import KernelFacts
 from agent.text import pluralize
 

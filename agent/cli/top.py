@@ -33,7 +33,8 @@ from agent.diagnostics.programmed import Absence
 from agent.diagnostics.top.meter import ConnectionMeter, Reading
 from agent.diagnostics.top.reader import detect_reader
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.state.model import Algorithm, Family
+from agent.state.addresses import Family
+from agent.state.model import Algorithm
 from agent.text import in_namespace
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ import click
 from agent.config.click_options import SETTINGS
 from agent.config.kube_proxy_flags import EXTERNAL_IPS_GATE, EXTERNAL_IPS_GATE_KEY
 from agent.config.settings import IPVS, NONE
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import (
     ALL,
     LOCALHOST,

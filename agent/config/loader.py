@@ -42,8 +42,7 @@ from agent.config.ipvs_mode import FALLBACK_MODE, PREFERRED_MODE, IpvsTranslatio
 from agent.config.settings import IPVS, MODE_ALGORITHMS
 from agent.config.unused_settings import unused_settings
 from agent.config.value_types import as_text
-from agent.state.addresses import WILDCARDS, split_endpoint
-from agent.state.model import Family
+from agent.state.addresses import WILDCARDS, Family, split_endpoint
 from agent.text import normalize_flag, without_userinfo
 
 if TYPE_CHECKING:

@@ -31,9 +31,9 @@ from agent.config.value_types import (
     cidrs_and_keywords,
     host_port,
 )
-from agent.state.addresses import WILDCARDS, split_endpoint
+from agent.state.addresses import WILDCARDS, Family, split_endpoint
 from agent.state.algorithms import AlgorithmPolicy
-from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, Family
+from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel
 from agent.state.node import ALL, LOCALHOST, PRIMARY, NodeSettings, is_explicit_loopback
 from agent.state.protected_ports import SSH_PORT
 from agent.state.services import AddressPolicy

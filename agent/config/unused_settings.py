@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Any
 from agent.config.click_options import SETTINGS
 from agent.config.settings import node_settings
 from agent.config.value_types import as_text
-from agent.state.addresses import parse_cidr, parse_ip, prefix_length
-from agent.state.model import Family
+from agent.state.addresses import Family, parse_cidr, parse_ip, prefix_length
 from agent.state.node import is_explicit_loopback, needs_route_localnet
 
 if TYPE_CHECKING:

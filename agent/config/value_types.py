@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from agent.state.addresses import bracketed, parse_cidr, parse_ip
-from agent.state.model import Family
+from agent.state.addresses import Family, bracketed, parse_cidr, parse_ip
 from agent.text import without_userinfo
 
 if TYPE_CHECKING:

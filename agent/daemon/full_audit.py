@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from agent.daemon.failover import Failover
     from agent.daemon.settings_check import KernelCheck
     from agent.node.findings import Finding
-    from agent.state.model import Family
+    from agent.state.addresses import Family
     from agent.sync.controller import Controller
     from agent.sync.drift import Drift
     from agent.sync.family_loop import FamilyLoop

@@ -20,8 +20,7 @@ from agent.kernel.agent_socket import agent_is_running
 from agent.kernel.kube_proxy_status import DEFAULT_METRICS_PORT, read_kube_proxy_mode
 from agent.kernel.local_http import LocalHttpError
 from agent.kernel.nftables_netlink import has_table
-from agent.state.addresses import split_endpoint
-from agent.state.model import Family
+from agent.state.addresses import Family, split_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable

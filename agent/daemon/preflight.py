@@ -30,7 +30,8 @@ from agent.kernel.sysctl import (
 )
 from agent.node.leftovers import list_unused
 from agent.node.prepare_node import prepare_node
-from agent.state.model import Family, Proxy
+from agent.state.addresses import Family
+from agent.state.model import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from agent.modes.interface import ProxyMode
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 
 def find_service_rules(modes: Iterable[ProxyMode], families: Iterable[Family]) -> bool | None:

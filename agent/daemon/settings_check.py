@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from agent.kernel.sysctl import DesiredSetting
-    from agent.state.model import Family, ServicePort
+    from agent.state.addresses import Family
+    from agent.state.model import ServicePort
     from agent.state.store import Store
     from agent.sync.events import ReportEvent
     from agent.sync.family_syncer import FamilySyncer

@@ -26,8 +26,7 @@ from agent.errors import InspectionError
 from agent.kernel.interface_addresses import list_node_addresses
 from agent.nft.chain import MAX_COMMENT
 from agent.node.findings import Finding
-from agent.state.addresses import is_loopback
-from agent.state.model import Family
+from agent.state.addresses import Family, is_loopback
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:

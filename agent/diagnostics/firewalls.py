@@ -21,8 +21,7 @@ from agent.kernel.route_table import list_routes
 from agent.kernel.routes import source_ip_for
 from agent.node.findings import Finding, FindingKind
 from agent.node.pod_routes import routes_via_other_nodes
-from agent.state.addresses import bracketed, contains, split_endpoint
-from agent.state.model import Family
+from agent.state.addresses import Family, bracketed, contains, split_endpoint
 from agent.text import abbreviate_list, group_by, unique
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from agent.state.external_addresses import EXTERNAL_IP, LOAD_BALANCER_IP, Ignore
 if TYPE_CHECKING:
     from agent.config.settings import Config
     from agent.diagnostics.target import Destination
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 _TIMEOUT_SECONDS = 3
 

@@ -36,8 +36,7 @@ from agent.kernel.sysctl import read_int
 from agent.node.findings import Finding, FindingKind
 from agent.node.kernel_settings import BRIDGE_SETTINGS, check_bridges, check_kernel_settings
 from agent.node.pod_routes import check_pod_routes
-from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, contains, parse_cidr, split_endpoint
-from agent.state.model import Family
+from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, Family, contains, parse_cidr, split_endpoint
 from agent.text import group_by
 
 if TYPE_CHECKING:

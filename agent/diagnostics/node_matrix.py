@@ -22,8 +22,7 @@ from agent.diagnostics.top.reader import detect_reader
 from agent.kernel.interface_addresses import list_node_addresses, pod_interfaces, pod_networks
 from agent.kernel.route_table import list_routes
 from agent.kernel.routes import egress_interfaces
-from agent.state.addresses import contains, split_endpoint
-from agent.state.model import Family
+from agent.state.addresses import Family, contains, split_endpoint
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:

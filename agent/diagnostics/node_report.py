@@ -16,8 +16,9 @@ from agent.diagnostics.probe.model import Batch, Connection, ProbeReport, Source
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.target import ConnectTarget, Destination
 from agent.node.findings import Finding
+from agent.state.addresses import Family
 from agent.state.external_addresses import IgnoredAddress
-from agent.state.model import FailoverLevel, Family
+from agent.state.model import FailoverLevel
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -21,7 +21,7 @@ from agent.node.findings import Finding, FindingKind
 from agent.node.leftovers import list_leftovers
 from agent.serve.agent_status import AgentState
 from agent.serve.audit_report import AgentReport
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.text import pluralize
 
 if TYPE_CHECKING:

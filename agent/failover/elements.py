@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from agent.failover.sets import Element, SetKey
+    from agent.state.addresses import Family
     from agent.state.destinations import Destination, Destinations
-    from agent.state.model import Family
 
 #: Failover needs at least one other endpoint to fail over to.
 _MIN_ENDPOINTS = 2

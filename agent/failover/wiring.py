@@ -27,7 +27,8 @@ from agent.failover.reset_policy import ResetPolicy
 from agent.failover.rules import RECOVERED_COUNTER, RETRIES_COUNTER
 from agent.failover.table_syncer import TableSyncer
 from agent.kernel.nftables_netlink import read_counter
-from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
+from agent.state.addresses import Family
+from agent.state.model import FAILOVER_TABLE, FailoverLevel
 from agent.sync.events import (
     DestinationsChanged,
     DestinationsChanging,

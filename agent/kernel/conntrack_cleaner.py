@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 
     from agent.kernel.conntrack import ConntrackEntry
+    from agent.state.addresses import Family, SocketAddress
     from agent.state.destinations import Destination, DestinationChange, Destinations
-    from agent.state.model import Family, SocketAddress
     from agent.sync.events import SyncEvent
 
     #: Called after each scan with the IP family, its duration in seconds and the entries deleted.

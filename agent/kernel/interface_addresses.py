@@ -33,8 +33,7 @@ from agent.kernel.netlink import (
 )
 from agent.kernel.pyroute2_query import as_text, query
 from agent.kernel.route_table import list_routes, read_routes
-from agent.state.addresses import canonical_addresses
-from agent.state.model import Family, Route
+from agent.state.addresses import Family, Route, canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

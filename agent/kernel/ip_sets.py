@@ -30,7 +30,7 @@ from agent.kernel.nftables_netlink import decode_string
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 #: The errors for a set that a rule uses, or that another program is listing.
 BUSY_ERRORS = (ipset.IPSET_ERR_BUSY, errno.EBUSY)

@@ -34,8 +34,7 @@ from agent.kernel.ipvs_addresses import reasons_to_keep
 from agent.kernel.netlink import FAMILIES
 from agent.kernel.pyroute2_query import query
 from agent.kernel.sysctl import NODE_PORTS
-from agent.state.addresses import canonical_addresses
-from agent.state.model import Family
+from agent.state.addresses import Family, canonical_addresses
 from agent.sync.takeover import Leftover
 
 if TYPE_CHECKING:

@@ -30,8 +30,7 @@ from agent.kernel.pyroute2_query import query
 from agent.kernel.route_table import list_routes
 from agent.kernel.routes import source_ip_for
 from agent.kernel.sysctl import read_int
-from agent.state.addresses import EXAMPLE_EXTERNAL_IPS
-from agent.state.model import Family, Route
+from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, Family, Route
 from agent.text import abbreviate_list
 
 if TYPE_CHECKING:

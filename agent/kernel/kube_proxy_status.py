@@ -15,8 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from agent.kernel.listeners import list_listeners
 from agent.kernel.local_http import LocalHttpError, fetch, is_trusted, local_url
-from agent.state.addresses import bracketed
-from agent.state.model import Family
+from agent.state.addresses import Family, bracketed
 
 DEFAULT_METRICS_PORT = 10249
 #: kube-proxy sets this gauge at the end of each successful sync (pkg/proxy/*/proxier.go).

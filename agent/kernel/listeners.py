@@ -11,8 +11,7 @@ import struct
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.state.addresses import WILDCARDS
-from agent.state.model import Family
+from agent.state.addresses import WILDCARDS, Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

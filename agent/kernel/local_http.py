@@ -8,8 +8,7 @@ import os
 from urllib.parse import urlsplit
 
 from agent.kernel.listeners import listeners_at
-from agent.state.addresses import WILDCARDS, bracketed, split_endpoint
-from agent.state.model import Family
+from agent.state.addresses import WILDCARDS, Family, bracketed, split_endpoint
 
 _LOOPBACK_FOR_WILDCARD = {WILDCARDS[Family.V4]: "127.0.0.1", WILDCARDS[Family.V6]: "::1"}
 #: Longer response bodies are truncated.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 _NET = Path("/proc/thread-self/net")
 

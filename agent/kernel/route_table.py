@@ -12,8 +12,7 @@ import socket
 from pathlib import Path
 
 from agent.kernel.pyroute2_query import as_text
-from agent.state.addresses import canonical_addresses
-from agent.state.model import Family, Route
+from agent.state.addresses import Family, Route, canonical_addresses
 
 _ROUTES = {Family.V4: "net/route", Family.V6: "net/ipv6_route"}
 #: Flags of IPv6 routes that forward nothing: RTF_LOCAL, RTF_ANYCAST and RTF_REJECT.

@@ -18,8 +18,7 @@ from agent.errors import KernelError, NetlinkError
 from agent.kernel.interface_addresses import interface_names
 from agent.kernel.netlink import ATTRIBUTES_OFFSET, FAMILIES, NetlinkSocket, attribute, values
 from agent.kernel.pyroute2_query import query
-from agent.state.addresses import canonical_addresses
-from agent.state.model import Family
+from agent.state.addresses import Family, canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -12,7 +12,7 @@ from agent.kernel.netlink import PersistentSocket
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from agent.state.model import Family
+    from agent.state.addresses import Family
     from agent.sync.drift import TableOutline
 
 

@@ -22,8 +22,9 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.kernel.conntrack import ConntrackEntry
     from agent.kernel.conntrack_cleaner import Measure
+    from agent.state.addresses import Family, SocketAddress
     from agent.state.destinations import Destination, DestinationChange, Destinations
-    from agent.state.model import Family, ServicePort, SocketAddress
+    from agent.state.model import ServicePort
     from agent.sync.events import DestinationsChanged, SyncEvent
 
 _DNS_PORT = 53

@@ -15,14 +15,13 @@ from typing import TYPE_CHECKING
 from agent.kernel import nftables_netlink
 from agent.kernel.netlink import FAMILIES, values
 from agent.kernel.nftables_netlink import decode_string
-from agent.state.addresses import bracketed, canonical_addresses
-from agent.state.model import PROTOCOL_NUMBERS
+from agent.state.addresses import PROTOCOL_NUMBERS, bracketed, canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from agent.kernel.nftables_netlink import Expression
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 _ELEMENT_KEY = 1
 _ELEMENT_DATA = 2

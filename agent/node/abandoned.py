@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
     from agent.modes.interface import ProxyMode
-    from agent.state.model import Family, SocketAddress
+    from agent.state.addresses import Family, SocketAddress
 
 
 def find_abandoned(

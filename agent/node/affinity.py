@@ -12,7 +12,7 @@ from agent.node.findings import Finding, FindingKind
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.state.model import Family
+    from agent.state.addresses import Family
     from agent.sync.family_syncer import FamilySyncer
 
 _LIST_LIMIT = "/sys/module/xt_recent/parameters/ip_list_tot"

@@ -9,7 +9,8 @@ from agent.errors import PrivilegeError, ToolMissingError
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
 from agent.node.leftovers import list_own_table, list_unused, unused_proxies
-from agent.state.model import FAILOVER_TABLE, TRACE_TABLE, Family, Proxy
+from agent.state.addresses import Family
+from agent.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
 from agent.sync.takeover import CleanupResult
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.text import pluralize
 
 if TYPE_CHECKING:

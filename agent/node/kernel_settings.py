@@ -14,7 +14,7 @@ from agent.kernel.interface_addresses import pod_networks
 from agent.kernel.routes import egress_interface, egress_interfaces, is_source_accepted
 from agent.kernel.sysctl import HASH_SIZE, read_int
 from agent.node.findings import Finding, FindingKind, endpoints_text, missing_route
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:

@@ -19,7 +19,8 @@ from agent.kernel import ipvs, nftables_netlink
 from agent.kernel.agent_socket import kube_proxy_is_running
 from agent.kernel.kube_proxy_mode import detect_kube_proxy
 from agent.modes import registry
-from agent.state.model import Family, Proxy
+from agent.state.addresses import Family
+from agent.state.model import Proxy
 from agent.sync.takeover import Leftover, LeftoverList
 
 if TYPE_CHECKING:

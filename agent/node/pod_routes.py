@@ -18,7 +18,7 @@ from agent.node.findings import Finding, missing_route
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from agent.state.model import Family, Route
+    from agent.state.addresses import Family, Route
 
 
 def check_pod_routes(

@@ -18,7 +18,7 @@ from agent.kernel.sysctl import (
     read_int,
     routes_localnet,
 )
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import needs_route_localnet
 
 if TYPE_CHECKING:

@@ -24,7 +24,8 @@ from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes import registry
 from agent.node.cleanup import merge_results
 from agent.node.leftovers import list_own_table
-from agent.state.model import FAILOVER_TABLE, TRACE_TABLE, Family, Proxy
+from agent.state.addresses import Family
+from agent.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
 from agent.sync.takeover import CleanupResult, LeftoverList
 from agent.text import batched, pluralize
 

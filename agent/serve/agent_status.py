@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from agent import logs
-from agent.state.addresses import split_endpoint
-from agent.state.model import DetectLocal, Family, NodeConfig
+from agent.state.addresses import Family, split_endpoint
+from agent.state.model import DetectLocal, NodeConfig
 from agent.text import pluralize
 
 if TYPE_CHECKING:

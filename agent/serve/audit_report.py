@@ -9,7 +9,7 @@ import msgspec
 from agent.cluster.source import ApiFailure
 from agent.node.findings import Finding
 from agent.serve.agent_status import Status
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.sync.drift import Drift
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from agent.serve.agent_status import FamilyStatus
     from agent.serve.metrics import Metrics
-    from agent.state.model import Family
+    from agent.state.addresses import Family
     from agent.sync import events
 
 log = logs.get()

@@ -29,8 +29,7 @@ from agent.cluster.objects import REQUIRED_KINDS
 from agent.serve.agent_status import rfc3339
 from agent.serve.http_server import HttpThread, Limits, Listener
 from agent.serve.responses import JSON
-from agent.state.addresses import WILDCARDS
-from agent.state.model import Family
+from agent.state.addresses import WILDCARDS, Family
 from agent.sync import events
 
 if TYPE_CHECKING:

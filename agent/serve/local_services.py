@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from agent.cluster.objects import Key
-    from agent.state.model import Family
+    from agent.state.addresses import Family
     from agent.state.store import Store
 
 

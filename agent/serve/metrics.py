@@ -19,7 +19,7 @@ from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
-    from agent.state.model import Family
+    from agent.state.addresses import Family
     from agent.sync.events import Synced, SyncFailed
     from agent.sync.family_syncer import RuleStatistics
 

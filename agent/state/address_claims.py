@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.services import ADDRESS_CONFLICT, make_problems
 
 if TYPE_CHECKING:

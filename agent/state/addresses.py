@@ -11,15 +11,52 @@ one canonical form, so other modules can compare addresses as strings.
 
 from __future__ import annotations
 
+import enum
 import functools
 import ipaddress
 import re
 from typing import TYPE_CHECKING
 
-from agent.state.model import Family
+import msgspec
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+#: The transport protocols, with their IANA protocol numbers.
+PROTOCOL_NUMBERS = {"tcp": 6, "udp": 17, "sctp": 132}
+#: ``(protocol, IP, port)``, with protocol ``tcp``, ``udp`` or ``sctp``. A node port's IP is "".
+SocketAddress = tuple[str, str, int]
+
+
+class Family(enum.Enum):
+    """An IP family. The values are spelled as in the Kubernetes API."""
+
+    V4 = "IPv4"
+    V6 = "IPv6"
+
+    @classmethod
+    def of(cls, ip: str) -> Family:
+        """Return the family of a valid IP or CIDR. An ``ip:port`` is mistaken for IPv6."""
+        return cls.V6 if ":" in ip else cls.V4
+
+    @property
+    def nft_name(self) -> str:
+        """The nft(8) keyword for the table family and for header matches: ``ip`` or ``ip6``."""
+        return "ip" if self is Family.V4 else "ip6"
+
+    @property
+    def host_bits(self) -> int:
+        """The length of an address in bits, which is the prefix length of a single host."""
+        return 32 if self is Family.V4 else 128
+
+
+class Route(msgspec.Struct, frozen=True, gc=False):
+    """A route on this node. ``gateway`` is empty for a directly connected network."""
+
+    network: ipaddress.IPv4Network | ipaddress.IPv6Network
+    interface: str
+    gateway: str = ""
+
 
 #: Stand-ins for a client outside the cluster, from the documentation ranges (RFC 5737, RFC 3849).
 EXAMPLE_EXTERNAL_IPS = {Family.V4: "203.0.113.7", Family.V6: "2001:db8:ffff::7"}

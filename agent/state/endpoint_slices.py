@@ -27,9 +27,9 @@ from agent.cluster.objects import (
     SliceEndpoint,
     key_of,
 )
-from agent.state.addresses import can_be_endpoint, parse_ip
+from agent.state.addresses import Family, can_be_endpoint, parse_ip
 from agent.state.limits import MAX_CANDIDATES, MAX_SERVICE_ENDPOINTS
-from agent.state.model import Endpoint, Family
+from agent.state.model import Endpoint
 from agent.state.services import Problem, ReportProblem, is_dns_label, make_problems, read_port
 
 if TYPE_CHECKING:

@@ -12,9 +12,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.cluster.objects import ANNOTATION_SOURCE_RANGES
-from agent.state.addresses import contains, is_loopback, parse_cidr, parse_ip, prefix_length
+from agent.state.addresses import Family, contains, is_loopback, parse_cidr, parse_ip, prefix_length
 from agent.state.limits import MAX_ADDRESSES, MAX_PORTS, MAX_SOURCE_RANGES
-from agent.state.model import Family
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
     from agent.cluster.objects import Key
-    from agent.state.model import Family
+    from agent.state.addresses import Family
     from agent.state.store import ServiceRecord
 
 

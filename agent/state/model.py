@@ -8,12 +8,12 @@ into a rule without the risk of injecting an option or an extra line.
 from __future__ import annotations
 
 import enum
-import ipaddress
 
 import msgspec
 from msgspec.structs import force_setattr
 
 from agent.cluster.objects import Key
+from agent.state.addresses import Family, SocketAddress
 
 #: The names of the nfacct packet counters, the same as kube-proxy's (pkg/proxy/metrics/metrics.go).
 COUNTER_INVALID = "ct_state_invalid_dropped_pkts"
@@ -22,33 +22,6 @@ COUNTER_LOCALHOST = "localhost_nps_accepted_pkts"
 FAILOVER_TABLE = "onenth-failover"
 #: The nftables table with which ``explain --connect`` and ``verify --connect`` trace their probes.
 TRACE_TABLE = "onenth-trace"
-
-#: The protocols that a Service can use, with their IANA protocol numbers.
-PROTOCOL_NUMBERS = {"tcp": 6, "udp": 17, "sctp": 132}
-#: ``(protocol, IP, port)``, with protocol ``tcp``, ``udp`` or ``sctp``. A node port's IP is "".
-SocketAddress = tuple[str, str, int]
-
-
-class Family(enum.Enum):
-    """An IP family. The values are spelled as in the Kubernetes API."""
-
-    V4 = "IPv4"
-    V6 = "IPv6"
-
-    @classmethod
-    def of(cls, ip: str) -> Family:
-        """Return the family of a valid IP or CIDR. An ``ip:port`` is mistaken for IPv6."""
-        return cls.V6 if ":" in ip else cls.V4
-
-    @property
-    def nft_name(self) -> str:
-        """The nft(8) keyword for the table family and for header matches: ``ip`` or ``ip6``."""
-        return "ip" if self is Family.V4 else "ip6"
-
-    @property
-    def host_bits(self) -> int:
-        """The length of an address in bits, which is the prefix length of a single host."""
-        return 32 if self is Family.V4 else 128
 
 
 class Proxy(enum.Enum):
@@ -200,14 +173,6 @@ class Endpoint(msgspec.Struct, frozen=True, gc=False):
         """Precompute ``address``, which is the key for sorting and deduplicating endpoints."""
         address = f"[{self.ip}]:{self.port}" if ":" in self.ip else f"{self.ip}:{self.port}"
         force_setattr(self, "address", address)
-
-
-class Route(msgspec.Struct, frozen=True, gc=False):
-    """A route on this node. ``gateway`` is empty for a directly connected network."""
-
-    network: ipaddress.IPv4Network | ipaddress.IPv6Network
-    interface: str
-    gateway: str = ""
 
 
 class DetectLocal(enum.Enum):

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.cluster.objects import LABEL_ZONE, Key, Node
-from agent.state.addresses import contains, is_loopback, parse_cidr, parse_ip, prefix_length
-from agent.state.model import DetectLocal, Family, NodeConfig
+from agent.state.addresses import Family, contains, is_loopback, parse_cidr, parse_ip, prefix_length
+from agent.state.model import DetectLocal, NodeConfig
 from agent.state.services import Problem, make_problems
 
 if TYPE_CHECKING:

@@ -21,8 +21,9 @@ from agent.state.services import HOST_PORT_COVERED, make_problems
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
+    from agent.state.addresses import Family
     from agent.state.endpoint_slices import SliceState
-    from agent.state.model import Family, ServicePort
+    from agent.state.model import ServicePort
     from agent.state.services import AddressPolicy, Problem
 
 #: The Service whose endpoints are the API servers.

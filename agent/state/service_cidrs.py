@@ -10,8 +10,7 @@ import ipaddress
 from typing import TYPE_CHECKING
 
 from agent.cluster.objects import Key, ServiceCIDR, key_of
-from agent.state.addresses import collapse_cidrs, parse_cidr, prefix_length
-from agent.state.model import Family
+from agent.state.addresses import Family, collapse_cidrs, parse_cidr, prefix_length
 from agent.state.services import Problem, make_problems
 
 if TYPE_CHECKING:

@@ -20,11 +20,11 @@ from agent.cluster.objects import (
     Key,
     key_of,
 )
-from agent.state.addresses import parse_ip
+from agent.state.addresses import Family, parse_ip
 from agent.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy, choose_algorithm
 from agent.state.external_addresses import AddressReader, Allowlist, ingress_of
 from agent.state.limits import MAX_PORTS
-from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, Family, ServicePort
+from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel, ServicePort
 from agent.text import truncate
 
 if TYPE_CHECKING:

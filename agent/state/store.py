@@ -22,6 +22,7 @@ import msgspec
 from agent.cluster.objects import Key, Kind, key_of
 from agent.state import limits
 from agent.state.address_claims import AddressClaims, Claims, Conflict, claims_of, conflict_problems
+from agent.state.addresses import Family
 from agent.state.algorithms import DEFAULT_ALGORITHMS, AlgorithmPolicy
 from agent.state.ejection import NO_EJECTION, Ejection
 from agent.state.endpoint_slices import (
@@ -31,7 +32,7 @@ from agent.state.endpoint_slices import (
     normalize_slice,
 )
 from agent.state.external_addresses import proxy_ips
-from agent.state.model import Family, NodeConfig, ServicePort
+from agent.state.model import NodeConfig, ServicePort
 from agent.state.protected_ports import KUBERNETES_SERVICE, ProtectedPorts
 from agent.state.service_cidrs import ServiceCidrs
 from agent.state.services import ANY_ADDRESS, AddressPolicy, Problem, service_ports

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from collections.abc import Set as AbstractSet
 
+    from agent.state.addresses import Family, SocketAddress
     from agent.state.destinations import PendingChanges
     from agent.state.endpoint_slices import PendingTriggerTimes
-    from agent.state.model import Family, SocketAddress
     from agent.state.store import Store
     from agent.sync.drift import Drift
     from agent.sync.family_syncer import FamilySyncer

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from agent.cluster.objects import Kind
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import (
     NodeInfo,
     last_known,

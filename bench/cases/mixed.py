@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from agent.diagnostics.node_report import NodeRequest, encode_request
 from agent.diagnostics.target import Destination, DestinationKind
 from agent.kernel import conntrack
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.text import batched
 from bench import limits
 from bench.harness import mixed_cluster, objects

@@ -24,7 +24,8 @@ from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.modes.nftables.kernel.program import Nft
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
-from agent.state.model import DetectLocal, Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import DetectLocal, NodeConfig
 from agent.state.store import Store
 from agent.testbed.namespaces import Namespace, owned_name
 from bench.harness import objects

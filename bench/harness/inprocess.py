@@ -27,9 +27,10 @@ from agent.failover.wiring import FailoverComponents
 from agent.serve.health import HealthCheckServer, HealthState
 from agent.serve.metrics import Metrics
 from agent.serve.reporter import Reporter
+from agent.state.addresses import Family
 from agent.state.algorithms import AlgorithmPolicy
 from agent.state.endpoint_slices import PendingTriggerTimes
-from agent.state.model import Algorithm, Family
+from agent.state.model import Algorithm
 from agent.state.node import KernelFacts, NodeSettings
 from agent.state.store import Store
 from agent.sync.controller import Controller

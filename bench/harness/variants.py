@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 from agent.kernel import nftables_netlink
 from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel, Family
+from agent.state.addresses import Family
+from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel
 from bench.harness import objects
 from bench.harness.empty_testbed import EmptyTestbed, nftables_syncer, syncer
 from bench.harness.figures import Figure

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.diagnostics.probe.model import ProbeResult
     from agent.diagnostics.target import Destination, ExplainTarget
-    from agent.state.model import Family
+    from agent.state.addresses import Family
     from kubectl_onenth.objects.dns import KubeletDns
     from kubectl_onenth.objects.network_policies import NetworkPolicy
     from kubectl_onenth.objects.nodes import ClusterNode

@@ -17,8 +17,7 @@ from agent.diagnostics.probe.model import Origin
 from agent.diagnostics.probe.plan import take_in_turn
 from agent.diagnostics.target import PROTOCOLS, Destination, DestinationKind
 from agent.errors import InspectionError
-from agent.state.addresses import parse_ip
-from agent.state.model import Family
+from agent.state.addresses import Family, parse_ip
 from agent.state.store import Store
 from agent.text import abbreviate_list, unique
 from kubectl_onenth.explain.facts import CheckedPort, Client, DnsFacts, Facts

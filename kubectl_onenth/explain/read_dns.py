@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 from agent.cluster.objects import key_of
 from agent.diagnostics.target import Destination, DestinationKind
 from agent.errors import InspectionError
-from agent.state.addresses import is_loopback
-from agent.state.model import Family
+from agent.state.addresses import Family, is_loopback
 from kubectl_onenth.explain.facts import CheckedPort, DnsFacts
 from kubectl_onenth.objects import dns
 from kubectl_onenth.objects.pod_object import ips_by_family

@@ -12,7 +12,7 @@ from agent.state.addresses import parse_ip
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 #: Labels that Kubernetes adds automatically, and that can differ between pods of one workload.
 _GENERATED_LABELS = {

@@ -22,7 +22,7 @@ from agent.cluster.objects import (
     key_of,
 )
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind, matching_ports
-from agent.state.addresses import bracketed, parse_ip
+from agent.state.addresses import Family, bracketed, parse_ip
 from agent.state.endpoint_slices import merge
 from agent.state.external_addresses import (
     EXTERNAL_IP,
@@ -30,7 +30,6 @@ from agent.state.external_addresses import (
     NO_CLIENTS,
     source_ranges_of,
 )
-from agent.state.model import Family
 from agent.state.store import ServiceRecord, Store
 from agent.state.topology import Topology, ready_or_draining, select, topology
 from agent.text import abbreviate_list, pluralize

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from agent.cluster.objects import Key
 from agent.modes.iptables.rules.service_chains import compile_port
-from agent.state.model import Algorithm, Endpoint, Family, NodeConfig, ServicePort
+from agent.state.addresses import Family
+from agent.state.model import Algorithm, Endpoint, NodeConfig, ServicePort
 from agent.state.topology import select
 
 

@@ -13,9 +13,9 @@ import msgspec
 
 from agent.cluster.objects import ANNOTATION_FAILOVER
 from agent.failover.nodes.peers import NodePeers
+from agent.state.addresses import Family
 from agent.state.destinations import Destinations
 from agent.state.ejection import Ejection
-from agent.state.model import Family
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
 from agent.state.store import Store
 from agent.sync.events import DestinationsChanged

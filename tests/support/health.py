@@ -8,7 +8,8 @@ from agent.cluster.objects import REQUIRED_KINDS
 from agent.errors import ReadError
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from agent.sync import events
 from agent.sync.family_syncer import SyncResult
 from tests.support.fakes.kernel import FakeKernel

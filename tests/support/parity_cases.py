@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from agent.cluster.objects import LABEL_ZONE, EndpointSlice, Kind, Service
 from agent.modes.iptables.rules.base_chains import INPUT_FIREWALL, NODE_PORTS_COMMENT, NOT_LOOPBACK
 from agent.modes.iptables.rules.ruleset import RuleSet
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
 from agent.state.store import Store
 from tests.support.fakes.dumps import desired_tables
@@ -28,6 +28,8 @@ from tests.support.user_env import original_value
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+
+    from agent.state.model import NodeConfig
 
     AnyTables = Mapping[str, Mapping[str, Sequence[str]]]
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from agent.cluster.objects import Kind, is_proxied
 from agent.diagnostics.probe.model import DnsResponse
 from agent.node.findings import missing_route
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.store import Store
 from tests.support import objects
 from tests.support.fakes.dumps import rules_for, saved

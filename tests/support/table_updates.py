@@ -6,7 +6,8 @@ from typing import Any
 
 from agent.cluster.objects import EndpointSlice, Kind, Service
 from agent.modes.nftables.rules.table_content import DesiredTable
-from agent.state.model import DetectLocal, Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import DetectLocal, NodeConfig
 from agent.state.store import Store
 from tests.support.objects import convert
 

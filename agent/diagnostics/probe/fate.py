@@ -28,8 +28,8 @@ from agent.kernel.nftables_netlink import IPTABLES_TABLES
 from agent.kernel.pyroute2_query import query
 from agent.kernel.subprocess_runner import find
 from agent.kernel.sysctl import read_int
-from agent.state.addresses import is_loopback
-from agent.state.model import TRACE_TABLE, Family
+from agent.state.addresses import Family, is_loopback
+from agent.state.model import TRACE_TABLE
 from agent.text import truncate
 
 if TYPE_CHECKING:

@@ -12,8 +12,7 @@ import secrets
 from typing import TYPE_CHECKING, TypeVar
 
 from agent.diagnostics.probe.model import RUN_MASK, Origin, Path, Probe, Source
-from agent.state.addresses import split_endpoint
-from agent.state.model import Family
+from agent.state.addresses import Family, split_endpoint
 from agent.text import unique
 
 if TYPE_CHECKING:

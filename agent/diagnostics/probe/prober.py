@@ -23,8 +23,8 @@ from agent.kernel.interface_addresses import list_node_addresses, pod_interfaces
 from agent.kernel.routes import egress_interfaces, source_ip_for
 from agent.nft.runner import NftRunner
 from agent.node.probe_leftovers import list_scratch_interfaces
-from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, is_loopback, split_endpoint
-from agent.state.model import TRACE_TABLE, Family
+from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, Family, is_loopback, split_endpoint
+from agent.state.model import TRACE_TABLE
 from agent.text import unique
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from agent.errors import KernelError, error_from_errno
 from agent.kernel.netlink import FAMILIES
 from agent.kernel.pyroute2_query import query
 from agent.node import probe_leftovers
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.diagnostics.probe.model import RUN_MASK
 from agent.diagnostics.probe.packets import UDP_LENGTH, VXLAN_PORTS
-from agent.state.addresses import split_endpoint
-from agent.state.model import TRACE_TABLE, Family
+from agent.state.addresses import Family, split_endpoint
+from agent.state.model import TRACE_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping

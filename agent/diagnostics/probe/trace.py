@@ -24,7 +24,7 @@ from agent.errors import KernelError, error_from_errno
 from agent.kernel import netlink
 from agent.kernel.nftables_netlink import decode_string
 from agent.kernel.sysctl import read_int
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from agent.failover.sets import SetKey
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 #: A destination is only reported as refusing if it has accepted no connection for this long.
 _MIN_SECONDS_SINCE_ACCEPT = 5.0

@@ -40,14 +40,14 @@ from agent.modes.iptables.rules.chain_names import (
 )
 from agent.modes.iptables.rules.service_chains import DispatchChain
 from agent.modes.iptables.syntax.probability import denominator
-from agent.state.addresses import canonical_addresses
-from agent.state.model import Algorithm, Family
+from agent.state.addresses import Family, canonical_addresses
+from agent.state.model import Algorithm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from agent.kernel.subprocess_runner import Runner
-    from agent.state.model import SocketAddress
+    from agent.state.addresses import SocketAddress
 
 #: Captures consecutive rules of one of our chains, and its name.
 _CHAIN_RULES = re.compile(

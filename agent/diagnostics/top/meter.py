@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from agent.diagnostics.top.reader import RuleReader
     from agent.kernel.conntrack import ConntrackEntry
-    from agent.state.model import Family, SocketAddress
+    from agent.state.addresses import Family, SocketAddress
 
 #: How long a connection must go without a reply to count as unanswered. This has to be well under
 #: one second, because after a second the client retransmits its SYN. Failover then selects an

@@ -31,14 +31,14 @@ from agent.nft import excerpt
 from agent.nft.chain import MAX_COMMENT
 from agent.nft.listing import Listing
 from agent.nft.runner import NftRunner
-from agent.state.addresses import bracketed
-from agent.state.model import Algorithm, Family
+from agent.state.addresses import Family, bracketed
 from agent.text import unique
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from agent.kernel.subprocess_runner import Runner
+    from agent.state.model import Algorithm
 
 T = TypeVar("T")
 

@@ -28,7 +28,7 @@ from agent.state.model import Algorithm
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from agent.state.model import SocketAddress
+    from agent.state.addresses import SocketAddress
 
 #: The chi-square test is only valid with at least this many connections per endpoint on average.
 _MIN_CONNECTIONS_PER_ENDPOINT = 5

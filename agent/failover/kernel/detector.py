@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from agent.failover.nodes.peers import NodePeers
-    from agent.state.model import FailoverLevel, Family
+    from agent.state.addresses import Family
+    from agent.state.model import FailoverLevel
 
 #: How long an endpoint must be unresponsive before its node is probed.
 _MIN_UNRESPONSIVE_SECONDS = 0.1

@@ -31,7 +31,7 @@ from agent.sync.transactions import Step, TransactionWriter
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 #: An element's IPs and ports, such as ``("10.0.0.1", 80)``. IPs are in canonical notation.
 SetKey = tuple[str | int, ...]

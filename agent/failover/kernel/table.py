@@ -15,7 +15,8 @@ from agent.failover import sets
 from agent.failover.kernel.nftables_sets import NftSet, SetKey
 from agent.kernel import nftables_netlink
 from agent.kernel.netlink import NetlinkSocket
-from agent.state.model import FAILOVER_TABLE, Family
+from agent.state.addresses import Family
+from agent.state.model import FAILOVER_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence

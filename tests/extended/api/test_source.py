@@ -11,7 +11,7 @@ from agent.cluster.api_source import ApiSource
 from agent.cluster.client import make_client
 from agent.serve.metrics import Metrics
 from agent.serve.watch_metrics import WatchMetrics
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.api_client import FAST, Sink
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.objects import service

@@ -15,7 +15,7 @@ from agent.cli.main import cli, load_command
 from agent.config.config_file import KUBE_PROXY
 from agent.config.loader import load
 from agent.config.settings import node_settings
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from tests.support import programs
 

@@ -31,7 +31,7 @@ from agent.modes.iptables.kernel.set_keeper import SetKeeper
 from agent.modes.nftables.kernel.program import list_table
 from agent.modes.registry import MODES, configured_mode
 from agent.node.leftovers import list_leftovers
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from agent.state.store import DesiredState
 from tests.long.faults.oracle import differences_from_first_sync

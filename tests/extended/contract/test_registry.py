@@ -13,7 +13,8 @@ from agent.config.click_options import SETTINGS, default_config
 from agent.diagnostics.render import render_rules
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.registry import MODES, configured_mode
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from agent.state.store import DesiredState
 from tests.support.fakes.dumps import sample_store
 from tests.support.paths import ROOT

@@ -23,7 +23,8 @@ from agent.errors import CpuTimeoutError, RestoreError
 from agent.kernel.ruleset import Ruleset
 from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
 from agent.modes.registry import MODES, configured_mode
-from agent.state.model import Algorithm, Family
+from agent.state.addresses import Family
+from agent.state.model import Algorithm
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from agent.state.store import Store
 from tests.long.faults.oracle import differences_from_first_sync

@@ -20,7 +20,7 @@ from agent.cluster.manifest_source import merge
 from agent.cluster.objects import Kind, Object
 from agent.cluster.source import Event, ListReplaced, ObjectRejected
 from agent.cluster.watch_decoder import read_line, read_list
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.sync.events import SyncFailed
 from tests.extended.grammar.grammar import check
 from tests.support import objects

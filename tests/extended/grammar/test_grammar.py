@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.cluster.objects import REQUIRED_KINDS, Kind
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.extended.grammar.grammar import WRITTEN, GrammarError, check, digest, kind_of
 from tests.extended.grammar.pipeline import API_VERSIONS, SETTINGS, Pipeline, encode, event, page
 from tests.support import objects

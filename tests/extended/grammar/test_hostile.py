@@ -19,8 +19,9 @@ from agent.cluster.objects import (
 from agent.cluster.objects import decode as decode_bytes
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
+from agent.state.addresses import Family
 from agent.state.health_check_ports import HealthCheckPortState
-from agent.state.model import Family, NodeConfig
+from agent.state.model import NodeConfig
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config, node_info
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, key, service

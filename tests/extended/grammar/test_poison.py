@@ -13,7 +13,7 @@ import pytest
 
 from agent.cluster.objects import REQUIRED_KINDS, Kind
 from agent.cluster.source import ObjectRejected
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.extended.grammar.pipeline import Pipeline, event, page
 from tests.support import objects
 from tests.support.decoded import NODE

@@ -16,7 +16,7 @@ from agent import __version__
 from agent.diagnostics.top.statistics import EndpointRow
 from agent.node.findings import Finding, FindingKind
 from agent.serve.agent_status import AgentState, OtherNodes, QuarantinedService, UnprotectedNodes
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.fakes.exec_cluster import FakeNode, namespace_object
 from tests.support.plugin import (
     agent_status,

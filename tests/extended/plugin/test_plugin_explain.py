@@ -17,7 +17,7 @@ import yaml
 
 from agent.diagnostics.programmed import Absence
 from agent.node.findings import missing_route
-from agent.state.model import Family
+from agent.state.addresses import Family
 from kubectl_onenth.api.agent_runner import MAX_PARALLEL
 from tests.support import objects
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from agent.diagnostics.top.statistics import EndpointRow
 from agent.node.findings import Finding, FindingKind, missing_route
-from agent.state.model import Family
+from agent.state.addresses import Family
 from kubectl_onenth.api import agent_runner
 from kubectl_onenth.api.cluster_client import ClusterClient
 from kubectl_onenth.api.kubeconfig import load_context

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.node.findings import missing_route
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support import objects
 from tests.support.fakes.inspected_node import DROPPED
 from tests.support.shop import (

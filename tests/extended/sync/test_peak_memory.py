@@ -12,9 +12,10 @@ from agent.failover.elements import all_elements
 from agent.failover.nodes.endpoints import NodeEndpoints
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.nftables.rules.table_content import DesiredTable
+from agent.state.addresses import Family
 from agent.state.algorithms import AlgorithmPolicy
 from agent.state.destinations import Destinations
-from agent.state.model import Algorithm, FailoverLevel, Family, NodeConfig
+from agent.state.model import Algorithm, FailoverLevel, NodeConfig
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.fakes.dumps import desired_tables

@@ -23,7 +23,8 @@ from agent.modes.iptables.rules import chain_names, dispatch, ruleset
 from agent.modes.iptables.rules.base_chains import KUBELET_JUMPS, NODE_PORTS_COMMENT, guard_chains
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
-from agent.state.model import DetectLocal, Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import DetectLocal, NodeConfig
 from agent.state.store import Store
 from tests.support.clock import Clock
 from tests.support.decoded import NODE, endpoint, endpoint_slice, key, service

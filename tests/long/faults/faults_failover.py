@@ -19,7 +19,8 @@ import socket
 from typing import TYPE_CHECKING
 
 from agent.failover.rules import table_name
-from agent.state.model import FAILOVER_TABLE, FailoverLevel, Family
+from agent.state.addresses import Family
+from agent.state.model import FAILOVER_TABLE, FailoverLevel
 from agent.testbed.testbed import PORT
 from tests.long.faults import services
 from tests.long.faults.faults_tables import some_families

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Iterator
 
-    from agent.state.model import Family
+    from agent.state.addresses import Family
     from tests.long.faults.run import Run
     from tests.long.faults.schedule import ChangeType
     from tests.support.netns.running import Tables

@@ -30,9 +30,9 @@ from agent.kernel.ruleset import Ruleset
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.kernel.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
 from agent.modes.registry import configured_mode
-from agent.state.addresses import is_loopback
+from agent.state.addresses import Family, is_loopback
 from agent.state.destinations import Destinations
-from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel, Family
+from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel
 from agent.state.node import (
     KernelFacts,
     NodeInfo,

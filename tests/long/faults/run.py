@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Self
 import yaml
 
 from agent.failover.rules import table_name
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import PRIMARY, NodeSettings
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS
 from tests.long.faults import services

@@ -20,7 +20,8 @@ import msgspec
 
 from agent.config.click_options import default_config
 from agent.config.settings import node_settings
-from agent.state.model import Algorithm, Family
+from agent.state.addresses import Family
+from agent.state.model import Algorithm
 from agent.testbed.namespaces import Namespace, owned_name
 from tests.long.faults.oracle import Oracle, Settings, differences, failover_table, own_rules
 from tests.long.soak import slope, vitals

@@ -16,8 +16,8 @@ from agent.cluster.source import ListReplaced, ObjectRejected, Upserted
 from agent.errors import LeftoverError
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
+from agent.state.addresses import Family
 from agent.state.endpoint_slices import PendingTriggerTimes
-from agent.state.model import Family
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
 from agent.state.store import Store
 from agent.sync.controller import Controller

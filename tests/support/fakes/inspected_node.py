@@ -28,7 +28,7 @@ from agent.diagnostics.probe.model import (
 )
 from agent.diagnostics.top.iptables import IptablesReader
 from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.state.model import Family
+from agent.state.addresses import Family
 from kubectl_onenth.reports.responses import CommandOutput
 
 if TYPE_CHECKING:

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 from agent.errors import RestoreError
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from agent.state.store import Store
 from tests.support.clock import Clock
 from tests.support.decoded import NODE, endpoint_slice, service

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules.chain_names import CANARY, PROBE_CHAIN
 from agent.modes.iptables.sync.kernel_interface import TableUpdate
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.fakes.kernel_transaction import (
     BUILT_IN,
     RejectedInputError,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from agent.serve.health import HealthState
 from agent.serve.metrics import Metrics
 from agent.serve.reporter import Reporter
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.fakes.controller_harness import ControllerHarness
 
 if TYPE_CHECKING:

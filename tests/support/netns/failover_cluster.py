@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from agent.cluster.objects import LABEL_ZONE
 from agent.diagnostics.top.failover import ejected_endpoints
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.endpoints import CLOSE, Clients, Endpoint, Servers

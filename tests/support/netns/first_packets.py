@@ -17,8 +17,7 @@ import socket
 import struct
 from typing import TYPE_CHECKING, NamedTuple, Self
 
-from agent.state.addresses import bracketed, canonical_addresses
-from agent.state.model import PROTOCOL_NUMBERS, Family
+from agent.state.addresses import PROTOCOL_NUMBERS, Family, bracketed, canonical_addresses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support import objects as builders
 from tests.support.objects import NODE, OTHER_NODE
 

@@ -11,7 +11,7 @@ import yaml
 
 from agent.config.loader import LoadedConfig, load
 from agent.config.settings import address_policy, node_settings
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import needs_route_localnet
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ import pytest
 from agent.config.config_file import KUBE_PROXY
 from agent.config.loader import load
 from agent.config.settings import node_settings
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import KernelFacts, NodeInfo, node_config
 from tests.support.paths import DATA
 

@@ -12,7 +12,7 @@ import yaml
 from agent.config.click_options import SETTINGS
 from agent.config.loader import load
 from agent.config.value_types import as_text
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.paths import DATA
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from agent.kernel.interface_addresses import has_interface
 from agent.kernel.sysctl import tcp_timeouts
 from agent.kernel.worker import run_in_background
 from agent.modes.iptables.kernel.legacy_chains import legacy_tables
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.store import Store
 from agent.sync.events import KernelChecked
 from agent.sync.takeover import Leftover, LeftoverList

@@ -10,7 +10,7 @@ from agent.daemon.rules_check import find_service_rules
 from agent.errors import ReadError
 from agent.modes.interface import ProxyMode
 from agent.serve.health import HealthState
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.decoded import endpoint_slice
 from tests.support.fakes.controller_harness import dual
 from tests.support.fakes.reporting_harness import ReportingHarness

@@ -23,7 +23,8 @@ from msgspec.structs import replace
 
 from agent.failover.elements import add_commands, all_elements, service_elements, stale_alternates
 from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
-from agent.state.model import Algorithm, FailoverLevel, Family
+from agent.state.addresses import Family
+from agent.state.model import Algorithm, FailoverLevel
 from tests.support import decoded
 from tests.support.destinations import A, B, C, IndexedStore, local
 

@@ -8,7 +8,7 @@ import pytest
 
 from agent.failover.nodes.endpoints import NodeEndpoints
 from agent.failover.nodes.removed_endpoints import RemovedEndpoints
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.clock import Clock
 from tests.support.destinations import A, B, IndexedStore, local, on
 

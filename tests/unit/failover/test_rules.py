@@ -12,7 +12,8 @@ import pytest
 from agent.failover import rules, sets
 from agent.failover.features import Feature
 from agent.failover.kernel.table import read_template
-from agent.state.model import FailoverLevel, Family
+from agent.state.addresses import Family
+from agent.state.model import FailoverLevel
 
 TEMPLATE = read_template()
 

@@ -26,7 +26,8 @@ from agent.failover.elements import all_elements
 from agent.failover.kernel.table import read_template
 from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
 from agent.failover.table_syncer import TableSyncer
-from agent.state.model import FailoverLevel, Family
+from agent.state.addresses import Family
+from agent.state.model import FailoverLevel
 from agent.sync.drift import ChainOutline, TableOutline
 from agent.sync.events import (
     DestinationsChanged,

@@ -10,8 +10,9 @@ import pytest
 from agent.errors import KernelError
 from agent.kernel.conntrack import ConntrackEntry
 from agent.kernel.udp_cleaner import UdpCleaner
+from agent.state.addresses import Family
 from agent.state.destinations import Destinations
-from agent.state.model import FailoverLevel, Family
+from agent.state.model import FailoverLevel
 from agent.sync.events import DestinationsChanged
 from tests.support.clock import Clock
 from tests.support.decoded import endpoint_slice, key, service

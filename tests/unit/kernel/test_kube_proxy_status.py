@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.kernel.kube_proxy_status import synced_families
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 
 @pytest.mark.parametrize(

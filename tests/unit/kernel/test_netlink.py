@@ -19,7 +19,7 @@ from agent.errors import (
 )
 from agent.kernel import conntrack, nftables_netlink
 from agent.kernel.netlink import NetlinkSocket, messages
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

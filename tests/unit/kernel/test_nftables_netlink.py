@@ -13,7 +13,7 @@ import pytest
 from agent.errors import DumpInterruptedError
 from agent.kernel import nftables_netlink
 from agent.kernel.netlink import NetlinkSocket, attribute, string
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from agent.cluster.objects import ANNOTATION_SOURCE_RANGES, Kind, decode
-from agent.state.model import Family
+from agent.state.addresses import Family
 from kubectl_onenth.objects.service_facts import ServiceFacts, ServiceWithSelector
 from tests.support import objects
 

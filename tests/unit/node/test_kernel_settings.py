@@ -10,7 +10,7 @@ import pytest
 
 from agent.node import kernel_settings
 from agent.node.kernel_settings import check_bridges, check_kernel_settings
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 ENDPOINTS = {"10.64.0.11": "cbr0"}
 

@@ -13,7 +13,7 @@ from agent.kernel.sysctl import ROUTE_LOCALNET, SysctlResult
 from agent.modes.interface import ProxyMode
 from agent.node.kernel_settings import check_configured_sysctls
 from agent.node.prepare_node import desired_settings, prepare_node
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from pathlib import Path

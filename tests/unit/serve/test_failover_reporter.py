@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 from agent.serve.agent_status import FamilyStatus, OtherNodes
 from agent.serve.failover_reporter import FailoverReporter
 from agent.serve.metrics import Metrics
+from agent.state.addresses import Family
 from agent.state.ejection import AddressProblem, Ejection, NodeState
-from agent.state.model import FailoverLevel, Family
+from agent.state.model import FailoverLevel
 from agent.sync.events import ConnectionsReset, FailoverChecked, NodesProbed
 from tests.support.clock import Clock
 from tests.support.destinations import WEB, A, B, C, IndexedStore

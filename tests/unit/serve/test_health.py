@@ -12,7 +12,7 @@ import pytest
 
 from agent.cluster.source import ApiFailure
 from agent.serve.health import HealthState
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import node_info
 from agent.sync.events import NodeChanged
 from tests.support.clock import Clock

@@ -13,7 +13,7 @@ import pytest
 from agent.cluster.objects import Key
 from agent.serve.health import HealthCheckServer, service_health_response
 from agent.serve.http_server import Limits
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.fakes.serving import ask, free_ports
 from tests.support.threads import running_threads
 from tests.support.wait import DEADLINE, until

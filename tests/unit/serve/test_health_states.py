@@ -20,7 +20,7 @@ from agent.cluster.objects import Key
 from agent.serve.health import HealthCheckServer, HealthState, probe_routes
 from agent.serve.http_server import HttpServer
 from agent.serve.metrics import Metrics
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import node_info
 from agent.sync.events import NodeChanged
 from tests.support.decoded import node

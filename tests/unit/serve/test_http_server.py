@@ -21,7 +21,7 @@ from agent.serve.http_server import BindError, HttpServer, Limits
 from agent.serve.metrics import Metrics
 from agent.serve.metrics_route import metrics_route
 from agent.serve.responses import constant
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.sync.events import NodeChanged
 from tests.support.fakes.serving import ANY_PORT, ask, free_ports, serving
 from tests.support.health import request_sync

@@ -15,7 +15,7 @@ from agent.errors import RestoreError, RestoreErrorKind
 from agent.modes.nftables.mode import NftablesMode
 from agent.serve.metrics import Metrics
 from agent.serve.watch_metrics import WatchMetrics
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 V4, V6 = Family.V4, Family.V6
 

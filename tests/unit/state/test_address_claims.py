@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.services import AddressPolicy
 from agent.state.store import Store
 from tests.support.decoded import NODE, key, service

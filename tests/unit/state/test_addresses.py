@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.state.addresses import (
+    Family,
     can_be_endpoint,
     canonical_addresses,
     contains,
@@ -16,7 +17,6 @@ from agent.state.addresses import (
     parse_ip,
     prefix_length,
 )
-from agent.state.model import Family
 
 if TYPE_CHECKING:
     import ipaddress

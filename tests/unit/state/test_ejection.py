@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from agent.state.addresses import Family
 from agent.state.ejection import Ejection
-from agent.state.model import FailoverLevel, Family
+from agent.state.model import FailoverLevel
 from tests.support import decoded
 from tests.support.destinations import A, B, C, D, IndexedStore, local, on
 

@@ -12,8 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.cluster.objects import EndpointSlice, Kind
+from agent.state.addresses import Family
 from agent.state.endpoint_slices import SliceState, merge, normalize_slice
-from agent.state.model import Endpoint, Family
+from agent.state.model import Endpoint
 from agent.state.services import Problem
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, hints, key, service

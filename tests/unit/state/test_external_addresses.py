@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.cluster.objects import Kind, decode
+from agent.state.addresses import Family
 from agent.state.external_addresses import EXTERNAL_IP, NO_CLIENTS, IgnoredAddress
 from agent.state.limits import MAX_ADDRESSES, MAX_SOURCE_RANGES
-from agent.state.model import Family
 from agent.state.services import CLIENTS_DENIED, AddressPolicy, service_ports
 from agent.state.store import Store
 from tests.support import objects

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from agent.state.addresses import Family
 from agent.state.health_check_ports import HealthCheckPortState
-from agent.state.model import Family
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, key, service
 

@@ -16,8 +16,9 @@ import pytest
 
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.state import limits
+from agent.state.addresses import Family
 from agent.state.limits import MAX_PORTS, MAX_SERVICE_ENDPOINTS
-from agent.state.model import Family, NodeConfig
+from agent.state.model import NodeConfig
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, key, service
 from tests.support.fakes.dumps import desired_tables

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from agent.cluster.objects import Node, NodeAddress, NodeSpec, NodeStatus
-from agent.state.model import DetectLocal, Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import DetectLocal, NodeConfig
 from agent.state.node import (
     KernelFacts,
     NodeInfo,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.cluster.objects import Key
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.services import HOST_PORT_COVERED, AddressPolicy
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from agent.cluster.objects import Key, Kind, decode
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.state.node import KernelFacts, NodeInfo, NodeSettings, networks_in_use
 from agent.state.service_cidrs import ServiceCidrs
 from tests.support.objects import service_cidr

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.state.model import Family, ServicePort
+from agent.state.addresses import Family
+from agent.state.model import ServicePort
 from agent.state.services import AddressPolicy, Problem, make_problems, service_ports
 from tests.support.decoded import key, service
 

@@ -18,7 +18,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.cluster.objects import EndpointSlice, Key, Service
-from agent.state.model import Endpoint, Family, ServicePort
+from agent.state.addresses import Family
+from agent.state.model import Endpoint, ServicePort
 from agent.state.services import AddressPolicy
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, key, service

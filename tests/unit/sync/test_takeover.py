@@ -6,7 +6,7 @@ every 30 seconds. If they reappear, the other proxy is still running, which is a
 
 from __future__ import annotations
 
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.sync.events import ConflictChanged, LeftoversRemoved, TakeoverFailed
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import ControllerHarness, FakeLeftovers

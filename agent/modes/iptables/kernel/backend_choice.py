@@ -46,7 +46,7 @@ from agent.kernel.tool_failures import find_cause
 from agent.modes.iptables.kernel.legacy_chains import legacy_chains, legacy_tables
 from agent.modes.iptables.kernel.save_by_chain import is_incompatible, save_by_chain
 from agent.modes.iptables.rules import chain_names
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

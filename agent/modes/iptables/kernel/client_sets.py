@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
 
     from agent.errors import KernelError
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 #: The sizes of a set. The kernel needs about 16 bytes per bucket, and 64 per client.
 _BUCKETS = (512, 4096, 32768)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from agent.kernel.subprocess_runner import Runner
     from agent.modes.iptables.kernel.backend_choice import Tool
-    from agent.state.model import Family, SocketAddress
+    from agent.state.addresses import Family, SocketAddress
 
 #: The chains that match Services' addresses. The filter table has those without endpoints.
 _ROOTS = {

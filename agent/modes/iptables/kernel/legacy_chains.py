@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.errors import KernelError, error_from_errno
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

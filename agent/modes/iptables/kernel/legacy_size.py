@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from agent.kernel.netlink import FAMILIES
 from agent.kernel.nftables_netlink import HOOKS
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 _LEVELS = {Family.V4: socket.IPPROTO_IP, Family.V6: socket.IPPROTO_IPV6}
 _LIBC = ctypes.CDLL(None)

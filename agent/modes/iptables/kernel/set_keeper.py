@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.modes.iptables.rules.dispatch import Owner
     from agent.modes.iptables.sync.kernel_interface import Kernel, PortSets
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 _STEP_SECONDS = 0.5
 #: Every new client takes a packet, so no set can fill up until the node has received this many.

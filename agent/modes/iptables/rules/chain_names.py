@@ -12,7 +12,7 @@ import base64
 import hashlib
 import re
 
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 SVC = "KUBE-SVC-"
 SVL = "KUBE-SVL-"

@@ -33,7 +33,7 @@ from agent.modes.iptables.rules import chain_names
 from agent.modes.iptables.rules.base_chains import NOT_LOOPBACK, needs_localnet_guard
 from agent.modes.iptables.rules.chain_names import MARK_MASQ
 from agent.modes.iptables.syntax.rule import comment, protocol_match, rule
-from agent.state.addresses import contains
+from agent.state.addresses import SocketAddress, contains
 from agent.state.model import (
     COUNTER_LOCALHOST,
     Algorithm,
@@ -41,7 +41,6 @@ from agent.state.model import (
     Endpoint,
     NodeConfig,
     ServicePort,
-    SocketAddress,
 )
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from agent import logs
 from agent.kernel.nftables_netlink import chain_names, has_table
 from agent.modes.nftables.rules.chains import CALICO_MARKER, KUBE_PROXY_TABLE
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 _CALICO_TABLE = "calico"
 _REMEDY = "set nftablesMode to Enabled in Calico's FelixConfiguration"

@@ -31,8 +31,9 @@ import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.nft.chain import NftChain
+from agent.state.addresses import PROTOCOL_NUMBERS, Family
 from agent.state.limits import MAX_SERVICE_ENDPOINTS
-from agent.state.model import COUNTER_INVALID, PROTOCOL_NUMBERS, Algorithm, DetectLocal, Family
+from agent.state.model import COUNTER_INVALID, Algorithm, DetectLocal
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -10,7 +10,7 @@ from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel.backend_choice import Backend, installed
 from agent.modes.iptables.kernel.iptables import Iptables
 from agent.node.cleanup import clean
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace

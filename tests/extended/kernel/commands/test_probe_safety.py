@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.state.addresses import EXAMPLE_EXTERNAL_IPS
-from agent.state.model import Family
+from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, Family
 from agent.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.connections import no_connection_fails

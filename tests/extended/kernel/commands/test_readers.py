@@ -17,8 +17,9 @@ from agent.diagnostics.top.meter import ConnectionMeter
 from agent.diagnostics.top.reader import RuleReader, detect_reader
 from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
 from agent.modes.iptables.rules.chain_names import SVC, endpoint_chain, service_hash
+from agent.state.addresses import Family
 from agent.state.algorithms import AlgorithmPolicy
-from agent.state.model import Algorithm, Family, NodeConfig
+from agent.state.model import Algorithm, NodeConfig
 from agent.state.store import DesiredState, Store
 from tests.support.commands import onenth
 from tests.support.decoded import NODE, endpoint, endpoint_slice, service

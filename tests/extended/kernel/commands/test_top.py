@@ -18,7 +18,7 @@ from unittest import mock
 import pytest
 
 from agent.kernel.conntrack import ConntrackEntry, client_of, seconds_left
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.commands import onenth
 from tests.support.netns.connections import no_connection_fails
 from tests.support.netns.node_with_rules import VIPS, Node

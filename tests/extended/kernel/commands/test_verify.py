@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.kernel.sysctl import ROUTE_LOCALNET
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.testbed.namespaces import Namespace, owned_name
 from tests.long.faults.oracle import failover_table, own_rules
 from tests.support.netns.fixtures import backend_skip_reason

@@ -12,7 +12,7 @@ from agent.diagnostics.inspection import inspect_node
 from agent.diagnostics.node_report import NodeRequest
 from agent.diagnostics.target import Destination, DestinationKind
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.support.commands import onenth
 from tests.support.netns.connections import DialTarget, dial

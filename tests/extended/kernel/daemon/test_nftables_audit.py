@@ -16,7 +16,8 @@ from agent.modes.nftables.kernel.program import Nft
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.audit import find_drift
 from agent.modes.nftables.sync.syncer import NftablesSyncer
-from agent.state.model import Algorithm, Family
+from agent.state.addresses import Family
+from agent.state.model import Algorithm
 from tests.support.netns.nftables_cases import compile_case
 from tests.support.objects import endpoint_slice, service
 from tests.support.parity_cases import golden_file, load_cases

@@ -21,8 +21,9 @@ from agent.failover import rules
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.table import read_template
 from agent.kernel.netlink import NetlinkSocket
+from agent.state.addresses import Family
 from agent.state.ejection import NodeState
-from agent.state.model import FailoverLevel, Family
+from agent.state.model import FailoverLevel
 from tests.support.destinations import A, PeersHarness, on
 from tests.support.netns.failover_cluster import TABLE
 from tests.support.wait import until

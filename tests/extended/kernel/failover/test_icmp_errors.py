@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.diagnostics.top.failover import read_refusals
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.testbed.namespaces import Namespace, owned_name
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios, count_packets
 from tests.support.netns.running import NFTABLES

@@ -20,8 +20,8 @@ from agent.failover.wiring import FailoverComponents
 from agent.kernel.ruleset import Ruleset
 from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.serve.metrics import Metrics
+from agent.state.addresses import Family
 from agent.state.ejection import NodeState
-from agent.state.model import Family
 from agent.sync.events import FailoverChecked, NodesProbed
 from tests.support.destinations import A, B, FakeDirectory, IndexedStore, local, on
 from tests.support.netns.endpoints import RESET

@@ -13,7 +13,8 @@ import pytest
 
 from agent.failover import rules
 from agent.failover.kernel.table import read_template
-from agent.state.model import FailoverLevel, Family
+from agent.state.addresses import Family
+from agent.state.model import FailoverLevel
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.missing_features import without

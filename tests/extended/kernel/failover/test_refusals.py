@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.diagnostics.top.failover import read_refusals
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.testbed.testbed import CLIENT_IPS
 from tests.support.netns.endpoints import (
     PENDING,

@@ -19,7 +19,7 @@ from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.failover.rules import RESET_TRIGGER_SEQUENCE
 from agent.kernel import conntrack
 from agent.kernel.netlink import NetlinkSocket
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.netns.endpoints import PENDING, RESET, retransmissions, send_packets
 from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios, add_ece_flag
 from tests.support.netns.running import NFTABLES

@@ -24,7 +24,7 @@ from scapy.layers.inet import IP, TCP
 
 from agent.diagnostics.top.failover import read_refusals
 from agent.failover.packets import ACK, SYN, tcp_segment
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.support.netns.endpoints import (
     PENDING,

@@ -28,7 +28,8 @@ from agent.failover.kernel.writer import TableWriter
 from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.kernel.ruleset import Ruleset
 from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.state.model import FailoverLevel, Family
+from agent.state.addresses import Family
+from agent.state.model import FailoverLevel
 from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
 from tests.support import objects, programs
 from tests.support.netns.endpoints import REFUSED, failures, retransmissions, send_packets

@@ -17,7 +17,7 @@ from tests.support.netns.running import NFTABLES
 if TYPE_CHECKING:
     import pytest
 
-    from agent.state.model import Family
+    from agent.state.addresses import Family
 
 
 def test_connection_established_during_the_cleanup_survives(

@@ -17,7 +17,7 @@ import pytest
 
 from agent.kernel import conntrack
 from agent.kernel.sysctl import read_int
-from agent.state.model import Family
+from agent.state.addresses import Family
 from agent.testbed.testbed import BRIDGE, NODE_IPS, PORT, Testbed
 from agent.text import batched
 from tests.support.netns.requirements import has_protocol

@@ -8,7 +8,7 @@ from agent.errors import RestoreError
 from agent.modes.iptables.kernel.backend_choice import Backend
 from agent.modes.iptables.kernel.iptables import Iptables
 from agent.modes.iptables.syntax.save_parser import parse_save
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.fakes.kernel import FakeKernel
 from tests.support.fakes.kernel_transaction import BUILT_IN
 from tests.support.netns.running import NamespaceRunner, installed_tool

@@ -24,7 +24,7 @@ from agent.modes.iptables.kernel.backend_choice import Backend, Tool
 from agent.modes.iptables.kernel.iptables import Iptables, probe
 from agent.modes.iptables.kernel.save_by_chain import UNREADABLE
 from agent.modes.iptables.rules.chain_names import PROBE_CHAIN
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.netns.other_programs import InterferingRunner, restore
 from tests.support.netns.running import NamespaceRunner, installed_tool
 

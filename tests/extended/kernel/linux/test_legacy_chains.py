@@ -13,7 +13,8 @@ from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel import legacy_chains
 from agent.modes.iptables.kernel.backend_choice import Backend, installed
 from agent.modes.iptables.mode import IptablesMode
-from agent.state.model import Family, Proxy
+from agent.state.addresses import Family
+from agent.state.model import Proxy
 from tests.support.netns.running import legacy_tables
 
 if TYPE_CHECKING:

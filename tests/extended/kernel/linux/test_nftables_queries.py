@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.kernel.nftables_netlink import active_table_handle, read_counter, set_keys
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from agent.testbed.namespaces import Namespace

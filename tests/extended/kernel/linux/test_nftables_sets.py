@@ -9,7 +9,7 @@ import pytest
 from agent.errors import NetlinkError
 from agent.failover.kernel.nftables_sets import NftSet, Request, SetKey, transactions
 from agent.kernel.netlink import FAMILIES, NetlinkSocket
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

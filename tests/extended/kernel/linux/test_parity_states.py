@@ -16,7 +16,8 @@ from agent.modes.iptables.kernel.backend_choice import Backend
 from agent.modes.iptables.kernel.iptables import Iptables
 from agent.modes.iptables.sync.planner import render
 from agent.modes.iptables.syntax.canonical import canonical
-from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST, Family
+from agent.state.addresses import Family
+from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST
 from tests.parity.written import WRITTEN
 from tests.support.fakes.dumps import desired_tables
 from tests.support.netns.running import NamespaceRunner, installed_tool, tables

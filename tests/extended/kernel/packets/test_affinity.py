@@ -14,7 +14,7 @@ import pytest
 from agent.cluster.objects import Key
 from agent.modes.iptables.kernel import client_sets
 from agent.modes.iptables.kernel.set_keeper import SetKeeper
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support import programs
 from tests.support.netns.first_packets import Packet, Router
 from tests.support.netns.forked import run_onenth

@@ -18,8 +18,9 @@ from agent.modes.iptables.kernel.backend_choice import Backend, installed
 from agent.modes.iptables.kernel.iptables import Iptables
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
+from agent.state.addresses import Family
 from agent.state.algorithms import AlgorithmPolicy
-from agent.state.model import Algorithm, Family, NodeConfig
+from agent.state.model import Algorithm, NodeConfig
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.netns.running import BACKENDS

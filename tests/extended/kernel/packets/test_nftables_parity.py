@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from agent.modes.nftables.rules.chains import AFFINITY_OVERFLOWS
-from agent.state.model import Family
+from agent.state.addresses import Family
 from tests.support.netns.first_packets import DROPPED, REJECTED, Outcome, Packet, Router
 from tests.support.netns.nftables_cases import (
     RECORDED_NFTABLES,

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.modes.nftables.rules.table_content import DesiredTable
+from agent.state.addresses import Family
 from agent.state.algorithms import AlgorithmPolicy
-from agent.state.model import Algorithm, Family, NodeConfig
+from agent.state.model import Algorithm, NodeConfig
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.netns.first_packets import Packet, Router

@@ -16,7 +16,8 @@ from agent.kernel.subprocess_runner import SubprocessRunner
 from agent.modes.iptables.kernel.backend_choice import choose
 from agent.modes.iptables.syntax.save_parser import parse_save
 from agent.modes.registry import configured_mode
-from agent.state.model import Family, Proxy
+from agent.state.addresses import Family
+from agent.state.model import Proxy
 from tests.support.commands import onenth as invoke
 from tests.support.netns.running import NFTABLES
 from tests.support.wait import until

@@ -24,7 +24,7 @@ from agent.diagnostics.probe.model import (
     Source,
 )
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 POD, OUTSIDE = Source(Origin.POD, "10.64.0.77"), Source(Origin.OUTSIDE)
 WEB = Destination(DestinationKind.CLUSTER_IP, Family.V4, "10.96.0.1", 80, "tcp", "shop/web")

@@ -7,7 +7,7 @@ import pytest
 from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.model import Origin, Path, Source
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 POD = Source(Origin.POD, "10.64.0.77")
 NODE, OUTSIDE = Source(Origin.NODE), Source(Origin.OUTSIDE)

@@ -26,7 +26,7 @@ from agent.modes.iptables.kernel import backend_choice
 from agent.modes.iptables.kernel.backend_choice import Backend, BackendChoice, Tool
 from agent.modes.iptables.kernel.iptables import Iptables, probe
 from agent.modes.iptables.kernel.restore_errors import classify
-from agent.state.model import Family
+from agent.state.addresses import Family
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

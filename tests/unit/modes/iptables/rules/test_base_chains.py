@@ -19,7 +19,8 @@ from agent.modes.iptables.rules.base_chains import (
     node_port_jumps,
     static_chains,
 )
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from tests.support.decoded import NODE
 
 V4, V6 = Family.V4, Family.V6

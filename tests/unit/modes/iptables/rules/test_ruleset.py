@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 from agent.modes.iptables.rules import dispatch, ruleset
 from agent.modes.iptables.rules.chain_names import is_tree_chain
 from agent.modes.iptables.rules.ruleset import RuleSet, iter_chains
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, key, service
 from tests.support.fakes.dumps import desired_tables

@@ -19,7 +19,8 @@ from agent.modes.iptables.rules.service_chains import (
     DispatchChain,
     compile_port,
 )
-from agent.state.model import DetectLocal, Endpoint, Family, NodeConfig, ServicePort
+from agent.state.addresses import Family
+from agent.state.model import DetectLocal, Endpoint, NodeConfig, ServicePort
 from agent.state.topology import select
 from tests.support.decoded import NODE, key
 

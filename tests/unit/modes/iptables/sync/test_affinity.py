@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from agent.modes.iptables.rules.ruleset import RuleSet
 from agent.modes.iptables.sync.syncer import IptablesSyncer
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, service
 from tests.support.fakes.kernel import FakeKernel

@@ -22,7 +22,8 @@ from agent.modes.iptables.sync.removal import (
 )
 from agent.modes.iptables.sync.syncer import IptablesSyncer
 from agent.modes.iptables.syntax.save_parser import parse_save
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from agent.state.store import Store
 from tests.support.decoded import NODE, endpoint_slice, service
 from tests.support.fakes.kernel import FakeKernel

@@ -21,7 +21,8 @@ from agent.modes.iptables.sync import starting_points
 from agent.modes.iptables.sync.kernel_interface import TableUpdate
 from agent.modes.iptables.sync.planner import render
 from agent.modes.iptables.sync.starting_points import StartingPoints, rotate_rules
-from agent.state.model import Algorithm, Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import Algorithm, NodeConfig
 from tests.support.cascade import cascade
 from tests.support.fakes.dumps import rules_for, sample_store
 

@@ -9,7 +9,8 @@ import pytest
 
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
 from agent.modes.iptables.rules.base_chains import JUMPS
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from tests.support.decoded import NODE, endpoint_slice, key, service
 from tests.support.fakes.iptables_node import SEP, SVC, IptablesNode
 from tests.support.fakes.walk import UNTRANSLATED, Packet, outcome_probabilities

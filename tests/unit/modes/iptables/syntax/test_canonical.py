@@ -19,8 +19,8 @@ from agent.modes.iptables.rules.base_chains import (
 )
 from agent.modes.iptables.syntax.canonical import canonical, equal
 from agent.modes.iptables.syntax.rule import comment, protocol_match, rule
-from agent.state.addresses import canonical_addresses
-from agent.state.model import DetectLocal, Family, NodeConfig
+from agent.state.addresses import Family, canonical_addresses
+from agent.state.model import DetectLocal, NodeConfig
 from tests.parity.written import load_written
 from tests.support.decoded import NODE
 from tests.support.fakes.dumps import desired_tables

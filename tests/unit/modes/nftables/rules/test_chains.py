@@ -19,7 +19,8 @@ from agent.modes.nftables.rules.chains import (
     masquerade_internal,
 )
 from agent.nft.chain import NftChain
-from agent.state.model import DetectLocal, Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import DetectLocal, NodeConfig
 from tests.support.table_updates import NODE
 
 MARK = "meta mark set meta mark | 0x4000"

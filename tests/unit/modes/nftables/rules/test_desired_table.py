@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from agent.cluster.objects import Key
 from agent.modes.nftables.rules.table_content import DesiredTable
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
 from tests.support.table_updates import NODE, TableUpdates
 

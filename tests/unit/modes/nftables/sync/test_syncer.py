@@ -15,7 +15,8 @@ from agent.errors import RestoreError, RestoreErrorKind
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.kernel_interface import ExistingTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
-from agent.state.model import Family, NodeConfig
+from agent.state.addresses import Family
+from agent.state.model import NodeConfig
 from agent.state.store import Store
 from agent.sync.drift import Drift, TableOutline
 from agent.sync.quarantine import INITIAL_BACKOFF_SECONDS
