@@ -12,8 +12,8 @@ from agent.kernel.netlink import PersistentSocket
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from agent.nft.outline import TableOutline
     from agent.state.addresses import Family
-    from agent.sync.drift import TableOutline
 
 
 class Ruleset:

@@ -12,12 +12,11 @@ from agent.kernel.sysctl import (
     ROUTE_LOCALNET,
     TCP_BE_LIBERAL,
     DesiredSetting,
-    apply_conntrack,
-    desired_conntrack,
     enable_route_localnet,
     read_int,
     routes_localnet,
 )
+from agent.node.conntrack_settings import apply_conntrack, desired_conntrack
 from agent.state.addresses import Family
 from agent.state.node import needs_route_localnet
 

@@ -14,7 +14,7 @@ The sync that reverts drift is called a *repair*.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
@@ -22,6 +22,8 @@ from agent.cluster.objects import Key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
+
+    from agent.nft.outline import TableOutline
 
 _MIN_SAMPLE_SIZE = 100
 #: How many nftables elements a check may read between two syncs. That takes about a second, and the
@@ -66,36 +68,19 @@ class Commits(Protocol):
         """Return a number that changes with every transaction except this agent's."""
 
 
-class ChainOutline(NamedTuple):
-    """An nftables chain, without the content of its rules."""
-
-    drops: bool  # whether this is a base chain with the policy ``drop``
-    rules: tuple[bytes, ...]  # the kernel's handle for each rule
-
-
-class TableOutline(NamedTuple):
-    """What a poll reads of an nftables table.
-
-    Attributes:
-        handle: The kernel's ID for the table, or None if the table is missing or dormant. A table
-            that is deleted and restored from a saved ruleset gets a new one.
-        chains: Those of the requested chains that exist.
-    """
-
-    handle: int | None
-    chains: Mapping[str, ChainOutline]
-
-    def drift(self, table: str, handle: int | None, rule_counts: Mapping[str, int]) -> list[Drift]:
-        """Compare a table of our own with its expected ``handle`` and rules per chain."""
-        if self.handle is None or self.handle != handle:
-            return [Drift(table, None, "missing" if self.handle is None else "changed")]
-        drift = []
-        for name, count in rule_counts.items():
-            if (chain := self.chains.get(name)) is None:
-                drift.append(Drift(table, name, "missing"))
-            elif chain.drops or len(chain.rules) != count:
-                drift.append(Drift(table, name, "changed"))
-        return drift
+def outline_drift(
+    outline: TableOutline, table: str, handle: int | None, rule_counts: Mapping[str, int]
+) -> list[Drift]:
+    """Compare a table of our own with its expected ``handle`` and rules per chain."""
+    if outline.handle is None or outline.handle != handle:
+        return [Drift(table, None, "missing" if outline.handle is None else "changed")]
+    drift = []
+    for name, count in rule_counts.items():
+        if (chain := outline.chains.get(name)) is None:
+            drift.append(Drift(table, name, "missing"))
+        elif chain.drops or len(chain.rules) != count:
+            drift.append(Drift(table, name, "changed"))
+    return drift
 
 
 class TableChecks:

@@ -26,9 +26,9 @@ from agent.failover.elements import all_elements
 from agent.failover.kernel.table import read_template
 from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
 from agent.failover.table_syncer import TableSyncer
+from agent.nft.outline import ChainOutline, TableOutline
 from agent.state.addresses import Family
 from agent.state.model import FailoverLevel
-from agent.sync.drift import ChainOutline, TableOutline
 from agent.sync.events import (
     DestinationsChanged,
     DestinationsChanging,

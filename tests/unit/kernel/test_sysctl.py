@@ -15,11 +15,11 @@ from agent.kernel.sysctl import (
     RESERVED_PORTS,
     TCP_BE_LIBERAL,
     SysctlResult,
-    apply_conntrack,
     ensure,
     node_ports_in_ephemeral_range,
     read_int,
 )
+from agent.node.conntrack_settings import apply_conntrack
 from tests.support.conntrack_settings import NO_CONNTRACK_SETTINGS
 
 CONNTRACK_MAX = "net/netfilter/nf_conntrack_max"
@@ -32,7 +32,7 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "net/netfilter").mkdir(parents=True)
     (tmp_path / "net/ipv4").mkdir()
     monkeypatch.setattr(sysctl, "ROOT", tmp_path)
-    monkeypatch.setattr(sysctl, "HASH_SIZE", HASH_SIZE)
+    monkeypatch.setattr("agent.node.conntrack_settings.HASH_SIZE", HASH_SIZE)
     return tmp_path
 
 

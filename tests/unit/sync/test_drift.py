@@ -6,7 +6,8 @@ from collections import Counter
 
 import pytest
 
-from agent.sync.drift import ChainOutline, Drift, TableChecks, TableOutline, sample_size
+from agent.nft.outline import ChainOutline, TableOutline
+from agent.sync.drift import Drift, TableChecks, outline_drift, sample_size
 
 
 @pytest.mark.parametrize(
@@ -47,7 +48,7 @@ def test_the_sample_loses_one_percentage_point_per_125_items(total: int, expecte
     ids=["intact", "deleted", "restored", "chain deleted", "flushed", "policy"],
 )
 def test_drift_in_an_outline(outline: TableOutline, expected: list[Drift]) -> None:
-    assert outline.drift("t", 7, {"input": 1}) == expected
+    assert outline_drift(outline, "t", 7, {"input": 1}) == expected
 
 
 class Table:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from agent.modes.nftables.rules.chains import TABLE, declarations
 from agent.nft.listing import Listing, equal
-from agent.sync.drift import MAX_AUDITED_ELEMENTS, Drift, TableChecks
+from agent.sync.drift import MAX_AUDITED_ELEMENTS, Drift, TableChecks, outline_drift
 from agent.text import unique
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from agent.cluster.objects import Key
     from agent.modes.nftables.rules.table_content import DesiredTable, TableContent
     from agent.modes.nftables.sync.kernel_interface import NftablesKernel
-    from agent.sync.drift import ChainOutline
+    from agent.nft.outline import ChainOutline
 
 
 class Audit(TableChecks):
@@ -69,7 +69,7 @@ class Audit(TableChecks):
     def _compare_outline(self) -> list[Drift]:
         counts = self._rules.shared_rule_counts()
         outline = self._kernel.outline(counts)
-        drift = outline.drift(self._table, self.handle, counts)
+        drift = outline_drift(outline, self._table, self.handle, counts)
         if drift and drift[0].chain is None:
             return drift
 
@@ -90,7 +90,7 @@ class Audit(TableChecks):
             for name, chain in content.chains.items()
             if existing.chains.get(name, -1) < len(chain.rules) + jumps[name]
         }
-        drift = self._kernel.outline(depleted).drift(self._table, self.handle, depleted)
+        drift = outline_drift(self._kernel.outline(depleted), self._table, self.handle, depleted)
 
         missing = (content.elements.keys() | content.sets) - existing.sets
         drift += [Drift(self._table, name, "missing") for name in sorted(missing)]
@@ -121,7 +121,7 @@ class Audit(TableChecks):
             yield [Drift(self._table, name, "changed")] if self._is_miscounted(name) else []
         for service in list(self._rules.services):
             if counts := self._rules.own_rule_counts(service):
-                yield self._kernel.outline(counts).drift(self._table, self.handle, counts)
+                yield outline_drift(self._kernel.outline(counts), self._table, self.handle, counts)
 
 
 def find_drift(

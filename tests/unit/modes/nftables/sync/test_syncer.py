@@ -15,10 +15,11 @@ from agent.errors import RestoreError, RestoreErrorKind
 from agent.modes.nftables.rules.table_content import DesiredTable
 from agent.modes.nftables.sync.kernel_interface import ExistingTable
 from agent.modes.nftables.sync.syncer import NftablesSyncer
+from agent.nft.outline import TableOutline
 from agent.state.addresses import Family
 from agent.state.model import NodeConfig
 from agent.state.store import Store
-from agent.sync.drift import Drift, TableOutline
+from agent.sync.drift import Drift
 from agent.sync.quarantine import INITIAL_BACKOFF_SECONDS
 from tests.support.objects import convert, endpoint_slice, generated_cluster, service
 
