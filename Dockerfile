@@ -52,7 +52,7 @@ ENV PATH=/opt/onenth/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin
     GLIBC_TUNABLES=glibc.malloc.mmap_threshold=524288:glibc.malloc.trim_threshold=1048576
 # Fail the build if a module needs a shared library that exists only in the build stage.
 RUN onenth version \
- && python -c "import agent.daemon.agent, agent.cluster.client, iptc"
+ && python -c "import agent.daemon.agent, agent.proxy.cluster.client, iptc"
 # In Kubernetes, added capabilities such as CAP_NET_ADMIN only take effect for root. Commands that
 # don't write rules can also run as user 65532.
 USER root

@@ -18,8 +18,8 @@ KIND_CLUSTER ?= onenth
 KIND_NODE_IMAGE ?=
 DOCKER_BUILD_ARGS ?=
 REPOSITORY ?= example/onenth
-VM_TESTS ?= $(addprefix tests/extended/kernel/,failover/test_refusals.py takeover/test_takeover.py \
-  linux/test_conntrack.py linux/test_testbed.py packets/test_sctp.py packets/test_affinity.py) \
+VM_TESTS ?= $(addprefix tests/extended/kernel/,failover/test_refusals.py migration/test_takeover.py \
+  linux/test_conntrack.py linux/test_testbed.py proxy/test_sctp.py proxy/test_affinity.py) \
   -k 'ipvs_mode or virtual_servers or nft-ipvs or sctp or all_protocols or flowtable \
   or nftables-second_syn or nftables-nudge or nftables-third_syn or nftables-unresponsive_alternate \
   or outgrow or handover or returning or destroyed'
@@ -157,9 +157,9 @@ vm: ## run IPVS, SCTP, flowtable, affinity and failover tests on Debian 12's ker
 
 fuzz: ## fuzz the decoders, load generated Services into the kernel, then send extreme objects through kube-apiserver (TIME=60 seconds; needs root)
 	@hack/setup.sh fuzz
-	@$(BIN)/python -m tests.extended.grammar.fuzz -max_total_time=$(TIME) $(FUZZ_ARGS)
+	@$(BIN)/python -m tests.extended.proxy.grammar.fuzz -max_total_time=$(TIME) $(FUZZ_ARGS)
 	@$(BIN)/python -m tests.long.isolation --seconds $(TIME) $(SEED:%=--seed %) $(BACKEND:%=--backend %)
-	@ALL_EXTREMES=1 $(BIN)/python -m pytest tests/extended/kernel/daemon/test_hostile_tenant.py $(PYTEST_ARGS)
+	@ALL_EXTREMES=1 $(BIN)/python -m pytest tests/extended/kernel/proxy/test_hostile_tenant.py $(PYTEST_ARGS)
 
 bench: ## benchmark CPU time, memory and latency with up to 10,000 Services (needs root)
 	@hack/setup.sh test-all

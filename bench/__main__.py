@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.testbed import namespaces
+from agent.diagnostics.testbed import namespaces
+from agent.proxy.iptables.kernel.backend_choice import Backend
 from bench.cases import (
     algorithms,
     algorithms_costly,

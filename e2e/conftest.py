@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.state.model import FAILOVER_LEVELS
+from agent.proxy.state.model import FAILOVER_LEVELS
 from e2e.framework.artifacts import collect
 from e2e.framework.cluster import Cluster
 from e2e.framework.docker import IMAGE, Docker, docker_running

@@ -8,7 +8,7 @@ import pytest
 
 from e2e.framework.scenarios import HOST_COMMANDS
 from e2e.framework.shell import run
-from tests.support.doc_commands import find_command
+from tests.support.deploy.doc_commands import find_command
 from tests.support.paths import ROOT
 
 _TIMEOUT_SECONDS = 60 * 60  # "make failover-report" takes about 20 minutes

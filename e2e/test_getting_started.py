@@ -12,7 +12,7 @@ from e2e.framework.docker import IMAGE
 from e2e.framework.shell import run
 from e2e.framework.workloads import Workload
 from tests.support import programs
-from tests.support.doc_commands import SEE_IT_WORK
+from tests.support.deploy.doc_commands import SEE_IT_WORK
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:

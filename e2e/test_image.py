@@ -13,7 +13,7 @@ from agent import __version__
 from agent.failover.kernel.table import read_template
 from e2e.framework.docker import BASE, IMAGE, Docker, wait_healthy
 from e2e.framework.shell import run, wait_equal, wait_for
-from tests.support import helm
+from tests.support.deploy import helm
 from tests.support.fakes.certificates import write_accepted, write_rejected
 from tests.support.paths import ROOT
 
@@ -216,7 +216,7 @@ def test_watch_tests_pass_inside_the_image(docker: Docker, tmp_path: Path) -> No
         "run", "--rm", "--network", "none", "--volume", f"{ROOT}:/src:ro", "--workdir", "/src",
         "--volume", f"{tmp_path}:/test-packages:ro", "--env", "PYTHONPATH=/test-packages",
         "--entrypoint", "python", IMAGE,
-        "-m", "pytest", "-p", "no:cacheprovider", "tests/extended/api/test_watch.py",
+        "-m", "pytest", "-p", "no:cacheprovider", "tests/extended/proxy/cluster/test_watch.py",
     )  # fmt: skip
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.guides import Section
+from tests.support.deploy.guides import Section
 
 if TYPE_CHECKING:
     from e2e.framework.cluster import Cluster

@@ -17,8 +17,8 @@ from e2e.framework.services import ServicePort, expose
 from e2e.framework.shell import run, wait_for
 from e2e.framework.traffic import connect
 from e2e.framework.workloads import PORT
+from tests.support.kubectl_onenth.plugin import install_plugin
 from tests.support.paths import ROOT
-from tests.support.plugin import install_plugin
 
 if TYPE_CHECKING:
     import subprocess

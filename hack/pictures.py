@@ -22,13 +22,14 @@ from rich.console import Console
 from rich.terminal_theme import MONOKAI
 from rich.text import Text
 
-from agent.testbed.testbed import PORT, Testbed
+from agent.diagnostics.testbed.testbed import PORT, Testbed
 from e2e.failover_report.results import markdown, median_failed_percent
-from tests.support import chromium, programs
-from tests.support.cases import firewall
-from tests.support.netns.overlay_cluster import OverlayCluster
-from tests.support.plugin import kubectl_onenth
-from tests.support.scene import Scene
+from tests.support import programs
+from tests.support.kubectl_onenth.cases import firewall
+from tests.support.kubectl_onenth.overlay_cluster import OverlayCluster
+from tests.support.kubectl_onenth.plugin import kubectl_onenth
+from tests.support.kubectl_onenth.scene import Scene
+from tests.support.report import chromium
 
 ROOT = Path(__file__).resolve().parent.parent
 PICTURES = ROOT / "docs/pictures"

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 
 from agent import __version__
+from agent.addresses import parse_ip
 from agent.cli.common import EXIT_CANNOT_INSPECT, EXIT_FINDINGS, EXIT_OK, Seconds
 from agent.cli.main import KubectlGroup
-from agent.cluster.objects import Key
 from agent.diagnostics.probe.model import MAX_ENDPOINTS
 from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
-from agent.state.addresses import parse_ip
+from agent.proxy.cluster.objects import Key
 from kubectl_onenth import node_commands
 from kubectl_onenth.completions import SENDERS, complete_senders, complete_services
 from kubectl_onenth.explain.facts import ExplainRequest

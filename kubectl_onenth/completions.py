@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     import click
 
-    from agent.cluster.objects import Service
+    from agent.proxy.cluster.objects import Service
     from kubectl_onenth.api.cluster_client import ClusterClient
     from kubectl_onenth.objects.nodes import NodeObject
     from kubectl_onenth.objects.pod_object import PodObject

@@ -11,7 +11,7 @@ import functools
 from typing import TYPE_CHECKING, TypeVar
 
 from agent.errors import InspectionError
-from agent.nft.chain import MAX_COMMENT
+from agent.linux.nft.chain import MAX_COMMENT
 from kubectl_onenth.objects.nodes import ClusterNode, NodeCommand
 from kubectl_onenth.reports.responses import NoResponse, NoResponseCause, decode_json
 from kubectl_onenth.reports.status_report import NodeStatus, status_report

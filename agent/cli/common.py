@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import yaml
 
-from agent.config.value_types import parse_duration
 from agent.errors import InspectionError, KernelError, ReadError
+from agent.proxy.config.value_types import parse_duration
 from agent.text import MAX_PARAGRAPH_CHARS, printable, truncate, wrap_paragraph
 
 if TYPE_CHECKING:

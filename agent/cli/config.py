@@ -8,11 +8,11 @@ import click
 
 from agent.cli.common import output_option, print_result
 from agent.cli.node_settings import resolve_node_config
-from agent.config.grouped_help import GroupedHelpCommand
-from agent.config.loader import settings_options
+from agent.proxy.config.grouped_help import GroupedHelpCommand
+from agent.proxy.config.loader import settings_options
 
 if TYPE_CHECKING:
-    from agent.config.loader import LoadedConfig
+    from agent.proxy.config.loader import LoadedConfig
 
 
 @click.command(cls=GroupedHelpCommand)

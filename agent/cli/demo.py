@@ -24,16 +24,16 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure, print_styled
-from agent.cluster.objects import ANNOTATION_FAILOVER
-from agent.config.click_options import ENV_PREFIX
+from agent.diagnostics.testbed import testbed
+from agent.diagnostics.testbed.namespaces import Child, NamespaceError, Tally, is_in_user_namespace
+from agent.diagnostics.testbed.testbed import Pod, Testbed
 from agent.diagnostics.top.statistics import p_value
-from agent.kernel import nftables_netlink
-from agent.kernel.local_http import LocalHttpError, fetch
-from agent.kernel.subprocess_runner import PYTHON_MODULE, python_environment
-from agent.kernel.sysctl import TCP_BE_LIBERAL
-from agent.testbed import testbed
-from agent.testbed.namespaces import Child, NamespaceError, Tally, is_in_user_namespace
-from agent.testbed.testbed import Pod, Testbed
+from agent.linux import nftables_netlink
+from agent.linux.local_http import LocalHttpError, fetch
+from agent.linux.subprocess_runner import PYTHON_MODULE, python_environment
+from agent.linux.sysctl import TCP_BE_LIBERAL
+from agent.proxy.cluster.objects import ANNOTATION_FAILOVER
+from agent.proxy.config.click_options import ENV_PREFIX
 from agent.text import pluralize
 
 if TYPE_CHECKING:

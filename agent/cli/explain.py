@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from agent.addresses import Family, parse_ip
 from agent.cli.common import (
     EXIT_FINDINGS,
     EXIT_OK,
@@ -18,27 +19,26 @@ from agent.cli.common import (
     output_option,
     print_result,
 )
-from agent.config.click_options import default_config
-from agent.config.loader import settings_options
 from agent.diagnostics.explain import NoRulesError, explain_target
 from agent.diagnostics.node_matrix import destination_of
 from agent.diagnostics.probe import judge
 from agent.diagnostics.probe.model import MAX_ENDPOINTS
 from agent.diagnostics.programmed import Absence
+from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import PROTOCOLS, TargetError, parse_target
-from agent.diagnostics.top.reader import detect_reader
 from agent.errors import KernelError, ReadError
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.state.addresses import Family, parse_ip
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.proxy.config.click_options import default_config
+from agent.proxy.config.loader import settings_options
 from agent.text import group_by, pluralize, unique, wrap_paragraph
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from agent.config.loader import LoadedConfig
     from agent.diagnostics.explain import Explanation, PortRules
     from agent.diagnostics.node_matrix import Traffic
     from agent.diagnostics.programmed import ProgrammedDestination
+    from agent.proxy.config.loader import LoadedConfig
 
 _ONLY_RULES = "Nothing was sent. Add --connect to see what happens to real packets."
 _NOT_CHECKED = "Not checked: DNS, the MTU, rules inside pods, and responses to requests."

@@ -10,17 +10,17 @@ import contextlib
 
 import click
 
+from agent.addresses import Family
 from agent.cli.common import EXIT_RUNTIME_ERROR, Failure, print_notes
 from agent.cli.node_settings import resolve_node_config
-from agent.config.click_options import SETTINGS
-from agent.config.grouped_help import GroupedHelpCommand
-from agent.config.loader import LoadedConfig, settings_options
-from agent.daemon.kube_proxy_wait import belongs_to_kube_proxy
 from agent.errors import KernelError
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.modes.registry import configured_mode
-from agent.node.prepare_node import prepare_node
-from agent.state.addresses import Family
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.migration.kube_proxy_wait import belongs_to_kube_proxy
+from agent.modes import configured_mode
+from agent.proxy.config.click_options import SETTINGS
+from agent.proxy.config.grouped_help import GroupedHelpCommand
+from agent.proxy.config.loader import LoadedConfig, settings_options
+from agent.proxy.prepare_node import prepare_node
 
 
 @click.command(cls=GroupedHelpCommand)

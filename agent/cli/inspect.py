@@ -10,13 +10,13 @@ import click
 import msgspec
 
 from agent.cli.common import exit_on_read_error
-from agent.config.loader import settings_options
 from agent.diagnostics.inspection import inspect_node
 from agent.diagnostics.node_report import NodeRequest
-from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.proxy.config.loader import settings_options
 
 if TYPE_CHECKING:
-    from agent.config.loader import LoadedConfig
+    from agent.proxy.config.loader import LoadedConfig
 
 
 @click.command(hidden=True)

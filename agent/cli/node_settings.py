@@ -8,7 +8,7 @@ from agent.cli.common import print_notes
 from agent.daemon.mode_choice import choose_mode
 
 if TYPE_CHECKING:
-    from agent.config.loader import LoadedConfig
+    from agent.proxy.config.loader import LoadedConfig
 
 
 def resolve_node_config(loaded: LoadedConfig) -> LoadedConfig:

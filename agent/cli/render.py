@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agent.addresses import Family
 from agent.cli.common import EXIT_RUNTIME_ERROR, EXIT_USAGE, Failure, family_option
 from agent.cli.node_settings import resolve_node_config
-from agent.cluster.objects import LABEL_ZONE
-from agent.config.grouped_help import GroupedHelpCommand
-from agent.config.loader import settings_options
 from agent.diagnostics.render import render_manifests
 from agent.errors import InspectionError
-from agent.state.addresses import Family
-from agent.state.node import KernelFacts
+from agent.proxy.cluster.objects import LABEL_ZONE
+from agent.proxy.config.grouped_help import GroupedHelpCommand
+from agent.proxy.config.loader import settings_options
+from agent.proxy.state.node import KernelFacts
 from agent.text import pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.config.loader import LoadedConfig
     from agent.diagnostics.render import ManifestReport
+    from agent.proxy.config.loader import LoadedConfig
 
 
 @click.command(cls=GroupedHelpCommand)

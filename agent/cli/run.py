@@ -13,16 +13,16 @@ from agent.cli.cleanup import cleanup as cleanup_command
 from agent.cli.common import EXIT_HOST_ERROR, EXIT_RUNTIME_ERROR, Failure, print_notes
 from agent.cli.init import write_kernel_settings
 from agent.cli.node_settings import resolve_node_config
-from agent.config.grouped_help import GroupedHelpCommand
-from agent.config.kube_proxy_flags import ACTION_FLAGS
-from agent.config.loader import settings_options
 from agent.daemon import agent
 from agent.errors import HostError, KernelError
+from agent.proxy.config.grouped_help import GroupedHelpCommand
+from agent.proxy.config.kube_proxy_flags import ACTION_FLAGS
+from agent.proxy.config.loader import settings_options
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from agent.config.loader import LoadedConfig
+    from agent.proxy.config.loader import LoadedConfig
 
 
 @click.command(cls=GroupedHelpCommand, params=list(ACTION_FLAGS))

@@ -17,10 +17,10 @@ from agent.cli.common import (
     output_option,
     print_result,
 )
-from agent.config.loader import settings_options
-from agent.kernel.agent_socket import ask_status
-from agent.kernel.local_http import LocalHttpError, fetch, local_url
-from agent.serve.agent_status import (
+from agent.linux.agent_socket import ask_status
+from agent.linux.local_http import LocalHttpError, fetch, local_url
+from agent.proxy.config.loader import settings_options
+from agent.report.agent_status import (
     UNANSWERED_ADVICE,
     UNRECOGNIZED_PODS_ADVICE,
     FamilyStatus,
@@ -35,7 +35,7 @@ from agent.text import abbreviate_list, pluralize, wrap_paragraph
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from agent.config.loader import LoadedConfig
+    from agent.proxy.config.loader import LoadedConfig
 
 #: Long lists, such as those of events and node names, are truncated to this many items.
 _MAX_SHOWN = 5

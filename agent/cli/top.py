@@ -16,6 +16,7 @@ import click
 import msgspec
 import yaml
 
+from agent.addresses import Family
 from agent.cli.common import (
     EXIT_CANNOT_INSPECT,
     Failure,
@@ -28,13 +29,12 @@ from agent.cli.common import (
     print_result,
     print_styled,
 )
-from agent.config.click_options import default_config
 from agent.diagnostics.programmed import Absence
+from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.top.meter import ConnectionMeter, Reading
-from agent.diagnostics.top.reader import detect_reader
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.state.addresses import Family
-from agent.state.model import Algorithm
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.proxy.config.click_options import default_config
+from agent.proxy.state.model import Algorithm
 from agent.text import in_namespace
 
 if TYPE_CHECKING:

@@ -20,18 +20,18 @@ from agent.cli.common import (
     print_notes,
     print_result,
 )
-from agent.config.loader import settings_options
 from agent.diagnostics.firewalls import add_probes
 from agent.diagnostics.verify import FamilySummary, Verification, verify_node
 from agent.errors import InspectionError
-from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.proxy.config.loader import settings_options
 from agent.text import group_by, in_namespace, pluralize, wrap_paragraph
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from agent.config.loader import LoadedConfig
-    from agent.node.findings import Finding
+    from agent.proxy.config.loader import LoadedConfig
+    from agent.report.checks.findings import Finding
 
 
 def as_text(report: Verification, *, limit: int = 0) -> Iterator[str]:

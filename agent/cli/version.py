@@ -10,9 +10,9 @@ import click
 
 from agent import __version__
 from agent.cli.common import output_option, print_result
-from agent.config.click_options import default_config
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.modes.registry import all_modes
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.modes import all_modes
+from agent.proxy.config.click_options import default_config
 
 _LIBRARIES = (
     "aiohttp",

@@ -12,9 +12,9 @@ import queue
 import threading
 from collections import OrderedDict
 
-from agent.cluster.objects import Key, Kind, key_of
-from agent.cluster.source import Deleted, Event, ListReplaced, ObjectRejected, Upserted
-from agent.sync.events import WorkerEvent
+from agent.proxy.cluster.objects import Key, Kind, key_of
+from agent.proxy.cluster.source import Deleted, Event, ListReplaced, ObjectRejected, Upserted
+from agent.proxy.sync.events import WorkerEvent
 
 #: What the main loop receives. None only wakes it, for example to handle a signal.
 QueuedEvent = Event | WorkerEvent | None

@@ -15,23 +15,23 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from agent.daemon.settings_check import RECHECK_DELAY_SECONDS, identity
 from agent.errors import KernelError, ReadError
-from agent.kernel import agent_socket
-from agent.kernel.subprocess_runner import cpu_seconds_with_children
-from agent.serve.audit_report import AgentReport, FamilyAudit, TableAudit
-from agent.sync.controller import STEP_PERIOD
+from agent.linux import agent_socket
+from agent.linux.subprocess_runner import cpu_seconds_with_children
+from agent.proxy.sync.controller import STEP_PERIOD
+from agent.report.audit_report import AgentReport, FamilyAudit, TableAudit
+from agent.report.checks.settings_check import RECHECK_DELAY_SECONDS, identity
 
 if TYPE_CHECKING:
     import socket
 
+    from agent.addresses import Family
     from agent.daemon.failover import Failover
-    from agent.daemon.settings_check import KernelCheck
-    from agent.node.findings import Finding
-    from agent.state.addresses import Family
-    from agent.sync.controller import Controller
-    from agent.sync.drift import Drift
-    from agent.sync.family_loop import FamilyLoop
+    from agent.proxy.sync.controller import Controller
+    from agent.proxy.sync.drift import Drift
+    from agent.proxy.sync.family_loop import FamilyLoop
+    from agent.report.checks.findings import Finding
+    from agent.report.checks.settings_check import KernelCheck
 
 T = TypeVar("T")
 #: A task that yields the seconds to pause after each slice, and returns a result.

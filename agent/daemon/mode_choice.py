@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 from agent import logs
 from agent.daemon.preflight import has_net_admin
 from agent.errors import KernelError
-from agent.kernel.subprocess_runner import SubprocessRunner, is_transient
-from agent.modes.registry import configured_mode
+from agent.linux.subprocess_runner import SubprocessRunner, is_transient
+from agent.modes import configured_mode
 
 if TYPE_CHECKING:
-    from agent.config.loader import LoadedConfig
+    from agent.proxy.config.loader import LoadedConfig
 
 
 def choose_mode(loaded: LoadedConfig) -> LoadedConfig:

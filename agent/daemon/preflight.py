@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from agent import logs
+from agent.addresses import Family
 from agent.errors import (
     PRIVILEGE_REMEDY,
     HostError,
@@ -18,26 +19,25 @@ from agent.errors import (
     PrivilegeError,
     ReadError,
 )
-from agent.kernel import ipvs_addresses
-from agent.kernel.facts import FactsReader
-from agent.kernel.interface_addresses import IPVS_INTERFACE, has_interface
-from agent.kernel.subprocess_runner import SubprocessRunner, is_transient
-from agent.kernel.sysctl import (
+from agent.linux.interface_addresses import IPVS_INTERFACE, has_interface
+from agent.linux.subprocess_runner import SubprocessRunner, is_transient
+from agent.linux.sysctl import (
     ROUTE_LOCALNET,
     TCP_BE_LIBERAL,
     node_ports_in_ephemeral_range,
     read_int,
 )
-from agent.node.leftovers import list_unused
-from agent.node.prepare_node import prepare_node
-from agent.state.addresses import Family
-from agent.state.model import Proxy
+from agent.migration import ipvs_addresses
+from agent.migration.leftovers import list_unused
+from agent.proxy.kernel_facts import FactsReader
+from agent.proxy.prepare_node import prepare_node
+from agent.proxy.state.model import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping
 
-    from agent.config.settings import Config
-    from agent.modes.interface import Capabilities, ProxyMode
+    from agent.proxy.config.settings import Config
+    from agent.proxy.mode import Capabilities, ProxyMode
 
 log = logs.get()
 

@@ -6,12 +6,12 @@ import contextlib
 import signal
 from typing import TYPE_CHECKING
 
-from agent.kernel.subprocess_runner import SubprocessRunner
+from agent.linux.subprocess_runner import SubprocessRunner
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from agent.kernel.subprocess_runner import ToolResult
+    from agent.linux.subprocess_runner import ToolResult
 
 
 class Signals:
@@ -66,7 +66,7 @@ class CancellableRunner(SubprocessRunner):
 
     A sync can take a hundred transactions, each of which may wait for the xtables lock, so shutdown
     can't wait for all of them. Stopping between transactions is safe, because they are ordered so
-    that packets never hit a half-programmed Service (see ``agent.modes.iptables.sync.planner``).
+    that packets never hit a half-programmed Service (see ``agent.proxy.iptables.sync.planner``).
 
     ``record_progress`` is called before each command, so that the watchdog doesn't mistake a long
     sync for a hang.

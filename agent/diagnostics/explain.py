@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from agent.addresses import Family, is_loopback
 from agent.diagnostics.ignored_addresses import IgnoredAddresses
 from agent.diagnostics.inspection import add_rules, inspect_node
 from agent.diagnostics.node_matrix import NodeMatrix, Traffic, destination_of, local_pods
@@ -19,23 +20,22 @@ from agent.diagnostics.node_report import NodeReport, NodeRequest, repeated_find
 from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.model import Origin, Source
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
+from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import Destination, DestinationKind, matching_ports
 from agent.diagnostics.top.failover import ejected_endpoints
-from agent.diagnostics.top.reader import detect_reader
 from agent.errors import InspectionError
-from agent.kernel.interface_addresses import list_node_addresses
-from agent.nft.chain import MAX_COMMENT
-from agent.node.findings import Finding
-from agent.state.addresses import Family, is_loopback
+from agent.linux.interface_addresses import list_node_addresses
+from agent.linux.nft.chain import MAX_COMMENT
+from agent.report.checks.findings import Finding
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from agent.config.settings import Config
+    from agent.diagnostics.readers.reader import RuleReader
     from agent.diagnostics.target import ExplainTarget
-    from agent.diagnostics.top.reader import RuleReader
-    from agent.kernel.subprocess_runner import Runner
+    from agent.linux.subprocess_runner import Runner
+    from agent.proxy.config.settings import Config
 
 
 class NoRulesError(Exception):

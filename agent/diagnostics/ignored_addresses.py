@@ -8,17 +8,22 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from agent.cluster.objects import Kind
-from agent.config.settings import address_policy
-from agent.kernel.agent_socket import ask_status
-from agent.kernel.local_http import LocalHttpError, fetch, local_url
-from agent.serve.agent_status import Status, status_address
-from agent.state.external_addresses import EXTERNAL_IP, LOAD_BALANCER_IP, IgnoredAddress, is_allowed
+from agent.linux.agent_socket import ask_status
+from agent.linux.local_http import LocalHttpError, fetch, local_url
+from agent.proxy.cluster.objects import Kind
+from agent.proxy.config.settings import address_policy
+from agent.proxy.state.external_addresses import (
+    EXTERNAL_IP,
+    LOAD_BALANCER_IP,
+    IgnoredAddress,
+    is_allowed,
+)
+from agent.report.agent_status import Status, status_address
 
 if TYPE_CHECKING:
-    from agent.config.settings import Config
+    from agent.addresses import Family
     from agent.diagnostics.target import Destination
-    from agent.state.addresses import Family
+    from agent.proxy.config.settings import Config
 
 _TIMEOUT_SECONDS = 3
 

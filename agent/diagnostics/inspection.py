@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family, contains, parse_cidr, split_endpoint
 from agent.diagnostics.ignored_addresses import IgnoredAddresses
 from agent.diagnostics.node_report import NodeReport
 from agent.diagnostics.probe.connect import connect
@@ -22,33 +23,36 @@ from agent.diagnostics.probe.model import (
 )
 from agent.diagnostics.probe.prober import send_probes
 from agent.diagnostics.programmed import Absence
+from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import ConnectTarget, DestinationKind
 from agent.diagnostics.top.failover import ejected_endpoints
-from agent.diagnostics.top.reader import detect_reader
-from agent.kernel.interface_addresses import (
+from agent.linux.interface_addresses import (
     CILIUM_INTERFACE,
     has_interface,
     list_node_addresses,
     port_without_hairpin,
 )
-from agent.kernel.routes import egress_interface, egress_interfaces, source_ip_for
-from agent.kernel.sysctl import read_int
-from agent.node.findings import Finding, FindingKind
-from agent.node.kernel_settings import BRIDGE_SETTINGS, check_bridges, check_kernel_settings
-from agent.node.pod_routes import check_pod_routes
-from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, Family, contains, parse_cidr, split_endpoint
+from agent.linux.routes import egress_interface, egress_interfaces, source_ip_for
+from agent.linux.sysctl import read_int
+from agent.report.checks.findings import Finding, FindingKind
+from agent.report.checks.kernel_settings import (
+    BRIDGE_SETTINGS,
+    check_bridges,
+    check_kernel_settings,
+)
+from agent.report.checks.pod_routes import check_pod_routes
 from agent.text import group_by
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from agent.config.settings import Config
     from agent.diagnostics.node_report import NodeRequest
     from agent.diagnostics.probe.model import Connection, Probe, Source
     from agent.diagnostics.programmed import ProgrammedDestination
-    from agent.diagnostics.top.reader import RuleReader
-    from agent.kernel.subprocess_runner import Runner
-    from agent.state.external_addresses import IgnoredAddress
+    from agent.diagnostics.readers.reader import RuleReader
+    from agent.linux.subprocess_runner import Runner
+    from agent.proxy.config.settings import Config
+    from agent.proxy.state.external_addresses import IgnoredAddress
 
 #: The datapath that Open vSwitch creates in the kernel.
 _OVS_INTERFACE = "ovs-system"

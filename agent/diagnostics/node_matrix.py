@@ -11,28 +11,28 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.addresses import Family, contains, split_endpoint
 from agent.diagnostics.inspection import send_traffic
 from agent.diagnostics.node_report import NodeRequest
 from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.judge import Cell, Judge, Verdict, follow
 from agent.diagnostics.probe.model import MAX_ENDPOINTS, Batch, Connection, Origin
 from agent.diagnostics.programmed import Absence
+from agent.diagnostics.readers.reader import detect_reader
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
-from agent.diagnostics.top.reader import detect_reader
-from agent.kernel.interface_addresses import list_node_addresses, pod_interfaces, pod_networks
-from agent.kernel.route_table import list_routes
-from agent.kernel.routes import egress_interfaces
-from agent.state.addresses import Family, contains, split_endpoint
+from agent.linux.interface_addresses import list_node_addresses, pod_interfaces, pod_networks
+from agent.linux.route_table import list_routes
+from agent.linux.routes import egress_interfaces
 from agent.text import group_by, unique
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from agent.config.settings import Config
     from agent.diagnostics.node_report import NodeReport
     from agent.diagnostics.probe.model import Path, ProbeResult, Source
     from agent.diagnostics.programmed import ProgrammedDestination
-    from agent.kernel.subprocess_runner import Runner
+    from agent.linux.subprocess_runner import Runner
+    from agent.proxy.config.settings import Config
 
 #: This node's name in the results.
 _HERE = "this node"

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.addresses import Family
 from agent.diagnostics.probe.model import Batch, Connection, ProbeReport, Source
 from agent.diagnostics.programmed import Absence, ProgrammedDestination
 from agent.diagnostics.target import ConnectTarget, Destination
-from agent.node.findings import Finding
-from agent.state.addresses import Family
-from agent.state.external_addresses import IgnoredAddress
-from agent.state.model import FailoverLevel
+from agent.proxy.state.external_addresses import IgnoredAddress
+from agent.proxy.state.model import FailoverLevel
+from agent.report.checks.findings import Finding
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

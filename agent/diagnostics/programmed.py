@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.state.model import Algorithm
+from agent.proxy.state.model import Algorithm
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -39,12 +39,12 @@ class ProgrammedDestination(msgspec.Struct, frozen=True):
     ===========  =======  ==============================  ====================
 
     Where they apply, the two equal ``Selection.cluster`` and ``Selection.local`` in
-    ``agent.state.topology``, computed without the ejected endpoints. A client is rejected or
+    ``agent.proxy.state.topology``, computed without the ejected endpoints. A client is rejected or
     dropped if its dict is empty. Health check node ports aren't destinations.
 
     Attributes:
         service: ``namespace/name:port``, or ``namespace/name`` for an unnamed port. nftables mode
-            keeps only the first ``agent.nft.chain.MAX_COMMENT`` characters.
+            keeps only the first ``agent.linux.nft.chain.MAX_COMMENT`` characters.
         protocol: ``tcp``, ``udp`` or ``sctp``.
         address: The IP in canonical form, or empty for a node port.
         is_external: False for a cluster IP, and True for the other kinds.

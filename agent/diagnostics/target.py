@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 import msgspec
 
-from agent.state.addresses import Family, bracketed, parse_ip, split_endpoint
+from agent.addresses import Family, bracketed, parse_ip, split_endpoint
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

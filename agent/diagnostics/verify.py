@@ -10,26 +10,26 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.config.click_options import default_config
-from agent.diagnostics.top.iptables import other_backend_with_rules
+from agent.addresses import Family
+from agent.diagnostics.readers.iptables import other_backend_with_rules
 from agent.errors import PRIVILEGE_REMEDY, InspectionError, KernelError, LeftoverError, ReadError
-from agent.kernel.agent_socket import ask_agent
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.kernel.sysctl import routes_localnet
-from agent.modes.registry import all_modes
-from agent.node.findings import Finding, FindingKind
-from agent.node.leftovers import list_leftovers
-from agent.serve.agent_status import AgentState
-from agent.serve.audit_report import AgentReport
-from agent.state.addresses import Family
+from agent.linux.agent_socket import ask_agent
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.linux.sysctl import routes_localnet
+from agent.migration.leftovers import list_leftovers
+from agent.modes import all_modes
+from agent.proxy.config.click_options import default_config
+from agent.report.agent_status import AgentState
+from agent.report.audit_report import AgentReport
+from agent.report.checks.findings import Finding, FindingKind
 from agent.text import pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.serve.agent_status import FamilyStatus
-    from agent.serve.audit_report import FamilyAudit, TableAudit
-    from agent.sync.drift import Drift
+    from agent.proxy.sync.drift import Drift
+    from agent.report.agent_status import FamilyStatus
+    from agent.report.audit_report import FamilyAudit, TableAudit
 
 #: Describes each value of ``Drift.what``.
 _DRIFT_TEXTS = {

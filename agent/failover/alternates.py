@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from agent.failover.sets import Element, SetKey
-    from agent.state.model import Endpoint
+    from agent.proxy.state.model import Endpoint
 
 #: The names of the port map and slot maps: ``("alternate-port", "alternate-0", ...)``. There is one
 #: group of maps for ``(IP, port)`` keys (length 2), and another for ``(node port,)`` keys.

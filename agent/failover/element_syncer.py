@@ -20,15 +20,15 @@ from agent.failover.elements import (
     service_elements,
     stale_alternates,
 )
-from agent.state.destinations import Destinations
+from agent.proxy.state.destinations import Destinations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
-    from agent.cluster.objects import Key
     from agent.failover.sets import Element, SetKey
-    from agent.state.destinations import Destination, DestinationChange
-    from agent.state.model import FailoverLevel
+    from agent.proxy.cluster.objects import Key
+    from agent.proxy.state.destinations import Destination, DestinationChange
+    from agent.proxy.state.model import FailoverLevel
 
 #: Maximum number of Services per ``write_pending`` call, so that it can't stall the main loop.
 _SERVICES_PER_STEP = 200

@@ -10,14 +10,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.failover import alternates, rules, sets
-from agent.state.model import Algorithm, FailoverLevel
+from agent.proxy.state.model import Algorithm, FailoverLevel
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
+    from agent.addresses import Family
     from agent.failover.sets import Element, SetKey
-    from agent.state.addresses import Family
-    from agent.state.destinations import Destination, Destinations
+    from agent.proxy.state.destinations import Destination, Destinations
 
 #: Failover needs at least one other endpoint to fail over to.
 _MIN_ENDPOINTS = 2

@@ -31,8 +31,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from agent.backoff import backoff_delay
-from agent.state.ejection import NodeState
-from agent.sync.rate_limit import RateLimit
+from agent.proxy.state.ejection import NodeState
+from agent.proxy.sync.rate_limit import RateLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 import struct
 
-from agent.state.addresses import Family
+from agent.addresses import Family
 
 SYN = 0x02
 ACK = 0x10

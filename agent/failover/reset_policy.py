@@ -17,15 +17,15 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.state.model import FailoverLevel
+from agent.proxy.state.model import FailoverLevel
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
     from agent.failover.nodes.removed_endpoints import RemovedEndpoints
     from agent.failover.sets import SetKey
-    from agent.state.destinations import Destination
-    from agent.state.ejection import Ejection
+    from agent.proxy.state.destinations import Destination
+    from agent.proxy.state.ejection import Ejection
 
 _STALL_SECONDS = 10.0
 #: How long a timer that has run out is kept after its last stalled connection.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from agent.state.model import FailoverLevel
+    from agent.proxy.state.model import FailoverLevel
 
 #: The fields of an element: IPs in canonical form, and ports. For example, ``("10.96.0.1", 80)``.
 SetKey = tuple[str | int, ...]

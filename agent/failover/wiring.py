@@ -14,7 +14,7 @@ import functools
 import time
 from typing import TYPE_CHECKING
 
-from agent.config.settings import node_settings
+from agent.addresses import Family
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.local_ips import LocalIPs
 from agent.failover.kernel.resetter import Resetter, has_raw_sockets
@@ -26,10 +26,10 @@ from agent.failover.nodes.removed_endpoints import RemovedEndpoints
 from agent.failover.reset_policy import ResetPolicy
 from agent.failover.rules import RECOVERED_COUNTER, RETRIES_COUNTER
 from agent.failover.table_syncer import TableSyncer
-from agent.kernel.nftables_netlink import read_counter
-from agent.state.addresses import Family
-from agent.state.model import FAILOVER_TABLE, FailoverLevel
-from agent.sync.events import (
+from agent.linux.nftables_netlink import read_counter
+from agent.proxy.config.settings import node_settings
+from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel
+from agent.proxy.sync.events import (
     DestinationsChanged,
     DestinationsChanging,
     FailoverChecked,
@@ -39,16 +39,16 @@ from agent.sync.events import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
-    from agent.cluster.client import Client
-    from agent.cluster.objects import Key, Node
-    from agent.config.settings import Config
     from agent.failover.sets import SetKey
-    from agent.kernel.ruleset import Ruleset
-    from agent.kernel.subprocess_runner import Runner
-    from agent.kernel.worker import Worker
-    from agent.serve.metrics import Metrics
-    from agent.state.destinations import Destination
-    from agent.sync.events import ReportEvent, SyncEvent, WorkerEvent
+    from agent.linux.ruleset import Ruleset
+    from agent.linux.subprocess_runner import Runner
+    from agent.linux.worker import Worker
+    from agent.proxy.cluster.client import Client
+    from agent.proxy.cluster.objects import Key, Node
+    from agent.proxy.config.settings import Config
+    from agent.proxy.state.destinations import Destination
+    from agent.proxy.sync.events import ReportEvent, SyncEvent, WorkerEvent
+    from agent.report.metrics import Metrics
 
 
 class FailoverComponents:

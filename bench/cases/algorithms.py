@@ -12,8 +12,8 @@ import io
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.config.settings import MODE_ALGORITHMS
-from agent.state.model import Algorithm, FailoverLevel
+from agent.proxy.config.settings import MODE_ALGORITHMS
+from agent.proxy.state.model import Algorithm, FailoverLevel
 from bench import limits
 from bench.harness import changes
 from bench.harness.variants import VariantNode, change_rounds, compared, connection_rounds

@@ -12,12 +12,12 @@ import io
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent import logs
-from agent.config.settings import MODE_ALGORITHMS
-from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.modes.nftables.rules.map_numbers import PORTS_PER_MAP
-from agent.state.algorithms import AlgorithmPolicy
-from agent.state.model import Algorithm
-from agent.state.store import Store
+from agent.nftables.rules.map_numbers import PORTS_PER_MAP
+from agent.proxy.config.settings import MODE_ALGORITHMS
+from agent.proxy.iptables.kernel.backend_choice import Backend
+from agent.proxy.state.algorithms import AlgorithmPolicy
+from agent.proxy.state.model import Algorithm
+from agent.proxy.state.store import Store
 from bench import limits
 from bench.harness import objects
 from bench.harness.empty_testbed import EmptyTestbed, nftables_syncer, syncer

@@ -13,7 +13,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.state.model import Algorithm, FailoverLevel
+from agent.proxy.state.model import Algorithm, FailoverLevel
 from bench import limits
 from bench.harness import changes, objects
 from bench.harness.daemon import Cluster, resident, time_verify

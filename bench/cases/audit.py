@@ -10,9 +10,9 @@ from __future__ import annotations
 import statistics
 from typing import TYPE_CHECKING
 
-from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.sync.drift import sample_size
-from agent.sync.scheduler import SyncPeriods
+from agent.proxy.iptables.kernel.backend_choice import Backend
+from agent.proxy.sync.drift import sample_size
+from agent.proxy.sync.scheduler import SyncPeriods
 from bench import limits
 from bench.harness.empty_testbed import EmptyTestbed, store, syncer
 from bench.harness.figures import Figure
@@ -21,7 +21,7 @@ from bench.harness.timing import median, time_call
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.modes.iptables.sync.syncer import IptablesSyncer
+    from agent.proxy.iptables.sync.syncer import IptablesSyncer
     from bench.harness.scale import Scale
 
 _DUMPS = 3

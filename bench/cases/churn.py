@@ -16,7 +16,7 @@ import statistics
 import time
 from typing import TYPE_CHECKING
 
-from agent.kernel.subprocess_runner import SubprocessRunner, cpu_seconds_with_children
+from agent.linux.subprocess_runner import SubprocessRunner, cpu_seconds_with_children
 from bench import limits
 from bench.harness import objects
 from bench.harness.daemon import MIN_SYNC_PERIOD, Cluster, Writer, pid_of, process_cpu_seconds

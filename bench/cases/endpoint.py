@@ -15,9 +15,9 @@ import itertools
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.cluster.watch_decoder import read_line
-from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.modes.iptables.rules.ruleset import iter_chains
+from agent.proxy.cluster.watch_decoder import read_line
+from agent.proxy.iptables.kernel.backend_choice import Backend
+from agent.proxy.iptables.rules.ruleset import iter_chains
 from bench import limits
 from bench.harness import changes
 from bench.harness.empty_testbed import EmptyTestbed, NoKernel

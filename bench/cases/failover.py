@@ -14,7 +14,7 @@ import io
 from typing import TYPE_CHECKING
 
 from agent import logs
-from agent.state.model import FailoverLevel
+from agent.proxy.state.model import FailoverLevel
 from bench import limits
 from bench.harness import changes
 from bench.harness.daemon import Cluster, resident

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.modes.iptables.kernel.backend_choice import Backend
+from agent.proxy.iptables.kernel.backend_choice import Backend
 from bench import limits
 from bench.harness.empty_testbed import EmptyTestbed, Recording, store, syncer
 from bench.harness.figures import Figure
@@ -19,8 +19,8 @@ from bench.harness.timing import median, median_ratio, run_interleaved, time_cal
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from agent.modes.iptables.sync.syncer import IptablesSyncer
-    from agent.state.store import Store
+    from agent.proxy.iptables.sync.syncer import IptablesSyncer
+    from agent.proxy.state.store import Store
     from bench.harness.scale import Scale
 
 

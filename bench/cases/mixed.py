@@ -18,10 +18,10 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
+from agent.addresses import Family
 from agent.diagnostics.node_report import NodeRequest, encode_request
 from agent.diagnostics.target import Destination, DestinationKind
-from agent.kernel import conntrack
-from agent.state.addresses import Family
+from agent.linux import conntrack
 from agent.text import batched
 from bench import limits
 from bench.harness import mixed_cluster, objects

@@ -10,8 +10,8 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING
 
-from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.sync.drift import sample_size
+from agent.proxy.iptables.kernel.backend_choice import Backend
+from agent.proxy.sync.drift import sample_size
 from bench import limits
 from bench.harness import objects
 from bench.harness.empty_testbed import TIMEOUT, EmptyTestbed, nftables_syncer, store, syncer
@@ -21,7 +21,7 @@ from bench.harness.timing import median, median_ratio, run_interleaved, time_cal
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from agent.sync.family_syncer import FamilySyncer
+    from agent.proxy.sync.family_syncer import FamilySyncer
     from bench.harness.scale import Scale
 
 _MS_PER_SECOND = 1000.0

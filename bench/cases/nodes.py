@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.modes.iptables.kernel.backend_choice import Backend
+from agent.proxy.iptables.kernel.backend_choice import Backend
 from bench import limits
 from bench.harness import objects
 from bench.harness.daemon import TUNABLES, pid_of, resident

@@ -21,8 +21,8 @@ import socket
 import time
 from typing import TYPE_CHECKING, Self
 
-from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.testbed.namespaces import Namespace, owned_name
+from agent.diagnostics.testbed.namespaces import Namespace, owned_name
+from agent.proxy.iptables.kernel.backend_choice import Backend
 from bench import limits
 from bench.harness import objects
 from bench.harness.empty_testbed import EmptyTestbed, nftables_syncer, store, syncer
@@ -32,7 +32,7 @@ from bench.harness.timing import median
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from agent.sync.family_syncer import FamilySyncer
+    from agent.proxy.sync.family_syncer import FamilySyncer
     from bench.harness.empty_testbed import Layout
     from bench.harness.scale import Scale
 

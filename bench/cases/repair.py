@@ -10,7 +10,7 @@ import contextlib
 import time
 from typing import TYPE_CHECKING
 
-from agent.modes.iptables.rules.chain_names import SERVICES, SVC, endpoint_chain, service_hash
+from agent.proxy.iptables.rules.chain_names import SERVICES, SVC, endpoint_chain, service_hash
 from bench import limits
 from bench.harness import objects
 from bench.harness.daemon import Cluster, Writer

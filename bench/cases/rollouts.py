@@ -25,7 +25,7 @@ from tests.support.netns.running import NFTABLES
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
     from bench.harness.scale import Scale
 
 _CONNTRACK_ENTRIES = 50_000

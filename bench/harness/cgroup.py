@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self
 
-from agent.testbed.namespaces import owned_name
+from agent.diagnostics.testbed.namespaces import owned_name
 from bench.harness.empty_testbed import TIMEOUT
 from tests.support.wait import until
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.cluster.objects import Kind
+from agent.proxy.cluster.objects import Kind
 from bench.harness import objects
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 import psutil
 
-from agent.modes.iptables.kernel.backend_choice import Backend
+from agent.proxy.iptables.kernel.backend_choice import Backend
 from bench.harness import objects
 from bench.harness.empty_testbed import TIMEOUT, EmptyTestbed
 from bench.harness.timing import Timing, time_call

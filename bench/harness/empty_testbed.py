@@ -15,26 +15,26 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar
 
-from agent.kernel.ruleset import Ruleset
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.modes.iptables.kernel.backend_choice import Backend, Tool, installed
-from agent.modes.iptables.kernel.iptables import BATCH_CHARS, Iptables
-from agent.modes.iptables.rules.ruleset import RuleSet
-from agent.modes.iptables.sync.syncer import IptablesSyncer
-from agent.modes.nftables.kernel.program import Nft
-from agent.modes.nftables.rules.table_content import DesiredTable
-from agent.modes.nftables.sync.syncer import NftablesSyncer
-from agent.state.addresses import Family
-from agent.state.model import DetectLocal, NodeConfig
-from agent.state.store import Store
-from agent.testbed.namespaces import Namespace, owned_name
+from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace, owned_name
+from agent.linux.ruleset import Ruleset
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.nftables.kernel.program import Nft
+from agent.nftables.rules.table_content import DesiredTable
+from agent.nftables.sync.syncer import NftablesSyncer
+from agent.proxy.iptables.kernel.backend_choice import Backend, Tool, installed
+from agent.proxy.iptables.kernel.iptables import BATCH_CHARS, Iptables
+from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.iptables.sync.syncer import IptablesSyncer
+from agent.proxy.state.model import DetectLocal, NodeConfig
+from agent.proxy.state.store import Store
 from bench.harness import objects
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
 
-    from agent.modes.iptables.sync.kernel_interface import Kernel
-    from agent.sync.family_syncer import Measure
+    from agent.proxy.iptables.sync.kernel_interface import Kernel
+    from agent.proxy.sync.family_syncer import Measure
 
 P = ParamSpec("P")
 T = TypeVar("T")

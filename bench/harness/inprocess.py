@@ -18,27 +18,27 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from agent import logs
-from agent.cluster.event_recorder import EventRecorder
-from agent.cluster.objects import Kind, Node, decode
-from agent.cluster.source import ListReplaced
-from agent.cluster.watch_decoder import read_line
-from agent.config.click_options import default_config
+from agent.addresses import Family
 from agent.failover.wiring import FailoverComponents
-from agent.serve.health import HealthCheckServer, HealthState
-from agent.serve.metrics import Metrics
-from agent.serve.reporter import Reporter
-from agent.state.addresses import Family
-from agent.state.algorithms import AlgorithmPolicy
-from agent.state.endpoint_slices import PendingTriggerTimes
-from agent.state.model import Algorithm
-from agent.state.node import KernelFacts, NodeSettings
-from agent.state.store import Store
-from agent.sync.controller import Controller
-from agent.sync.events import FailoverChecked
-from agent.sync.family_loop import FamilyLoop
-from agent.sync.node_tracker import NodeTracker
-from agent.sync.scheduler import SyncPeriods, SyncScheduler
-from agent.sync.takeover import Takeover
+from agent.proxy.cluster.event_recorder import EventRecorder
+from agent.proxy.cluster.objects import Kind, Node, decode
+from agent.proxy.cluster.source import ListReplaced
+from agent.proxy.cluster.watch_decoder import read_line
+from agent.proxy.config.click_options import default_config
+from agent.proxy.state.algorithms import AlgorithmPolicy
+from agent.proxy.state.endpoint_slices import PendingTriggerTimes
+from agent.proxy.state.model import Algorithm
+from agent.proxy.state.node import KernelFacts, NodeSettings
+from agent.proxy.state.store import Store
+from agent.proxy.sync.controller import Controller
+from agent.proxy.sync.events import FailoverChecked
+from agent.proxy.sync.family_loop import FamilyLoop
+from agent.proxy.sync.node_tracker import NodeTracker
+from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
+from agent.proxy.sync.takeover import Takeover
+from agent.report.health import HealthCheckServer, HealthState
+from agent.report.metrics import Metrics
+from agent.report.reporter import Reporter
 from bench.harness import objects
 from bench.harness.empty_testbed import Recording, syncer
 from tests.support.fakes.controller_harness import FakeLeftovers
@@ -46,14 +46,14 @@ from tests.support.fakes.controller_harness import FakeLeftovers
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.cluster.source import Event
-    from agent.config.settings import Config
-    from agent.kernel.ruleset import Ruleset
-    from agent.kernel.subprocess_runner import Runner
-    from agent.modes.iptables.sync.kernel_interface import Kernel
-    from agent.state.model import FailoverLevel
-    from agent.sync.events import SyncEvent
-    from agent.sync.family_syncer import FamilySyncer
+    from agent.linux.ruleset import Ruleset
+    from agent.linux.subprocess_runner import Runner
+    from agent.proxy.cluster.source import Event
+    from agent.proxy.config.settings import Config
+    from agent.proxy.iptables.sync.kernel_interface import Kernel
+    from agent.proxy.state.model import FailoverLevel
+    from agent.proxy.sync.events import SyncEvent
+    from agent.proxy.sync.family_syncer import FamilySyncer
 
 _SETTINGS = NodeSettings(
     name=objects.NODE, cluster_cidrs=(objects.CLUSTER_CIDR,), detect_mode="ClusterCIDR"

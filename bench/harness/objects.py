@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from agent.cluster.objects import EndpointSlice, Kind, Service, decode
+from agent.proxy.cluster.objects import EndpointSlice, Kind, Service, decode
 from tests.support import objects as builders
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ import socket
 import time
 from typing import TYPE_CHECKING, Self
 
-from agent.testbed.namespaces import Namespace, owned_name
+from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from bench.harness import objects
 
 if TYPE_CHECKING:

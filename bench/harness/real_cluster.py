@@ -16,8 +16,8 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from agent.kernel.sysctl import ROUTE_LOCALNET
-from agent.modes.iptables.kernel.backend_choice import Backend
+from agent.linux.sysctl import ROUTE_LOCALNET
+from agent.proxy.iptables.kernel.backend_choice import Backend
 from bench.harness import objects
 from bench.harness.daemon import TUNABLES
 from bench.harness.empty_testbed import TIMEOUT, EmptyTestbed

@@ -12,10 +12,10 @@ import functools
 import random
 from typing import TYPE_CHECKING, TypeVar
 
-from agent.kernel import nftables_netlink
-from agent.modes.iptables.kernel.backend_choice import Backend
-from agent.state.addresses import Family
-from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel
+from agent.addresses import Family
+from agent.linux import nftables_netlink
+from agent.proxy.iptables.kernel.backend_choice import Backend
+from agent.proxy.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel
 from bench.harness import objects
 from bench.harness.empty_testbed import EmptyTestbed, nftables_syncer, syncer
 from bench.harness.figures import Figure

@@ -19,7 +19,7 @@ from e2e.framework.rules import wait_programmed
 from e2e.framework.services import ServicePort, expose
 from e2e.framework.shell import run
 from e2e.framework.workloads import PORT
-from tests.support.plugin import install_plugin
+from tests.support.kubectl_onenth.plugin import install_plugin
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.config.click_options import default_config
-from agent.state.model import FAILOVER_LEVELS
+from agent.proxy.config.click_options import default_config
+from agent.proxy.state.model import FAILOVER_LEVELS
 from e2e.framework import http2
 from e2e.framework.connection_streams import (
     LONG_TIMEOUT,

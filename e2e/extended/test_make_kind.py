@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from e2e.framework.terminal import Terminal, open_terminal
-from tests.support.doc_commands import KILL_SERVER_STEPS, TRIAL_STEPS
+from tests.support.deploy.doc_commands import KILL_SERVER_STEPS, TRIAL_STEPS
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:

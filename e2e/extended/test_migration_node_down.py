@@ -10,7 +10,7 @@ import pytest
 from e2e.framework.kubectl import SYSTEM
 from e2e.framework.shell import CommandError
 from e2e.providers.kind import KindCluster
-from tests.support.guides import Section
+from tests.support.deploy.guides import Section
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,7 +9,7 @@ import pytest
 from e2e.framework.agents import SELECTOR
 from e2e.framework.kubectl import SYSTEM
 from e2e.framework.shell import CommandError, wait_for
-from tests.support.guides import Section
+from tests.support.deploy.guides import Section
 
 if TYPE_CHECKING:
     from e2e.framework.cluster import Cluster

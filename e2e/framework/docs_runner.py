@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING
 from agent import __version__
 from e2e.framework.docker import IMAGE
 from e2e.framework.shell import run, wait_for
-from tests.support import helm, programs
-from tests.support.doc_commands import SEE_IT_WORK, find_command, yaml_example
+from tests.support import programs
+from tests.support.deploy import helm
+from tests.support.deploy.doc_commands import SEE_IT_WORK, find_command, yaml_example
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from e2e.framework.agents import METRICS_PORT
-from tests.support import helm
-from tests.support.kustomize import render
+from tests.support.deploy import helm
+from tests.support.deploy.kustomize import render
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

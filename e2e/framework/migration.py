@@ -17,8 +17,8 @@ from e2e.framework.kubectl import NAMESPACE, SYSTEM
 from e2e.framework.services import expose
 from e2e.framework.shell import run, wait_equal
 from e2e.framework.traffic import assert_no_failures, connect, load
+from tests.support.kubectl_onenth.plugin import install_plugin
 from tests.support.paths import DEPLOY
-from tests.support.plugin import install_plugin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from e2e.framework.host import Host
     from e2e.framework.services import Service
     from e2e.framework.workloads import Workload
-    from tests.support.guides import Section
+    from tests.support.deploy.guides import Section
 
 
 class Operator:

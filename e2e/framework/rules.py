@@ -6,8 +6,8 @@ import functools
 import re
 from typing import TYPE_CHECKING
 
-from agent.diagnostics.top.nftables import Table, read_counters
-from agent.modes.iptables.rules import chain_names
+from agent.diagnostics.readers.nftables import Table, read_counters
+from agent.proxy.iptables.rules import chain_names
 from e2e.framework.shell import run, wait_for
 
 if TYPE_CHECKING:

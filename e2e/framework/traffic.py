@@ -29,7 +29,7 @@ Reports = contextlib.AbstractContextManager[list[dict[str, Any]]]
 
 @dataclasses.dataclass(frozen=True)
 class Tally:
-    """The results of a batch of connections from ``agent.testbed.load_client``.
+    """The results of a batch of connections from ``agent.diagnostics.testbed.load_client``.
 
     Attributes:
         answers: The number of responses from each server, keyed by server name.
@@ -50,9 +50,17 @@ class Tally:
 def connect(client: Host, address: str, port: int, count: int = 1, **options: Any) -> Tally:
     """Open ``count`` connections from ``client``, and tally the results.
 
-    ``options`` become flags of ``agent.testbed.load_client``: ``timeout=2`` is ``--timeout 2``.
+    ``options`` become flags of ``agent.diagnostics.testbed.load_client``: ``timeout=2`` is
+    ``--timeout 2``.
     """
-    argv = ["-m", "agent.testbed.load_client", address, str(port), "--count", str(count)]
+    argv = [
+        "-m",
+        "agent.diagnostics.testbed.load_client",
+        address,
+        str(port),
+        "--count",
+        str(count),
+    ]
     for name, value in {"timeout": REPLY_TIMEOUT_SECONDS, **options}.items():
         argv += [f"--{name.replace('_', '-')}", str(value)]
     result = run(*client.prefix, client.python, *argv, cwd=ROOT)

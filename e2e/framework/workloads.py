@@ -117,7 +117,7 @@ def _echo_server(image: str) -> Object:
         "name": "server",
         "image": image,
         "imagePullPolicy": "IfNotPresent",
-        "command": ["python", "-m", "agent.testbed.echo_server"],
+        "command": ["python", "-m", "agent.diagnostics.testbed.echo_server"],
         "args": ["--name", "$(POD_NAME)", "--port", str(PORT), "--protocol", "tcp,udp"],
         "ports": [{"containerPort": PORT}],
         # The server exits when its standard input closes.

@@ -10,12 +10,12 @@ from urllib.parse import quote
 
 import msgspec
 
-from agent.cluster.api_errors import ReadTimeoutError, StatusError
-from agent.cluster.client import RESOURCES, Client, Resource
-from agent.cluster.deep_json import decode_json
-from agent.cluster.objects import LABEL_SERVICE_NAME, Key, Kind, Service, identify
-from agent.cluster.source import ApiError, SourceError
 from agent.errors import InspectionError
+from agent.proxy.cluster.api_errors import ReadTimeoutError, StatusError
+from agent.proxy.cluster.client import RESOURCES, Client, Resource
+from agent.proxy.cluster.deep_json import decode_json
+from agent.proxy.cluster.objects import LABEL_SERVICE_NAME, Key, Kind, Service, identify
+from agent.proxy.cluster.source import ApiError, SourceError
 from agent.text import truncate
 from kubectl_onenth.objects.dns import KubeletDns
 from kubectl_onenth.objects.network_policies import NetworkPolicy

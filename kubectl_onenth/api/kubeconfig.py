@@ -7,10 +7,10 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from agent.cluster import credentials
-from agent.cluster.exec_plugin import ExecPluginError
-from agent.cluster.kubeconfig import Kubeconfig, Selection, read_files
 from agent.errors import InspectionError
+from agent.proxy.cluster import credentials
+from agent.proxy.cluster.exec_plugin import ExecPluginError
+from agent.proxy.cluster.kubeconfig import Kubeconfig, Selection, read_files
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from agent.addresses import split_endpoint
 from agent.diagnostics.node_report import repeated_findings
 from agent.diagnostics.probe.model import ProbeReport
 from agent.diagnostics.programmed import Absence
-from agent.nft.chain import MAX_COMMENT
-from agent.state.addresses import split_endpoint
+from agent.linux.nft.chain import MAX_COMMENT
 from agent.text import truncate
 from kubectl_onenth.explain.evidence import Difference, Evidence
 

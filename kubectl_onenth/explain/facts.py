@@ -11,9 +11,9 @@ import dataclasses
 import functools
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.addresses import contains
 from agent.diagnostics.probe.model import Origin, Source
 from agent.diagnostics.target import ConnectTarget
-from agent.state.addresses import contains
 from agent.text import unique
 from kubectl_onenth.explain.evidence import Evidence
 from kubectl_onenth.objects.network_policies import Direction
@@ -21,10 +21,10 @@ from kubectl_onenth.objects.network_policies import Direction
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from agent.cluster.objects import Key
+    from agent.addresses import Family
     from agent.diagnostics.probe.model import ProbeResult
     from agent.diagnostics.target import Destination, ExplainTarget
-    from agent.state.addresses import Family
+    from agent.proxy.cluster.objects import Key
     from kubectl_onenth.objects.dns import KubeletDns
     from kubectl_onenth.objects.network_policies import NetworkPolicy
     from kubectl_onenth.objects.nodes import ClusterNode

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from agent.addresses import bracketed, can_be_endpoint, parse_ip
 from agent.diagnostics.node_report import NodeReport, NodeRequest, encode_request
 from agent.diagnostics.probe import judge, plan
 from agent.diagnostics.probe.model import (
@@ -27,7 +28,6 @@ from agent.diagnostics.probe.model import (
     Source,
 )
 from agent.diagnostics.target import ConnectTarget
-from agent.state.addresses import bracketed, can_be_endpoint, parse_ip
 from agent.text import group_by, unique
 from kubectl_onenth.api.agent_runner import MAX_PARALLEL
 from kubectl_onenth.explain.compare import find_differences

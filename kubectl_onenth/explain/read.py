@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from agent.cluster.objects import LABEL_PROXY_NAME, Ingress, Key, is_proxied, key_of
+from agent.addresses import Family, parse_ip
 from agent.diagnostics.probe.model import Origin
 from agent.diagnostics.probe.plan import take_in_turn
 from agent.diagnostics.target import PROTOCOLS, Destination, DestinationKind
 from agent.errors import InspectionError
-from agent.state.addresses import Family, parse_ip
-from agent.state.store import Store
+from agent.proxy.cluster.objects import LABEL_PROXY_NAME, Ingress, Key, is_proxied, key_of
+from agent.proxy.state.store import Store
 from agent.text import abbreviate_list, unique
 from kubectl_onenth.explain.facts import CheckedPort, Client, DnsFacts, Facts
 from kubectl_onenth.explain.read_dns import read_dns
@@ -30,8 +30,8 @@ from kubectl_onenth.objects.service_facts import PodIndex, port_destinations
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from agent.cluster.objects import Service
     from agent.diagnostics.target import ExplainTarget
+    from agent.proxy.cluster.objects import Service
     from kubectl_onenth.api.agent_runner import AgentRunner
     from kubectl_onenth.api.cluster_client import ClusterClient
     from kubectl_onenth.explain.facts import ExplainRequest

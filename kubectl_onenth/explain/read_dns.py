@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
-from agent.cluster.objects import key_of
+from agent.addresses import Family, is_loopback
 from agent.diagnostics.target import Destination, DestinationKind
 from agent.errors import InspectionError
-from agent.state.addresses import Family, is_loopback
+from agent.proxy.cluster.objects import key_of
 from kubectl_onenth.explain.facts import CheckedPort, DnsFacts
 from kubectl_onenth.objects import dns
 from kubectl_onenth.objects.pod_object import ips_by_family

@@ -21,7 +21,7 @@ from agent.diagnostics.probe import judge
 from agent.diagnostics.probe.judge import Verdict
 from agent.diagnostics.probe.model import Origin
 from agent.diagnostics.programmed import Absence
-from agent.state.model import Algorithm
+from agent.proxy.state.model import Algorithm
 from agent.text import MAX_NAMES, abbreviate_list, group_by, pluralize, truncate, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, has_fault, nodes_text
 from kubectl_onenth.explain.checks.rules import describe_difference

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.cluster.objects import Struct
-from agent.state.addresses import parse_ip
+from agent.addresses import parse_ip
+from agent.proxy.cluster.objects import Struct
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 from typing import TYPE_CHECKING, Any
 
-from agent.cluster.objects import Meta, Struct
+from agent.proxy.cluster.objects import Meta, Struct
 from agent.text import abbreviate_list
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.cluster.objects import LABEL_ZONE, Meta, NodeAddress, Struct
+from agent.proxy.cluster.objects import LABEL_ZONE, Meta, NodeAddress, Struct
 from kubectl_onenth.objects.pod_object import ContainerStatus, PodObject
 
 if TYPE_CHECKING:

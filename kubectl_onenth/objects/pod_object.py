@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.cluster.objects import Meta, Struct
-from agent.state.addresses import parse_ip
+from agent.addresses import parse_ip
+from agent.proxy.cluster.objects import Meta, Struct
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from agent.state.addresses import Family
+    from agent.addresses import Family
 
 #: Labels that Kubernetes adds automatically, and that can differ between pods of one workload.
 _GENERATED_LABELS = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.cluster.objects import Struct
+from agent.proxy.cluster.objects import Struct
 from agent.text import group_by
 
 if TYPE_CHECKING:

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.cluster.objects import (
+from agent.addresses import Family, bracketed, parse_ip
+from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind, matching_ports
+from agent.proxy.cluster.objects import (
     LABEL_PROXY_NAME,
     LABEL_SERVICE_NAME,
     EndpointSlice,
@@ -21,25 +23,23 @@ from agent.cluster.objects import (
     Struct,
     key_of,
 )
-from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind, matching_ports
-from agent.state.addresses import Family, bracketed, parse_ip
-from agent.state.endpoint_slices import merge
-from agent.state.external_addresses import (
+from agent.proxy.state.endpoint_slices import merge
+from agent.proxy.state.external_addresses import (
     EXTERNAL_IP,
     LOAD_BALANCER_IP,
     NO_CLIENTS,
     source_ranges_of,
 )
-from agent.state.store import ServiceRecord, Store
-from agent.state.topology import Topology, ready_or_draining, select, topology
+from agent.proxy.state.store import ServiceRecord, Store
+from agent.proxy.state.topology import Topology, ready_or_draining, select, topology
 from agent.text import abbreviate_list, pluralize
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from agent.cluster.objects import Service
     from agent.diagnostics.target import ExplainTarget
-    from agent.state.model import Endpoint, FailoverLevel, ServicePort
+    from agent.proxy.cluster.objects import Service
+    from agent.proxy.state.model import Endpoint, FailoverLevel, ServicePort
     from kubectl_onenth.objects.nodes import ClusterNode
     from kubectl_onenth.objects.pod_object import PodObject
 

@@ -8,7 +8,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent import __version__
-from agent.serve.agent_status import UNANSWERED_ADVICE, UNRECOGNIZED_PODS_ADVICE, AgentState, Status
+from agent.report.agent_status import (
+    UNANSWERED_ADVICE,
+    UNRECOGNIZED_PODS_ADVICE,
+    AgentState,
+    Status,
+)
 from agent.text import abbreviate_list, truncate
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,

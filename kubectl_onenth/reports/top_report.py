@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from agent.addresses import split_endpoint
 from agent.diagnostics.top.statistics import EndpointRow, Row
-from agent.nft.chain import MAX_COMMENT
-from agent.state.addresses import split_endpoint
+from agent.linux.nft.chain import MAX_COMMENT
 from agent.text import pluralize, truncate
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.node.findings import Finding
+from agent.report.checks.findings import Finding
 from agent.text import in_namespace, pluralize, truncate
 from kubectl_onenth.reports.cluster_report import (
     ClusterReport,

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from agent.state.addresses import Family
-from agent.state.health_check_ports import HealthCheckPortState
+from agent.addresses import Family
+from agent.proxy.state.health_check_ports import HealthCheckPortState
 from tests.parity.__main__ import main
 from tests.parity.written import WRITTEN
 from tests.support.parity_cases import build, differences, golden_file, load_cases

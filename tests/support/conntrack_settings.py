@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from agent.config.loader import load
+from agent.proxy.config.loader import load
 
 #: kube-proxy's ``conntrack`` configuration, in which zero means "keep the current value".
 NO_CONNTRACK_SETTINGS = dataclasses.replace(

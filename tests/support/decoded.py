@@ -7,13 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from agent.cluster.objects import (
-    EndpointSlice,
-    Key,
-    Kind,
-    Node,
-    Service,
-)
+from agent.proxy.cluster.objects import EndpointSlice, Key, Kind, Node, Service
 from tests.support import objects
 from tests.support.objects import convert
 

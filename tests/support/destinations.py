@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from agent.cluster.objects import ANNOTATION_FAILOVER
+from agent.addresses import Family
 from agent.failover.nodes.peers import NodePeers
-from agent.state.addresses import Family
-from agent.state.destinations import Destinations
-from agent.state.ejection import Ejection
-from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
-from agent.state.store import Store
-from agent.sync.events import DestinationsChanged
+from agent.proxy.cluster.objects import ANNOTATION_FAILOVER
+from agent.proxy.state.destinations import Destinations
+from agent.proxy.state.ejection import Ejection
+from agent.proxy.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
+from agent.proxy.state.store import Store
+from agent.proxy.sync.events import DestinationsChanged
 from tests.support import decoded
 from tests.support.clock import Clock
 

@@ -16,7 +16,7 @@ import sys
 import threading
 from pathlib import Path
 
-from agent.cluster.tls import client_context, describe_failure
+from agent.proxy.cluster.tls import client_context, describe_failure
 
 
 def connect(certificates: Path, host: str = "127.0.0.1") -> str:

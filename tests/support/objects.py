@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from agent.cluster.objects import Kind, decode
-from agent.cluster.objects import Object as Decoded
+from agent.proxy.cluster.objects import Kind, decode
+from agent.proxy.cluster.objects import Object as Decoded
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -15,12 +15,12 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.cluster.objects import LABEL_ZONE, EndpointSlice, Kind, Service
-from agent.modes.iptables.rules.base_chains import INPUT_FIREWALL, NODE_PORTS_COMMENT, NOT_LOOPBACK
-from agent.modes.iptables.rules.ruleset import RuleSet
-from agent.state.addresses import Family
-from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
-from agent.state.store import Store
+from agent.addresses import Family
+from agent.proxy.cluster.objects import LABEL_ZONE, EndpointSlice, Kind, Service
+from agent.proxy.iptables.rules.base_chains import INPUT_FIREWALL, NODE_PORTS_COMMENT, NOT_LOOPBACK
+from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
+from agent.proxy.state.store import Store
 from tests.support.fakes.dumps import desired_tables
 from tests.support.objects import convert
 from tests.support.paths import ROOT
@@ -29,7 +29,7 @@ from tests.support.user_env import original_value
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from agent.state.model import NodeConfig
+    from agent.proxy.state.model import NodeConfig
 
     AnyTables = Mapping[str, Mapping[str, Sequence[str]]]
 

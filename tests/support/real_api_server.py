@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
     from tests.support.objects import Object
 
 #: The users that tests can authenticate as. ``proxy`` has kube-proxy's ClusterRole. ``tenant`` has

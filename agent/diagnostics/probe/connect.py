@@ -9,6 +9,7 @@ import select
 import socket
 from typing import TYPE_CHECKING
 
+from agent.addresses import split_endpoint
 from agent.diagnostics.probe.model import (
     CLOSED_PORT,
     CONNECT_TIMEOUT_SECONDS,
@@ -16,7 +17,6 @@ from agent.diagnostics.probe.model import (
     ConnectResult,
     DnsResponse,
 )
-from agent.state.addresses import split_endpoint
 
 if TYPE_CHECKING:
     from agent.diagnostics.target import ConnectTarget

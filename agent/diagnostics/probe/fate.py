@@ -17,19 +17,19 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 from pyroute2 import IPRoute
 
+from agent.addresses import Family, is_loopback
 from agent.diagnostics.probe.model import Fate, Outcome
 from agent.diagnostics.probe.packets import RST
 from agent.diagnostics.probe.table import CHECKPOINTS
 from agent.diagnostics.probe.trace import DROP, QUEUE, STOLEN
 from agent.errors import KernelError, NetlinkError
-from agent.kernel.interface_addresses import interface_names, list_node_addresses, pod_interfaces
-from agent.kernel.listeners import has_listener
-from agent.kernel.nftables_netlink import IPTABLES_TABLES
-from agent.kernel.pyroute2_query import query
-from agent.kernel.subprocess_runner import find
-from agent.kernel.sysctl import read_int
-from agent.state.addresses import Family, is_loopback
-from agent.state.model import TRACE_TABLE
+from agent.linux.interface_addresses import interface_names, list_node_addresses, pod_interfaces
+from agent.linux.listeners import has_listener
+from agent.linux.nftables_netlink import IPTABLES_TABLES
+from agent.linux.pyroute2_query import query
+from agent.linux.subprocess_runner import find
+from agent.linux.sysctl import read_int
+from agent.proxy.state.model import TRACE_TABLE
 from agent.text import truncate
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from agent.diagnostics.probe.trace import Event
     from agent.diagnostics.target import Destination
-    from agent.kernel.subprocess_runner import Runner
+    from agent.linux.subprocess_runner import Runner
 
 #: The chains and tables in which known engines enforce NetworkPolicies. Calico's are those to and
 #: from a workload, and those of its policies and profiles. With nftables, it adds a prefix.

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from agent.addresses import split_endpoint
 from agent.diagnostics.probe.model import Fate, Origin, Outcome, ProbeResult
 from agent.diagnostics.probe.plan import MAX_PROBES
 from agent.diagnostics.target import DestinationKind
-from agent.state.addresses import split_endpoint
 from agent.text import abbreviate_list
 
 if TYPE_CHECKING:

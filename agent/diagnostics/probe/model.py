@@ -6,8 +6,8 @@ import enum
 
 import msgspec
 
+from agent.addresses import is_loopback
 from agent.diagnostics.target import ConnectTarget, Destination
-from agent.state.addresses import is_loopback
 
 #: Maximum number of endpoints that one command connects to.
 MAX_ENDPOINTS = 10

@@ -10,8 +10,8 @@ import struct
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from agent.addresses import PROTOCOL_NUMBERS, bracketed, canonical_addresses
 from agent.failover.packets import ACK, SYN, checksum
-from agent.state.addresses import PROTOCOL_NUMBERS, bracketed, canonical_addresses
 
 RST = 0x04
 #: The UDP ports of VXLAN: the one that IANA assigned, and Linux's default.

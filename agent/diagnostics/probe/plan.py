@@ -11,8 +11,8 @@ import itertools
 import secrets
 from typing import TYPE_CHECKING, TypeVar
 
+from agent.addresses import Family, split_endpoint
 from agent.diagnostics.probe.model import RUN_MASK, Origin, Path, Probe, Source
-from agent.state.addresses import Family, split_endpoint
 from agent.text import unique
 
 if TYPE_CHECKING:

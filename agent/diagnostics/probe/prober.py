@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from agent.addresses import EXAMPLE_EXTERNAL_IPS, Family, is_loopback, split_endpoint
 from agent.diagnostics.probe import packets
 from agent.diagnostics.probe.fate import FateReader
 from agent.diagnostics.probe.model import RUN_MASK, Fate, Origin, Outcome, Probe, ProbeReport
@@ -19,23 +20,22 @@ from agent.diagnostics.probe.table import Aim, Forgery, aim_script, trace_script
 from agent.diagnostics.probe.trace import DROP, TraceSocket
 from agent.errors import KernelError, LeftoverError, RestoreError
 from agent.failover.packets import SYN
-from agent.kernel.interface_addresses import list_node_addresses, pod_interfaces
-from agent.kernel.routes import egress_interfaces, source_ip_for
-from agent.nft.runner import NftRunner
-from agent.node.probe_leftovers import list_scratch_interfaces
-from agent.state.addresses import EXAMPLE_EXTERNAL_IPS, Family, is_loopback, split_endpoint
-from agent.state.model import TRACE_TABLE
+from agent.linux.interface_addresses import list_node_addresses, pod_interfaces
+from agent.linux.nft.runner import NftRunner
+from agent.linux.routes import egress_interfaces, source_ip_for
+from agent.migration.probe_leftovers import list_scratch_interfaces
+from agent.proxy.state.model import TRACE_TABLE
 from agent.text import unique
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from agent.config.settings import Config
     from agent.diagnostics.probe.model import Batch
     from agent.diagnostics.probe.send import Send
     from agent.diagnostics.probe.trace import Event
     from agent.diagnostics.target import Destination
-    from agent.kernel.subprocess_runner import Runner
+    from agent.linux.subprocess_runner import Runner
+    from agent.proxy.config.settings import Config
 
 #: How long to wait for replies.
 _REPLY_SECONDS = 1.5

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pyroute2 import IPRoute, NetlinkError
 
+from agent.addresses import Family
 from agent.diagnostics.probe.model import Origin
 from agent.errors import KernelError, error_from_errno
-from agent.kernel.netlink import FAMILIES
-from agent.kernel.pyroute2_query import query
-from agent.node import probe_leftovers
-from agent.state.addresses import Family
+from agent.linux.netlink import FAMILIES
+from agent.linux.pyroute2_query import query
+from agent.migration import probe_leftovers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

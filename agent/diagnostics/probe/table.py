@@ -13,10 +13,10 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.addresses import Family, split_endpoint
 from agent.diagnostics.probe.model import RUN_MASK
 from agent.diagnostics.probe.packets import UDP_LENGTH, VXLAN_PORTS
-from agent.state.addresses import Family, split_endpoint
-from agent.state.model import TRACE_TABLE
+from agent.proxy.state.model import TRACE_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping

@@ -19,12 +19,12 @@ from collections import deque
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from agent.addresses import Family
 from agent.diagnostics.probe.packets import Headers, decode
 from agent.errors import KernelError, error_from_errno
-from agent.kernel import netlink
-from agent.kernel.nftables_netlink import decode_string
-from agent.kernel.sysctl import read_int
-from agent.state.addresses import Family
+from agent.linux import netlink
+from agent.linux.nftables_netlink import decode_string
+from agent.linux.sysctl import read_int
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

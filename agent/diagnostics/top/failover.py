@@ -14,8 +14,8 @@ from agent.failover.kernel.table import read_keys
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
+    from agent.addresses import Family
     from agent.failover.sets import SetKey
-    from agent.state.addresses import Family
 
 #: A destination is only reported as refusing if it has accepted no connection for this long.
 _MIN_SECONDS_SINCE_ACCEPT = 5.0

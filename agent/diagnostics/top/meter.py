@@ -18,15 +18,15 @@ import msgspec
 from agent.diagnostics.top.failover import ejected_endpoints, read_refusals, retryable_connections
 from agent.diagnostics.top.statistics import ConnectionStats, Row, Unanswered
 from agent.errors import KernelError
-from agent.kernel import conntrack, sysctl
+from agent.linux import conntrack, sysctl
 from agent.text import group_by
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
-    from agent.diagnostics.top.reader import RuleReader
-    from agent.kernel.conntrack import ConntrackEntry
-    from agent.state.addresses import Family, SocketAddress
+    from agent.addresses import Family, SocketAddress
+    from agent.diagnostics.readers.reader import RuleReader
+    from agent.linux.conntrack import ConntrackEntry
 
 #: How long a connection must go without a reply to count as unanswered. This has to be well under
 #: one second, because after a second the client retransmits its SYN. Failover then selects an

@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.state.addresses import bracketed, split_endpoint
-from agent.state.model import Algorithm
+from agent.addresses import bracketed, split_endpoint
+from agent.proxy.state.model import Algorithm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from agent.state.addresses import SocketAddress
+    from agent.addresses import SocketAddress
 
 #: The chi-square test is only valid with at least this many connections per endpoint on average.
 _MIN_CONNECTIONS_PER_ENDPOINT = 5

@@ -18,18 +18,18 @@ from agent.errors import KernelError
 from agent.failover.kernel.prober import Prober
 from agent.failover.kernel.table import ReplyReader
 from agent.failover.node_detector import NodeDetector
-from agent.kernel.netlink import PersistentSocket
-from agent.kernel.worker import Worker
-from agent.state.ejection import NO_EJECTION, Ejection
-from agent.sync.events import NodesProbed
-from agent.sync.rate_limit import RateLimit
+from agent.linux.netlink import PersistentSocket
+from agent.linux.worker import Worker
+from agent.proxy.state.ejection import NO_EJECTION, Ejection
+from agent.proxy.sync.events import NodesProbed
+from agent.proxy.sync.rate_limit import RateLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
+    from agent.addresses import Family
     from agent.failover.nodes.peers import NodePeers
-    from agent.state.addresses import Family
-    from agent.state.model import FailoverLevel
+    from agent.proxy.state.model import FailoverLevel
 
 #: How long an endpoint must be unresponsive before its node is probed.
 _MIN_UNRESPONSIVE_SECONDS = 0.1

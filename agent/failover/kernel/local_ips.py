@@ -6,9 +6,9 @@ The addresses can change at any time, as when keepalived moves a virtual IP to t
 from __future__ import annotations
 
 from agent import logs
+from agent.addresses import can_be_endpoint
 from agent.errors import KernelError
-from agent.kernel.interface_addresses import list_addresses
-from agent.state.addresses import can_be_endpoint
+from agent.linux.interface_addresses import list_addresses
 
 
 class LocalIPs:

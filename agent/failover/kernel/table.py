@@ -11,12 +11,12 @@ import time
 from importlib import resources
 from typing import TYPE_CHECKING
 
+from agent.addresses import Family
 from agent.failover import sets
-from agent.failover.kernel.nftables_sets import NftSet, SetKey
-from agent.kernel import nftables_netlink
-from agent.kernel.netlink import NetlinkSocket
-from agent.state.addresses import Family
-from agent.state.model import FAILOVER_TABLE
+from agent.linux import nftables_netlink
+from agent.linux.netlink import NetlinkSocket
+from agent.linux.nftables_sets import NftSet, SetKey
+from agent.proxy.state.model import FAILOVER_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from agent.state.addresses import can_be_endpoint, parse_ip
+from agent.addresses import can_be_endpoint, parse_ip
 from agent.text import unique
 
 if TYPE_CHECKING:

@@ -26,16 +26,16 @@ import msgspec
 
 from agent import logs
 from agent.backoff import backoff_delay
-from agent.cluster.api_errors import MalformedResponseError
-from agent.cluster.deep_json import decode_json
-from agent.cluster.objects import Kind, Node, Struct
-from agent.cluster.source import ApiError
-from agent.cluster.watch_decoder import read_list
+from agent.proxy.cluster.api_errors import MalformedResponseError
+from agent.proxy.cluster.deep_json import decode_json
+from agent.proxy.cluster.objects import Kind, Node, Struct
+from agent.proxy.cluster.source import ApiError
+from agent.proxy.cluster.watch_decoder import read_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from agent.cluster.client import Client
+    from agent.proxy.cluster.client import Client
 
 log = logs.get(component=__name__)
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from agent.state.addresses import Family
-    from agent.state.destinations import Destination, DestinationChange
+    from agent.addresses import Family
+    from agent.proxy.state.destinations import Destination, DestinationChange
 
 #: The placeholder node name for endpoints that have no ``nodeName``.
 UNNAMED = ""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from agent.failover.nodes.addresses import AddressOwnership
 from agent.failover.nodes.endpoints import UNNAMED, NodeEndpoints
-from agent.state.ejection import AddressProblem
+from agent.proxy.state.ejection import AddressProblem
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from agent.cluster.objects import Key
     from agent.failover.nodes.endpoints import NodeEndpoints
-    from agent.state.destinations import DestinationChange
-    from agent.state.model import Endpoint, ServicePort
+    from agent.proxy.cluster.objects import Key
+    from agent.proxy.state.destinations import DestinationChange
+    from agent.proxy.state.model import Endpoint, ServicePort
 
 #: Enough time to confirm that a node is dead, which takes about 6 s, and to scan conntrack.
 _RETENTION_SECONDS = 30.0

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.state.addresses import Family
+from agent.addresses import Family
 from agent.text import MAX_NAMES, abbreviate_list
 from kubectl_onenth.reports.lines import format_node_count
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from agent.addresses import Family
 from agent.diagnostics.probe.model import ConnectResult
-from agent.state.addresses import Family
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion
 from kubectl_onenth.explain.evidence import Attempt, candidate_ports

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from agent.addresses import Family
 from agent.diagnostics.probe.judge import Verdict
 from agent.diagnostics.probe.model import Origin, Outcome
-from agent.state.addresses import Family
 from agent.text import abbreviate_list, group_by, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text
 from kubectl_onenth.objects.network_policies import policy_list

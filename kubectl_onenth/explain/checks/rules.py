@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.diagnostics.probe.judge import Verdict
-from agent.state.external_addresses import IgnoredAddress
+from agent.proxy.state.external_addresses import IgnoredAddress
 from agent.text import abbreviate_list, unique
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity, failure_text, nodes_text
 from kubectl_onenth.explain.compare import ejected_ips
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from agent.diagnostics.target import Destination
-    from agent.node.findings import Finding
+    from agent.report.checks.findings import Finding
     from kubectl_onenth.explain.evidence import Difference
     from kubectl_onenth.explain.facts import Facts
 

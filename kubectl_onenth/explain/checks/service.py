@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.cluster.objects import LABEL_PROXY_NAME
+from agent.proxy.cluster.objects import LABEL_PROXY_NAME
 from agent.text import abbreviate_list
 from kubectl_onenth.explain.checks.conclusion import Conclusion, Severity
 

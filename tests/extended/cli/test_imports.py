@@ -46,7 +46,9 @@ def test_only_the_run_command_imports_aiohttp() -> None:
     assert "aiohttp" not in loaded_modules(f"import {modules}")
 
 
-@pytest.mark.parametrize("module", ["agent.cluster.client", "kubectl_onenth.api.cluster_client"])
+@pytest.mark.parametrize(
+    "module", ["agent.proxy.cluster.client", "kubectl_onenth.api.cluster_client"]
+)
 def test_clients_do_not_import_generated_api_classes_or_models(module: str) -> None:
     """The kubernetes package's generated modules cost 25 MB and half of the startup CPU time."""
     generated = ("kubernetes.client.api.", "kubernetes.client.models.")

@@ -11,12 +11,12 @@ import pytest
 from click.testing import CliRunner
 
 from agent import __version__
+from agent.addresses import Family
 from agent.cli.main import cli, load_command
-from agent.config.config_file import KUBE_PROXY
-from agent.config.loader import load
-from agent.config.settings import node_settings
-from agent.state.addresses import Family
-from agent.state.node import KernelFacts, NodeInfo, node_config
+from agent.proxy.config.config_file import KUBE_PROXY
+from agent.proxy.config.loader import load
+from agent.proxy.config.settings import node_settings
+from agent.proxy.state.node import KernelFacts, NodeInfo, node_config
 from tests.support import programs
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from tests.support.helm import CHART, IMAGE, dry_run_install, run
+from tests.support.deploy.helm import CHART, IMAGE, dry_run_install, run
 
 AFFINITY = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms"
 

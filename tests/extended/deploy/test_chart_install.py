@@ -15,9 +15,11 @@ import pytest
 import yaml
 
 from agent import __version__
-from agent.testbed.namespaces import Namespace, NamespaceError, owned_name
-from tests.support import helm, kubeadm, programs
-from tests.support.doc_commands import read_examples, yaml_example
+from agent.diagnostics.testbed.namespaces import Namespace, NamespaceError, owned_name
+from tests.extended.deploy import kubeadm
+from tests.support import programs
+from tests.support.deploy import helm
+from tests.support.deploy.doc_commands import read_examples, yaml_example
 from tests.support.netns.running import RunningAgent
 from tests.support.objects import node
 from tests.support.real_api_server import RealApiServer

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from tests.support import helm
-from tests.support.doc_commands import yaml_example
+from tests.support.deploy import helm
+from tests.support.deploy.doc_commands import yaml_example
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:

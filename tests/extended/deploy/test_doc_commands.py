@@ -10,7 +10,7 @@ import pytest
 from agent import __version__
 from e2e.framework.docs_runner import DOCUMENTED, steps
 from e2e.framework.scenarios import HOST_COMMANDS, KIND_SCENARIOS, MINIKUBE_SCENARIOS
-from tests.support.doc_commands import (
+from tests.support.deploy.doc_commands import (
     COMMANDS,
     FIREWALL_COMMANDS,
     INSTALL_PLUGIN,
@@ -21,7 +21,7 @@ from tests.support.doc_commands import (
     find_command,
     is_run,
 )
-from tests.support.guides import Section
+from tests.support.deploy.guides import Section
 from tests.support.paths import ROOT
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from agent.config.click_options import SETTINGS
+from agent.proxy.config.click_options import SETTINGS
 from hack import dashboard
-from tests.support import helm
+from tests.support.deploy import helm
 from tests.support.paths import DEPLOY
 
 

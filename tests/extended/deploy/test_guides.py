@@ -18,14 +18,22 @@ import pytest
 import yaml
 
 from agent import __version__
-from agent.testbed.namespaces import Namespace, owned_name
-from tests.support import guides, kubeadm, programs
-from tests.support.doc_commands import yaml_example
-from tests.support.guides import Section
+from agent.diagnostics.testbed.namespaces import Namespace, owned_name
+from tests.extended.deploy import kubeadm
+from tests.extended.deploy.simulated_nodes import (
+    CONFIG_MAPS,
+    DAEMONSETS,
+    PODS,
+    SimulatedNodes,
+    owner,
+)
+from tests.support import programs
+from tests.support.deploy import guides
+from tests.support.deploy.doc_commands import yaml_example
+from tests.support.deploy.guides import Section
 from tests.support.node_types import LINUX, SUPPORTED, UNSUPPORTED
 from tests.support.paths import DEPLOY, ROOT
 from tests.support.real_api_server import RealApiServer
-from tests.support.simulated_nodes import CONFIG_MAPS, DAEMONSETS, PODS, SimulatedNodes, owner
 from tests.support.wait import DEADLINE, stays, until
 
 if TYPE_CHECKING:

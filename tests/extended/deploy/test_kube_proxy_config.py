@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from agent.config.loader import LoadedConfig, load
-from tests.support import helm
-from tests.support.kubeadm import KIND, MINIKUBE, kube_proxy_files
+from agent.proxy.config.loader import LoadedConfig, load
+from tests.extended.deploy.kubeadm import KIND, MINIKUBE, kube_proxy_files
+from tests.support.deploy import helm
 from tests.support.objects import NODE
 
 REUSE = "kubeProxyConfig: {configMap: onenth-kube-proxy}\n"

@@ -12,13 +12,13 @@ import pytest
 import yaml
 
 from agent import __version__
-from agent.config.loader import load
 from agent.daemon import watchdog
-from tests.support.kustomize import render
+from agent.proxy.config.loader import load
+from tests.support.deploy.kustomize import render
 from tests.support.paths import DEPLOY
 
 if TYPE_CHECKING:
-    from agent.config.settings import Config
+    from agent.proxy.config.settings import Config
 
 OVERLAYS = ("base", "overlays/kind", "overlays/minikube")
 

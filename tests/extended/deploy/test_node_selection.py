@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from tests.support import helm
+from tests.support.deploy import helm
 from tests.support.node_types import SUPPORTED, UNSUPPORTED
 from tests.support.paths import DEPLOY
 

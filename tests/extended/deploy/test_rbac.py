@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 import yaml
 
-from agent.testbed import namespaces
-from agent.testbed.namespaces import Namespace
+from agent.diagnostics.testbed import namespaces
+from agent.diagnostics.testbed.namespaces import Namespace
 from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
 from tests.support.objects import endpoint_slice, named_node, service
 from tests.support.paths import DEPLOY, ROOT

@@ -14,9 +14,9 @@ import yaml
 
 from agent import __version__
 from agent.failover.kernel.table import read_template
-from tests.support import helm
-from tests.support.doc_commands import COMMANDS, INSTALL_PLUGIN, INSTALL_RELEASE
-from tests.support.guides import build_release, unpack_release
+from tests.support.deploy import helm
+from tests.support.deploy.doc_commands import COMMANDS, INSTALL_PLUGIN, INSTALL_RELEASE
+from tests.support.deploy.guides import build_release, unpack_release
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:

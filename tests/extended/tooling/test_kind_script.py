@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.cli.status import as_text
-from agent.serve.agent_status import AgentState, FamilyStatus, Status
+from agent.report.agent_status import AgentState, FamilyStatus, Status
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:

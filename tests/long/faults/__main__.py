@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.state.model import FAILOVER_LEVELS
+from agent.proxy.state.model import FAILOVER_LEVELS
 from tests.long.faults.catalogue import FAULTS
 from tests.long.faults.run import PATIENCE, play
 from tests.long.faults.schedule import ALL_BACKENDS, draw

@@ -11,15 +11,15 @@ import os
 from pathlib import Path
 
 import agent.daemon.agent
-import agent.modes.iptables.mode
+import agent.proxy.iptables.mode
 from agent.cli.main import main
-from agent.cluster import api_source
 from agent.failover import element_syncer, node_detector
 from agent.failover.kernel import writer as failover_writer
 from agent.failover.nodes import directory as node_directory
-from agent.modes.iptables.kernel import backend_choice, iptables, legacy_chains
-from agent.nft import runner as nft_runner
-from agent.sync import quarantine
+from agent.linux.nft import runner as nft_runner
+from agent.proxy.cluster import api_source
+from agent.proxy.iptables.kernel import backend_choice, iptables, legacy_chains
+from agent.proxy.sync import quarantine
 from tests.long.faults import broken, netlink
 
 READ_TIMEOUT = 2.0

@@ -10,21 +10,21 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING, Any
 
-from agent.cluster import api_source, client
-from agent.cluster.source import ListReplaced, Upserted
 from agent.errors import ReadError, RestoreError
 from agent.failover import node_detector
 from agent.failover.table_syncer import TableSyncer
-from agent.modes.iptables.kernel.iptables import Iptables
-from agent.modes.iptables.sync import audit
-from agent.modes.iptables.sync.syncer import IptablesSyncer
-from agent.modes.nftables.sync.syncer import NftablesSyncer
-from agent.sync import controller, family_loop, family_syncer, takeover
+from agent.nftables.sync.syncer import NftablesSyncer
+from agent.proxy.cluster import api_source, client
+from agent.proxy.cluster.source import ListReplaced, Upserted
+from agent.proxy.iptables.kernel.iptables import Iptables
+from agent.proxy.iptables.sync import audit
+from agent.proxy.iptables.sync.syncer import IptablesSyncer
+from agent.proxy.sync import controller, family_loop, family_syncer, takeover
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from agent.state.store import Store
+    from agent.proxy.state.store import Store
 
 
 def _replace(owner: object, name: str, value: object) -> None:

@@ -18,10 +18,10 @@ import contextlib
 import socket
 from typing import TYPE_CHECKING
 
+from agent.addresses import Family
+from agent.diagnostics.testbed.testbed import PORT
 from agent.failover.rules import table_name
-from agent.state.addresses import Family
-from agent.state.model import FAILOVER_TABLE, FailoverLevel
-from agent.testbed.testbed import PORT
+from agent.proxy.state.model import FAILOVER_TABLE, FailoverLevel
 from tests.long.faults import services
 from tests.long.faults.faults_tables import some_families
 from tests.long.faults.faults_tools import rejecting

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.state.addresses import Family
-from agent.state.model import Algorithm
+from agent.addresses import Family
+from agent.proxy.state.model import Algorithm
 from tests.long.faults.faults_tables import AUDIT_SECONDS, REPAIR_EVENTS, some_families
 from tests.long.faults.oracle import FOREIGN
 from tests.long.faults.schedule import Breaks, Fault

@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from agent.state.addresses import Family
+from agent.addresses import Family
 from tests.long.faults.run import PERIOD
 from tests.long.faults.schedule import Breaks, Fault
 from tests.support.netns.kubeproxy import KubeProxy

@@ -14,7 +14,7 @@ import functools
 import time
 from typing import TYPE_CHECKING
 
-from agent.testbed.namespaces import NamespaceError
+from agent.diagnostics.testbed.namespaces import NamespaceError
 from tests.long.faults.oracle import FOREIGN
 from tests.long.faults.run import FULL_SYNC, PERIOD
 from tests.long.faults.schedule import Breaks, Fault
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Iterator
 
-    from agent.state.addresses import Family
+    from agent.addresses import Family
     from tests.long.faults.run import Run
     from tests.long.faults.schedule import ChangeType
     from tests.support.netns.running import Tables

@@ -13,7 +13,7 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from agent.errors import NetlinkError
-from agent.kernel import netlink, nftables_netlink
+from agent.linux import netlink, nftables_netlink
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

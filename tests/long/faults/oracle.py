@@ -16,24 +16,25 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from agent import logs
-from agent.cluster.objects import EndpointSlice, Kind, Node, Service
-from agent.config.click_options import default_config
-from agent.config.settings import algorithm_policy
+from agent.addresses import Family, is_loopback
 from agent.diagnostics.render import render_rules
+from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from agent.failover import elements
 from agent.failover import rules as failover_rules
 from agent.failover.kernel.table import FailoverTable, read_template
 from agent.failover.sets import STATIC_SETS
-from agent.kernel.facts import FactsReader
-from agent.kernel.nftables_netlink import HOOKS
-from agent.kernel.ruleset import Ruleset
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.kernel.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
-from agent.modes.registry import configured_mode
-from agent.state.addresses import Family, is_loopback
-from agent.state.destinations import Destinations
-from agent.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel
-from agent.state.node import (
+from agent.linux.nftables_netlink import HOOKS
+from agent.linux.ruleset import Ruleset
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.linux.sysctl import ROUTE_LOCALNET, read_int, tcp_timeouts
+from agent.modes import configured_mode
+from agent.proxy.cluster.objects import EndpointSlice, Kind, Node, Service
+from agent.proxy.config.click_options import default_config
+from agent.proxy.config.settings import algorithm_policy
+from agent.proxy.kernel_facts import FactsReader
+from agent.proxy.state.destinations import Destinations
+from agent.proxy.state.model import FAILOVER_TABLE, Algorithm, FailoverLevel
+from agent.proxy.state.node import (
     KernelFacts,
     NodeInfo,
     NodeSettings,
@@ -41,8 +42,7 @@ from agent.state.node import (
     node_info,
     node_port_ips,
 )
-from agent.state.store import DesiredState, Store
-from agent.testbed.namespaces import Namespace, owned_name
+from agent.proxy.state.store import DesiredState, Store
 from tests.support.fakes.store import BY_KIND
 from tests.support.netns.running import (
     NFTABLES,
@@ -58,9 +58,9 @@ from tests.support.parity_cases import with_client_sets
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.config.settings import Config
-    from agent.modes.iptables.rules.ruleset import Layout
-    from agent.state.model import NodeConfig
+    from agent.proxy.config.settings import Config
+    from agent.proxy.iptables.rules.ruleset import Layout
+    from agent.proxy.state.model import NodeConfig
     from tests.support.fakes.apiserver import FakeAPIServer
     from tests.support.netns.running import Tables
 

@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, Self
 
 import yaml
 
+from agent.addresses import Family
+from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS
 from agent.failover.rules import table_name
-from agent.state.addresses import Family
-from agent.state.node import PRIMARY, NodeSettings
-from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS
+from agent.proxy.state.node import PRIMARY, NodeSettings
 from tests.long.faults import services
 from tests.long.faults.agent import READ_TIMEOUT
 from tests.long.faults.oracle import (

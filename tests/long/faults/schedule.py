@@ -12,14 +12,14 @@ import enum
 import random
 from typing import TYPE_CHECKING
 
-from agent.config.settings import MODE_ALGORITHMS
-from agent.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel
+from agent.proxy.config.settings import MODE_ALGORITHMS
+from agent.proxy.state.model import FAILOVER_LEVELS, Algorithm, FailoverLevel
 from tests.support.netns.running import BACKENDS, NFTABLES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from agent.modes.iptables.rules.ruleset import Layout
+    from agent.proxy.iptables.rules.ruleset import Layout
     from tests.long.faults.run import Run
 
     ChangeType = Callable[[Run, random.Random], Iterator[None]]

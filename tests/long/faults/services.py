@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.cluster.objects import ANNOTATION_ALGORITHM
-from agent.state.model import Algorithm
-from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
+from agent.proxy.cluster.objects import ANNOTATION_ALGORITHM
+from agent.proxy.state.model import Algorithm
 from tests.long.faults.traffic import Target
 from tests.support.objects import OTHER_NODE, endpoint, endpoint_slice, port, service
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Iterator, Sequence
 
-    from agent.testbed.testbed import Pod
+    from agent.diagnostics.testbed.testbed import Pod
     from tests.support.objects import Object
 
 NODE_PORT, LOCAL_NODE_PORT = 30080, 30090

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Self
 
 import trustme
 
-from agent.testbed import namespaces
-from agent.testbed.namespaces import Namespace
-from agent.testbed.testbed import Testbed
+from agent.diagnostics.testbed import namespaces
+from agent.diagnostics.testbed.namespaces import Namespace
+from agent.diagnostics.testbed.testbed import Testbed
 from tests.long.faults.clock import WallClockOffset
 from tests.long.faults.oracle import Oracle
 from tests.long.faults.tools import Tools
 from tests.long.faults.traffic import Traffic
 
 if TYPE_CHECKING:
-    from agent.testbed.testbed import Pod
+    from agent.diagnostics.testbed.testbed import Pod
 
 
 @dataclasses.dataclass(frozen=True)

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 from pyroute2 import netns
 
-from agent.testbed.namespaces import Child, Namespace
+from agent.diagnostics.testbed.namespaces import Child, Namespace
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ import itertools
 import random
 from typing import TYPE_CHECKING
 
-from agent.cluster.objects import ANNOTATION_ALGORITHM
-from agent.state import limits
+from agent.proxy.cluster.objects import ANNOTATION_ALGORITHM
+from agent.proxy.state import limits
 from tests.support.objects import FAMILIES, NODE, OTHER_NODE, endpoint, endpoint_slice, service
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from agent.testbed.namespaces import Namespace, owned_name
+from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from tests.long.isolation.generator import NAMESPACE
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import HOST_IPS, NFTABLES, Host

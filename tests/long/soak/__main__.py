@@ -10,7 +10,7 @@ import argparse
 import signal
 import sys
 
-from agent.testbed.namespaces import sweep
+from agent.diagnostics.testbed.namespaces import sweep
 from tests.long.soak.soak import Plan, Soak, print_line
 from tests.support.netns.running import BACKENDS, NFTABLES
 

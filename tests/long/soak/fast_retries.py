@@ -9,7 +9,7 @@ import functools
 
 import agent.daemon.agent
 from agent.cli.main import main
-from agent.cluster.api_source import WatchSettings
+from agent.proxy.cluster.api_source import WatchSettings
 
 if __name__ == "__main__":
     vars(agent.daemon.agent)["WatchSettings"] = functools.partial(

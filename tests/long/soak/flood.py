@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.testbed.namespaces import Namespace, owned_name, sweep
+from agent.diagnostics.testbed.namespaces import Namespace, owned_name, sweep
 from tests.long.soak import flooder, vitals
 from tests.long.soak.churn import ALL_ADDRESSES, Churn
 from tests.support import objects

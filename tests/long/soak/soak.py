@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Self
 
 import msgspec
 
-from agent.config.click_options import default_config
-from agent.config.settings import node_settings
-from agent.state.addresses import Family
-from agent.state.model import Algorithm
-from agent.testbed.namespaces import Namespace, owned_name
+from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace, owned_name
+from agent.proxy.config.click_options import default_config
+from agent.proxy.config.settings import node_settings
+from agent.proxy.state.model import Algorithm
 from tests.long.faults.oracle import Oracle, Settings, differences, failover_table, own_rules
 from tests.long.soak import slope, vitals
 from tests.long.soak.churn import ALL_ADDRESSES, ALL_CIDRS, Churn

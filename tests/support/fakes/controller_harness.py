@@ -7,35 +7,31 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from agent.cluster.objects import (
-    EndpointSlice,
-    Kind,
-    Service,
-)
-from agent.cluster.source import ListReplaced, ObjectRejected, Upserted
+from agent.addresses import Family
 from agent.errors import LeftoverError
-from agent.modes.iptables.rules.ruleset import RuleSet
-from agent.modes.iptables.sync.syncer import IptablesSyncer
-from agent.state.addresses import Family
-from agent.state.endpoint_slices import PendingTriggerTimes
-from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
-from agent.state.store import Store
-from agent.sync.controller import Controller
-from agent.sync.events import AbandonedAddresses, ObjectChecked
-from agent.sync.family_loop import FamilyLoop
-from agent.sync.node_tracker import NodeTracker
-from agent.sync.scheduler import SyncPeriods, SyncScheduler
-from agent.sync.takeover import LeftoverList, Takeover
+from agent.proxy.cluster.objects import EndpointSlice, Kind, Service
+from agent.proxy.cluster.source import ListReplaced, ObjectRejected, Upserted
+from agent.proxy.iptables.rules.ruleset import RuleSet
+from agent.proxy.iptables.sync.syncer import IptablesSyncer
+from agent.proxy.state.endpoint_slices import PendingTriggerTimes
+from agent.proxy.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
+from agent.proxy.state.store import Store
+from agent.proxy.sync.controller import Controller
+from agent.proxy.sync.events import AbandonedAddresses, ObjectChecked
+from agent.proxy.sync.family_loop import FamilyLoop
+from agent.proxy.sync.node_tracker import NodeTracker
+from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
+from agent.proxy.sync.takeover import LeftoverList, Takeover
 from tests.support import decoded as cluster
 from tests.support.decoded import NODE
 from tests.support.fakes.kernel import FakeKernel, without_stamp
 
 if TYPE_CHECKING:
-    from agent.cluster.objects import Key, Object
-    from agent.cluster.source import Event
-    from agent.modes.iptables.rules.ruleset import Layout
-    from agent.state.services import Problem
-    from agent.sync.events import SyncEvent
+    from agent.proxy.cluster.objects import Key, Object
+    from agent.proxy.cluster.source import Event
+    from agent.proxy.iptables.rules.ruleset import Layout
+    from agent.proxy.state.services import Problem
+    from agent.proxy.sync.events import SyncEvent
 
 V4, V6 = Family.V4, Family.V6
 #: The agent's simulated startup time, as a Unix timestamp.

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.modes.iptables.rules.chain_names import CANARY
-from agent.modes.iptables.rules.ruleset import Layout, RuleSet, iter_chains
-from agent.modes.iptables.sync.planner import render
-from agent.state.addresses import Family
-from agent.state.algorithms import AlgorithmPolicy
-from agent.state.model import COUNTER_INVALID, COUNTER_LOCALHOST, Algorithm
-from agent.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
-from agent.state.store import Store
+from agent.addresses import Family
+from agent.proxy.iptables.rules.chain_names import CANARY
+from agent.proxy.iptables.rules.ruleset import Layout, RuleSet, iter_chains
+from agent.proxy.iptables.sync.planner import render
+from agent.proxy.state.algorithms import AlgorithmPolicy
+from agent.proxy.state.model import COUNTER_INVALID, COUNTER_LOCALHOST, Algorithm
+from agent.proxy.state.node import KernelFacts, NodeInfo, NodeSettings, node_config
+from agent.proxy.state.store import Store
 from tests.support.decoded import NODE, endpoint, endpoint_slice, service
 from tests.support.fakes.kernel import FakeKernel
 

@@ -1,7 +1,7 @@
 """An in-memory simulation of ``iptables-restore --noflush`` and ``iptables-save``.
 
 The fake matches the real iptables in the input it accepts and the resulting chains.
-``tests/extended/kernel/linux/test_fake_kernel.py`` verifies this.
+``tests/extended/kernel/proxy/test_fake_kernel.py`` verifies this.
 
 Each table's section of the input, from ``*table`` to ``COMMIT``, is applied atomically. If a
 section fails, the earlier ones stay committed.
@@ -14,10 +14,10 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from agent.addresses import Family
 from agent.errors import ReadError, RestoreError, RestoreErrorKind
-from agent.modes.iptables.rules.chain_names import CANARY, PROBE_CHAIN
-from agent.modes.iptables.sync.kernel_interface import TableUpdate
-from agent.state.addresses import Family
+from agent.proxy.iptables.rules.chain_names import CANARY, PROBE_CHAIN
+from agent.proxy.iptables.sync.kernel_interface import TableUpdate
 from tests.support.fakes.kernel_transaction import (
     BUILT_IN,
     RejectedInputError,

@@ -2,7 +2,7 @@
 
 This models iptables 1.8.9 with both the nft and legacy backends. It deliberately shares no code
 with onenth's own parser, so that it can expose that parser's bugs. It supports the options that
-onenth generates and rejects all others. ``tests/extended/kernel/linux/test_fake_kernel.py``
+onenth generates and rejects all others. ``tests/extended/kernel/proxy/test_fake_kernel.py``
 compares it with the real binaries.
 """
 

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from agent.cluster.objects import LABEL_SERVICE_NAME, LABEL_ZONE, Kind
+from agent.proxy.cluster.objects import LABEL_SERVICE_NAME, LABEL_ZONE, Kind
 
 if typing.TYPE_CHECKING:
     from collections.abc import Iterator
@@ -245,7 +245,7 @@ _JUNK: tuple[Any, ...] = (
 
 def fields(kind: Kind) -> dict[str, Any]:
     """Map the path of each field of ``kind``, such as ``spec.ports[].port``, to its type."""
-    from agent.cluster.objects import KIND_TYPES  # noqa: PLC0415
+    from agent.proxy.cluster.objects import KIND_TYPES  # noqa: PLC0415
 
     return dict(_fields(KIND_TYPES[kind], ""))
 

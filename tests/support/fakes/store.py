@@ -4,7 +4,7 @@ The behavior follows https://kubernetes.io/docs/reference/using-api/api-concepts
 one resourceVersion counter. A list is a snapshot at one version, even if it is paginated. A watch
 can resume from any recent version or, as with a real kube-apiserver, from a version that the
 counter hasn't reached yet. If an object stops matching a watch's selector, the watch gets a DELETED
-event. ``tests/extended/api/test_both_servers.py`` compares the fake with the real server.
+event. ``tests/extended/proxy/cluster/test_both_servers.py`` compares the fake with the real server.
 """
 
 from __future__ import annotations

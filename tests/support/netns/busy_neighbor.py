@@ -13,13 +13,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
-from agent.testbed.namespaces import NamespaceError
+from agent.diagnostics.testbed.namespaces import NamespaceError
 from tests.support.netns.other_programs import restore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 COMMITS_PER_SECOND = 3
 

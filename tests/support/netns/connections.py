@@ -27,8 +27,8 @@ from tests.support.wait import DEADLINE, until
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from agent.testbed.namespaces import Namespace
-    from agent.testbed.testbed import Testbed
+    from agent.diagnostics.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.testbed import Testbed
 
 #: An IP address and a TCP port.
 Target = tuple[str, int]

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.diagnostics.testbed import namespaces
+from agent.diagnostics.testbed.namespaces import Namespace, NamespaceError
+from agent.diagnostics.testbed.testbed import Testbed
 from agent.errors import NetlinkError
-from agent.kernel import nfacct
-from agent.testbed import namespaces
-from agent.testbed.namespaces import Namespace, NamespaceError
-from agent.testbed.testbed import Testbed
+from agent.linux import nfacct
 from tests.support import programs
 from tests.support.netns.requirements import skip_reason
 from tests.support.netns.running import BACKENDS, LOCALHOST_NODE_PORTS, NFTABLES, Host

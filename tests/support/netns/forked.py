@@ -25,14 +25,14 @@ from agent.cli.main import COMMANDS, HIDDEN_COMMANDS, main
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
     [
         __name__,
         "structlog",
-        "agent.cluster.client",
+        "agent.proxy.cluster.client",
         *(f"agent.cli.{command}" for command in (*COMMANDS, *HIDDEN_COMMANDS)),
     ]
 )

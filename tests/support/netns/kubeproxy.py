@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from agent.testbed.testbed import CLUSTER_CIDRS
+from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS
 from tests.support import programs
 from tests.support.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.support.netns.running import KUBE_PROXY, RunningAgent
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 #: The base configuration, which tests can override with the ``settings`` argument.
 _BASE_CONFIG: dict[str, Any] = {

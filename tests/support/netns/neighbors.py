@@ -19,16 +19,16 @@ import os
 import subprocess
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self
 
-from agent.testbed.namespaces import Child
+from agent.diagnostics.testbed.namespaces import Child
 from tests.support import programs
-from tests.support.doc_commands import FIREWALLS_PAGE, read_examples
+from tests.support.deploy.doc_commands import FIREWALLS_PAGE, read_examples
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 Firewall = Literal["firewalld", "ufw"]
 FIREWALLS: tuple[Firewall, ...] = ("firewalld", "ufw")

@@ -13,8 +13,8 @@ from tests.support.netns.forked import run_onenth
 if TYPE_CHECKING:
     import subprocess
 
-    from agent.testbed.namespaces import Namespace
-    from agent.testbed.testbed import Testbed
+    from agent.diagnostics.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.testbed import Testbed
 
 
 FLAGS = ("--node-name", "node-1", "--cluster-cidr", "10.64.0.0/16,fd00:10:64::/48")

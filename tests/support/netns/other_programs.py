@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
+from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 #: The event that the agent logs when it detects that another program changed its rules.

@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 import os
 
-from agent.testbed import namespaces
-from agent.testbed.echo_server import open_socket
-from agent.testbed.namespaces import Namespace, NamespaceError
+from agent.diagnostics.testbed import namespaces
+from agent.diagnostics.testbed.echo_server import open_socket
+from agent.diagnostics.testbed.namespaces import Namespace, NamespaceError
 
 
 @functools.cache

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, Self
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from agent.kernel.subprocess_runner import SubprocessRunner, ToolResult
-from agent.kernel.sysctl import ROUTE_LOCALNET
-from agent.modes.iptables.kernel import backend_choice
+from agent.linux.subprocess_runner import SubprocessRunner, ToolResult
+from agent.linux.sysctl import ROUTE_LOCALNET
+from agent.proxy.iptables.kernel import backend_choice
 from tests.support import programs
 from tests.support.fakes.apiserver import FakeAPIServer, write_kubeconfig
 from tests.support.netns.forked import ForkedProcess
@@ -35,8 +35,8 @@ from tests.support.wait import DEADLINE, until
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from agent.modes.iptables.kernel.backend_choice import Backend, Tool
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
+    from agent.proxy.iptables.kernel.backend_choice import Backend, Tool
 
 BACKENDS = ("nft", "legacy")
 #: A ``backend`` value that selects the agent's nftables mode rather than an iptables backend.

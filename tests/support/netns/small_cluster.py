@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
-from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS, Testbed
+from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, REMOTE_NODE_IPS, Testbed
 from tests.support import objects as builders
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.requirements import has_protocol
@@ -24,7 +24,7 @@ from tests.support.wait import until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
     from tests.support.fakes.apiserver import FakeAPIServer
 
 

@@ -14,13 +14,13 @@ from unittest import mock
 
 from agent.cli.main import main
 from agent.failover.table_syncer import TableSyncer
-from agent.modes.iptables.sync.syncer import IptablesSyncer
-from agent.modes.nftables.sync.syncer import NftablesSyncer
+from agent.nftables.sync.syncer import NftablesSyncer
+from agent.proxy.iptables.sync.syncer import IptablesSyncer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from agent.sync.drift import Drift
+    from agent.proxy.sync.drift import Drift
 
     AuditAll = Callable[[Any], Iterator[list[Drift] | None]]
 

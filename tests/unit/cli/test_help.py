@@ -10,8 +10,8 @@ import click
 import pytest
 
 from agent.cli.main import COMMANDS, load_command
-from agent.config.click_options import SETTINGS
-from agent.config.config_file import FileContent
+from agent.proxy.config.click_options import SETTINGS
+from agent.proxy.config.config_file import FileContent
 from tests.support.commands import onenth
 from tests.support.objects import service
 
@@ -50,7 +50,7 @@ def _examples() -> list[str]:
 
 @pytest.mark.parametrize("example", _examples())
 def test_every_example_has_valid_options(example: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.config.loader.read_file", lambda _: FileContent({}, []))
+    monkeypatch.setattr("agent.proxy.config.loader.read_file", lambda _: FileContent({}, []))
     name, *words = shlex.split(example)
     command = load_command(name)
 

@@ -13,17 +13,17 @@ from msgspec.structs import replace
 
 from agent.cli.main import cli
 from agent.cli.status import agent_url, as_text, decode
-from agent.cluster.objects import Kind
-from agent.cluster.source import ObjectRejected
-from agent.kernel.local_http import LocalHttpError, fetch
-from agent.serve.agent_status import FamilyStatus, OtherNodes, UnprotectedNodes
-from agent.serve.http_server import HttpServer
-from agent.serve.responses import constant, text
-from agent.serve.status_page import status_routes
-from agent.sync.events import OversizedChanged
+from agent.linux.local_http import LocalHttpError, fetch
+from agent.proxy.cluster.objects import Kind
+from agent.proxy.cluster.source import ObjectRejected
+from agent.proxy.sync.events import OversizedChanged
+from agent.report.agent_status import FamilyStatus, OtherNodes, UnprotectedNodes
+from agent.report.http.http_server import HttpServer
+from agent.report.http.responses import constant, text
+from agent.report.status_page import status_routes
 from tests.support import decoded as cluster
 from tests.support.fakes.controller_harness import V4, dual
-from tests.support.fakes.reporting_harness import ReportingHarness
+from tests.support.report.reporting_harness import ReportingHarness
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

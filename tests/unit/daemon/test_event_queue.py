@@ -13,9 +13,9 @@ import threading
 
 import pytest
 
-from agent.cluster.objects import Key, Kind
-from agent.cluster.source import Deleted, ListReplaced, ObjectRejected
 from agent.daemon.event_queue import EventQueue, QueuedEvent
+from agent.proxy.cluster.objects import Key, Kind
+from agent.proxy.cluster.source import Deleted, ListReplaced, ObjectRejected
 
 DELETED = Deleted(Kind.SERVICE, Key("default", "web"))
 LISTS = [ListReplaced(Kind.SERVICE, ()), ListReplaced(Kind.SLICE, ())]

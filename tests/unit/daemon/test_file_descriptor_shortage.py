@@ -11,16 +11,16 @@ from unittest import mock
 import pytest
 import structlog
 
-from agent.daemon.settings_check import KernelCheck
+from agent.addresses import Family
 from agent.errors import KernelError, LeftoverError, ReadError, as_read_error
-from agent.kernel.interface_addresses import has_interface
-from agent.kernel.sysctl import tcp_timeouts
-from agent.kernel.worker import run_in_background
-from agent.modes.iptables.kernel.legacy_chains import legacy_tables
-from agent.state.addresses import Family
-from agent.state.store import Store
-from agent.sync.events import KernelChecked
-from agent.sync.takeover import Leftover, LeftoverList
+from agent.linux.interface_addresses import has_interface
+from agent.linux.sysctl import tcp_timeouts
+from agent.linux.worker import run_in_background
+from agent.proxy.iptables.kernel.legacy_chains import legacy_tables
+from agent.proxy.state.store import Store
+from agent.proxy.sync.events import KernelChecked
+from agent.proxy.sync.takeover import Leftover, LeftoverList
+from agent.report.checks.settings_check import KernelCheck
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from agent.daemon import full_audit
-from agent.sync.scheduler import SyncPeriods, SyncScheduler
+from agent.proxy.sync.scheduler import SyncPeriods, SyncScheduler
 from tests.support.clock import Clock
 
 

@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from msgspec.structs import replace
 
+from agent.addresses import Family
 from agent.failover.elements import add_commands, all_elements, service_elements, stale_alternates
 from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
-from agent.state.addresses import Family
-from agent.state.model import Algorithm, FailoverLevel
+from agent.proxy.state.model import Algorithm, FailoverLevel
 from tests.support import decoded
 from tests.support.destinations import A, B, C, IndexedStore, local
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.failover.node_detector import NodeDetector, ProbeResult
-from agent.state.ejection import NodeState
+from agent.proxy.state.ejection import NodeState
 from tests.support.destinations import A, B, C, PeersHarness, on
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from agent.state.ejection import AddressProblem
+from agent.proxy.state.ejection import AddressProblem
 from tests.support import decoded
 from tests.support.destinations import CONTROL_PLANE, A, B, PeersHarness, local, on
 

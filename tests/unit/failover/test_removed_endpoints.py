@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from agent.addresses import Family
 from agent.failover.nodes.endpoints import NodeEndpoints
 from agent.failover.nodes.removed_endpoints import RemovedEndpoints
-from agent.state.addresses import Family
 from tests.support.clock import Clock
 from tests.support.destinations import A, B, IndexedStore, local, on
 

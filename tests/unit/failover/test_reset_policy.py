@@ -9,9 +9,9 @@ import pytest
 from agent.failover.nodes.endpoints import NodeEndpoints
 from agent.failover.nodes.removed_endpoints import RemovedEndpoints
 from agent.failover.reset_policy import ResetPolicy, Stall, StallTimer, TimerKey
-from agent.state.ejection import Ejection
-from agent.state.limits import MAX_SERVICE_ENDPOINTS
-from agent.state.model import FailoverLevel
+from agent.proxy.state.ejection import Ejection
+from agent.proxy.state.limits import MAX_SERVICE_ENDPOINTS
+from agent.proxy.state.model import FailoverLevel
 from tests.support.clock import Clock
 from tests.support.decoded import endpoint_slice
 from tests.support.destinations import WEB, A, B, IndexedStore, on

@@ -9,11 +9,11 @@ import re
 
 import pytest
 
+from agent.addresses import Family
 from agent.failover import rules, sets
 from agent.failover.features import Feature
 from agent.failover.kernel.table import read_template
-from agent.state.addresses import Family
-from agent.state.model import FailoverLevel
+from agent.proxy.state.model import FailoverLevel
 
 TEMPLATE = read_template()
 

@@ -19,6 +19,7 @@ from unittest import mock
 
 import pytest
 
+from agent.addresses import Family
 from agent.errors import KernelError
 from agent.failover import rules
 from agent.failover.element_syncer import HOLD_SECONDS
@@ -26,10 +27,9 @@ from agent.failover.elements import all_elements
 from agent.failover.kernel.table import read_template
 from agent.failover.sets import ALTERNATE_MAPS, ALTERNATES, Element
 from agent.failover.table_syncer import TableSyncer
-from agent.nft.outline import ChainOutline, TableOutline
-from agent.state.addresses import Family
-from agent.state.model import FailoverLevel
-from agent.sync.events import (
+from agent.linux.nftables_outline import ChainOutline, TableOutline
+from agent.proxy.state.model import FailoverLevel
+from agent.proxy.sync.events import (
     DestinationsChanged,
     DestinationsChanging,
     FailoverChecked,
@@ -464,7 +464,7 @@ def test_the_next_audit_finds_a_flushed_set_that_a_new_service_has_added_to(harn
     for number in range(2, 20):
         harness.put(A, B, name=f"new{number}", ip=f"10.96.0.{number}")
 
-    with mock.patch("agent.sync.drift.sample_size", return_value=0):  # the round never ends
+    with mock.patch("agent.proxy.sync.drift.sample_size", return_value=0):  # the round never ends
         harness.advance(AUDIT_PERIOD + 2)
 
     assert harness.is_complete()

@@ -1,7 +1,7 @@
 """One quick case for each main verdict of ``kubectl onenth explain``, on simulated nodes.
 
-``shop.explain`` returns the first line of output and the exit code. tests/extended/plugin has the
-variations.
+``shop.explain`` returns the first line of output and the exit code. tests/extended/kubectl_onenth
+has the variations.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.fakes.exec_cluster import ExecCluster, pod
-from tests.support.fakes.inspected_node import DENIED, DROPPED
-from tests.support.shop import BALANCER, CONNECTING, Shop, policy, service
+from tests.support.kubectl_onenth.exec_cluster import ExecCluster, pod
+from tests.support.kubectl_onenth.inspected_node import DENIED, DROPPED
+from tests.support.kubectl_onenth.shop import BALANCER, CONNECTING, Shop, policy, service
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

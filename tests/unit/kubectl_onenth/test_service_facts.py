@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.cluster.objects import ANNOTATION_SOURCE_RANGES, Kind, decode
-from agent.state.addresses import Family
+from agent.addresses import Family
+from agent.proxy.cluster.objects import ANNOTATION_SOURCE_RANGES, Kind, decode
 from kubectl_onenth.objects.service_facts import ServiceFacts, ServiceWithSelector
 from tests.support import objects
 

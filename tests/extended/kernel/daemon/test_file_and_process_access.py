@@ -1,7 +1,8 @@
 """Tests which files the agent opens and which subprocesses it starts.
 
-A Python audit hook (PEP 578) in the agent records both; see ``tests.support.netns.audited``. During
-the tests, the agent receives objects with shell and iptables injection attempts in string fields.
+A Python audit hook (PEP 578) in the agent records both; see
+``tests.extended.kernel.daemon.audited``. During the tests, the agent receives objects with shell
+and iptables injection attempts in string fields.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ INJECTION = "$(touch /tmp/owned);`id`|sh -c 'x' -j ACCEPT\n-A INPUT -j ACCEPT"
 #: The arguments that a subprocess may be given. The first few are for a Python helper, which lists
 #: iptables-legacy chains with python-iptables.
 ALLOWED_ARGUMENTS = re.compile(
-    rf"{ROOT}/agent/modes/iptables/kernel/legacy_chains_program\.py|-I|IPv[46]|"
+    rf"{ROOT}/agent/proxy/iptables/kernel/legacy_chains_program\.py|-I|IPv[46]|"
     r"ip6?tables(-save|-restore)?|--version|--noflush|--counters|--file|-|-w|5|-[tSLnc]"
     r"|filter|nat|mangle|raw|INPUT|FORWARD|OUTPUT|PREROUTING|POSTROUTING"
     r"|KUBE-(PROXY-CANARY|FIREWALL|MARK-MASQ|POSTROUTING)"
@@ -59,7 +60,7 @@ class AuditedAgent:
         self._file = host.directory / "audit"
         given = {"AUDITED": str(self._file), "DATABASE_PASSWORD": "hunter2"}
         self.agent: RunningAgent = host.agent(
-            *flags, module="tests.support.netns.audited", environment=given, **options
+            *flags, module="tests.extended.kernel.daemon.audited", environment=given, **options
         )
         self._from = 0
 

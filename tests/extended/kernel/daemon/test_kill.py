@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Self
 
 import pytest
 
-from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
-from tests.support.netns import many_services
-from tests.support.netns.many_services import NOWHERE, BackgroundClients, Outcomes
+from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
+from tests.extended.kernel.daemon import many_services
+from tests.extended.kernel.daemon.many_services import NOWHERE, BackgroundClients, Outcomes
 from tests.support.netns.running import BACKENDS, NFTABLES, RunningAgent, Tables, without_history
 from tests.support.netns.small_cluster import disable_icmp_rate_limit
 from tests.support.objects import FAMILIES
@@ -35,7 +35,7 @@ from tests.support.wait import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 KILLS = int(original_value("ONENTH_KILLS") or "9")
 #: Values of ``--dispatch``, which lays out KUBE-SERVICES as a flat list or as a tree of chains.

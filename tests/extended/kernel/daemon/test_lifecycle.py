@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.kernel.sysctl import ROUTE_LOCALNET
-from agent.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
+from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS, NODE_IPS, Testbed
+from agent.linux.sysctl import ROUTE_LOCALNET
 from tests.support import objects
 from tests.support.fakes.apiserver import Fault
 from tests.support.netns.connections import no_connection_fails
@@ -32,7 +32,7 @@ from tests.support.objects import NODE, endpoint, endpoint_slice, port, service
 from tests.support.wait import stays, until
 
 if TYPE_CHECKING:
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 CLUSTER_IP, POD_IP = "10.96.0.1", "10.0.0.1"
 EVERY_BACKEND = pytest.mark.parametrize("backend", BACKENDS)

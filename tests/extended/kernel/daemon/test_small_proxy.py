@@ -1,6 +1,6 @@
 """Test that the proxy doesn't depend on failover, or on the tools that are built on top of it.
 
-The tests run a copy of the ``agent`` package without failover/, diagnostics/ and testbed/.
+The tests run a copy of the ``agent`` package without failover/ and diagnostics/.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.netns.failover_cluster import FailoverCluster
+from tests.support.failover.failover_cluster import FailoverCluster
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import NFTABLES, add_flows
 from tests.support.objects import port
@@ -22,7 +22,7 @@ from tests.support.paths import ROOT
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
     from tests.support.netns.running import Host
 
 ONENTH = (sys.executable, "-P", "-m", "agent")
@@ -32,7 +32,7 @@ ONENTH = (sys.executable, "-P", "-m", "agent")
 def in_copy(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, ...]:
     """Create the stripped-down copy, and return a command prefix that makes Python import it."""
     directory = tmp_path_factory.mktemp("proxy-only")
-    additions = shutil.ignore_patterns("failover", "diagnostics", "testbed")
+    additions = shutil.ignore_patterns("failover", "diagnostics")
     shutil.copytree(ROOT / "agent", directory / "agent", ignore=additions)
     return "env", f"PYTHONPATH={directory}"
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 import yaml
 
-from agent.testbed.testbed import NODE_IPS, Testbed
+from agent.diagnostics.testbed.testbed import NODE_IPS, Testbed
 from tests.support import objects
 from tests.support.netns.missing_features import without
 from tests.support.netns.running import RunningAgent, iptables
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
     from tests.support.netns.running import Host
 
 CLUSTER_IP = "10.96.0.7"

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.failover.sets import ALTERNATES, SLOTS
-from tests.support.netns.endpoints import REFUSED, Clients, retransmissions
-from tests.support.netns.failover_cluster import (
+from tests.support.failover.endpoints import REFUSED, Clients, retransmissions
+from tests.support.failover.failover_cluster import (
     TABLE,
     FailoverCluster,
     Scenarios,
@@ -37,8 +37,8 @@ from tests.support.wait import until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from agent.testbed.namespaces import Namespace
-    from tests.support.netns.endpoints import Endpoint
+    from agent.diagnostics.testbed.namespaces import Namespace
+    from tests.support.failover.endpoints import Endpoint
 
 _CLIENT_NUMBERS = itertools.count()
 KINDS = ("load-balancer", "node-port")

@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.addresses import Family
 from agent.errors import NetlinkError
 from agent.failover import rules
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.table import read_template
-from agent.kernel.netlink import NetlinkSocket
-from agent.state.addresses import Family
-from agent.state.ejection import NodeState
-from agent.state.model import FailoverLevel
+from agent.linux.netlink import NetlinkSocket
+from agent.proxy.state.ejection import NodeState
+from agent.proxy.state.model import FailoverLevel
 from tests.support.destinations import A, PeersHarness, on
-from tests.support.netns.failover_cluster import TABLE
+from tests.support.failover.failover_cluster import TABLE
 from tests.support.wait import until
 
 if TYPE_CHECKING:
-    from agent.sync.events import NodesProbed
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
+    from agent.proxy.sync.events import NodesProbed
 
 RED_NODE_IP = "192.0.2.2"
 

@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from agent.diagnostics.testbed.testbed import CLIENT_IPS
 from agent.failover.kernel.prober import KUBELET_PORT
 from agent.failover.packets import ACK, SYN, tcp_segment
-from agent.testbed.testbed import CLIENT_IPS
 from tests.support import objects
-from tests.support.netns.endpoints import address_family, send_packets
-from tests.support.netns.failover_cluster import TABLE, V4, V6, ZONE, FailoverCluster, Scenarios
+from tests.support.failover.endpoints import address_family, send_packets
+from tests.support.failover.failover_cluster import TABLE, V4, V6, ZONE, FailoverCluster, Scenarios
 from tests.support.netns.running import NFTABLES, flows
 from tests.support.objects import TARGET
 from tests.support.wait import until
@@ -33,8 +33,8 @@ from tests.support.wait import until
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.support.netns.endpoints import Endpoint
-    from tests.support.netns.failover_cluster import OtherNode, Service
+    from tests.support.failover.endpoints import Endpoint
+    from tests.support.failover.failover_cluster import OtherNode, Service
 
 FULL = "full"
 scenarios = Scenarios(

@@ -16,18 +16,24 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.addresses import Family
+from agent.diagnostics.testbed.namespaces import Namespace, owned_name
 from agent.diagnostics.top.failover import read_refusals
-from agent.state.addresses import Family
-from agent.testbed.namespaces import Namespace, owned_name
-from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios, count_packets
+from tests.support.failover.failover_cluster import (
+    V4,
+    V6,
+    FailoverCluster,
+    Scenarios,
+    count_packets,
+)
 from tests.support.netns.running import NFTABLES
 from tests.support.netns.small_cluster import disable_icmp_rate_limit
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.support.netns.endpoints import Endpoint
-    from tests.support.netns.failover_cluster import Service
+    from tests.support.failover.endpoints import Endpoint
+    from tests.support.failover.failover_cluster import Service
 
 #: Round robin sends half of these connections to each of two endpoints.
 COUNT = 4

@@ -13,19 +13,19 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.config.click_options import default_config
+from agent.addresses import Family
 from agent.failover.kernel.detector import DetectorThread
 from agent.failover.kernel.resetter import Resetter
 from agent.failover.wiring import FailoverComponents
-from agent.kernel.ruleset import Ruleset
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.serve.metrics import Metrics
-from agent.state.addresses import Family
-from agent.state.ejection import NodeState
-from agent.sync.events import FailoverChecked, NodesProbed
+from agent.linux.ruleset import Ruleset
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.proxy.config.click_options import default_config
+from agent.proxy.state.ejection import NodeState
+from agent.proxy.sync.events import FailoverChecked, NodesProbed
+from agent.report.metrics import Metrics
 from tests.support.destinations import A, B, FakeDirectory, IndexedStore, local, on
-from tests.support.netns.endpoints import RESET
-from tests.support.netns.failover_cluster import V6, FailoverCluster
+from tests.support.failover.endpoints import RESET
+from tests.support.failover.failover_cluster import V6, FailoverCluster
 from tests.support.netns.running import NFTABLES
 from tests.support.netns.small_cluster import Marker
 from tests.support.objects import NODE
@@ -34,9 +34,9 @@ from tests.support.wait import stays, until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.kernel.worker import Worker
-    from agent.sync.events import DestinationsChanged
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
+    from agent.linux.worker import Worker
+    from agent.proxy.sync.events import DestinationsChanged
 
 OWN_IP, RED_IP = "192.0.2.1", "192.0.2.2"
 

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.support.netns.endpoints import PENDING, REFUSED, RESET
-from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios
+from tests.support.failover.endpoints import PENDING, REFUSED, RESET
+from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, Scenarios
 from tests.support.netns.running import NFTABLES
 from tests.support.wait import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from tests.support.netns.endpoints import Endpoint
-    from tests.support.netns.failover_cluster import Service
+    from tests.support.failover.endpoints import Endpoint
+    from tests.support.failover.failover_cluster import Service
 
 scenarios = Scenarios(
     {name: functools.partial(FailoverCluster, name, "eject") for name in (NFTABLES, "nft")}

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.addresses import Family
 from agent.failover import rules
 from agent.failover.kernel.table import read_template
-from agent.state.addresses import Family
-from agent.state.model import FailoverLevel
-from tests.support.netns.failover_cluster import V4, V6, FailoverCluster
+from agent.proxy.state.model import FailoverLevel
+from tests.support.failover.failover_cluster import V4, V6, FailoverCluster
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.missing_features import without
 from tests.support.netns.running import NFTABLES
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
     from tests.support.netns.running import Host
 
 #: nftables expressions that have no NFT_<NAME> kernel option. Those in the first row are part of

@@ -24,13 +24,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
-from agent.testbed.testbed import CLUSTER_CIDRS
+from agent.diagnostics.testbed.testbed import CLUSTER_CIDRS
+from tests.extended.kernel.failover.slow_link import SlowLink
 from tests.support import programs
-from tests.support.netns.endpoints import REFUSED, REQUEST, address_family, set_sequence
-from tests.support.netns.failover_cluster import V4, V6, FailoverCluster
+from tests.support.failover.endpoints import REFUSED, REQUEST, address_family, set_sequence
+from tests.support.failover.failover_cluster import V4, V6, FailoverCluster
 from tests.support.netns.kubeproxy import KubeProxy
 from tests.support.netns.running import KUBE_PROXY, NFTABLES, RunningAgent
-from tests.support.netns.slow_link import SlowLink
 from tests.support.objects import TARGET
 from tests.support.wait import DEADLINE
 
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from pathlib import Path
 
-    from tests.support.netns.endpoints import Clients, Endpoint
-    from tests.support.netns.failover_cluster import OtherNode, Service
+    from tests.support.failover.endpoints import Clients, Endpoint
+    from tests.support.failover.failover_cluster import OtherNode, Service
 
 #: The ways an endpoint can behave. REFUSES sends an RST, SILENT drops everything, and DENIED sends
 #: ICMP "port unreachable", like a NetworkPolicy implemented with ``-j REJECT``.

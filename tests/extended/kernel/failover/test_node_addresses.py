@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.support import objects
-from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, OtherNode, Scenarios
+from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, OtherNode, Scenarios
 from tests.support.netns.running import NFTABLES
 from tests.support.wait import until
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.support import objects
-from tests.support.netns.failover_cluster import TABLE, V4, V6, FailoverCluster, OtherNode
+from tests.support.failover.failover_cluster import TABLE, V4, V6, FailoverCluster, OtherNode
 from tests.support.netns.running import NFTABLES
 from tests.support.wait import stays, until
 

@@ -16,11 +16,11 @@ from structlog.testing import capture_logs
 
 from agent.failover.kernel.prober import Prober
 from agent.failover.node_detector import ProbeResult
-from tests.support.netns.endpoints import send_packets
+from tests.support.failover.endpoints import send_packets
 from tests.support.wait import until
 
 if TYPE_CHECKING:
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def probe_results(namespace: Namespace, rules: str, *ips: str) -> dict[str, ProbeResult]:

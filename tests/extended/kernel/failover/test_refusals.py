@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from agent.addresses import Family
+from agent.diagnostics.testbed.testbed import CLIENT_IPS
 from agent.diagnostics.top.failover import read_refusals
-from agent.state.addresses import Family
-from agent.testbed.testbed import CLIENT_IPS
-from tests.support.netns.endpoints import (
+from tests.support.failover.endpoints import (
     PENDING,
     REFUSED,
     RESET,
@@ -31,7 +31,7 @@ from tests.support.netns.endpoints import (
     failures,
     retransmissions,
 )
-from tests.support.netns.failover_cluster import (
+from tests.support.failover.failover_cluster import (
     V4,
     V6,
     FailoverCluster,

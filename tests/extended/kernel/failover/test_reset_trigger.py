@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from agent.failover.kernel.resetter import trigger_reset
 
 if TYPE_CHECKING:
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 LINK_COMMANDS = """\
 link add near up type veth peer name far

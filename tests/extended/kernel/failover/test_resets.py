@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.addresses import Family
 from agent.failover.kernel.table import ReplyReader
 from agent.failover.packets import ACK, SYN, tcp_segment
 from agent.failover.rules import RESET_TRIGGER_SEQUENCE
-from agent.kernel import conntrack
-from agent.kernel.netlink import NetlinkSocket
-from agent.state.addresses import Family
-from tests.support.netns.endpoints import PENDING, RESET, retransmissions, send_packets
-from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, Scenarios, add_ece_flag
+from agent.linux import conntrack
+from agent.linux.netlink import NetlinkSocket
+from tests.support.failover.endpoints import PENDING, RESET, retransmissions, send_packets
+from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, Scenarios, add_ece_flag
 from tests.support.netns.running import NFTABLES
 from tests.support.objects import TARGET
 from tests.support.wait import stays, until
@@ -29,8 +29,8 @@ from tests.support.wait import stays, until
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.support.netns.endpoints import Endpoint
-    from tests.support.netns.failover_cluster import Service
+    from tests.support.failover.endpoints import Endpoint
+    from tests.support.failover.failover_cluster import Service
 
 RESET_EVENT = "reset connections to dead endpoint"
 PATHS = ("pod cluster-ip", "host cluster-ip", "external node-port")

@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING
 import pytest
 from scapy.layers.inet import IP, TCP
 
+from agent.addresses import Family
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
 from agent.diagnostics.top.failover import read_refusals
 from agent.failover.packets import ACK, SYN, tcp_segment
-from agent.state.addresses import Family
-from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
-from tests.support.netns.endpoints import (
+from tests.support.failover.endpoints import (
     PENDING,
     REFUSED,
     Clients,
@@ -35,7 +35,7 @@ from tests.support.netns.endpoints import (
     retransmissions,
     send_packets,
 )
-from tests.support.netns.failover_cluster import (
+from tests.support.failover.failover_cluster import (
     V4,
     V6,
     FailoverCluster,

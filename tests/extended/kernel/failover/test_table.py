@@ -21,19 +21,19 @@ import pytest
 import yaml
 from scapy.layers.inet import IP, TCP
 
+from agent.addresses import Family
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
 from agent.diagnostics.top.failover import Refusals, read_refusals
 from agent.failover import elements, rules, sets
 from agent.failover.kernel.table import FailoverTable, read_template
 from agent.failover.kernel.writer import TableWriter
 from agent.failover.packets import ACK, SYN, tcp_segment
-from agent.kernel.ruleset import Ruleset
-from agent.kernel.subprocess_runner import SubprocessRunner
-from agent.state.addresses import Family
-from agent.state.model import FailoverLevel
-from agent.testbed.testbed import CLIENT_IPS, NODE_IPS
+from agent.linux.ruleset import Ruleset
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.proxy.state.model import FailoverLevel
 from tests.support import objects, programs
-from tests.support.netns.endpoints import REFUSED, failures, retransmissions, send_packets
-from tests.support.netns.failover_cluster import V4, V6, FailoverCluster, count_packets
+from tests.support.failover.endpoints import REFUSED, failures, retransmissions, send_packets
+from tests.support.failover.failover_cluster import V4, V6, FailoverCluster, count_packets
 from tests.support.netns.forked import run_onenth
 from tests.support.netns.running import NFTABLES, flows, iptables
 from tests.support.wait import until
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
+    from agent.diagnostics.testbed.namespaces import Namespace
     from agent.failover.sets import Element
-    from agent.testbed.namespaces import Namespace
     from tests.support.netns.running import Host
 
 TABLE = "ip onenth-failover"

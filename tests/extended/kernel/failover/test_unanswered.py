@@ -8,16 +8,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.failover.kernel.table import fast_open_connections
-from agent.kernel import conntrack
-from agent.kernel.conntrack_cleaner import UnansweredCleaner
+from agent.linux import conntrack
+from agent.proxy.conntrack.cleaner import UnansweredCleaner
 from tests.support.destinations import IndexedStore
-from tests.support.netns.failover_cluster import FailoverCluster
+from tests.support.failover.failover_cluster import FailoverCluster
 from tests.support.netns.running import NFTABLES
 
 if TYPE_CHECKING:
     import pytest
 
-    from agent.state.addresses import Family
+    from agent.addresses import Family
 
 
 def test_connection_established_during_the_cleanup_survives(

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from agent.cli.status import agent_url
-from agent.kernel.agent_socket import agent_is_running, announce, kube_proxy_is_running
-from agent.kernel.kube_proxy_status import read_kube_proxy_status
-from agent.kernel.local_http import LocalHttpError
+from agent.linux.agent_socket import agent_is_running, announce, kube_proxy_is_running
+from agent.linux.local_http import LocalHttpError
+from agent.migration.kube_proxy_status import read_kube_proxy_status
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 NOBODY = 65534
 
@@ -99,7 +99,7 @@ def test_a_rollback_queries_roots_listener_even_if_another_user_has_loopback(
     namespace: Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The listeners never respond, so the error shows which one was queried."""
-    monkeypatch.setattr("agent.kernel.kube_proxy_status._TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr("agent.migration.kube_proxy_status._TIMEOUT_SECONDS", 0.01)
     namespace.run(["ip", "link", "set", "lo", "up"])
     namespace.run(["ip", "address", "add", "192.0.2.1", "dev", "lo"])
     with (

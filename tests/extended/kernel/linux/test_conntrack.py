@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.kernel import conntrack
-from agent.kernel.sysctl import read_int
-from agent.state.addresses import Family
-from agent.testbed.testbed import BRIDGE, NODE_IPS, PORT, Testbed
+from agent.addresses import Family
+from agent.diagnostics.testbed.testbed import BRIDGE, NODE_IPS, PORT, Testbed
+from agent.linux import conntrack
+from agent.linux.sysctl import read_int
 from agent.text import batched
 from tests.support.netns.requirements import has_protocol
 from tests.support.netns.running import add_flows, flows
@@ -27,8 +27,8 @@ from tests.support.wait import until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from agent.kernel.conntrack import ConntrackEntry
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
+    from agent.linux.conntrack import ConntrackEntry
 
 SERVICES = {Family.V4: "10.96.0.10", Family.V6: "fd00:10:96::10"}
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.failover.kernel.local_ips import LocalIPs
-from agent.kernel.facts import FactsReader
-from agent.kernel.interface_addresses import list_addresses, pod_networks
+from agent.linux.interface_addresses import list_addresses, pod_networks
+from agent.proxy.kernel_facts import FactsReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def test_addresses_of_all_interfaces_are_listed(namespace: Namespace) -> None:

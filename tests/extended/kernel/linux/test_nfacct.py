@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.kernel import nfacct
-from agent.modes.iptables.kernel.backend_choice import Backend
+from agent.linux import nfacct
+from agent.proxy.iptables.kernel.backend_choice import Backend
 
 if TYPE_CHECKING:
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 NAME = "ct_state_invalid_dropped_pkts"
 CREATE_COUNTER_SCRIPT = """
-from agent.kernel import nfacct
+from agent.linux import nfacct
 from agent.errors import PrivilegeError
 try:
     nfacct.ensure("made")

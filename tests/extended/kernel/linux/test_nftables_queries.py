@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.kernel.nftables_netlink import active_table_handle, read_counter, set_keys
-from agent.state.addresses import Family
+from agent.addresses import Family
+from agent.linux.nftables_netlink import active_table_handle, read_counter, set_keys
 
 if TYPE_CHECKING:
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def test_only_an_active_table_of_the_family_has_a_handle(namespace: Namespace) -> None:

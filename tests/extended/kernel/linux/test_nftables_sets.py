@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from agent.addresses import Family
 from agent.errors import NetlinkError
-from agent.failover.kernel.nftables_sets import NftSet, Request, SetKey, transactions
-from agent.kernel.netlink import FAMILIES, NetlinkSocket
-from agent.state.addresses import Family
+from agent.linux.netlink import FAMILIES, NetlinkSocket
+from agent.linux.nftables_sets import NftSet, Request, SetKey, transactions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def commit(channel: NetlinkSocket, family: Family, table: str, requests: Iterable[Request]) -> None:

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.kernel.routes import egress_interfaces, is_source_accepted, source_ip_for
+from agent.linux.routes import egress_interfaces, is_source_accepted, source_ip_for
 
 if TYPE_CHECKING:
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 @pytest.fixture(name="node")

@@ -7,14 +7,14 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.kernel.sysctl import TCP_BE_LIBERAL, ensure, read_int
-from agent.node.conntrack_settings import apply_conntrack
+from agent.linux.sysctl import TCP_BE_LIBERAL, ensure, read_int
+from agent.proxy.conntrack.settings import apply_conntrack
 from tests.support.conntrack_settings import NO_CONNTRACK_SETTINGS
 
 if TYPE_CHECKING:
     import pytest
 
-    from agent.testbed.namespaces import Namespace
+    from agent.diagnostics.testbed.namespaces import Namespace
 
 
 def test_sysctl_is_written_only_in_the_current_namespace(namespace: Namespace) -> None:
@@ -33,7 +33,7 @@ def test_conntrack_table_size_cannot_be_set_outside_the_initial_namespace(
 ) -> None:
     """Host-wide size settings are reported as refused, but per-namespace timeouts still work."""
     # Root could change the host's real hash size even from this namespace, so use a bogus path.
-    monkeypatch.setattr("agent.node.conntrack_settings.HASH_SIZE", "/nonexistent/hashsize")
+    monkeypatch.setattr("agent.proxy.conntrack.settings.HASH_SIZE", "/nonexistent/hashsize")
     size = Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text(encoding="ascii")
     settings = dataclasses.replace(
         NO_CONNTRACK_SETTINGS,

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from agent.testbed import namespaces
-from agent.testbed.namespaces import RUN_DIR, Namespace, NamespaceError, Tally
-from agent.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT, Testbed
+from agent.diagnostics.testbed import namespaces
+from agent.diagnostics.testbed.namespaces import RUN_DIR, Namespace, NamespaceError, Tally
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS, PORT, Testbed
 from tests.support.netns.requirements import has_protocol
 from tests.support.paths import ROOT
 from tests.support.wait import DEADLINE
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 FAMILIES = pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
 HOLDER_SCRIPT = """
 import sys, time
-from agent.testbed.testbed import Testbed
+from agent.diagnostics.testbed.testbed import Testbed
 with Testbed(pods=1) as testbed:
     testbed.serve()
     parts = (testbed.node, testbed.client, testbed.pods[0].namespace)
@@ -101,7 +101,7 @@ def test_traffic_between_pods_on_the_same_node_traverses_netfilter(testbed: Test
 
 @pytest.mark.parametrize(("protocol", "family"), [("udp", 0), ("sctp", 1)])
 def test_server_handles_3000_connections(testbed: Testbed, family: int, protocol: str) -> None:
-    """TCP is covered by the tests of the 1/n split, in tests/kernel/test_services.py."""
+    """TCP is covered by the tests of the 1/n split, in tests/kernel/proxy/test_services.py."""
     if not has_protocol(protocol):
         pytest.skip(f"needs {protocol.upper()}: load the kernel's module, or run `make vm`")
     testbed.serve(testbed.pods[:1], protocols=[protocol])

@@ -10,6 +10,7 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
+from agent.addresses import Family
 from agent.diagnostics.probe.judge import Cell, Judge, Verdict, follow, summary
 from agent.diagnostics.probe.model import (
     Connection,
@@ -24,7 +25,6 @@ from agent.diagnostics.probe.model import (
     Source,
 )
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
-from agent.state.addresses import Family
 
 POD, OUTSIDE = Source(Origin.POD, "10.64.0.77"), Source(Origin.OUTSIDE)
 WEB = Destination(DestinationKind.CLUSTER_IP, Family.V4, "10.96.0.1", 80, "tcp", "shop/web")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from agent.addresses import Family
 from agent.diagnostics.probe import plan
 from agent.diagnostics.probe.model import Origin, Path, Source
 from agent.diagnostics.target import ConnectTarget, Destination, DestinationKind
-from agent.state.addresses import Family
 
 POD = Source(Origin.POD, "10.64.0.77")
 NODE, OUTSIDE = Source(Origin.NODE), Source(Origin.OUTSIDE)

@@ -7,7 +7,7 @@ always zero in these tests.
 
 from __future__ import annotations
 
-from agent.diagnostics.top.nftables import Table, read_counters
+from agent.diagnostics.readers.nftables import Table, read_counters
 
 ONENTH = """table ip onenth {
 \tmap services {

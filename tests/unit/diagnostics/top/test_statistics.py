@@ -14,7 +14,7 @@ import math
 
 import pytest
 
-from agent.diagnostics.top.iptables import Table, read_counters
+from agent.diagnostics.readers.iptables import Table, read_counters
 from agent.diagnostics.top.statistics import (
     ChainCounters,
     ConnectionStats,
@@ -23,8 +23,8 @@ from agent.diagnostics.top.statistics import (
     Unanswered,
     p_value,
 )
-from tests.support.counted_rules import ENDPOINTS, STICKY, WEB, dump_with_counters
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved
+from tests.unit.diagnostics.top.counted_rules import ENDPOINTS, STICKY, WEB, dump_with_counters
 
 
 def test_endpoints_are_read_with_their_counters() -> None:

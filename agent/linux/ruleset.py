@@ -1,0 +1,59 @@
+"""The cheap questions that polls ask of nftables, including the tables of iptables-nft."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+from agent.errors import KernelError
+from agent.linux import nftables_netlink
+from agent.linux.netlink import PersistentSocket
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from agent.addresses import Family
+    from agent.linux.nftables_outline import TableOutline
+
+
+class Ruleset:
+    """Counts commits, and reads the outline of tables. Not thread-safe.
+
+    The kernel has one counter for all tables, the *generation ID*, so the whole agent shares one
+    instance, and tells it about its own commits. A miscount only costs a needless poll, or leaves a
+    change to the next audit.
+    """
+
+    def __init__(self) -> None:
+        self._own_commits = 0
+        # Closing a socket waits for any running commit, and for the kernel to clean up after it.
+        self._socket = PersistentSocket()
+
+    def close(self) -> None:
+        """Close the netlink socket. Any further use reopens it."""
+        self._socket.close()
+
+    def record_own_commit(self, total_before: int | None) -> None:
+        """Note that the agent has committed a transaction, given the ``total`` just before it.
+
+        The kernel doesn't count a transaction that changes nothing, such as flushing an empty
+        chain. If we did, it would cancel out another program's commit in ``by_others``.
+        """
+        if self.total() != total_before:
+            self._own_commits += 1
+
+    def total(self) -> int | None:
+        """Return the generation ID, which each transaction increments, or None on error."""
+        with contextlib.suppress(KernelError), self._socket as channel:
+            return nftables_netlink.generation(channel)
+        return None
+
+    def by_others(self) -> int | None:
+        """Return the generation ID minus the agent's own commits, or None on error."""
+        total = self.total()
+        return None if total is None else total - self._own_commits
+
+    def outline(self, family: Family, table: str, chains: Iterable[str]) -> TableOutline:
+        """Read the outline of a table and the named chains. Raises KernelError on failure."""
+        with self._socket as channel:
+            return nftables_netlink.outline(channel, family, table, chains)

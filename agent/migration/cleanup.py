@@ -1,0 +1,101 @@
+"""Implements ``onenth cleanup``, which removes onenth's and kube-proxy's rules in every mode."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from agent import modes as registry
+from agent.addresses import Family
+from agent.errors import PrivilegeError, ToolMissingError
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.migration.leftovers import list_own_table, list_unused, unused_proxies
+from agent.proxy.config.click_options import default_config
+from agent.proxy.state.model import FAILOVER_TABLE, TRACE_TABLE, Proxy
+from agent.proxy.sync.takeover import CleanupResult
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from agent.proxy.mode import ProxyMode
+
+
+def clean(
+    backend: str | None, *, dry_run: bool, only_leftovers: bool = False
+) -> list[CleanupResult]:
+    """Remove proxy rules from this node, and report what was removed, what remains and why.
+
+    Args:
+        backend: Clean only this iptables backend (``legacy`` or ``nft``). None cleans everything.
+        dry_run: Only report what would be removed.
+        only_leftovers: Remove only the rules of proxies that are no longer in use.
+
+    Raises:
+        HostError: A privilege is missing, or neither iptables nor nft is installed.
+    """
+    config = default_config()
+    runner = SubprocessRunner()
+    modes = registry.all_modes(config, runner)
+    _require_any_programs(modes)
+
+    results: list[CleanupResult] = []
+    if not only_leftovers:
+        results += _clean_modes(modes, backend, dry_run=dry_run)
+    if backend is None:
+        proxies = unused_proxies(config, runner) if only_leftovers else {Proxy.KUBE_PROXY}
+        for family in Family:
+            leftovers = list_unused(config, family, runner, proxies)
+            results.append(leftovers.clean(family.value, dry_run=dry_run))
+            failover = list_own_table(family, FAILOVER_TABLE, only_unused=only_leftovers)
+            results.append(failover.clean(family.value, dry_run=dry_run))
+            if not only_leftovers:
+                results.append(
+                    list_own_table(family, TRACE_TABLE).clean(family.value, dry_run=dry_run)
+                )
+    return merge_results(results)
+
+
+def _clean_modes(
+    modes: Sequence[ProxyMode], backend: str | None, *, dry_run: bool
+) -> list[CleanupResult]:
+    """Remove each mode's rules. Raise PrivilegeError only if nothing at all can be cleaned.
+
+    Only iptables-legacy needs CAP_NET_RAW, and its absence must not keep nftables tables in place.
+    """
+    results: list[CleanupResult] = []
+    denials = []
+    for mode in modes:
+        try:
+            results += mode.cleanup(backend=backend, dry_run=dry_run)
+        except PrivilegeError as error:
+            denials.append(error)
+            results.append(CleanupResult(mode.name, problems=(str(error),)))
+    if denials and (backend or len(denials) == len(modes)):
+        raise denials[0]
+    return results
+
+
+def _require_any_programs(modes: Sequence[ProxyMode]) -> None:
+    """Raise ToolMissingError if neither iptables nor nft is installed."""
+    errors = []
+    for mode in modes:
+        try:
+            mode.require_programs()
+        except ToolMissingError as error:
+            errors.append(error)
+    if len(errors) == len(modes):
+        raise errors[0]
+
+
+def merge_results(results: Iterable[CleanupResult]) -> list[CleanupResult]:
+    """Merge the results for the same location (``where``), and drop the empty ones."""
+    merged: dict[str, CleanupResult] = {}
+    for result in results:
+        before = merged.get(result.where, CleanupResult(result.where))
+        merged[result.where] = CleanupResult(
+            where=result.where,
+            items=tuple(sorted(before.items + result.items)),
+            problems=before.problems + result.problems,
+            keeps_firewall=before.keeps_firewall or result.keeps_firewall,
+            kept_guard=before.kept_guard or result.kept_guard,
+        )
+    return [result for result in merged.values() if result != CleanupResult(result.where)]

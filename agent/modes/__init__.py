@@ -1,1 +1,0 @@
-"""The proxy modes, iptables and nftables. Each subpackage implements ``interface.ProxyMode``."""

@@ -1,0 +1,37 @@
+"""The guard table, which keeps other hosts from reaching 127.0.0.0/8 (CVE-2020-8558).
+
+The ``route_localnet`` sysctl exposes loopback addresses to the network. onenth's main nftables
+table, which holds the Service rules, blocks such traffic. The guard table does the same job when
+the main table doesn't exist.
+
+The guard table is written just before the sysctl is enabled, and again before the main table is
+deleted with the sysctl still on. Like KUBE-FIREWALL in iptables mode, the guard table stays for as
+long as the sysctl is on.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from agent.linux.nft.runner import NftRunner
+from agent.nftables.rules.chains import GUARD_TABLE, loopback_guard
+
+if TYPE_CHECKING:
+    from agent.linux.subprocess_runner import Runner
+
+
+def write_guard_table(runner: Runner) -> None:
+    """Create or replace the table in one transaction.
+
+    Raises:
+        ToolMissingError: nft is not installed.
+        RestoreError: nft failed.
+    """
+    table = f"ip {GUARD_TABLE}"
+    # Deleting a missing table is an error, so add it first.
+    lines = [f"{verb} table {table}" for verb in ("add", "delete", "add")]
+    for name, chain in loopback_guard().items():
+        hook = f" {{ {chain.hook} ; }}" if chain.hook else ""
+        lines.append(f"add chain {table} {name}{hook}")
+        lines += [f"add rule {table} {name} {rule}" for rule in chain.rules]
+    NftRunner(runner).write("\n".join([*lines, ""]), table=table)

@@ -1,0 +1,1 @@
+"""The Service proxy: watch the cluster, store its state, schedule syncs, and program iptables."""

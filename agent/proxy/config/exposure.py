@@ -1,0 +1,123 @@
+"""Work out the defaults of the two settings that expose a node.
+
+External IPs let any namespace intercept any address (CVE-2020-8554), and node ports on 127.0.0.1
+need the ``route_localnet`` sysctl (CVE-2020-8558). Both are off unless the user asks for them. A
+KubeProxyConfiguration asks for whatever kube-proxy would serve with it, so that a migration changes
+nothing for clients.
+
+``values`` and ``sources`` map each setting's key to its value and to where that value came from.
+Both are modified in place.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from agent.addresses import Family
+from agent.proxy.config.click_options import SETTINGS
+from agent.proxy.config.kube_proxy_flags import EXTERNAL_IPS_GATE, EXTERNAL_IPS_GATE_KEY
+from agent.proxy.config.settings import IPVS, NONE
+from agent.proxy.state.node import (
+    ALL,
+    LOCALHOST,
+    NodeSettings,
+    is_explicit_loopback,
+    needs_route_localnet,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from agent.proxy.config.click_options import Source
+    from agent.proxy.config.config_file import FileContent
+
+_EXTERNAL_IPS = "allowedExternalIPs"
+_LOCALHOST = "iptables.localhostNodePorts"
+_ADDRESSES = "nodePortAddresses"
+
+
+def apply_external_ip_defaults(
+    gate_flags: Sequence[str], file: FileContent, values: dict[str, Any], sources: dict[str, Source]
+) -> list[str]:
+    """Apply kube-proxy's feature gate for external IPs, which is on in a file that omits it.
+
+    If the gate is on, ``allowedExternalIPs`` defaults to ``all``. If it is off, no IP is allowed,
+    whatever that setting says. ``gate_flags`` holds the values of ``--feature-gates``, which
+    override the file. Returns a message for each value that has no effect.
+    """
+    # click treats an empty variable as unset, which must not bring back a default of ``all``.
+    if sources[_EXTERNAL_IPS] == "default" and SETTINGS[_EXTERNAL_IPS].envvar[0] in os.environ:
+        sources[_EXTERNAL_IPS] = "env"
+
+    text = file.values.get(EXTERNAL_IPS_GATE_KEY, "true") if file.is_kube_proxy else None
+    source: Source = "file"
+    ignored = []
+    for entry in filter(None, ",".join(gate_flags).split(",")):
+        name, _, value = entry.partition("=")
+        if name.strip() == EXTERNAL_IPS_GATE:
+            text, source = value, "flag"
+        else:
+            ignored.append(f"--feature-gates={entry}: not supported by onenth")
+    if text is None:
+        return ignored
+
+    try:
+        is_allowed = click.BOOL(text)
+    except click.BadParameter as error:
+        hint = f"feature gate {EXTERNAL_IPS_GATE}"
+        raise click.BadParameter(error.message, param_hint=hint) from error
+    if not is_allowed and values[_EXTERNAL_IPS] != (NONE,):
+        ignored.append(f"{_EXTERNAL_IPS}: overridden by feature gate {EXTERNAL_IPS_GATE}=false")
+    if not is_allowed or sources[_EXTERNAL_IPS] == "default":
+        values[_EXTERNAL_IPS] = (ALL,) if is_allowed else (NONE,)
+        sources[_EXTERNAL_IPS] = source
+    return ignored
+
+
+def apply_localhost_default(
+    file: FileContent, values: dict[str, Any], sources: dict[str, Source], *, is_ipvs: bool
+) -> list[str]:
+    """Turn on node ports on 127.0.0.1 if other settings ask for them, unless they are forbidden.
+
+    ``is_ipvs`` says whether the mode in ``values`` is a replacement for ipvs mode. Returns a
+    message for each value that has no effect.
+    """
+    if _has_idle_loopback_cidr(file, values, sources):
+        values[_LOCALHOST], sources[_LOCALHOST] = False, "default"
+        note = (
+            f"{_ADDRESSES}: kube-proxy doesn't serve a loopback CIDR in {file.values['mode']} mode;"
+            f" to serve node ports on 127.0.0.1, add {LOCALHOST}"
+        )
+        return [note]
+    if sources[_LOCALHOST] != "default":
+        return []
+
+    # kube-proxy serves 127.0.0.1 only in iptables mode, and only if the addresses include it.
+    modes = {file.values.get("mode", "iptables"), values["mode"]}
+    is_kube_proxy_iptables = file.is_kube_proxy and modes == {"iptables"} and not is_ipvs
+    if_enabled = NodeSettings("", localhost_node_ports=True, node_port_addresses=values[_ADDRESSES])
+    if is_explicit_loopback(values[_ADDRESSES]):
+        values[_LOCALHOST], sources[_LOCALHOST] = True, sources[_ADDRESSES]
+    elif is_kube_proxy_iptables and needs_route_localnet(Family.V4, if_enabled):
+        values[_LOCALHOST], sources[_LOCALHOST] = True, "file"
+    return []
+
+
+def _has_idle_loopback_cidr(
+    file: FileContent, values: dict[str, Any], sources: dict[str, Source]
+) -> bool:
+    """Return whether only a CIDR that kube-proxy ignores in the file's mode asks for 127.0.0.1.
+
+    It ignores the file's ``iptables.localhostNodePorts`` in those modes too.
+    """
+    return (
+        file.is_kube_proxy
+        and file.values.get("mode") in {IPVS, "nftables"}
+        and sources[_ADDRESSES] == "file"
+        and sources[_LOCALHOST] in {"file", "default"}
+        and LOCALHOST not in values[_ADDRESSES]
+        and is_explicit_loopback(values[_ADDRESSES])
+    )

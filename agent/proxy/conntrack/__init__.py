@@ -1,0 +1,1 @@
+"""Set conntrack's sysctls, and delete the flows that disagree with the Services."""

@@ -1,0 +1,228 @@
+"""Delete the conntrack entries that disagree with the Services, in background threads.
+
+NAT is decided on a flow's first packet, so an entry outlives the rules that created it. After a
+sync that can have made entries stale, a *cleaner* scans conntrack and compares each entry with the
+current ``Destinations``. The main loop doesn't wait for that. If the endpoints change during a
+scan, it continues with the new ones, and a second scan rechecks the entries before that point.
+
+Established TCP and SCTP connections are left alone, because they end by themselves. UDP flows
+don't, and have their own module, ``udp_cleaner``.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from abc import abstractmethod
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from agent import logs
+from agent.errors import KernelError
+from agent.linux import conntrack
+from agent.linux.worker import Worker, retry_seconds
+from agent.proxy.sync.events import DestinationsChanged
+from agent.text import batched
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+
+    from agent.addresses import Family, SocketAddress
+    from agent.linux.conntrack import ConntrackEntry
+    from agent.proxy.state.destinations import Destination, DestinationChange, Destinations
+    from agent.proxy.sync.events import SyncEvent
+
+    #: Called after each scan with the IP family, its duration in seconds and the entries deleted.
+    Measure = Callable[[Family, float, int], None]
+
+_FAILURE_EVENT = "cannot delete stale conntrack entries, retrying"
+#: Maximum number of entries to read again in one netlink batch.
+_BATCH_SIZE = 32
+#: Once scans have been failing for this long, retries no longer cover earlier changes. Those would
+#: otherwise pile up forever on a node whose conntrack table can't be read.
+_MAX_BACKLOG_SECONDS = 600.0
+#: How long a handshake gets to complete before its entry is deleted, and how many share that wait.
+_GRACE_SECONDS = 0.2
+_MAX_WAITING = 10_000
+
+
+class Cleaner(Worker):
+    """Scans the conntrack table of the network namespace in which its thread was started."""
+
+    cpu_share = 0.5
+    #: Whether to scan whenever another program may have removed the rules for a moment.
+    _checks_disturbances = False
+
+    def __init__(self, name: str, measure: Measure) -> None:
+        super().__init__(name, _FAILURE_EVENT)
+        self._measure = measure
+        self._lock = threading.Lock()
+        #: The events that call for a scan. They are only removed once one has succeeded.
+        self._pending: dict[Family, list[DestinationsChanged]] = defaultdict(list)
+        self._failing_since: dict[Family, float] = {}
+        self._retries = 0
+
+    def observe(self, event: SyncEvent) -> None:
+        """Wake the thread if a sync may have made entries stale. Ignore other events."""
+        if not isinstance(event, DestinationsChanged):
+            return
+        changes = list(filter(self._is_relevant, event.changes))
+        if changes or event.is_restored or (event.is_disturbed and self._checks_disturbances):
+            with self._lock:
+                self._pending[event.family].append(event._replace(changes=changes))
+                self._retries = 0
+            self.wake()
+
+    def step(self) -> float | None:
+        """Scan each IP family that has changed. Return the delay until a retry, if one is needed.
+
+        A failure is logged instead of raised. Raising would make the whole thread back off, which
+        would delay the other IP family and the cleanup after the next change.
+        """
+        with self._lock:
+            pending = {family: list(events) for family, events in self._pending.items() if events}
+            retry = retry_seconds(self._retries)
+            self._retries += 1
+
+        for family, events in pending.items():
+            started = time.monotonic()
+            if self._scan(family, events, retry):
+                self._failing_since.pop(family, None)
+                done = len(events)
+            else:
+                failing_for = started - self._failing_since.setdefault(family, started)
+                done = len(events) - 1 if failing_for > _MAX_BACKLOG_SECONDS else 0
+            with self._lock:
+                del self._pending[family][:done]
+        return retry if self._failing_since else None
+
+    def _scan(self, family: Family, events: Sequence[DestinationsChanged], retry: float) -> bool:
+        """Delete the stale entries, and return whether that succeeded."""
+        log = logs.get().bind(family=family.value)
+        started = time.monotonic()
+        deleted = 0
+        try:
+            for batch in self._stale(family, events[-1].destinations, events):
+                deleted += conntrack.delete(family, batch) if batch else 0
+                if self.is_stopping:
+                    break
+        except KernelError as error:
+            log.warning(_FAILURE_EVENT, error=str(error), retry_seconds=retry)
+            return False
+        finally:
+            self._measure(family, time.monotonic() - started, deleted)
+            if deleted:
+                log.info("stale conntrack entries deleted", count=deleted)
+        return True
+
+    @abstractmethod
+    def _is_relevant(self, change: DestinationChange) -> bool:
+        """Return whether a Service's change can make this cleaner's kind of entry stale."""
+
+    @abstractmethod
+    def _stale(
+        self, family: Family, current: Destinations, events: Sequence[DestinationsChanged], /
+    ) -> Iterator[list[ConntrackEntry]]:
+        """Yield the stale entries in batches. ``events`` are those that called for the scan."""
+
+
+class UntranslatedCleaner(Cleaner):
+    """Deletes the unanswered connections that began while their Service had no DNAT rules.
+
+    Such an entry has no DNAT, so it blackholes every later packet, and each of those renews it.
+    The rules may have been missing without the agent seeing it, if another program flushed them and
+    then restored its own copy. The kernel filters this dump, so it is cheap enough to repeat.
+    """
+
+    _checks_disturbances = True
+
+    def __init__(self, measure: Measure) -> None:
+        super().__init__("conntrack-untranslated", measure)
+
+    def _is_relevant(self, change: DestinationChange) -> bool:
+        return not _translated(change.after) <= _translated(change.before)
+
+    def _stale(
+        self, family: Family, current: Destinations, _events: Sequence[DestinationsChanged]
+    ) -> Iterator[list[ConntrackEntry]]:
+        def is_stale(entry: ConntrackEntry) -> bool:
+            destination = current.at(entry.protocol, entry.destination)
+            # An external IP can also be its own endpoint, which needs no translation.
+            return destination is not None and not destination.serves(entry.endpoint)
+
+        entries = conntrack.unanswered_without_dnat(family) if current.services() else ()
+        return batched(filter(is_stale, entries), conntrack.DELETIONS_PER_BATCH)
+
+
+class UnansweredCleaner(Cleaner):
+    """Deletes unanswered TCP handshakes with an endpoint that no longer gets new connections.
+
+    For two minutes, such an entry would send the client's retransmissions to the removed endpoint,
+    along with any later connection that reuses the source port.
+
+    A healthy handshake is briefly unanswered too, and its endpoint can look removed: it may be
+    draining, or so new that it is in the rules but not yet in ``Destinations``. Deleting the entry
+    after the SYN-ACK would reset the connection. Each entry therefore gets a grace period, and is
+    checked again just before it is deleted.
+
+    ``fast_open`` returns the connections whose SYN is known to have carried data, as ``(client IP,
+    client port, destination IP, destination port)``. They are kept: the endpoint may have processed
+    the data already, and the client would replay it to the next one.
+    """
+
+    cpu_share = 0.05
+    # Clients retransmit a SYN at most once per second, so more frequent scans would gain little.
+    min_delay_seconds = 0.9
+
+    def __init__(
+        self, measure: Measure, fast_open: Callable[[Family], Container[tuple[str | int, ...]]]
+    ) -> None:
+        super().__init__("conntrack-unanswered", measure)
+        self._fast_open = fast_open
+
+    def _is_relevant(self, change: DestinationChange) -> bool:
+        return not _selected_tcp_endpoints(change.before) <= _selected_tcp_endpoints(change.after)
+
+    def _stale(
+        self, family: Family, current: Destinations, _events: Sequence[DestinationsChanged]
+    ) -> Iterator[list[ConntrackEntry]]:
+        def is_stale(entry: ConntrackEntry) -> bool:
+            destination = current.at("tcp", entry.destination)
+            return destination is not None and not destination.selects(entry.endpoint)
+
+        entries = filter(is_stale, conntrack.dnat_entries(family, "tcp", replied=False))
+        for waiting in batched(entries, _MAX_WAITING):
+            if not self.sleep_unless_stopped(_GRACE_SECONDS):
+                return
+            with_data = self._fast_open(family)
+            without_data = (
+                entry
+                for entry in waiting
+                if (*conntrack.client_of(family, entry), *entry.destination) not in with_data
+            )
+            for batch in batched(without_data, _BATCH_SIZE):
+                yield list(filter(is_stale, conntrack.still_unanswered(family, batch)))
+
+
+def with_protocol(destinations: Iterable[Destination], *protocols: str) -> Iterator[Destination]:
+    """Yield the Service ports that use one of ``protocols``."""
+    return (destination for destination in destinations if destination.port.protocol in protocols)
+
+
+def _translated(destinations: Iterable[Destination]) -> set[tuple[SocketAddress, bool, bool]]:
+    """Return the TCP and SCTP addresses that have endpoints, and for which kinds of traffic."""
+    return {
+        (address, bool(destination.internal), bool(destination.external))
+        for destination in with_protocol(destinations, "tcp", "sctp")
+        if destination.selected
+        for address in destination.port.socket_addresses
+    }
+
+
+def _selected_tcp_endpoints(destinations: Iterable[Destination]) -> set[tuple[str, str]]:
+    """Return ``(Service port name, ip:port)`` for each TCP endpoint that gets new connections."""
+    return {
+        (destination.port.port_name, endpoint.address)
+        for destination in with_protocol(destinations, "tcp")
+        for endpoint in destination.selected
+    }

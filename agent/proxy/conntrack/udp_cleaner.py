@@ -1,0 +1,180 @@
+"""Delete stale UDP flows, which would never expire while the client keeps sending.
+
+Most of a node's UDP flows are DNS queries, so a scan only reads those that its changes can affect.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from agent.addresses import is_loopback
+from agent.linux import conntrack
+from agent.proxy.conntrack.cleaner import Cleaner, with_protocol
+from agent.proxy.state.model import FailoverLevel
+from agent.proxy.sync.events import NodeConfigChanged
+from agent.text import batched
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from agent.addresses import Family, SocketAddress
+    from agent.linux.conntrack import ConntrackEntry
+    from agent.proxy.cluster.objects import Key
+    from agent.proxy.conntrack.cleaner import Measure
+    from agent.proxy.state.destinations import Destination, DestinationChange, Destinations
+    from agent.proxy.state.model import ServicePort
+    from agent.proxy.sync.events import DestinationsChanged, SyncEvent
+
+_DNS_PORT = 53
+
+
+class UdpCleaner(Cleaner):
+    """Deletes the UDP flows that disagree with the Services.
+
+    A flow to a Service port is stale unless it leads to a ready or serving endpoint. Traffic
+    policies are ignored, to leave working flows alone. Any translated flow to an unused port of a
+    cluster IP is stale. A flow to any other address may have been translated by another program, so
+    it is only stale if it leads to an endpoint that a Service has just had at that address, or had
+    there in the rules that the agent found when it started. That includes a node port on an IP that
+    has stopped serving node ports. A flow to a load balancer IP is also stale if the Service's
+    source ranges deny its client.
+
+    An ejected node may be back in seconds, so flows to it are kept unless their Service is at
+    ``full``, by its annotation or by the node's ``level``. DNS is the exception: its flows are over
+    once the reply arrives, so an entry would only send a later query from the same source port to
+    the ejected endpoint.
+    """
+
+    def __init__(self, measure: Measure, level: FailoverLevel) -> None:
+        super().__init__("conntrack-udp", measure)
+        self._level = level
+        self._node_ip: dict[Family, str] = {}
+
+    def observe(self, event: SyncEvent) -> None:
+        """Also note the node's primary IP, on which the source range rules depend."""
+        if isinstance(event, NodeConfigChanged):
+            self._node_ip[event.view.family] = event.view.ip
+        super().observe(event)
+
+    def _is_relevant(self, change: DestinationChange) -> bool:
+        return list(with_protocol(change.before, "udp")) != list(with_protocol(change.after, "udp"))
+
+    def _stale(
+        self, family: Family, current: Destinations, events: Sequence[DestinationsChanged]
+    ) -> Iterator[list[ConntrackEntry]]:
+        changes = [change for event in events for change in event.changes]
+        abandoned = [event.abandoned for event in events if event.abandoned]
+        former_at: dict[SocketAddress, list[Destination]] = defaultdict(list)
+        for port in with_protocol((port for change in changes for port in change.before), "udp"):
+            for address in port.port.socket_addresses:
+                former_at[address].append(port)
+
+        firewall = _Firewall(family, self._node_ip.get(family, ""))
+
+        def had_endpoint(address: SocketAddress, endpoint: tuple[str, int]) -> bool:
+            return any(port.serves(endpoint) for port in former_at.get(address, ())) or any(
+                address in addresses and endpoint[0] in ips for addresses, ips in abandoned
+            )
+
+        def is_stale(entry: ConntrackEntry) -> bool:
+            ip, port = entry.destination
+            if destination := current.at("udp", entry.destination):
+                if not destination.serving and ip in current.node_ips:
+                    # An external IP without endpoints has no DNAT rule, so a node port applies.
+                    destination = current.at("udp", ("", port)) or destination
+                is_ejected = entry.endpoint[0] in destination.ejected and self._moves(destination)
+                is_denied = firewall.denies(entry, destination.port)
+                return is_ejected or is_denied or not destination.serves(entry.endpoint)
+            is_translated = entry.endpoint != entry.destination
+            if current.is_cluster_ip(ip):
+                return is_translated
+            return (
+                had_endpoint(("udp", ip, port), entry.endpoint)
+                or (is_translated and had_endpoint(("udp", "", port), entry.endpoint))
+                or (is_translated and _uses_node_port_on_closed_ip(entry, current))
+            )
+
+        if not (current.services() or former_at or abandoned):
+            return
+        # After a failure, the changes may be incomplete.
+        if family in self._failing_since or any(event.is_restored for event in events):
+            flows = conntrack.connections(family, "udp")
+        else:
+            flows = self._affected_flows(family, changes)
+        yield from batched(filter(is_stale, flows), conntrack.DELETIONS_PER_BATCH)
+
+    def _affected_flows(
+        self, family: Family, changes: Sequence[DestinationChange]
+    ) -> Iterator[ConntrackEntry]:
+        """Stream the flows to removed endpoints, and to ports that changed in some other way."""
+        addresses: set[tuple[str, int]] = set()
+        endpoint_ips: set[str] = set()
+        for change in changes:
+            before, after = _by_rules(change.before), _by_rules(change.after)
+            for key, destination in (before | after).items():
+                if key in before and key in after:
+                    endpoint_ips |= self._withdrawn_ips(before[key], after[key])
+                else:
+                    addresses |= {(ip, port) for _, ip, port in destination.port.socket_addresses}
+        return conntrack.udp_flows(family, addresses, endpoint_ips)
+
+    def _withdrawn_ips(self, before: Destination, after: Destination) -> set[str]:
+        ips = {each.ip for each in before.serving if not after.serves((each.ip, each.port))}
+        return ips | (after.ejected - before.ejected) if self._moves(after) else ips
+
+    def _moves(self, destination: Destination) -> bool:
+        port = destination.port
+        return port.port == _DNS_PORT or port.failover_on(self._level) is FailoverLevel.FULL
+
+
+class _SourceRanges:
+    """A set of CIDRs, in which finding an IP takes one lookup per prefix length."""
+
+    def __init__(self, cidrs: Sequence[str]) -> None:
+        self._networks = frozenset(map(ipaddress.ip_network, cidrs))
+        self._lengths = {network.prefixlen for network in self._networks}
+
+    def __contains__(self, ip: str) -> bool:
+        host = ipaddress.ip_network(ip)
+        return any(host.supernet(new_prefix=length) in self._networks for length in self._lengths)
+
+
+class _Firewall:
+    """Applies source ranges to the flows of one scan, as the rules do to new flows."""
+
+    def __init__(self, family: Family, node_ip: str) -> None:
+        self._family = family
+        self._node_ip = node_ip
+        self._ranges: dict[Key, _SourceRanges] = {}
+
+    def denies(self, entry: ConntrackEntry, port: ServicePort) -> bool:
+        ip, number = entry.destination
+        if not (port.source_ranges and number == port.port and ip in port.load_balancer_ips):
+            return False
+        if port.service not in self._ranges:
+            self._ranges[port.service] = _SourceRanges(port.source_ranges)
+        ranges = self._ranges[port.service]
+        client, _ = conntrack.client_of(self._family, entry)
+        if client in ranges:
+            return False
+        # If a load balancer IP is on one of its interfaces, the node connects from that IP.
+        return not (self._node_ip and client in port.load_balancer_ips and self._node_ip in ranges)
+
+
+def _uses_node_port_on_closed_ip(entry: ConntrackEntry, current: Destinations) -> bool:
+    """Return whether a flow to an IP outside ``node_ips`` leads to a node port's endpoint."""
+    ip, port = entry.destination
+    if is_loopback(ip) and "127.0.0.1" in current.node_ips:  # it stands for all of 127.0.0.0/8
+        return False
+    node_port = current.at("udp", ("", port))
+    return node_port is not None and node_port.serves(entry.endpoint)
+
+
+def _by_rules(destinations: Sequence[Destination]) -> dict[object, Destination]:
+    """Key UDP ports by all that decides which packets are translated, whatever the endpoint."""
+    return {
+        (each.port, bool(each.selected), bool(each.internal), bool(each.external)): each
+        for each in with_protocol(destinations, "udp")
+    }

@@ -1,0 +1,375 @@
+"""Choose this node's iptables *backend*: nft or legacy.
+
+Neither backend sees the other's rules, so everything that writes Service rules on a node must use
+the same one. The kubelet advertises its choice by keeping a *hint chain* in that backend's mangle
+table. ``iptables.backend: auto`` follows version 3 of kubernetes-sigs/iptables-wrappers, which most
+kube-proxy images ship. It picks the first backend that has a hint chain, in this order:
+
+1. nft, IPv4 mangle table
+2. nft, IPv6 mangle table
+3. legacy, any IPv4 table
+4. legacy, any IPv6 table
+
+Read errors are ignored unless they are transient, and nft is the default if no hint is found. On a
+kernel without nf_tables, ``auto`` always picks legacy.
+
+On legacy, reading a table by name creates it, and its hooks then slow down every packet. Detection
+therefore only reads legacy tables that already exist.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import errno
+import functools
+import itertools
+import os
+import re
+from typing import TYPE_CHECKING
+
+from agent import logs
+from agent.addresses import Family
+from agent.errors import (
+    PRIVILEGE_REMEDY,
+    HostError,
+    KernelError,
+    OtherBackendError,
+    PrivilegeError,
+    ReadError,
+    ToolMissingError,
+    UnsupportedFamilyError,
+    as_read_error,
+)
+from agent.linux import nftables_netlink
+from agent.linux.subprocess_runner import Runner, ToolResult, find, is_timeout, is_transient
+from agent.linux.tool_failures import find_cause
+from agent.proxy.iptables.kernel.legacy_chains import legacy_chains, legacy_tables
+from agent.proxy.iptables.kernel.save_by_chain import is_incompatible, save_by_chain
+from agent.proxy.iptables.rules import chain_names
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+    from pathlib import Path
+
+_HINT_CHAINS = {"KUBE-IPTABLES-HINT", "KUBE-KUBELET-CANARY"}
+#: Matches a nat table jump to KUBE-SERVICES in iptables-save output. Jumps with ``--ctstate`` are
+#: excluded because they belong to the filter table, which also has a KUBE-SERVICES chain.
+SERVICES_JUMP = re.compile(
+    rf"\n-A (PREROUTING|OUTPUT) (?!.*--ctstate).*-j {chain_names.SERVICES}\n"
+)
+_VERSION_TIMEOUT_SECONDS = 60.0
+#: Timeout for iptables-save, which normally dumps 100,000 rules in one or two seconds.
+_SAVE_TIMEOUT_SECONDS = 120.0
+PRIVILEGE_ERRORS = (
+    "must be root",
+    "Permission denied",
+    "Operation not permitted",
+    "Can't open socket to ipset",
+)
+#: Error messages that indicate a kernel without IPv6 or without netfilter's netlink sockets.
+_UNSUPPORTED_ERRORS = tuple(map(os.strerror, (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)))
+INSTALL_REMEDY = "install the iptables package (Alpine: iptables and iptables-legacy)"
+
+
+class Backend(enum.Enum):
+    """An iptables variant. The values are those of the ``iptables.backend`` setting."""
+
+    LEGACY = "legacy"
+    NFT = "nft"
+
+    @property
+    def other(self) -> Backend:
+        """``LEGACY`` for ``NFT``, and vice versa."""
+        return Backend.LEGACY if self is Backend.NFT else Backend.NFT
+
+    @property
+    def program(self) -> str:
+        """The name of the multi-call binary that provides all commands (since iptables 1.8.0)."""
+        return f"xtables-{self.value}-multi"
+
+
+#: The tables to search for a hint chain, in order of precedence.
+_HINT_TABLES = {
+    Backend.NFT: ("mangle",),
+    Backend.LEGACY: ("mangle", "nat", "filter", "raw", "security"),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Tool:
+    """A backend's installed binary, with its absolute path and version (such as ``1.8.9``)."""
+
+    backend: Backend
+    path: Path
+    version: str
+
+    def command(self, family: Family, verb: str = "") -> tuple[str, str]:
+        """Return an argv prefix, such as ``("/usr/sbin/xtables-nft-multi", "ip6tables-save")``.
+
+        ``verb`` is ``-save``, ``-restore``, or empty for plain iptables or ip6tables.
+        """
+        name = "iptables" if family is Family.V4 else "ip6tables"
+        return str(self.path), name + verb
+
+    def has_table(self, family: Family, table: str) -> bool:
+        """Return whether a table exists, without creating it. Raises KernelError on failure."""
+        if self.backend is Backend.NFT:
+            return nftables_netlink.has_table(family, table)
+        return table in legacy_tables(family)
+
+    def chains(self, family: Family, tables: Iterable[str], runner: Runner) -> set[str]:
+        """Return the names of all chains in ``tables``, skipping tables that don't exist.
+
+        nft is queried over netlink. Legacy is read with python-iptables, or dumped if that fails.
+
+        Raises:
+            KernelError: A netlink request failed, or a privilege is missing.
+            ReadError: The dump failed too.
+        """
+        existing = [table for table in tables if self.has_table(family, table)]
+        if not existing:
+            return set()
+        if self.backend is Backend.NFT:
+            return {name for t in existing for name in nftables_netlink.chain_names(family, t)}
+
+        try:
+            return legacy_chains(family, existing, runner)
+        except KernelError as error:
+            dump = "".join(self.save(family, runner, table=table) for table in existing)
+            _warn_of_fallback(family, str(error))
+            return declared_chains(dump)
+
+    def save(
+        self,
+        family: Family,
+        runner: Runner,
+        *,
+        table: str | None = None,
+        counters: bool = False,
+        timeout: float = _SAVE_TIMEOUT_SECONDS,
+    ) -> str:
+        """Return the ``iptables-save`` output for ``table``, or by default all existing tables.
+
+        On legacy, naming a table that doesn't exist creates it. On nft, iptables-save refuses to
+        dump a table with native nftables rules that it can't represent, so we then list the chains
+        one by one. ``counters`` adds each rule's packet and byte counts. ``timeout`` is in seconds.
+
+        Raises:
+            PrivilegeError: This process isn't allowed to read the rules.
+            UnsupportedFamilyError: The kernel doesn't support this IP family or nf_tables.
+            ReadError: The dump failed for any other reason.
+        """
+        argv = list(self.command(family, "-save"))
+        if counters:
+            argv.append("-c")
+        if table:
+            argv += ["-t", table]
+
+        with as_read_error():
+            result = runner.run(argv, timeout=timeout)
+            if self.backend is Backend.NFT and is_incompatible(result):
+                restore = self.command(family, "-restore")
+                return save_by_chain(
+                    restore, family, runner, table=table, counters=counters, timeout=timeout
+                )
+        if result.status == 0:
+            return result.out
+
+        text = _failure_message(argv, self.backend, result)
+        if any(phrase in result.err for phrase in PRIVILEGE_ERRORS):
+            raise PrivilegeError(f"{text}; {PRIVILEGE_REMEDY}")
+        if self.backend is Backend.NFT and nftables_netlink.is_missing():
+            raise UnsupportedFamilyError(f"{text}; {nftables_netlink.NO_NFTABLES_MESSAGE}")
+        if any(phrase in result.err for phrase in _UNSUPPORTED_ERRORS):
+            raise UnsupportedFamilyError(text)
+        raise ReadError(text)
+
+
+def declared_chains(dump: str) -> set[str]:
+    """Return the names of the chains in iptables-save output."""
+    # Avoid splitlines(), which also splits at characters such as U+2028 that other programs can put
+    # in chain names.
+    return {line[1:].partition(" ")[0] for line in dump.split("\n") if line.startswith(":")}
+
+
+@functools.lru_cache(maxsize=16)  # chains are listed periodically, so log each reason only once
+def _warn_of_fallback(family: Family, reason: str) -> None:
+    logs.get().warning(
+        "cannot list chains with python-iptables, using iptables-legacy-save",
+        family=family.value,
+        error=reason,
+    )
+
+
+def _failure_message(argv: Sequence[str], backend: Backend, result: ToolResult) -> str:
+    reason = " ".join(result.err.split())[:400] or "no error message"
+    if cause := find_cause(result.status, result.err):
+        reason += f"; {cause.advice}"
+    command = f"{' '.join(argv[1:])} ({backend.value})"
+    return f"{command} failed with exit status {result.status}: {reason}"
+
+
+@dataclasses.dataclass(frozen=True)
+class BackendChoice:
+    """The chosen backend, with a human-readable reason for the choice.
+
+    ``tools`` maps each of the two backends to its binary, or to None if it isn't installed.
+    """
+
+    backend: Backend
+    reason: str
+    tools: dict[Backend, Tool | None]
+
+    @property
+    def tool(self) -> Tool:
+        """The chosen backend's binary. Raises ToolMissingError if it isn't installed."""
+        if tool := self.tools[self.backend]:
+            return tool
+        raise ToolMissingError(
+            f"backend {self.backend.value} was chosen ({self.reason}), but {self.backend.program}"
+            f" is not in /usr/sbin, /sbin or PATH: {INSTALL_REMEDY} or set iptables.backend to"
+            f" {self.backend.other.value}"
+        )
+
+
+def available_tools(runner: Runner) -> list[Tool]:
+    """Return the binary of each installed backend, or an empty list if neither is installed."""
+    return [tool for backend in Backend if (tool := _find_tool(backend, runner))]
+
+
+def installed(runner: Runner) -> dict[Backend, Tool | None]:
+    """Map each backend to its binary, or to None if it isn't installed.
+
+    Raises:
+        ToolMissingError: Neither backend is installed.
+    """
+    tools = {backend: _find_tool(backend, runner) for backend in Backend}
+    if not any(tools.values()):
+        raise ToolMissingError(
+            f"neither {Backend.NFT.program} nor {Backend.LEGACY.program} (iptables 1.8.0 or newer)"
+            f" is in /usr/sbin, /sbin or PATH: {INSTALL_REMEDY}"
+        )
+    return tools
+
+
+def choose(wanted: str, runner: Runner) -> BackendChoice:
+    """Resolve the ``iptables.backend`` setting (``auto``, ``legacy`` or ``nft``) to a backend.
+
+    The chosen backend isn't necessarily installed; ``BackendChoice.tool`` checks that.
+
+    Raises:
+        ToolMissingError: Neither backend is installed.
+        KernelError: A transient error prevented the detection.
+    """
+    tools = installed(runner)
+    if wanted != "auto":
+        return BackendChoice(Backend(wanted), "configured", tools)
+    if nftables_netlink.is_missing():
+        return BackendChoice(Backend.LEGACY, nftables_netlink.NO_NFTABLES_MESSAGE, tools)
+
+    for backend, tables in _HINT_TABLES.items():
+        for family in Family:
+            if _HINT_CHAINS & readable_chains(tools[backend], family, tables, runner):
+                reason = f"the kubelet's hint chain is in its {family.value} tables"
+                return BackendChoice(backend, reason, tools)
+    return BackendChoice(Backend.NFT, "no kubelet hint chain in either backend", tools)
+
+
+def require_other_backend_empty(choice: BackendChoice, runner: Runner) -> None:
+    """Raise OtherBackendError if the backend that wasn't chosen has a KUBE-SERVICES nat chain.
+
+    Packets traverse both backends, so Service rules in the other backend would conflict with ours.
+    """
+    other = choice.backend.other
+    for family in Family:
+        if chain_names.SERVICES in readable_chains(choice.tools[other], family, ["nat"], runner):
+            raise OtherBackendError(
+                f"the {family.value} nat table of iptables-{other.value} already contains"
+                f" KUBE-SERVICES, but backend {choice.backend.value} was chosen"
+                f" ({choice.reason}). The rules of both would apply. Either set iptables.backend to"
+                f" {other.value} to take over the existing rules, or stop the proxy that writes"
+                f" them and run 'onenth cleanup --backend {other.value}'"
+            )
+
+
+def readable_chains(
+    tool: Tool | None, family: Family, tables: Iterable[str], runner: Runner
+) -> set[str]:
+    """Like ``Tool.chains``, but treat a backend that is unreadable or not installed as empty.
+
+    Raises:
+        KernelError: The listing failed for a transient reason other than a timeout, so the tables
+            may well have chains.
+    """
+    if tool is None:
+        return set()
+    try:
+        return tool.chains(family, tables, runner)
+    except (KernelError, ReadError) as error:
+        # On a busy node, dumps can time out for good, which must not keep the agent from starting.
+        if is_transient(error) and not is_timeout(error):
+            raise KernelError(str(error)) from error
+        return set()
+
+
+def _find_tool(backend: Backend, runner: Runner) -> Tool | None:
+    path = find(backend.program)
+    if path is None:
+        return None
+    result = runner.run([str(path), "iptables", "--version"], timeout=_VERSION_TIMEOUT_SECONDS)
+    # For example "iptables v1.8.9 (legacy)".
+    return Tool(backend, path, result.out.partition(" v")[2].partition(" ")[0])
+
+
+def save_backend_in_use(wanted: str, families: Sequence[Family], runner: Runner) -> list[str]:
+    """Return the iptables-save output of the backend in use, for each family that can be read.
+
+    ``wanted`` is ``legacy``, ``nft``, or ``auto`` to prefer the backend that has Service rules.
+
+    Raises:
+        ReadError: The chosen backend is unreadable for all of ``families``.
+        HostError: A required binary or privilege is missing.
+    """
+    tools = {backend: tool for backend, tool in installed(runner).items() if tool}
+    if wanted != "auto" and Backend(wanted) not in tools:
+        raise HostError(f"iptables-{wanted} is not installed; choose another backend")
+
+    texts: dict[tuple[Backend, Family], str] = {}
+    errors: list[ReadError | PrivilegeError] = []
+    for backend, family in itertools.product(tools, families):
+        try:
+            texts[backend, family] = tools[backend].save(family, runner)
+        except (ReadError, PrivilegeError) as error:
+            errors.append(error)
+
+    # Only legacy needs CAP_NET_RAW. Being denied matters unless the Service rules turned up in nft.
+    denials = [error for error in errors if isinstance(error, PrivilegeError)]
+    if denials and not any(map(SERVICES_JUMP.search, texts.values())):
+        raise denials[0]
+
+    backend = _backend_in_use(texts, runner) if wanted == "auto" else Backend(wanted)
+    dumps = [text for (readable, _), text in texts.items() if readable is backend]
+    if not dumps:
+        raise ReadError(f"cannot read the kernel's rules: {errors[0]}") from errors[0]
+    return dumps
+
+
+def _backend_in_use(texts: dict[tuple[Backend, Family], str], runner: Runner) -> Backend:
+    """Work out from the dumps which backend holds the Service rules.
+
+    In order of preference, return:
+
+    1. The only backend with a jump to KUBE-SERVICES.
+    2. The only backend with a KUBE-SERVICES chain.
+    3. The backend that ``choose("auto")`` picks, if its rules could be read.
+    4. The remaining backend.
+    """
+    chain = f"\n:{chain_names.SERVICES} "
+    with_services = {backend for (backend, _), text in texts.items() if chain in text}
+    with_jumps = {backend for (backend, _), text in texts.items() if SERVICES_JUMP.search(text)}
+    for backends in (with_jumps, with_services):
+        if len(backends) == 1:
+            return backends.pop()
+    backend = choose("auto", runner).backend
+    return backend if any(backend is readable for readable, _ in texts) else backend.other

@@ -1,0 +1,131 @@
+"""Turn the chains that need writing into steps for ``iptables-restore``.
+
+Packets can see a table between any two steps, so the order never exposes a half-programmed Service:
+
+1. Static chains come first, because the Services' chains jump to them.
+2. All chains of a Service form one step. They are rewritten in place, so jumps to them stay valid.
+   A Service with over 1,000 ports has several steps. No packet can tell, as it visits the chains of
+   only one port.
+3. Each dispatch chain is written after the chains that it jumps to. A branch has all the rules for
+   its prefix, so an updated branch works even while its parent is still outdated.
+4. Missing jumps from built-in chains are inserted once their targets exist.
+5. Unused chains are deleted last, when none of our rules jumps to them anymore.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import TYPE_CHECKING
+
+from agent.proxy.iptables.rules import chain_names
+from agent.proxy.iptables.rules.base_chains import CANARY_TABLES, base_jumps
+from agent.proxy.iptables.rules.ruleset import iter_chains
+from agent.proxy.iptables.sync.kernel_interface import TableUpdate
+from agent.proxy.iptables.sync.starting_points import StartingPoints
+from agent.proxy.sync.transactions import Step
+from agent.text import batched
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Sequence
+
+    from agent.proxy.cluster.objects import Key
+    from agent.proxy.iptables.rules.base_chains import BaseJump
+    from agent.proxy.iptables.rules.dispatch import ChainId, OwnedRules
+    from agent.proxy.iptables.rules.ruleset import ChainOwners, RuleSet
+
+TableStep = Step[TableUpdate]
+
+#: A chain counts as at least this long. iptables-nft looks up each chain in its input, and starts
+#: over if another program commits meanwhile, so a batch mustn't hold too many short or empty ones.
+_MIN_CHAIN_CHARS = 250
+#: A branch counts as more still. Many addresses make thousands of short ones, mostly in the filter
+#: table, where a commit is cheap and that lookup is most of the cost.
+_MIN_BRANCH_CHARS = 3500
+#: For each rule, iptables-nft searches a list of all the chains in its input. A port has several
+#: chains, so thousands of ports in one transaction would hold up all other Services.
+_MAX_STEP_PORTS = 1000
+
+
+def write_steps(
+    rules: RuleSet, chains: ChainOwners, table: str, jumps: Sequence[BaseJump]
+) -> Iterator[TableStep]:
+    """Yield the steps that write those of ``chains`` that ``table`` needs, and insert ``jumps``."""
+    for chain in rules.static_ids():
+        if chain[0] == table and chain in chains:
+            yield _shared_step(chain, rules.shared(chain))
+
+    for key in sorted(set(filter(None, chains.values()))) if table == "nat" else ():
+        for ports in batched(rules.services.get(key, {}).items(), _MAX_STEP_PORTS):
+            desired = iter_chains(dict(ports))
+            if outdated := {name: texts for name, texts in desired if (table, name) in chains}:
+                yield _step(TableUpdate(table, dict(outdated)), [key])
+
+    for chain in rules.dispatch.in_write_order(chains):
+        if chain[0] == table:
+            yield _shared_step(chain, rules.shared(chain))
+
+    if lines := [f"-I {jump.source} {jump.rule}" for jump in jumps if jump.table == table]:
+        yield _step(TableUpdate(table, lines=lines))
+
+
+def unused_chains(rules: RuleSet, chains: ChainOwners) -> list[ChainId]:
+    """Return those of ``chains`` that the agent should delete, because nothing needs them."""
+    needed = rules.own_chains(set(filter(None, chains.values())))
+    unused = (chain for chain in chains if chain not in needed and not rules.is_shared(chain))
+    return sorted(chain for chain in unused if chain_names.is_deletable(chain[1]))
+
+
+def flush_steps(table: str, chains: Iterable[str]) -> Iterator[TableStep]:
+    """Yield the steps that empty ``chains``, or create them if they don't exist."""
+    return (_step(TableUpdate(table, {name: ()})) for name in chains)
+
+
+def deletion_steps(table: str, chains: Iterable[str]) -> Iterator[TableStep]:
+    """Yield the steps that delete ``chains``. Flush them first, as they may jump to each other."""
+    return (_step(TableUpdate(table, {name: ()}, [f"-X {name}"])) for name in chains)
+
+
+def render(rules: RuleSet) -> str:
+    """Return the iptables-restore input that programs ``rules`` into empty tables."""
+    chains = rules.chains(rules.services)
+    texts = []
+    for table in CANARY_TABLES:
+        steps = write_steps(rules, chains, table, base_jumps(rules.node))
+        update = TableUpdate.join([step.update for step in steps])
+        texts.append(StartingPoints(rules).apply(update).text())
+    return "".join(texts)
+
+
+def _step(update: TableUpdate, services: Collection[Key] = ()) -> TableStep:
+    return Step(update, max(update.characters, _MIN_CHAIN_CHARS * len(update.chains)), services)
+
+
+def _shared_step(chain: ChainId, rules: OwnedRules) -> TableStep:
+    table, name = chain
+    update = TableUpdate(table, {name: [text for _, text in rules]})
+    services = {owner[0] for owner, _ in rules if owner}
+    parts = _write_through_copy(table, name, rules) if services else None
+    minimum = _MIN_BRANCH_CHARS if chain_names.is_tree_chain(name) else 0
+    return Step(update, max(update.characters, minimum), services, parts)
+
+
+def _write_through_copy(table: str, chain: str, rules: OwnedRules) -> Iterator[TableStep]:
+    """Rewrite a dispatch chain that is too large for one transaction, without a gap in its rules.
+
+    The copy gets a new name, because one that a failed sync has left behind may be handling
+    traffic. The name looks like a branch's, so that a full sync or ``onenth cleanup`` deletes it.
+    """
+    copy = chain_names.tree_chain("copy", secrets.token_hex())
+
+    def fill(name: str) -> Iterator[TableStep]:
+        for owner, text in rules:
+            yield _step(
+                TableUpdate(table, lines=[f"-A {name} {text}"]), [owner[0]] if owner else ()
+            )
+
+    yield _step(TableUpdate(table, {copy: ()}))
+    yield from fill(copy)
+    # Unlike a jump, a goto doesn't return to ``chain``, so the rules below it see no packets yet.
+    yield _step(TableUpdate(table, {chain: [f"-g {copy}"]}))
+    yield from fill(chain)
+    yield _step(TableUpdate(table, lines=[f"-D {chain} 1", f"-F {copy}", f"-X {copy}"]))

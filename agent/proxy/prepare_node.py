@@ -1,0 +1,62 @@
+"""Apply the configured kernel settings, for ``onenth init`` and ``onenth run``."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+from agent.addresses import Family
+from agent.errors import KernelError, ReadError, RestoreError
+from agent.linux import conntrack
+from agent.linux.sysctl import (
+    ROUTE_LOCALNET,
+    TCP_BE_LIBERAL,
+    DesiredSetting,
+    enable_route_localnet,
+    read_int,
+    routes_localnet,
+)
+from agent.proxy.config.settings import node_settings
+from agent.proxy.conntrack.settings import apply_conntrack, desired_conntrack
+from agent.proxy.state.node import needs_route_localnet
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from agent.linux.sysctl import SysctlResult
+    from agent.proxy.config.settings import Config
+    from agent.proxy.mode import ProxyMode
+
+
+def desired_settings(config: Config, families: Collection[Family]) -> list[DesiredSetting]:
+    """Return the kernel settings that ``prepare_node`` tries to put into effect."""
+    localnet = [DesiredSetting(ROUTE_LOCALNET, 1)] if _serves_localhost(config, families) else []
+    return [*localnet, *desired_conntrack(config.conntrack)]
+
+
+def prepare_node(
+    config: Config, mode: ProxyMode, families: Collection[Family]
+) -> list[SysctlResult]:
+    """Apply the conntrack settings, and enable ``route_localnet`` if it is needed.
+
+    Returns one result per setting. Settings that already have the desired value aren't rewritten.
+    If ``route_localnet`` is on, or about to be, the loopback guard is written too.
+    """
+    results = []
+    if Family.V4 in families and routes_localnet():
+        # Whoever turned it on, don't leave the node exposed until the first sync. That sync writes
+        # the same rules, and reports it if it can't.
+        with contextlib.suppress(KernelError, ReadError, RestoreError):
+            mode.write_loopback_guard()
+    if _serves_localhost(config, families):
+        results.append(enable_route_localnet(mode.write_loopback_guard))
+
+    # The conntrack sysctls don't exist until the module is loaded.
+    if read_int(TCP_BE_LIBERAL) is None:
+        with contextlib.suppress(KernelError):  # each setting is then reported as refused
+            conntrack.load_module()
+    return results + apply_conntrack(config.conntrack)
+
+
+def _serves_localhost(config: Config, families: Collection[Family]) -> bool:
+    return Family.V4 in families and needs_route_localnet(Family.V4, node_settings(config))

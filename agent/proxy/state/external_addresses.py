@@ -1,0 +1,237 @@
+"""Decide which of a Service's external IPs and load balancer IPs are served, and to which clients.
+
+``loadBalancerSourceRanges`` *fails closed*: if a Service lists any ranges, its load balancer IPs
+accept only the clients in the ranges that could be applied, even if that leaves none. The same goes
+for the older annotation, which Kubernetes' cloud providers read if the field is empty.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+from agent.addresses import Family, contains, is_loopback, parse_cidr, parse_ip, prefix_length
+from agent.proxy.cluster.objects import ANNOTATION_SOURCE_RANGES
+from agent.proxy.state.limits import MAX_ADDRESSES, MAX_PORTS, MAX_SOURCE_RANGES
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from agent.proxy.cluster.objects import Ingress, Service
+
+Parse = Callable[[str], tuple[Family, str] | None]
+#: The CIDRs that an IP must be in, or None to allow any IP.
+Allowlist = tuple[str, ...] | None
+
+EXTERNAL_IP = "external IP"
+LOAD_BALANCER_IP = "load balancer IP"
+#: The source ranges that deny every client. An empty tuple would allow them all, so this is one
+#: broadcast or multicast address, which the kernel never accepts as a packet's source.
+NO_CLIENTS = {Family.V4: ("255.255.255.255/32",), Family.V6: ("ff00::/128",)}
+_SETTINGS = {
+    EXTERNAL_IP: "allowedExternalIPs (ONENTH_ALLOWED_EXTERNAL_IPS)",
+    LOAD_BALANCER_IP: "allowedLoadBalancerIPs (ONENTH_ALLOWED_LOAD_BALANCER_IPS)",
+}
+_IGNORED = re.compile(
+    rf"({EXTERNAL_IP}|{LOAD_BALANCER_IP}) (\S+) is ignored(?: on port (\d+)/tcp)?: (.+)"
+)
+
+
+class IgnoredAddress(NamedTuple):
+    """A valid IP that a Service lists, but that gets no rules. ``str`` gives the message.
+
+    Attributes:
+        what: ``EXTERNAL_IP`` or ``LOAD_BALANCER_IP``.
+        port: The only TCP port on which the IP is ignored, or 0 if it is ignored on all ports.
+    """
+
+    what: str
+    ip: str
+    reason: str
+    port: int = 0
+
+    def __str__(self) -> str:
+        where = f" on port {self.port}/tcp" if self.port else ""
+        return f"{self.what} {self.ip} is ignored{where}: {self.reason}"
+
+    @classmethod
+    def not_allowed(cls, what: str, ip: str) -> IgnoredAddress:
+        """Describe an IP that is missing from the allowlist for its kind."""
+        return cls(what, ip, f"not in {_SETTINGS[what]}")
+
+    @classmethod
+    def from_message(cls, text: str) -> IgnoredAddress | None:
+        """Reverse ``str``. Return None if ``text`` is about any other problem."""
+        match = _IGNORED.fullmatch(text)
+        return cls(match[1], match[2], match[4], int(match[3] or 0)) if match else None
+
+    def covers(self, ip: str, port: int, protocol: str) -> bool:
+        """Return whether a destination is affected. A port of 0 or protocol of "" matches any."""
+        is_same_port = port in {0, self.port} and protocol in {"", "tcp"}
+        return ip == self.ip and (not self.port or is_same_port)
+
+
+class FamilyAddresses(NamedTuple):
+    """The fields of the same names in a ``ServicePort``."""
+
+    external_ips: tuple[str, ...]
+    load_balancer_ips: tuple[str, ...]
+    source_ranges: tuple[str, ...]
+
+
+def is_allowed(ip: str, allowlist: Allowlist) -> bool:
+    """Return whether an allowlist includes a canonical IP."""
+    return allowlist is None or any(contains(cidr, ip) for cidr in allowlist)
+
+
+def ingress_of(service: Service) -> Sequence[Ingress]:
+    """Return ``status.loadBalancer.ingress``, which may be missing."""
+    if service.status is None or service.status.load_balancer is None:
+        return ()
+    return service.status.load_balancer.ingress or ()
+
+
+def proxy_ips(service: Service, allowlist: Allowlist) -> list[str]:
+    """Return the load balancer IPs with ``ipMode: Proxy`` that ``allowlist`` includes.
+
+    They get no rules, but are reserved so that no other Service can use them as external IPs on
+    the same port. Invalid IPs and those over the size limit are skipped silently.
+    """
+    texts = [ingress.ip or "" for ingress in ingress_of(service) if ingress.ip_mode == "Proxy"]
+    limit = MAX_ADDRESSES // min(len(service.spec.ports or ()) or 1, MAX_PORTS)
+    ips = [parsed[1] for parsed in map(parse_ip, texts[:limit]) if parsed]
+    return [ip for ip in ips if is_allowed(ip, allowlist)]
+
+
+def source_ranges_of(service: Service) -> tuple[Sequence[str], str]:
+    """Return a Service's unparsed source ranges, and what messages call their origin."""
+    if ranges := service.spec.load_balancer_source_ranges:
+        return ranges, "loadBalancerSourceRanges"
+    text = (service.metadata.annotations or {}).get(ANNOTATION_SOURCE_RANGES, "").strip()
+    return text.split(",") if text else (), "the load-balancer-source-ranges annotation"
+
+
+class AddressReader:
+    """Parses one Service's IP and CIDR lists once, up to the size limits.
+
+    Every port needs its own rules for each IP and CIDR, so the limits are divided by
+    ``total_ports``, the number of ports across all IP families.
+
+    Attributes:
+        invalid: Messages about the entries that are invalid.
+        excess: Messages about the lists that exceed a size limit.
+        not_allowed: Messages about the IPs that are missing from their allowlist.
+        denied: Messages about the clients that are denied because source ranges fail closed.
+    """
+
+    def __init__(
+        self, service: Service, total_ports: int, *, external: Allowlist, load_balancer: Allowlist
+    ) -> None:
+        self.invalid: list[str] = []
+        self.excess: list[str] = []
+        self.not_allowed: list[str] = []
+        self.denied: list[str] = []
+        self._total_ports = total_ports
+        self._allowlists = {EXTERNAL_IP: external, LOAD_BALANCER_IP: load_balancer}
+
+        # Only with ipMode VIP do packets arrive still addressed to the load balancer IP (KEP-1860).
+        ingress = ingress_of(service)
+        vips = [entry.ip or "" for entry in ingress if entry.ip_mode in {None, "", "VIP"}]
+        self._vips = self._parse(vips, LOAD_BALANCER_IP, parse_ip, MAX_ADDRESSES)
+        ranges, self._ranges_origin = source_ranges_of(service)
+        what = "load balancer source range"
+        self._ranges = self._parse(ranges, what, parse_cidr, MAX_SOURCE_RANGES)
+        self._has_ranges = bool(ranges)
+        external_ips = service.spec.external_ips or ()
+        self._external = self._parse(external_ips, EXTERNAL_IP, parse_ip, MAX_ADDRESSES)
+        self._ingress = ingress
+        requested = parse_ip(service.spec.load_balancer_ip or "")
+        self._requested_ip = requested[1] if requested else ""
+
+    def in_family(self, family: Family) -> FamilyAddresses:
+        """Return what is served in one IP family, and add the reasons for the rest."""
+        external = self._usable_ips(self._external.get(family, []), EXTERNAL_IP)
+        vips = self._vips.get(family, [])
+        ranges = self._ranges.get(family, [])
+        if not self._has_ranges or any(prefix_length(cidr) == 0 for cidr in ranges):
+            return FamilyAddresses(external, self._usable_ips(vips, LOAD_BALANCER_IP), ())
+
+        # An external IP's rule accepts every client. So if the IP is also a load balancer IP,
+        # whatever its ipMode, it is only served as that.
+        shared = self._also_in_ingress(external)
+        external = tuple(ip for ip in external if ip not in shared)
+        served = self._usable_ips(list(dict.fromkeys((*vips, *shared))), LOAD_BALANCER_IP)
+        self.denied += (
+            f"external IP {ip} is also its load balancer IP, so clients outside"
+            f" {self._ranges_origin} are denied there"
+            for ip in shared
+        )
+        # Anyone can request an IP. Serving it as a load balancer IP before it is assigned would
+        # give it precedence over other Services' addresses.
+        if self._requested_ip in external:
+            external = tuple(ip for ip in external if ip != self._requested_ip)
+            self.denied.append(
+                f"external IP {self._requested_ip} is also its loadBalancerIP, to which"
+                f" {self._ranges_origin} applies, so it is not served until the load balancer"
+                " has that IP"
+            )
+        if external and len(self._ingress) > MAX_ADDRESSES:
+            self.denied.append(
+                "its external IPs are not served, because they may be among the load balancer IPs"
+                f" that are too many to read, to which {self._ranges_origin} applies"
+            )
+            external = ()
+
+        usable = self._apply_limit(ranges, MAX_SOURCE_RANGES, "source ranges")
+        if served and not usable:
+            self.denied.append(
+                f"its load balancer denies all {family.value} clients, because"
+                f" {self._ranges_origin} has no usable {family.value} range; add one"
+            )
+        elif served and len(usable) < len(ranges):
+            self.denied.append(
+                f"its load balancer denies the clients in {ranges[len(usable)]} and all later"
+                f" {family.value} source ranges, because there are too many"
+            )
+        return FamilyAddresses(external, served, usable or NO_CLIENTS[family])
+
+    def _also_in_ingress(self, ips: Sequence[str]) -> dict[str, None]:
+        """Return those of ``ips`` that are load balancer IPs of any ``ipMode``, in order."""
+        entries = self._ingress[:MAX_ADDRESSES] if ips else ()
+        listed = {parsed[1] for entry in entries if (parsed := parse_ip(entry.ip or ""))}
+        return dict.fromkeys(ip for ip in ips if ip in listed)
+
+    def _apply_limit(self, items: Sequence[str], limit: int, what: str) -> tuple[str, ...]:
+        """Return the items within one port's share of ``limit``, and report any excess."""
+        share = limit // self._total_ports
+        if len(items) > share:
+            self.excess.append(f"it has {len(items)} {what}, of which {share} are used")
+        return tuple(items[:share])
+
+    def _parse(
+        self, texts: Sequence[str], what: str, parse: Parse, limit: int
+    ) -> dict[Family, list[str]]:
+        """Group the valid IPs or CIDRs by family, and report invalid ones unless they are blank."""
+        if len(texts) > limit:
+            self.excess.append(f"it has {len(texts)} {what}s, of which {limit} are read")
+        noun = "an IP address" if parse is parse_ip else "a CIDR"
+        valid: dict[Family, list[str]] = {}
+        for text in texts[:limit]:
+            if parsed := parse(text):
+                valid.setdefault(parsed[0], []).append(parsed[1])
+            elif text.strip():
+                self.invalid.append(f"{what} {text[:80]!r} is not {noun}")
+        return valid
+
+    def _usable_ips(self, ips: list[str], what: str) -> tuple[str, ...]:
+        """Drop and report the IPs that aren't allowed, and then those over the size limit."""
+        allowed = []
+        for ip in ips:
+            if is_loopback(ip):
+                self.invalid.append(f"{what} {ip} is a loopback address")
+            elif is_allowed(ip, self._allowlists[what]):
+                allowed.append(ip)
+            else:
+                self.not_allowed.append(str(IgnoredAddress.not_allowed(what, ip)))
+        return self._apply_limit(allowed, MAX_ADDRESSES, f"{what}s")

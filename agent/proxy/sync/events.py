@@ -1,0 +1,290 @@
+"""In-process notifications from the main loop and its workers. These are not Kubernetes Events.
+
+Logging, metrics, health checks, conntrack cleanup and failover all observe them, and are wired up
+in ``agent.daemon.agent``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import MappingProxyType
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from agent.proxy.cluster.source import ObjectRejected
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from agent.addresses import Family, SocketAddress
+    from agent.errors import LeftoverError, ReadError, RestoreError
+    from agent.proxy.cluster.objects import Key, Kind
+    from agent.proxy.state.destinations import DestinationChange, Destinations
+    from agent.proxy.state.ejection import AddressProblem, Ejection, NodeState
+    from agent.proxy.state.model import NodeConfig
+    from agent.proxy.state.node import NodeInfo
+    from agent.proxy.state.services import Problem
+    from agent.proxy.state.store import Oversized
+    from agent.proxy.sync.drift import Drift
+    from agent.proxy.sync.family_syncer import FamilySyncer, SyncResult
+
+
+class ObjectsChanged(NamedTuple):
+    """``number`` API objects were added, updated or deleted. ``families`` may need a sync."""
+
+    kind: Kind
+    families: frozenset[Family]
+    number: int = 1
+
+
+class ObjectChecked(NamedTuple):
+    """An API object was validated or deleted. ``problems`` replaces any reported for it earlier."""
+
+    kind: Kind
+    key: Key
+    problems: Sequence[Problem]
+
+
+class ListChecked(NamedTuple):
+    """All objects of a kind were listed and validated.
+
+    ``invalid`` holds the keys of the objects that may still have problems, with None for an object
+    that couldn't be identified. Observers should forget the problems reported earlier for all other
+    objects of this kind.
+    """
+
+    kind: Kind
+    invalid: Collection[Key | None]
+
+
+class OversizedChanged(NamedTuple):
+    """The set of Services that exceed a size limit, and so are only partly served, has changed.
+
+    ``services`` contains all of them, not just the new ones.
+    """
+
+    services: Oversized
+
+
+class NodeChanged(NamedTuple):
+    """This node's Node object was first listed, or has changed.
+
+    ``info`` is None if the object has never been seen. After a deletion, ``info.exists`` is False.
+    """
+
+    info: NodeInfo | None
+
+
+class NodeConfigChanged(NamedTuple):
+    """The node configuration that an IP family's rules depend on was first read, or has changed."""
+
+    view: NodeConfig
+
+
+class SyncRequested(NamedTuple):
+    """An IP family has changes waiting to be synced. Also sent at the start of every sync."""
+
+    family: Family
+    has_services: bool
+
+
+class Synced(NamedTuple):
+    """A sync succeeded, and took ``seconds``.
+
+    ``triggers`` holds the ``last-change-trigger-time`` annotations of the synced EndpointSlices, as
+    Unix timestamps. They are used to measure the network programming latency.
+    """
+
+    family: Family
+    outcome: SyncResult
+    syncer: FamilySyncer  # not thread-safe: use it only from the main loop
+    seconds: float
+    triggers: Sequence[float]
+
+
+class SyncFailed(NamedTuple):
+    """A sync failed. The next attempt is in ``retry_seconds``."""
+
+    family: Family
+    error: RestoreError | ReadError
+    seconds: float
+    retry_seconds: float
+    full: bool
+
+
+class Audited(NamedTuple):
+    """An audit finished in ``seconds``, or a poll found drift. ``differences`` lists any drift."""
+
+    family: Family
+    differences: Sequence[Drift]
+    seconds: float
+
+
+class AuditFailed(NamedTuple):
+    """The kernel's rules could not be read."""
+
+    family: Family
+    error: ReadError
+
+
+class ConflictChanged(NamedTuple):
+    """Another program, such as a second proxy, has started or stopped competing for the rules.
+
+    ``returned`` names any leftovers that appeared after the agent's last cleanup, which means that
+    another proxy is still running and creating them.
+    """
+
+    family: Family
+    ongoing: bool
+    returned: Collection[str] = ()
+
+
+class LeftoversRemoved(NamedTuple):
+    """The takeover succeeded, and removed any ``leftovers``, such as ``IPVS virtual servers``."""
+
+    family: Family
+    leftovers: Collection[str]
+
+
+class TakeoverFailed(NamedTuple):
+    """Leftovers could not be listed or removed. The next audit tries again."""
+
+    family: Family
+    error: LeftoverError
+
+
+class KernelChecked(NamedTuple):
+    """Kernel settings and routes were checked. ``problems`` maps each problem to its fix."""
+
+    family: Family
+    problems: Mapping[str, str]
+
+
+class CiliumFound(NamedTuple):
+    """Cilium was detected on this node. It load-balances pod traffic to cluster IPs itself."""
+
+
+class HealthPortsChanged(NamedTuple):
+    """The health check node ports of an IP family, or their endpoint counts, have changed.
+
+    ``ports`` holds ``(health check node port, number of ready local endpoints)`` by Service.
+    """
+
+    family: Family
+    ports: Mapping[Key, tuple[int, int]]
+
+
+class DestinationsChanging(NamedTuple):
+    """A sync is about to write ``changes``. Even if it fails, some may reach the kernel."""
+
+    family: Family
+    changes: Sequence[DestinationChange]
+
+
+class AbandonedAddresses(NamedTuple):
+    """The UDP addresses in the rules at startup that no Service has, and their endpoints' IPs."""
+
+    addresses: frozenset[SocketAddress]
+    endpoint_ips: frozenset[str]
+
+
+class DestinationsChanged(NamedTuple):
+    """A sync has applied ``changes``, node port IPs have changed, or ``is_disturbed`` is set."""
+
+    family: Family
+    destinations: Destinations
+    changes: Sequence[DestinationChange]
+    #: Whether rules may have been missing until this sync, which lets new flows bypass DNAT. Also
+    #: set when a node port IP is added or goes away, since any flow may then be stale.
+    is_restored: bool = False
+    #: Whether another program may have removed the rules and put them back, which leaves no drift.
+    is_disturbed: bool = False
+    #: The addresses whose earlier rules have just been removed. Implies ``is_restored``.
+    abandoned: AbandonedAddresses | None = None
+
+
+class NodesProbed(NamedTuple):
+    """The other nodes were probed for reachability.
+
+    ``states`` has the state of each node, and ``ejection`` says which nodes should now be ejected.
+
+    This event is also an input to the main loop, which receives it through the event queue.
+    """
+
+    states: Mapping[str, NodeState]
+    ejection: Ejection
+    #: For each node that can't be probed, why it has no usable address.
+    address_problems: Mapping[str, AddressProblem] = MappingProxyType({})
+
+
+class EjectionChanged(NamedTuple):
+    """Nodes were ejected or restored, which may change the rules of an IP family."""
+
+    family: Family
+
+
+class FailoverChecked(NamedTuple):
+    """The agent tried to update the failover table. ``error`` is None if that succeeded."""
+
+    family: Family
+    error: str | None = None
+    drift: str | None = None  # what another program had changed in the table, if anything
+    limitation: str | None = None  # the failover features that this kernel doesn't support, if any
+
+
+class FailoverSetsChecked(NamedTuple):
+    """The nftables sets in the failover table were checked for overflow.
+
+    ``full_sets`` names those that ran out of space in the last minute.
+    """
+
+    family: Family
+    full_sets: tuple[str, ...]
+
+
+class ConnectionsReset(NamedTuple):
+    """The agent reset ``number`` open connections to a dead endpoint, so clients reconnect."""
+
+    family: Family
+    service: Key
+    endpoint: str
+    number: int
+
+
+SyncEvent = (
+    ObjectRejected
+    | ObjectsChanged
+    | ObjectChecked
+    | ListChecked
+    | OversizedChanged
+    | NodeChanged
+    | NodeConfigChanged
+    | SyncRequested
+    | Synced
+    | SyncFailed
+    | Audited
+    | AuditFailed
+    | ConflictChanged
+    | LeftoversRemoved
+    | TakeoverFailed
+    | KernelChecked
+    | CiliumFound
+    | HealthPortsChanged
+    | DestinationsChanging
+    | DestinationsChanged
+    | NodesProbed
+    | EjectionChanged
+    | FailoverChecked
+    | FailoverSetsChecked
+    | ConnectionsReset
+)
+#: The results that worker threads queue for the main loop.
+WorkerEvent = NodesProbed | ConnectionsReset
+#: Passes an event to its observers. It must not block.
+ReportEvent = Callable[[SyncEvent], None]
+
+
+class Observer(Protocol):
+    """A part of the agent that reacts to events."""
+
+    def observe(self, event: SyncEvent) -> None:
+        """Handle an event, or ignore it if it is irrelevant. Runs in the main loop: don't block."""

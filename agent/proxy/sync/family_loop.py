@@ -1,0 +1,282 @@
+"""Run one IP family's syncs, polls and audits when they are due, and report their results.
+
+Each IP family has its own schedule, so backing off after a failure in one doesn't delay the other.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from agent.addresses import is_loopback
+from agent.errors import LeftoverError, ReadError, RestoreError
+from agent.proxy.state.destinations import Destinations
+from agent.proxy.state.health_check_ports import HealthCheckPortState
+from agent.proxy.sync import events
+from agent.proxy.sync.takeover import ConflictDetector
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Set as AbstractSet
+
+    from agent.addresses import Family, SocketAddress
+    from agent.proxy.state.destinations import PendingChanges
+    from agent.proxy.state.endpoint_slices import PendingTriggerTimes
+    from agent.proxy.state.store import Store
+    from agent.proxy.sync.drift import Drift
+    from agent.proxy.sync.family_syncer import FamilySyncer
+    from agent.proxy.sync.scheduler import SyncScheduler
+    from agent.proxy.sync.takeover import Takeover
+
+#: The minimum time between two polls. An idle agent calls ``step`` twice a second.
+_MIN_POLL_INTERVAL_SECONDS = 0.4
+#: After a slow poll, as of a large iptables-legacy table, the next waits this many times as long.
+_POLL_PAUSE_FACTOR = 4
+#: How long an audit may keep starting slices before a sync gets its turn.
+_AUDIT_TURN_SECONDS = 0.05
+
+
+@dataclass(eq=False, kw_only=True)
+class FamilyLoop:
+    """Keeps the kernel's rules for one IP family in line with the store.
+
+    Attributes:
+        find_abandoned: Reads which UDP addresses have rules, other than the given ones.
+        foreign_commits: Counts other programs' changes to the rules, or returns None if it can't.
+        report: Publishes an event to observers such as logging, metrics and conntrack cleanup.
+        clock: Returns monotonic time in seconds.
+        destinations: The Service ports and endpoints as of the last successful sync.
+        generation: The store's generation as of that sync.
+        is_synced: Whether at least one sync has succeeded.
+    """
+
+    name: Family
+    store: Store
+    syncer: FamilySyncer
+    scheduler: SyncScheduler
+    triggers: PendingTriggerTimes
+    takeover: Takeover
+    find_abandoned: Callable[[AbstractSet[SocketAddress]], events.AbandonedAddresses]
+    foreign_commits: Callable[[], int | None]
+    report: events.ReportEvent
+    clock: Callable[[], float]
+
+    def __post_init__(self) -> None:
+        self.destinations = Destinations()
+        self.generation = 0
+        self.is_synced = False
+        self._health_ports = HealthCheckPortState(self.name)
+        self._conflict = ConflictDetector()
+        self._poll_at = 0.0
+        self._audit: Iterator[None] | None = None  # the remaining slices of the running audit
+        self._has_failed_audit = False
+        self._abandoned: events.AbandonedAddresses | None = None
+        self._commits_seen: int | None = None
+
+    @property
+    def can_check(self) -> bool:
+        """Whether looking for drift is useful, which it isn't before a repair or a full sync."""
+        return not self.syncer.needs_full and not self.scheduler.is_repair_pending
+
+    def next_due_at(self) -> float:
+        """Return the monotonic time at which ``step`` has more to do than a poll."""
+        if self._audit and self.can_check:
+            return self.clock()
+        return min(self.scheduler.sync_at(), self.scheduler.audit_at)
+
+    def step(self) -> None:
+        """Run a poll, part of an audit and a sync, if they are due. Failures become events."""
+        if self.scheduler.audit_at <= self.clock():
+            self.scheduler.audited()
+            self._audit = self._audit or self._run_audit()
+            if self.is_synced:
+                self._update_conflict()
+                self._report_disturbance()
+        if self.can_check and self._poll_at <= self.clock():
+            self._poll()
+        turn_ends_at = self.clock() + _AUDIT_TURN_SECONDS
+        while self.can_check and self._audit and self.clock() < turn_ends_at:
+            next(self._audit, None)
+        if self.scheduler.sync_at() <= self.clock():
+            self.sync()
+
+    def request_sync(self) -> None:
+        """Have ``step`` run a sync as soon as the schedule allows."""
+        self.scheduler.request()
+        self._report_request()
+
+    def set_node_port_ips(self, ips: frozenset[str]) -> None:
+        """Tell the observers of ``destinations`` which IPs node ports are served on."""
+        if not self.syncer.node.localhost_node_ports:
+            ips = frozenset(ip for ip in ips if not is_loopback(ip))
+        before, self.destinations.node_ips = self.destinations.node_ips, ips
+        if ips != before and self.is_synced:  # otherwise, the first sync reports the IPs
+            # Flows to a new IP have bypassed its node ports, and those to a former IP still use
+            # them, so all flows need checking.
+            self.report(
+                events.DestinationsChanged(self.name, self.destinations, (), is_restored=True)
+            )
+
+    def _report_request(self) -> None:
+        self.report(events.SyncRequested(self.name, self.store.has_services(self.name)))
+
+    # Syncs -------------------------------------------------------------------------------
+
+    def sync(self) -> None:
+        """Write the pending changes now, and report the result."""
+        full = self.syncer.needs_full
+        is_repair = self.scheduler.is_repair_pending
+        self.scheduler.started()
+        self._report_request()
+        started = self.clock()
+
+        # Failover must stop sending retries to an endpoint before the Service's rules drop it.
+        pending = self.destinations.pending(self.store, self.syncer.node)
+        self.report(events.DestinationsChanging(self.name, pending.changes))
+        is_first = not self.is_synced
+        if is_first:
+            self._commits_seen = self.foreign_commits()
+            self._note_abandoned(pending)
+        try:
+            result = self.syncer.sync(self.store)
+        except (RestoreError, ReadError) as error:
+            retry = self.scheduler.failed(has_services=self.store.has_services(self.name))
+            self.report(events.SyncFailed(self.name, error, self.clock() - started, retry, full))
+            return
+        self.scheduler.succeeded(self.syncer.due_at())
+        self.is_synced = True
+
+        # A previous proxy's rules go only now, so that Services are never left without rules.
+        if result.leftovers:
+            self.report(events.LeftoversRemoved(self.name, result.leftovers))
+        if not self.takeover.started:
+            self._take_over()
+
+        abandoned = self._abandoned if is_first else None
+        self._publish_destinations(pending, abandoned, is_restored=full or is_repair)
+        seconds = self.clock() - started
+        self.report(events.Synced(self.name, result, self.syncer, seconds, self.triggers.take()))
+        self._publish_health_ports()
+        self.generation = self.store.generation
+
+    def _note_abandoned(self, pending: PendingChanges) -> None:
+        """Remember the addresses that the first sync will remove, or that a failed attempt did."""
+        ports = (destination.port for change in pending.changes for destination in change.after)
+        udp_ports = (port for port in ports if port.protocol == "udp")
+        addresses, ips = self.find_abandoned(
+            {address for port in udp_ports for address in port.socket_addresses}
+        )
+        if earlier := self._abandoned:
+            addresses, ips = addresses | earlier.addresses, ips | earlier.endpoint_ips
+        self._abandoned = events.AbandonedAddresses(addresses, ips) if addresses else None
+
+    def _publish_destinations(
+        self,
+        pending: PendingChanges,
+        abandoned: events.AbandonedAddresses | None,
+        *,
+        is_restored: bool,
+    ) -> None:
+        """Pass the new endpoints to conntrack cleanup and failover, once they are in the rules.
+
+        If a UDP flow's conntrack entry were deleted any earlier, the old rules could send the flow
+        to the removed endpoint again.
+        """
+        quarantined = frozenset(self.syncer.quarantine.entries)
+        is_restored |= not self.destinations.quarantined <= quarantined
+        changes = self.destinations.apply(pending)
+        self.destinations.quarantined = quarantined
+        self.report(
+            events.DestinationsChanged(
+                self.name, self.destinations, changes, is_restored, abandoned=abandoned
+            )
+        )
+
+    def _publish_health_ports(self) -> None:
+        changed = self.store.snapshot(self.generation).records
+        self._health_ports.update(changed, self.destinations.quarantined)
+        if self._health_ports.take_changed():
+            self.report(events.HealthPortsChanged(self.name, self._health_ports.services))
+
+    # Drift -------------------------------------------------------------------------------
+
+    def repair(self, drift: Sequence[Drift], seconds: float) -> None:
+        """Report drift that took ``seconds`` to find, and schedule the sync that reverts it."""
+        self.report(events.Audited(self.name, drift, seconds))
+        self._conflict.record_drift()
+        self.syncer.request_repair(drift)
+        self.scheduler.request_repair(full=self.syncer.needs_full)
+        self._report_request()
+
+    def _report_disturbance(self) -> None:
+        """Have flows checked if another program may have flushed the rules and restored them."""
+        commits = self.foreign_commits()
+        if self.can_check and (commits is None or commits != self._commits_seen):
+            self._commits_seen = commits
+            self.report(
+                events.DestinationsChanged(self.name, self.destinations, (), is_disturbed=True)
+            )
+
+    def _poll(self) -> None:
+        started = self.clock()
+        try:
+            if drift := self.syncer.poll():
+                self.repair(drift, self.clock() - started)
+        except ReadError as error:
+            self.report(events.AuditFailed(self.name, error))
+        pause = _POLL_PAUSE_FACTOR * (self.clock() - started)
+        self._poll_at = self.clock() + max(pause, _MIN_POLL_INTERVAL_SECONDS)
+
+    def _run_audit(self) -> Iterator[None]:
+        """Run an audit, pausing after each slice so that syncs don't have to wait for the rest."""
+        started = self.clock()
+        is_clean = True
+        try:
+            for drift in self.syncer.audit():
+                if drift:
+                    is_clean = False
+                    self.repair(drift, self.clock() - started)
+                yield
+        except ReadError as error:
+            self._audit_failed(error)
+        else:
+            self._has_failed_audit = False
+            if is_clean:
+                self.report(events.Audited(self.name, [], self.clock() - started))
+        self._audit = None
+
+    def _audit_failed(self, error: ReadError) -> None:
+        """Report a failed audit. After two in a row, rewrite the rules instead of checking them.
+
+        Either that restores whatever the audits missed, or it fails, and so do the health checks.
+        """
+        self.report(events.AuditFailed(self.name, error))
+        if self._has_failed_audit:
+            self.syncer.distrust_rules()
+            self.request_sync()
+        self._has_failed_audit = not self._has_failed_audit
+
+    # Other proxies -----------------------------------------------------------------------
+
+    def _update_conflict(self) -> None:
+        """Report when a conflict with another proxy starts or ends. Runs once per sync period."""
+        if self._take_over() and self._abandoned:
+            # Until now, the previous rules have recreated any flows that were deleted.
+            self.report(
+                events.DestinationsChanged(
+                    self.name, self.destinations, (), is_restored=True, abandoned=self._abandoned
+                )
+            )
+        returned = self.takeover.returned
+        if self._conflict.update(returned=bool(returned)):
+            self.report(events.ConflictChanged(self.name, self._conflict.ongoing, returned))
+
+    def _take_over(self) -> frozenset[str]:
+        """Remove what a previous proxy or proxy mode left in the kernel, and return its names."""
+        try:
+            removed = self.takeover.run()
+        except LeftoverError as error:
+            self.report(events.TakeoverFailed(self.name, error))
+            return frozenset()
+        self.report(events.LeftoversRemoved(self.name, removed))
+        return removed

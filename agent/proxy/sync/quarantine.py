@@ -1,0 +1,131 @@
+"""Isolate Services whose rules the kernel rejects, so that they can't block other Services.
+
+One bad rule fails a whole transaction. ``rejected_items`` finds the Services responsible by
+bisection. They are then *quarantined*: left without rules until they change or a backoff expires.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+
+from agent.backoff import backoff_delay
+from agent.errors import RestoreError, RestoreErrorKind
+from agent.proxy.sync.transactions import SAFE_CHARS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from collections.abc import Set as AbstractSet
+
+    from agent.proxy.cluster.objects import Key
+    from agent.proxy.state.store import ServiceRecord, Store
+
+T = TypeVar("T")
+
+#: The backoff doubles with each rejection, within these bounds.
+INITIAL_BACKOFF_SECONDS = 30.0
+MAX_BACKOFF_SECONDS = 3600.0
+
+
+def retry_delay(failures: int) -> float:
+    """Return the backoff in seconds after ``failures`` consecutive failures (at least one)."""
+    return backoff_delay(failures - 1, initial=INITIAL_BACKOFF_SECONDS, maximum=MAX_BACKOFF_SECONDS)
+
+
+class QuarantineEntry(msgspec.Struct, frozen=True):
+    """Why a Service is quarantined, and until when."""
+
+    reason: str  # the error message from iptables-restore or nft
+    rejections: int  # number of rejections since the Service changed
+    until: float  # monotonic time of the next retry, or infinity until the backoff starts
+
+
+class Quarantine:
+    """The quarantined Services of one IP family. ``clock`` returns monotonic time in seconds."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.entries: dict[Key, QuarantineEntry] = {}
+        self._clock = clock
+        #: Rejection counts outlive the entries, so that the backoff grows if a retry fails.
+        self._rejections: dict[Key, int] = {}
+        self._generation = 0
+
+    def add(self, key: Key, reason: str) -> None:
+        """Quarantine a Service. The backoff grows with each rejection until the Service changes."""
+        rejections = self._rejections[key] = self._rejections.get(key, 0) + 1
+        self.entries[key] = QuarantineEntry(reason=reason, rejections=rejections, until=math.inf)
+
+    def start_backoffs(self) -> dict[Key, QuarantineEntry]:
+        """Start the backoff of the entries that were added since the last call, and return them.
+
+        Call this once a sync has succeeded. If the backoff started at the rejection, it could end
+        during a slow or failing sync, and the retries would leave no time for other Services.
+        """
+        now = self._clock()
+        started = {
+            key: msgspec.structs.replace(entry, until=now + retry_delay(entry.rejections))
+            for key, entry in sorted(self.entries.items())
+            if math.isinf(entry.until)
+        }
+        self.entries |= started
+        return started
+
+    def release(self, changed: AbstractSet[Key] = frozenset()) -> set[Key]:
+        """Release the Services that are in ``changed`` or due for a retry, and return their keys.
+
+        The backoff of a changed Service starts over.
+        """
+        now = self._clock()
+        for key in changed:
+            self._rejections.pop(key, None)
+        due = {key for key, entry in self.entries.items() if key in changed or entry.until <= now}
+        for key in due:
+            del self.entries[key]
+        return due
+
+    def take_changed(self, store: Store) -> list[ServiceRecord]:
+        """Return the Services whose rules need recompiling, releasing them if quarantined.
+
+        These are the Services that have changed since the last call or are due for a retry.
+        """
+        snapshot = store.snapshot(self._generation)
+        self._generation = snapshot.generation
+        changed = {record.key for record in snapshot.records}
+        released = map(store.get, self.release(changed) - changed)
+        return [*snapshot.records, *(record for record in released if record is not None)]
+
+    def next_due(self) -> float:
+        """Return the monotonic time of the next retry, or infinity if nothing is quarantined."""
+        return min((entry.until for entry in self.entries.values()), default=math.inf)
+
+
+def rejected_items(
+    items: Sequence[T], attempt: Callable[[Sequence[T]], None], context: Sequence[T] = ()
+) -> dict[T, RestoreError]:
+    """Bisect for the items that make ``attempt`` fail, and map each one to its error.
+
+    Args:
+        items: The candidates. If ``attempt`` accepts them all, the result is empty.
+        attempt: Tries some of the items, and raises RestoreError if that fails.
+        context: Items that are known to be accepted, and are part of every attempt.
+
+    Raises:
+        RestoreError: An attempt failed for a reason other than its content or its size.
+    """
+    try:
+        attempt([*context, *items])
+    except RestoreError as error:
+        if error.kind is not RestoreErrorKind.INPUT and error.kind not in SAFE_CHARS:
+            raise
+        if len(items) <= 1:
+            return dict.fromkeys(items, error)
+
+        first, second = items[: len(items) // 2], items[len(items) // 2 :]
+        rejected = rejected_items(first, attempt, context)
+        rejected |= rejected_items(second, attempt, context)
+        if not rejected and error.kind is RestoreErrorKind.INPUT:  # the halves only fail together
+            return rejected_items(second, attempt, [*context, *first])
+        return rejected
+    return {}

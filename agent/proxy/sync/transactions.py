@@ -1,0 +1,134 @@
+"""Write an update in transactions that are neither too large nor too slow.
+
+An nf_tables transaction is sent as one netlink message, which must fit in the socket's send buffer.
+In a user namespace, the buffer can't be forced beyond ``net.core.wmem_max``. A transaction's CPU
+time can also grow much faster than its length. Neither limit can be computed from the text passed
+to ``nft`` or ``iptables-restore``, so we halve the length of that text whenever one is exceeded.
+
+Each mode describes its update as a series of *steps*, in an order that keeps traffic flowing
+between any two of them. A transaction consists of one or more whole steps.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+
+from agent.errors import RestoreError, RestoreErrorKind
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+
+    from agent.proxy.cluster.objects import Key
+
+T = TypeVar("T")
+
+#: The errors that a smaller transaction may avoid, each with the length that should always be safe.
+SAFE_CHARS = {RestoreErrorKind.TOO_LARGE: 4096, RestoreErrorKind.TOO_SLOW: 250_000}
+
+
+class Step(NamedTuple, Generic[T]):
+    """Changes that belong in the same transaction.
+
+    Attributes:
+        update: The changes, in the mode's own format.
+        characters: The length of their text, or more if they are costly for their length.
+        services: The Services whose rules the step contains.
+        parts: Smaller steps that together have the same effect, or None if it can't be split. They
+            are iterated at most once, and only if the step is too large or too slow by itself.
+    """
+
+    update: T
+    characters: int
+    services: Collection[Key] = ()
+    parts: Iterable[Step[T]] | None = None
+
+
+class TransactionWriter:
+    """Groups steps into transactions of up to ``batch_characters()``, or fewer if that fails.
+
+    Attributes:
+        error: The most recent error that made the transactions smaller, or None.
+    """
+
+    def __init__(self, batch_characters: Callable[[], float] = lambda: math.inf) -> None:
+        self.error: RestoreError | None = None
+        self._preferred_characters = batch_characters
+        self._batch_characters = math.inf  # the limit that failures have imposed
+        self._step_characters = math.inf  # longer steps are replaced with their parts
+
+    def write(self, steps: Iterable[Step[T]], commit: Callable[[list[T]], None]) -> None:
+        """Pass the updates of ``steps`` to ``commit`` in order, one transaction at a time.
+
+        Raises:
+            RestoreError: A transaction failed. The earlier ones are not rolled back, and
+                ``suspects`` names the Services that may be to blame.
+        """
+        for batch in self.batches(self._split(steps)):
+            try:
+                commit([step.update for step in batch])
+            except RestoreError as error:
+                error.suspects = _suspects(batch, error.kind)
+                can_shrink = len(batch) > 1 or batch[0].parts is not None
+                smaller_may_work = can_shrink and error.kind in SAFE_CHARS
+                if error.suspects or not smaller_may_work:
+                    raise
+                self._shrink(batch, error)
+                if error.kind is RestoreErrorKind.TOO_SLOW:
+                    raise  # the process may have committed just before it was killed
+                self.write(batch, commit)
+
+    def batches(self, steps: Iterable[Step[T]]) -> Iterator[list[Step[T]]]:
+        """Group steps, in order, up to the current limit. A longer step gets its own batch."""
+        batch: list[Step[T]] = []
+        room = 0.0
+        for step in steps:
+            if batch and step.characters > room:
+                yield batch
+                batch = []
+            if not batch:
+                room = min(self._preferred_characters(), self._batch_characters)
+            batch.append(step)
+            room -= step.characters
+        if batch:
+            yield batch
+
+    def sync_succeeded(self) -> None:
+        """Lift a limit that is so low that the failures must have had another cause than size."""
+        if self.error and self._batch_characters < SAFE_CHARS[self.error.kind]:
+            self._batch_characters = self._step_characters = math.inf
+
+    def _split(self, steps: Iterable[Step[T]]) -> Iterator[Step[T]]:
+        for step in steps:
+            if step.parts is not None and step.characters > self._step_characters:
+                yield from self._split(step.parts)
+            else:
+                yield step
+
+    def _shrink(self, batch: Sequence[Step[T]], error: RestoreError) -> None:
+        half = sum(step.characters for step in batch) // 2
+        self._batch_characters = min(self._batch_characters, half)
+        if error.kind is RestoreErrorKind.TOO_SLOW:  # each further timeout would cost minutes
+            self._batch_characters = min(self._batch_characters, SAFE_CHARS[error.kind])
+        if len(batch) == 1:
+            self._step_characters = half
+        self.error = error
+
+
+def _suspects(batch: Sequence[Step[T]], kind: RestoreErrorKind) -> set[Key]:
+    """Return the Services that may have caused a transaction to fail.
+
+    Any of its Services may have a rule that the kernel rejects. A Service is only to blame for the
+    size or the duration if it had the transaction to itself. If that was too large and had several
+    steps, they are tried separately first. After a timeout, that would take too long.
+    """
+    services = {key for step in batch for key in step.services}
+    is_alone = len(services) == 1 and all(step.services for step in batch)
+    match kind, batch:
+        case RestoreErrorKind.INPUT, _:
+            return services
+        case _, [step] if step.parts is not None:
+            return set()
+        case (RestoreErrorKind.TOO_LARGE, [_]) | (RestoreErrorKind.TOO_SLOW, _) if is_alone:
+            return services
+    return set()

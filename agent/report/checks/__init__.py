@@ -1,0 +1,1 @@
+"""Check the kernel settings, routes and limits that Services depend on."""

@@ -1,0 +1,31 @@
+"""Ask the kernel whether the node has Service rules at all, for the health checks."""
+
+from __future__ import annotations
+
+import itertools
+from typing import TYPE_CHECKING
+
+from agent import logs
+from agent.errors import KernelError, ReadError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from agent.addresses import Family
+    from agent.proxy.mode import ProxyMode
+
+
+def find_service_rules(modes: Iterable[ProxyMode], families: Iterable[Family]) -> bool | None:
+    """Return whether there are Service rules, or None if a read failed and the others found none.
+
+    The rules of any proxy mode count, because they serve traffic until the agent replaces them.
+    """
+    has_failed = False
+    for family, mode in itertools.product(families, modes):
+        try:
+            if mode.has_services(family):
+                return True
+        except (KernelError, OSError, ReadError) as error:
+            logs.get().warning("cannot check for Service rules, retrying", error=str(error))
+            has_failed = True
+    return None if has_failed else False

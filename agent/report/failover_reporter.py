@@ -1,0 +1,209 @@
+"""Report failover activity in the log, metrics, status and Kubernetes Events."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from agent import logs
+from agent.proxy.cluster.event_recorder import NodeEvent
+from agent.proxy.state.destinations import ejected_of
+from agent.proxy.state.ejection import AddressProblem, NodeState
+from agent.proxy.state.model import FailoverLevel
+from agent.proxy.sync.rate_limit import RateLimit
+from agent.report.agent_status import MAX_ERROR_CHARS, OtherNodes, UnprotectedNodes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from agent.addresses import Family
+    from agent.proxy.sync import events
+    from agent.report.agent_status import FamilyStatus
+    from agent.report.metrics import Metrics
+
+log = logs.get()
+
+#: Rate limit and burst size for log lines about individual nodes and endpoints.
+_LINES_PER_SECOND = 1.0
+_LINE_BURST = 50
+#: Rate limit and burst size for NodeEjected Events. Without a limit, a zone outage would make every
+#: agent post an Event for every node in the zone.
+_EVENTS_PER_SECOND = 1 / 60
+_EVENT_BURST = 5
+#: The status lists the nodes that can't be probed, with at most this many names per cause. The cap
+#: is needed because anyone who can write EndpointSlices can invent any number of node names.
+_MAX_NAMES = 100
+_ADDRESS_ADVICE = {
+    AddressProblem.UNREADABLE: (
+        "the agent cannot read Nodes; check that it can reach the API server"
+        " and has permission to list nodes"
+    ),
+    AddressProblem.MISSING: (
+        "no address to probe; check that the Node exists and has an InternalIP or ExternalIP"
+    ),
+    AddressProblem.SHARED: (
+        "every address is shared with another node; set a unique one with the kubelet's --node-ip"
+    ),
+}
+
+
+class FailoverReporter:
+    """Handles failover events. ``agent.report.reporter.Reporter`` calls it while holding a lock.
+
+    ``statuses`` holds each IP family's part of the ``/statusz`` document, and is updated in place.
+    ``record`` logs a message and adds it to the recent log entries in ``/statusz``. Call it as
+    ``record(log.warning, "message", **fields)``.
+
+    Attributes:
+        other_nodes: The latest probe results, for ``Status.other_nodes``.
+    """
+
+    def __init__(
+        self,
+        level: FailoverLevel,
+        statuses: Mapping[Family, FamilyStatus],
+        *,
+        metrics: Metrics,
+        record: Callable[..., None],
+        create_event: Callable[[NodeEvent], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self.other_nodes = OtherNodes()
+        self._statuses = statuses
+        self._metrics = metrics
+        self._record = record
+        self._create_event = create_event
+        self._log_limit = RateLimit(_LINES_PER_SECOND, _LINE_BURST, clock)
+        self._event_limit = RateLimit(_EVENTS_PER_SECOND, _EVENT_BURST, clock)
+        self._suppressed = 0  # log lines dropped by the rate limit since the last one written
+        for status in statuses.values():
+            status.failover = str(level)
+            status.failover_pending = level is not FailoverLevel.NONE
+
+    def checked(self, event: events.FailoverChecked) -> None:
+        """Report when the failover table needs repair, can't be written, or has recovered.
+
+        An error that affects both IP families is logged once, but appears in the status of each.
+        """
+        family = event.family.value
+        status = self._statuses[event.family]
+        status.failover_pending = False
+        self._report_limitation(status, event.limitation or "")
+
+        known_errors = {other.failover_error for other in self._statuses.values()}
+        before = status.failover_error
+        status.failover_error = error = (event.error or "")[:MAX_ERROR_CHARS]
+        self._metrics.failover_available.labels(family).set(not error)
+
+        if event.drift:
+            text = "failover table was modified, restoring it"
+            self._record(log.warning, text, family=family, difference=event.drift)
+        if error and error not in known_errors:
+            effect = "Services work, but connections are not retried and no node is ejected"
+            self._record(log.warning, "failover unavailable", error=error, effect=effect)
+            note = f"Failover is unavailable: {error}"
+            self._create_event(NodeEvent("FailoverUnavailable", "Sync", note))
+        elif before and not error:
+            self._record(log.info, "failover available again", family=family)
+
+    def _report_limitation(self, status: FamilyStatus, limitation: str) -> None:
+        known_limitations = {other.failover_limitation for other in self._statuses.values()}
+        if limitation and limitation not in known_limitations:
+            self._record(log.warning, "failover limited", reason=limitation)
+        status.failover_limitation = limitation
+
+    def sets_checked(self, event: events.FailoverSetsChecked) -> None:
+        """Report which nftables sets in the failover table are full, or that all have room again.
+
+        A connection that can't be recorded because a set is full gets no failover.
+        """
+        family = event.family.value
+        self._statuses[event.family].failover_full_sets = event.full_sets
+        self._metrics.failover_full_sets.labels(family).set(len(event.full_sets))
+        if names := list(event.full_sets):
+            self._record(log.warning, "failover sets full", family=family, sets=names)
+        else:
+            self._record(log.info, "failover sets no longer full", family=family)
+
+    def nodes_probed(self, event: events.NodesProbed) -> None:
+        """Report newly ejected and restored nodes, and update the node counts.
+
+        After two minutes of ejection, failover sends traffic to a node again in case the ejection
+        was a mistake. Such a node is still reported as ejected until it replies.
+        """
+        problems = event.address_problems
+        states = {name: state for name, state in event.states.items() if name not in problems}
+
+        before = set(self.other_nodes.ejected)
+        ejected = {name for name, state in states.items() if state.is_dead or state.is_ejected}
+        for name in sorted(ejected - before):
+            self._report_ejection(name, states[name])
+        # A node drops out of ``states`` when it no longer hosts endpoints. That isn't a recovery.
+        for name in sorted((before - ejected) & states.keys()):
+            self._log_rate_limited(log.info, "node restored", node=name)
+        for name in sorted(before & problems.keys()):
+            reason = "it has no usable address to probe"
+            self._log_rate_limited(log.warning, "node no longer ejected", node=name, reason=reason)
+
+        unanswered = sorted(name for name in states if states[name] is NodeState.UNANSWERED)
+        self.other_nodes = OtherNodes(
+            answering=len(states) - len(ejected) - len(unanswered),
+            ejected=tuple(sorted(ejected)),
+            unanswered=len(unanswered),
+            unanswered_names=tuple(unanswered[:_MAX_NAMES]),
+            unprotected=tuple(_group_by_problem(problems)),
+        )
+        self._metrics.failover_nodes.labels("answering").set(self.other_nodes.answering)
+        self._metrics.failover_nodes.labels("ejected").set(len(ejected))
+        self._metrics.failover_nodes.labels("unanswered").set(len(unanswered) + len(problems))
+
+    def destinations_changed(self, event: events.DestinationsChanged) -> None:
+        """Update the ejected endpoints in the status and metrics after a change to the rules."""
+        status = self._statuses[event.family]
+        changes = [c for c in event.changes if ejected_of(c.before) != ejected_of(c.after)]
+        if not changes:
+            return
+
+        ejected = dict(status.ejected)  # copy, since earlier status snapshots share the dict
+        for change in changes:
+            ejected[str(change.service)] = tuple(sorted(ejected_of(change.after)))
+        status.ejected = {service: ips for service, ips in ejected.items() if ips}
+        number = len({ip for ips in status.ejected.values() for ip in ips})
+        self._metrics.failover_ejected.labels(event.family.value).set(number)
+
+    def connections_reset(self, event: events.ConnectionsReset) -> None:
+        """Count and log the TCP connections that the agent reset because their endpoint died."""
+        self._metrics.failover_resets.labels(event.family.value).inc(event.number)
+        self._log_rate_limited(
+            log.warning,
+            "reset connections to dead endpoint",
+            service=str(event.service),
+            endpoint=event.endpoint,
+            count=event.number,
+        )
+
+    def _report_ejection(self, name: str, state: NodeState) -> None:
+        self._metrics.failover_ejections.inc()
+        if state is NodeState.SUSPENDED:
+            reason = "the node is back after an outage, but none of its pods responds yet"
+            self._log_rate_limited(log.warning, "node ejected", node=name, reason=reason)
+            return
+        self._log_rate_limited(log.warning, "node ejected", node=name)
+        if self._event_limit.take():
+            note = f"Node {name} is unreachable from this node; new connections avoid its endpoints"
+            self._create_event(NodeEvent("NodeEjected", "Eject", note))
+
+    def _log_rate_limited(self, write: Callable[..., None], event: str, **fields: object) -> None:
+        """Log a line if the rate limit allows, noting how many were dropped just before it."""
+        if not self._log_limit.take():
+            self._suppressed += 1
+            return
+        if self._suppressed:
+            fields["suppressed_lines"] = self._suppressed
+            self._suppressed = 0
+        self._record(write, event, **fields)
+
+
+def _group_by_problem(problems: Mapping[str, AddressProblem]) -> Iterator[UnprotectedNodes]:
+    for problem, advice in _ADDRESS_ADVICE.items():
+        if names := sorted(name for name in problems if problems[name] is problem):
+            yield UnprotectedNodes(len(names), tuple(names[:_MAX_NAMES]), advice)

@@ -1,0 +1,1 @@
+"""HTTP servers that stay responsive under a flood."""

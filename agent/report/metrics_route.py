@@ -1,0 +1,56 @@
+"""The HTTP handler for ``/metrics``.
+
+prometheus-client's own aiohttp handler collects metrics on the event loop. That would delay health
+probes on the same port, and pyroute2 can't read kernel counters from inside a running loop. This
+handler collects on a worker thread instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import weakref
+from typing import TYPE_CHECKING
+
+from aiohttp import hdrs, web
+from prometheus_client.exposition import choose_encoder
+
+from agent.report.http.responses import Document, header
+
+if TYPE_CHECKING:
+    from aiohttp.typedefs import Handler
+    from prometheus_client import CollectorRegistry
+
+#: After a scrape, delay the next one by this multiple of the CPU time used. This limits scraping to
+#: a quarter of a core.
+_DELAY_FACTOR = 3
+
+
+def metrics_route(registry: CollectorRegistry) -> Handler:
+    """Return a ``/metrics`` handler that honors the Accept and Accept-Encoding headers."""
+    return _ScrapeHandler(registry).handle
+
+
+class _ScrapeHandler:
+    """Runs scrapes one at a time on the event loop's single-threaded executor.
+
+    The executor's queue holds at most one scrape per client IP, so no client can starve the rest.
+    """
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._registry = registry
+        self._locks = weakref.WeakValueDictionary[str | None, asyncio.Lock]()
+        self._paused_until = 0.0
+
+    async def handle(self, request: web.Request) -> web.Response:
+        async with self._locks.setdefault(request.remote, asyncio.Lock()):
+            return await asyncio.to_thread(self._collect, request)
+
+    def _collect(self, request: web.Request) -> web.Response:
+        time.sleep(max(self._paused_until - time.monotonic(), 0.0))
+        started = time.thread_time()
+        try:
+            encode, content_type = choose_encoder(header(request, hdrs.ACCEPT))
+            return Document(encode(self._registry), content_type).response(request)
+        finally:
+            self._paused_until = time.monotonic() + _DELAY_FACTOR * (time.thread_time() - started)

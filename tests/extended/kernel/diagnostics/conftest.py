@@ -1,0 +1,22 @@
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.diagnostics.testbed.testbed import Testbed
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+from tests.support.netns.node_with_rules import Node
+
+
+@pytest.fixture(params=["nft", "legacy"], scope="module")
+def node(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Node]:
+    """A node with iptables rules for the Service ``web``, backed by three pods. No agent runs."""
+    with Testbed(pods=3) as testbed:
+        testbed.serve()
+        yield Node(testbed, request.param, tmp_path_factory.mktemp("node"))

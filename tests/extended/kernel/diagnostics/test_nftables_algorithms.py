@@ -1,0 +1,79 @@
+"""Test how ``top`` counts the connections of round-robin Services in real nftables rules.
+
+Round robin cycles through numbered *slots*. It finds the endpoint by looking up the Service's IP,
+port and current slot in an nftables map, the *endpoint map*. Each of these maps is shared by up to
+``PORTS_PER_MAP`` Service ports.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from agent.diagnostics.readers.nftables import Table, read_counters
+from agent.nftables.rules.map_numbers import PORTS_PER_MAP
+from agent.proxy.state.model import Algorithm
+from tests.support.netns.first_packets import Packet, Router
+from tests.support.nftables.nftables_cases import replace_ruleset
+from tests.support.nftables.table_updates import TableUpdates
+from tests.support.objects import Object, endpoint_slice, port, service
+
+if TYPE_CHECKING:
+    from agent.diagnostics.testbed.namespaces import Namespace
+
+
+def web_objects(algorithm: Algorithm, pods: int = 3) -> tuple[Object, Object]:
+    """Return the Service ``web``, annotated to use ``algorithm``, and its EndpointSlice."""
+    web = service("web", "10.96.0.1")
+    web["metadata"]["annotations"] = {"onenth.dev/algorithm": algorithm.value}
+    return web, endpoint_slice("web", *(f"10.64.1.{n + 1}" for n in range(pods)))
+
+
+def build_table(*items: Object) -> TableUpdates:
+    """Compile API objects into the desired nftables table, without loading it into the kernel."""
+    updates = TableUpdates()
+    updates.put(*items)
+    return updates
+
+
+def listing(namespace: Namespace) -> Table:
+    return Table(namespace.run(["nft", "list table ip onenth"]).stdout)
+
+
+def connect(namespace: Namespace, count: int) -> None:
+    with Router(namespace) as router:
+        router.send([Packet("10.64.1.100", "10.96.0.1")] * count)
+
+
+def table_using_second_map() -> TableUpdates:
+    """Return a table in which ``web`` uses endpoint map 1, although a fresh table would use map 0.
+
+    When ``web`` is added, map 0 is full of another Service's ports. That Service then stops using
+    round robin, which frees map 0, but ``web`` stays in map 1.
+    """
+    ports = [port(number + 1, name=f"p{number}") for number in range(PORTS_PER_MAP)]
+    other = service("other", "10.96.0.2", ports=ports)
+    other["metadata"]["annotations"] = {"onenth.dev/algorithm": "round-robin"}
+    updates = build_table(other)
+    updates.put(*web_objects(Algorithm.ROUND_ROBIN))
+    updates.put(service("other", "10.96.0.2"))
+    return updates
+
+
+def test_top_reads_the_map_that_the_agent_chose(namespace: Namespace) -> None:
+    updates = table_using_second_map()
+    replace_ruleset(namespace, updates.rules.full_sync_commands())
+    connect(namespace, 6)
+
+    (row,) = read_counters(listing(namespace)).chains.values()
+
+    assert "map-1-tcp-endpoints" in listing(namespace).elements
+    assert row.counters[:3] == (2, 2, 2)
+
+
+def test_map_is_deleted_with_its_last_port(namespace: Namespace) -> None:
+    updates = build_table(*web_objects(Algorithm.ROUND_ROBIN))
+    replace_ruleset(namespace, updates.rules.full_sync_commands())
+
+    namespace.run(["nft", "-f", "-"], stdin="\n".join(updates.put(*web_objects(Algorithm.RANDOM))))
+
+    assert "round-robin" not in namespace.run(["nft", "list", "ruleset"]).stdout

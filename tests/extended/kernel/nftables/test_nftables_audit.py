@@ -1,0 +1,141 @@
+"""Test polls and full audits on a real table, whose form differs from how rules are written."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from typing import TYPE_CHECKING
+
+import pytest
+
+from agent.addresses import Family
+from agent.linux.ruleset import Ruleset
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.nftables.kernel.program import Nft
+from agent.nftables.rules.table_content import DesiredTable
+from agent.nftables.sync.audit import find_drift
+from agent.nftables.sync.syncer import NftablesSyncer
+from agent.proxy.cluster.objects import Key
+from agent.proxy.state.model import Algorithm
+from tests.support.nftables.nftables_cases import compile_case
+from tests.support.nftables.table_updates import TableUpdates
+from tests.support.objects import endpoint_slice, service
+from tests.support.parity_cases import golden_file, load_cases
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from agent.diagnostics.testbed.namespaces import Namespace
+    from agent.proxy.sync.drift import Drift
+
+#: The kube-proxy parity tests have many recorded cluster states. Use only every Nth one here.
+CASE_STRIDE = 20
+
+
+@pytest.fixture
+def ruleset() -> Iterator[Ruleset]:
+    """Return a ruleset that opens its socket in the namespace where it is first used."""
+    with contextlib.closing(Ruleset()) as ruleset:
+        yield ruleset
+
+
+def drift_after(namespace: Namespace, rules: DesiredTable, commands: str) -> list[Drift]:
+    """Replace the ruleset by running ``commands``, and compare the result with ``rules``."""
+    namespace.run(["nft", "-f", "-"], stdin=f"flush ruleset\n{commands}")
+    return find_drift(rules, namespace.run(["nft", "list ruleset"]).stdout, "onenth")
+
+
+def web(algorithm: Algorithm, affinity: str = "None") -> DesiredTable:
+    obj = service("web", "10.96.0.1", sessionAffinity=affinity)
+    obj["metadata"]["annotations"] = {"onenth.dev/algorithm": algorithm.value}
+    updates = TableUpdates()
+    updates.put(obj, endpoint_slice("web", "10.64.1.1", "10.64.1.2", "10.64.1.3"))
+    return updates.rules
+
+
+def test_recorded_cluster_states_have_no_drift(namespace: Namespace) -> None:
+    different = {}
+    for case in load_cases(golden_file())[::CASE_STRIDE]:
+        rules = compile_case(case)
+        if drift := drift_after(namespace, rules, rules.full_sync_commands()):
+            different[case["name"]] = drift
+
+    assert different == {}
+
+
+def test_every_element_can_be_looked_up(namespace: Namespace, ruleset: Ruleset) -> None:
+    """Polls take an element that they can't find for a flush."""
+
+    def not_found(rules: DesiredTable) -> list[tuple[str, str]]:
+        kernel = Nft(rules.node.family, SubprocessRunner(), ruleset)
+        kernel.apply(f"flush ruleset\n{rules.full_sync_commands()}")
+        elements = [(name, key) for name, keys in rules.content().elements.items() for key in keys]
+        return [element for element in elements if not kernel.has_element(*element)]
+
+    tables = map(compile_case, load_cases(golden_file())[::CASE_STRIDE])
+
+    assert [element for rules in tables for element in namespace.call(not_found, rules)] == []
+
+
+@pytest.mark.parametrize("affinity", ["None", "ClientIP"])
+@pytest.mark.parametrize("algorithm", Algorithm)
+def test_no_algorithm_causes_drift(
+    namespace: Namespace, algorithm: Algorithm, affinity: str
+) -> None:
+    rules = web(algorithm, affinity)
+
+    assert drift_after(namespace, rules, rules.full_sync_commands()) == []
+
+
+def synced(updates: TableUpdates, ruleset: Ruleset) -> NftablesSyncer:
+    """Write the table in the current network namespace."""
+    kernel = Nft(Family.V4, SubprocessRunner(), ruleset)
+    syncer = NftablesSyncer(DesiredTable(updates.rules.node), kernel, time.monotonic)
+    syncer.sync(updates.store)
+    return syncer
+
+
+def test_a_sync_that_adds_elements_does_not_hide_a_flush(
+    namespace: Namespace, ruleset: Ruleset
+) -> None:
+    updates = TableUpdates()
+    updates.put(service("web", "10.96.0.1"), endpoint_slice("web", "10.64.1.1"))
+    syncer = namespace.call(synced, updates, ruleset)
+
+    namespace.run(["nft", "flush map ip onenth tcp-endpoints"])
+    updates.put(service("new", "10.96.0.2"), endpoint_slice("new", "10.64.1.2", "10.64.1.3"))
+    namespace.call(syncer.sync, updates.store)
+
+    assert [drift.chain for drift in namespace.call(syncer.poll)] == ["tcp-endpoints"]
+
+
+def test_repairing_one_chain_does_not_adopt_a_copy_that_was_restored_meanwhile(
+    namespace: Namespace, ruleset: Ruleset
+) -> None:
+    updates = TableUpdates()
+    syncer = namespace.call(synced, updates, ruleset)
+    saved = namespace.run(["nft", "list table ip onenth"]).stdout
+    namespace.run(["nft", "insert rule ip onenth filter-forward accept"])
+    syncer.request_repair(namespace.call(syncer.poll))
+
+    namespace.run(["nft", "-f", "-"], stdin=f"flush table ip onenth\n{saved}")
+    namespace.call(syncer.sync, updates.store)
+
+    assert "translate" in {drift.chain for drift in namespace.call(syncer.poll)}
+
+
+def test_a_changed_hash_seed_is_attributed_to_its_service(namespace: Namespace) -> None:
+    rules = web(Algorithm.SOURCE_HASH, "ClientIP")
+    commands = re.sub(r"seed \d+", "seed 2", rules.full_sync_commands(), count=1)
+
+    (drift,) = drift_after(namespace, rules, commands)
+
+    assert drift.service == Key("default", "web")
+
+
+def test_a_changed_priority_is_drift(namespace: Namespace) -> None:
+    rules = TableUpdates().rules
+    commands = rules.full_sync_commands().replace("forward priority 0", "forward priority 5", 1)
+
+    assert [drift.what for drift in drift_after(namespace, rules, commands)] == ["changed"]

@@ -1,0 +1,196 @@
+"""Tests with real packets for what external IPs and load balancer IPs must keep closed."""
+
+from __future__ import annotations
+
+import socket
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from agent.addresses import Family
+from agent.diagnostics.inspection import inspect_node
+from agent.diagnostics.node_report import NodeRequest
+from agent.diagnostics.target import Destination, DestinationKind
+from agent.diagnostics.testbed.testbed import CLIENT_IPS, NODE_IPS
+from agent.linux.subprocess_runner import SubprocessRunner
+from agent.proxy.config.loader import load
+from tests.support.commands import onenth
+from tests.support.netns.connections import DialTarget, dial
+from tests.support.netns.running import NFTABLES
+from tests.support.netns.small_cluster import SmallCluster
+from tests.support.objects import FAMILIES, endpoint, endpoint_slice, port, service
+from tests.support.objects import node as node_object
+from tests.support.wait import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from tests.support.objects import Object
+
+BALANCER_IPS = ("203.0.113.1", "2001:db8:ba::1")
+OTHER_RANGE = "198.51.100.0/24"
+KUBELET_PORT = 10250
+
+
+@pytest.fixture(scope="module", params=["nft", NFTABLES])
+def cluster(request: pytest.FixtureRequest) -> Iterator[SmallCluster]:
+    """A cluster whose agent doesn't look for new node IPs by itself during a test."""
+    flags = ("--allowed-external-ips=203.0.113.0/24,192.168.0.0/16", "--iptables-sync-period=1h")
+    with SmallCluster(request.param, *flags) as running:
+        yield running
+
+
+def web(cluster: SmallCluster, **spec: Any) -> list[Object]:
+    """Return a dual-stack Service with one pod."""
+    slices = [
+        endpoint_slice("web", endpoint(ip), suffix=family.lower())
+        for family, ip in zip(FAMILIES, cluster.testbed.pods[0].ips, strict=True)
+    ]
+    return [service("web", "10.96.3.1", "fd00:96::3:1", **spec), *slices]
+
+
+def outcome(cluster: SmallCluster, ip: str, number: int = 80, *, is_denied: bool = False) -> str:
+    """Connect from outside the cluster, and return the pod's name or the failure."""
+    target = DialTarget(ip, number, may_be_dropped=is_denied)
+    return dial(cluster.testbed.client, {"": target})[""].split()[0]
+
+
+@pytest.mark.parametrize("allowed", [f"{CLIENT_IPS[0]}/32", "0.0.0.0/0"])
+def test_ranges_for_one_ip_family_close_the_other(cluster: SmallCluster, allowed: str) -> None:
+    objects = web(cluster, ingress=BALANCER_IPS, loadBalancerSourceRanges=[allowed])
+    with cluster.putting(*objects):
+        assert outcome(cluster, BALANCER_IPS[0]) == "pod-1"
+        assert outcome(cluster, BALANCER_IPS[1], is_denied=True) == "dropped"
+
+
+@pytest.mark.parametrize("mode", ["VIP", "Proxy"])
+def test_an_external_ip_does_not_bypass_the_ranges(cluster: SmallCluster, mode: str) -> None:
+    ip = BALANCER_IPS[0]
+    spec = {"ingress": [{"ip": ip, "ipMode": mode}], "externalIPs": [ip]}
+    with cluster.putting(*web(cluster, loadBalancerSourceRanges=[OTHER_RANGE], **spec)):
+        assert outcome(cluster, ip, is_denied=True) == "dropped"
+
+
+def test_a_cluster_ip_does_not_bypass_the_ranges(cluster: SmallCluster) -> None:
+    objects = web(cluster, ingress=["10.96.3.1"], loadBalancerSourceRanges=[OTHER_RANGE])
+    with cluster.putting(*objects):
+        assert outcome(cluster, "10.96.3.1", is_denied=True) == "dropped"
+
+
+@pytest.mark.parametrize("ranges", [[OTHER_RANGE], ["bogus"]])
+def test_a_denied_client_does_not_reach_a_node_port_with_the_same_number(
+    cluster: SmallCluster, ranges: list[str]
+) -> None:
+    restricted = web(
+        cluster, ports=[port(31234)], ingress=[NODE_IPS[0]], loadBalancerSourceRanges=ranges
+    )
+    other = [
+        service("younger", "10.96.3.2", type="NodePort", ports=[port(node_port=31234)]),
+        endpoint_slice("younger", endpoint(cluster.testbed.pods[1].ips[0])),
+    ]
+    with cluster.putting(*restricted, *other):
+        assert outcome(cluster, NODE_IPS[0], 31234, is_denied=True) == "dropped"
+
+
+@pytest.mark.parametrize("field", ["externalIPs", "ingress"])
+def test_the_kubelet_keeps_its_port_even_on_an_ip_that_the_agent_has_not_seen(
+    cluster: SmallCluster, field: str
+) -> None:
+    node, new_ip = cluster.testbed.node, "203.0.113.9"
+    objects = web(cluster, ports=[port(KUBELET_PORT)], **{field: [NODE_IPS[0], new_ip]})
+    with cluster.putting(*objects):
+        elsewhere = outcome(cluster, new_ip, KUBELET_PORT)
+        node.run(["ip", "address", "add", new_ip, "dev", "lo"])
+        with node.call(socket.create_server, ("", KUBELET_PORT)) as kubelet:
+            kubelet.settimeout(30)
+            for ip in (NODE_IPS[0], new_ip):
+                with cluster.testbed.client.call(socket.create_connection, (ip, KUBELET_PORT), 30):
+                    kubelet.accept()[0].close()
+        node.run(["ip", "address", "del", new_ip, "dev", "lo"])
+
+    assert elsewhere == "pod-1"
+
+
+def test_a_load_balancer_ip_that_is_local_through_a_route_keeps_the_kubelets_port(
+    cluster: SmallCluster,
+) -> None:
+    node, ip = cluster.testbed.node, "203.0.113.10"
+    node.run(["ip", "route", "add", "local", ip, "dev", "lo"])
+    with cluster.putting(*web(cluster, ports=[port(KUBELET_PORT)], ingress=[ip])):
+        assert outcome(cluster, ip, KUBELET_PORT) == "pod-1"
+
+
+def test_the_kubelet_keeps_the_port_that_its_node_object_names(cluster: SmallCluster) -> None:
+    ip, number = NODE_IPS[0], 10260
+    own = node_object(*NODE_IPS)
+    own["status"]["daemonEndpoints"] = {"kubeletEndpoint": {"Port": number}}
+    with cluster.putting(*web(cluster, ports=[port(number)], externalIPs=[ip])):
+        assert outcome(cluster, ip, number) == "pod-1"
+        cluster.api.put(own)
+        until(lambda: outcome(cluster, ip, number) == "refused")
+
+
+def test_the_audit_recognizes_the_rules_that_protect_the_node(cluster: SmallCluster) -> None:
+    ports = [port(KUBELET_PORT, name="a"), port(name="b")]
+    ingress = [NODE_IPS[0], *BALANCER_IPS]
+    objects = web(cluster, ports=ports, ingress=ingress, loadBalancerSourceRanges=[OTHER_RANGE])
+    for each in objects[1:]:
+        each["ports"] = [each["ports"][0] | {"name": name} for name in "ab"]
+    with cluster.putting(*objects):
+        result = cluster.testbed.node.call(onenth, "verify")
+
+    assert result.exit_code == 0, result.output
+
+
+@pytest.mark.parametrize("target", ["default/web", "198.51.100.7", "198.51.100.7:80"])
+def test_explain_starts_with_an_ignored_external_ip(cluster: SmallCluster, target: str) -> None:
+    with cluster.putting(*web(cluster, externalIPs=["198.51.100.7"])):
+        until(lambda: "198.51.100.7" in str(cluster.agent.get("/statusz", 10249).body))
+        result = cluster.testbed.node.call(onenth, "explain", target)
+
+    first_line = result.output.splitlines()[0]
+    assert "external IP 198.51.100.7 is ignored: not in allowedExternalIPs" in first_line
+    assert result.exit_code == 1
+
+
+@pytest.mark.parametrize("flags", [(), ("--metrics-bind-address=",)], ids=["http", "netlink"])
+def test_explain_finds_an_ignored_ip_among_more_than_the_status_lists(
+    flags: tuple[str, ...],
+) -> None:
+    others = [service(f"s{n}", f"10.96.4.{n}", externalIPs=[f"192.0.2.{n}"]) for n in range(1, 120)]
+    with SmallCluster("nft", "--allowed-external-ips=none", *flags) as crowded:
+        crowded.put(*others, *web(crowded, externalIPs=["192.0.2.200"]))
+        by_name, by_ip = (
+            crowded.testbed.node.call(onenth, "explain", target, *flags).output.splitlines()[0]
+            for target in ("default/web", "192.0.2.200")
+        )
+
+    assert by_name == (
+        "external IP 192.0.2.200 is ignored: not in allowedExternalIPs"
+        " (ONENTH_ALLOWED_EXTERNAL_IPS)"
+    )
+    assert by_ip.endswith(f"{by_name} (Service default/web)")
+
+
+@pytest.mark.parametrize(
+    "flags", [(), ("--metrics-bind-address=127.0.0.1:1",)], ids=["status", "settings"]
+)
+def test_the_plugin_learns_why_an_ip_has_no_rules(
+    cluster: SmallCluster, flags: tuple[str, ...]
+) -> None:
+    destination = Destination(
+        DestinationKind.EXTERNAL_IP, Family.V4, "198.51.100.7", 80, "tcp", "default/web"
+    )
+    request = NodeRequest(destinations=(destination,))
+    with cluster.putting(*web(cluster, externalIPs=[destination.address])):
+        until(lambda: destination.address in str(cluster.agent.get("/statusz", 10249).body))
+        report = cluster.testbed.node.call(
+            inspect_node, request, load(*flags).config, SubprocessRunner()
+        )
+
+    assert list(map(str, report.ignored)) == [
+        (
+            "external IP 198.51.100.7 is ignored: not in allowedExternalIPs"
+            " (ONENTH_ALLOWED_EXTERNAL_IPS)"
+        )
+    ]

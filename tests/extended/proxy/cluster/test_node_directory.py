@@ -1,0 +1,213 @@
+"""Tests for the API requests made by ``NodeDirectory``, the agent's cache of node IPs.
+
+The directory lists all Nodes, and then looks up individual ones on demand. Lookups run in batches,
+called rounds, with backoff in between. Tenants can trigger lookups by putting bogus node names in
+EndpointSlices, so the number of requests must stay bounded.
+
+``test_both_servers.py`` covers the Table response of a real API server.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from agent.failover.nodes.directory import NodeDirectory
+from agent.proxy.cluster.client import make_client
+from tests.support.fakes.apiserver import FakeAPIServer, Fault, write_kubeconfig
+from tests.support.objects import named_node, node
+from tests.support.wait import stays, until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from tests.support.fakes.handler import Request
+
+
+@pytest.fixture(name="directory")
+def _directory(
+    server: FakeAPIServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[NodeDirectory]:
+    """A running directory that has already cached the Nodes "here" and "elsewhere".
+
+    Its initial backoff is shortened to speed up the tests.
+    """
+    monkeypatch.setattr("agent.failover.nodes.directory._MIN_BACKOFF_SECONDS", 0.05)
+    directory = NodeDirectory(make_client(str(write_kubeconfig(tmp_path / "kubeconfig", server))))
+    directory.start()
+    directory.look_up("here")
+    until(lambda: directory.addresses)
+    yield directory
+    directory.stop()
+
+
+def test_lookup_fetches_only_the_named_node(
+    server: FakeAPIServer, directory: NodeDirectory
+) -> None:
+    server.put(named_node("wanted", "192.0.2.7"), named_node("unwanted"))
+    directory.look_up("wanted")
+    until(lambda: "wanted" in directory.addresses)
+    assert sorted(directory.addresses) == ["elsewhere", "here", "wanted"]
+
+
+def test_only_a_limited_number_of_short_addresses_is_cached(
+    server: FakeAPIServer, directory: NodeDirectory
+) -> None:
+    ips = [f"fd00::{number}" for number in range(300)]
+    greedy = named_node("greedy")
+    greedy["status"] = {
+        "addresses": [{"type": "InternalIP", "address": ip} for ip in ("x" * 10_000, *ips)]
+    }
+    server.put(greedy)
+    directory.look_up("greedy")
+
+    assert until(lambda: directory.addresses.get("greedy")) == tuple(ips[:256])
+
+
+def test_delay_between_rounds_doubles_up_to_the_maximum(
+    server: FakeAPIServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = make_client(str(write_kubeconfig(tmp_path / "kubeconfig", server)))
+    directory = NodeDirectory(client)
+    delays: list[float] = []
+
+    def record_delay(seconds: float) -> bool:
+        """Queue another lookup instead of waiting, and stop the loop after six rounds."""
+        delays.append(seconds)
+        directory.look_up("invented")
+        return len(delays) == 6
+
+    monkeypatch.setattr(directory._stopping, "wait", record_delay)
+    directory.look_up("invented")
+    directory._run(client)
+
+    assert delays == [1, 2, 4, 8, 15, 15]
+
+
+def test_repeated_lookups_cause_few_requests(
+    server: FakeAPIServer, directory: NodeDirectory
+) -> None:
+    """Backoff limits the request rate even if lookups are queued nonstop.
+
+    The delay between rounds starts at 0.05 s and doubles each time, so the test's one second
+    leaves room for only about five rounds.
+    """
+
+    def has_few_requests() -> bool:
+        directory.look_up("invented")
+        return len(server.seen("list", "nodes")) < 10
+
+    assert stays(has_few_requests, 1)
+
+
+def test_failures_keep_the_addresses_and_are_logged_once(
+    server: FakeAPIServer, directory: NodeDirectory, logs: list[Any]
+) -> None:
+    server.fail(Fault(status=500), verb="list", times=None)
+    directory.look_up("here")
+    until(lambda: len(server.seen("list", "nodes")) >= 4)
+    assert sorted(directory.addresses) == ["elsewhere", "here"]
+    assert [line["event"] for line in logs].count("cannot read node addresses, retrying") == 1
+
+
+@pytest.fixture(name="fast_rounds")
+def _fast_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Cap the delay between rounds of lookups at 0.05 s."""
+    monkeypatch.setattr("agent.failover.nodes.directory._MAX_BACKOFF_SECONDS", 0.05)
+
+
+def is_full_list(request: Request) -> bool:
+    return not (request.query.get("fieldSelector") or request.query.get("labelSelector"))
+
+
+def count_relists(server: FakeAPIServer) -> int:
+    """Count the requests that listed all Nodes, excluding the initial one."""
+    return sum(map(is_full_list, server.seen("list", "nodes"))) - 1
+
+
+def look_up_bogus_names(directory: NodeDirectory) -> None:
+    """Flood the directory's queue with lookups of Nodes that don't exist."""
+    for number in range(500):
+        directory.look_up(f"invented-{number}")
+
+
+def test_burst_of_new_nodes_causes_no_relist(
+    server: FakeAPIServer, directory: NodeDirectory
+) -> None:
+    names = {f"new-{number}" for number in range(30)}
+    server.put(*map(named_node, names))
+    for name in names:
+        directory.look_up(name)
+    until(lambda: names <= directory.addresses.keys())
+    assert count_relists(server) == 0
+
+
+@pytest.mark.usefixtures("fast_rounds")
+def test_failed_lookup_is_retried_by_name(server: FakeAPIServer, directory: NodeDirectory) -> None:
+    server.put(named_node("new"))
+    server.fail(Fault(status=500), verb="list", times=10)
+    directory.look_up("new")
+    until(lambda: "new" in directory.addresses)
+    assert count_relists(server) == 0
+
+
+def test_control_plane_is_read_by_label(server: FakeAPIServer, directory: NodeDirectory) -> None:
+    role = {"node-role.kubernetes.io/control-plane": ""}
+    server.put(node("192.0.2.7", name="control", labels=role))
+    directory.look_up_control_plane()
+    until(lambda: "control" in directory.addresses)
+    assert count_relists(server) == 0
+
+
+def test_lookup_evicts_a_deleted_node(server: FakeAPIServer, directory: NodeDirectory) -> None:
+    server.delete("Node", "elsewhere", "")
+    directory.look_up("elsewhere")
+    until(lambda: list(directory.addresses) == ["here"])
+
+
+@pytest.mark.usefixtures("fast_rounds")
+def test_node_queued_after_bogus_names_is_found_with_few_requests(
+    server: FakeAPIServer, directory: NodeDirectory
+) -> None:
+    """The directory relists all Nodes instead of working through 500 bogus names.
+
+    A round stops after two lookups that find nothing. Once a name has been queued for eight rounds,
+    the directory relists. So the server sees at most the initial list, 8 * 2 lookups, and the
+    relist.
+    """
+    server.put(named_node("real"))
+    look_up_bogus_names(directory)
+    directory.look_up("real")
+    until(lambda: "real" in directory.addresses)
+    assert stays(lambda: len(server.seen("list", "nodes")) <= 1 + 8 * 2 + 1, 0.2)
+
+
+@pytest.mark.usefixtures("fast_rounds")
+def test_relist_keeps_additional_ips_unless_the_first_ip_changed(
+    server: FakeAPIServer, directory: NodeDirectory
+) -> None:
+    """A relist returns a Table (kubectl's columns), which has only each Node's first InternalIP.
+
+    Nodes n1 and n2 start with two cached IPs each. The Table shows the same first IP for n1, so n1
+    keeps both. It shows a different first IP for n2, so n2 is left with only that one.
+    """
+    server.put(node("192.0.2.1", "192.0.2.101", name="n1"))
+    server.put(node("192.0.2.102", "192.0.2.2", name="n2"))
+    directory.look_up("n1")
+    directory.look_up("n2")
+    until(lambda: "n2" in directory.addresses)
+    table = {
+        "kind": "Table",
+        "columnDefinitions": [{"name": "Name"}, {"name": "Internal-IP"}],
+        "rows": [{"cells": [f"n{number}", f"192.0.2.{number}"]} for number in range(1, 31)],
+    }
+    server.fail(Fault(body=json.dumps(table).encode()), when=is_full_list)
+
+    look_up_bogus_names(directory)  # the backlog forces a relist
+    until(lambda: "n30" in directory.addresses)
+
+    assert directory.addresses["n1"] == ("192.0.2.1", "192.0.2.101")
+    assert directory.addresses["n2"] == ("192.0.2.2",)

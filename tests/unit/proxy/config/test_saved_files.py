@@ -1,0 +1,80 @@
+"""Tests for configuration files as editors and shells leave them: empty, re-encoded or mistyped."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import TYPE_CHECKING
+
+import click
+import pytest
+
+from agent.proxy.config.loader import FileWatch, load
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+SETTING = "mode: nftables\n"
+
+
+@pytest.fixture(name="file")
+def _file(tmp_path: Path) -> Path:
+    path = tmp_path / "config.yaml"
+    path.write_text(SETTING, "utf-8")
+    return path
+
+
+@pytest.fixture(name="poll")
+def _poll(file: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[int], list[str]]:
+    """Return a function that watches ``file`` for some simulated seconds, and lists the changes."""
+    clock = SimpleNamespace(monotonic=iter(range(1000)).__next__)
+    monkeypatch.setattr("agent.proxy.config.loader.time", clock)
+    monkeypatch.setattr("sys.argv", ["onenth", "run", f"--config={file}"])
+    watch = FileWatch(load(f"--config={file}"), lambda loaded: loaded)
+    return lambda seconds: [key for _ in range(seconds) for key in watch.changed_settings()]
+
+
+@pytest.mark.parametrize("text", ["", "\n \n", "# mode: nftables\n", "---\n# a\n---\n", "\ufeff"])
+def test_a_file_without_settings_means_the_defaults(file: Path, text: str) -> None:
+    file.write_text(text, "utf-8")
+    assert load(f"--config={file}").config == load().config
+
+
+@pytest.mark.parametrize(
+    "content",
+    [SETTING.encode("utf-16"), f"{SETTING}---\n".encode(), f"---\n# a\n---\n{SETTING}".encode()],
+)
+def test_utf16_and_empty_documents_change_nothing(file: Path, content: bytes) -> None:
+    file.write_bytes(content)
+    assert load(f"--config={file}").changed() == {"mode": "nftables"}
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("iptables:\n\tsyncPeriod: 1s", "line 2 is indented with a tab"),
+        ("mode:\u00a0nftables", "line 1 has a no-break space"),
+        ("iptables:\n\u00a0\u00a0syncPeriod: 1s", "line 2 has a no-break space"),
+        (f"```yaml\n{SETTING}```", "line 1 is a Markdown code fence"),
+    ],
+)
+def test_the_error_names_a_typing_mistake(file: Path, text: str, cause: str) -> None:
+    file.write_text(text, "utf-8")
+    with pytest.raises(click.UsageError, match=cause):
+        load(f"--config={file}")
+
+
+def test_a_file_that_is_empty_during_a_rewrite_changes_nothing(
+    file: Path, poll: Callable[[int], list[str]]
+) -> None:
+    file.write_text("", "utf-8")
+    assert poll(8) == []
+    file.write_text(SETTING, "utf-8")
+    assert poll(20) == []
+
+
+def test_a_file_that_stays_empty_resets_the_settings(
+    file: Path, poll: Callable[[int], list[str]]
+) -> None:
+    file.write_text("", "utf-8")
+    assert poll(20) == ["mode"]
