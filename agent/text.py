@@ -49,6 +49,27 @@ def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
         yield batch
 
 
+def batched_by_length(
+    items: Iterable[T], *, length: Callable[[T], float], limit: Callable[[], float]
+) -> Iterator[list[T]]:
+    """Group items, in order, up to a total length. A longer item gets its own batch.
+
+    ``limit`` is called at the start of each batch, so the consumer can change it in between.
+    """
+    batch: list[T] = []
+    room = 0.0
+    for item in items:
+        if batch and length(item) > room:
+            yield batch
+            batch = []
+        if not batch:
+            room = limit()
+        batch.append(item)
+        room -= length(item)
+    if batch:
+        yield batch
+
+
 def abbreviate_list(names: Sequence[object], limit: int = MAX_NAMES, *, total: int = 0) -> str:
     """Return a list such as "a, b, c and 7 more". Pass ``total`` if ``names`` is only a sample."""
     shown = ", ".join(map(str, names[:limit]))

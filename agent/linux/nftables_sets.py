@@ -26,7 +26,7 @@ from agent.linux.netlink import (
     string,
     values,
 )
-from agent.proxy.sync.transactions import Step, TransactionWriter
+from agent.text import batched_by_length
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -73,9 +73,9 @@ def transactions(requests: Iterable[Request]) -> Iterator[list[Request]]:
 
     A change of a few hundred elements is therefore atomic, but a larger one can fail halfway.
     """
-    steps = (Step(request, len(request.body)) for request in requests)
-    for batch in TransactionWriter(lambda: _MAX_TRANSACTION_BYTES).batches(steps):
-        yield [step.update for step in batch]
+    return batched_by_length(
+        requests, length=lambda request: len(request.body), limit=lambda: _MAX_TRANSACTION_BYTES
+    )
 
 
 class NftSet(NamedTuple):

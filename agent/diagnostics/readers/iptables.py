@@ -22,7 +22,7 @@ from agent.diagnostics.programmed import (
     has_affinity,
     shares,
 )
-from agent.diagnostics.top.statistics import ChainCounters, TableCounters
+from agent.diagnostics.readers.counters import ChainCounters, TableCounters
 from agent.linux import nftables_netlink
 from agent.proxy.iptables.kernel import backend_choice
 from agent.proxy.iptables.kernel.backend_choice import Backend, Tool

@@ -23,7 +23,7 @@ from agent.diagnostics.programmed import (
     has_affinity,
     shares,
 )
-from agent.diagnostics.top.statistics import ChainCounters, TableCounters
+from agent.diagnostics.readers.counters import ChainCounters, TableCounters
 from agent.errors import ReadError
 from agent.linux import nftables_netlink
 from agent.linux.nft import excerpt

@@ -15,6 +15,7 @@ import math
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from agent.errors import RestoreError, RestoreErrorKind
+from agent.text import batched_by_length
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -80,18 +81,11 @@ class TransactionWriter:
 
     def batches(self, steps: Iterable[Step[T]]) -> Iterator[list[Step[T]]]:
         """Group steps, in order, up to the current limit. A longer step gets its own batch."""
-        batch: list[Step[T]] = []
-        room = 0.0
-        for step in steps:
-            if batch and step.characters > room:
-                yield batch
-                batch = []
-            if not batch:
-                room = min(self._preferred_characters(), self._batch_characters)
-            batch.append(step)
-            room -= step.characters
-        if batch:
-            yield batch
+        return batched_by_length(
+            steps,
+            length=lambda step: step.characters,
+            limit=lambda: min(self._preferred_characters(), self._batch_characters),
+        )
 
     def sync_succeeded(self) -> None:
         """Lift a limit that is so low that the failures must have had another cause than size."""

@@ -14,15 +14,9 @@ import math
 
 import pytest
 
+from agent.diagnostics.readers.counters import ChainCounters, TableCounters
 from agent.diagnostics.readers.iptables import Table, read_counters
-from agent.diagnostics.top.statistics import (
-    ChainCounters,
-    ConnectionStats,
-    Row,
-    TableCounters,
-    Unanswered,
-    p_value,
-)
+from agent.diagnostics.top.statistics import ConnectionStats, Row, Unanswered, p_value
 from tests.support.fakes.dumps import IPS, rules_for, sample_store, saved
 from tests.unit.diagnostics.top.counted_rules import ENDPOINTS, STICKY, WEB, dump_with_counters
 
