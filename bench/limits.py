@@ -144,7 +144,7 @@ ALGORITHM_MEMORY = 250
 #: The ``verify``, ``explain`` and ``top`` commands, relative to the ``random`` algorithm.
 ALGORITHM_COMMAND = 4
 
-# Load-balancing algorithms, with the largest Services that docs/concepts/security.md allows
+# Load-balancing algorithms, with the largest Services that docs/limits.md allows
 
 #: Syncing maximum-size Services, relative to the ``random`` algorithm. Any tenant can select an
 #: algorithm, so none may be far more expensive.

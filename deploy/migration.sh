@@ -20,7 +20,7 @@ MIGRATION_TIMEOUT=${MIGRATION_TIMEOUT:-300}
 # How many seconds to wait for the control plane to accept a label or to schedule a pod.
 MIGRATION_CONTROL_PLANE_TIMEOUT=${MIGRATION_CONTROL_PLANE_TIMEOUT:-30}
 
-# The nodes that onenth's DaemonSets can run on (docs/reference/compatibility.md).
+# The nodes that onenth's DaemonSets can run on (docs/compatibility.md).
 _SUPPORTED_NODES='kubernetes.io/os=linux,eks.amazonaws.com/compute-type notin (fargate,auto)'
 _SUPPORTED_NODES+=',type!=virtual-kubelet,liqo.io/type!=virtual-node'
 _SUPPORTED_NODES+=',!node-role.kubernetes.io/virtual-node'

@@ -1,6 +1,10 @@
 # Grants the onenth-debuggers group the permissions needed to use "kubectl onenth". The agents
 # themselves don't need this file. Anyone who can exec into an agent's pod controls that node's
-# network, so read docs/operate/debug-a-service.md first.
+# network, so read docs/debug.md first.
+#
+# Two optional permissions are left out, because each gives access to all pods. With
+# pods/portforward, "explain" can detect servers that listen only on localhost. With nodes/proxy, it
+# reads the kubelet's DNS settings instead of assuming the defaults.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

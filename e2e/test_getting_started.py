@@ -1,4 +1,4 @@
-"""Run the commands in the "See it work" section of docs/get-started/kind.md."""
+"""Run the commands in the "See it work" section of docs/get-started.md."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Terminal screenshots and the status page are captured from real commands in network namespaces. The
 performance chart shows the latest ``make bench`` result in bench-results/. The failover chart and
-the results table in docs/concepts/failover.md come from docs/pictures/failover-results.json, which
+the results table in docs/performance.md come from docs/pictures/failover-results.json, which
 is a copy of the file that ``make failover-report`` writes.
 """
 
@@ -199,7 +199,8 @@ def chart(result: dict[str, Any]) -> str:
             ]
         y += 38
     machine = result["machine"]
-    about = f"{result['at'][:10]}: iptables-nft {machine['iptables']}, Linux {machine['kernel']}"
+    kernel = machine["kernel"].partition("-")[0]
+    about = f"{result['at'][:10]}: iptables-nft {machine['iptables']}, Linux {kernel}"
     about += f", {machine['cores']} cores, load {machine['load']}"
     parts.append(f'<text x="10" y="{y}" {FONT} fill="#666">{about}</text>')
     return _svg(parts, 700, y + 15)
@@ -248,11 +249,11 @@ def _percent(value: float) -> str:
 
 
 def publish_failover_results() -> None:
-    """Regenerate the README's failover chart and the tables in docs/concepts/failover.md."""
+    """Regenerate the README's failover chart and the tables in docs/performance.md."""
     results = json.loads((PICTURES / "failover-results.json").read_text("utf-8"))
     (PICTURES / "failover-results.svg").write_text(failover_chart(results), "utf-8")
 
-    page = ROOT / "docs/concepts/failover.md"
+    page = ROOT / "docs/performance.md"
     before, _, after = re.split("<!-- results:(?:start|end) -->", page.read_text("utf-8"))
     tables = f"<!-- results:start -->\n\n{markdown(results)}\n<!-- results:end -->"
     page.write_text(before + tables + after, "utf-8")

@@ -270,7 +270,7 @@ class _Demo:
         timeout = f"{1000 * _CONNECT_TIMEOUT_SECONDS:.0f} ms"
         self._heading(f"{killed.name} is killed but stays listed; the connect timeout is {timeout}")
         if not self._has_failover():
-            reason = "this machine doesn't support failover (docs/concepts/failover.md)"
+            reason = "this machine doesn't support failover (docs/failover.md)"
             if is_in_user_namespace():
                 reason = "the kernel refuses failover in a user namespace; 'sudo make demo' adds it"
             click.echo(f"  skipped: {reason}")

@@ -1,7 +1,7 @@
 """Look up individual routes in the kernel, like ``ip route get``.
 
 Lookups by destination IP use our own netlink client. A full audit looks up thousands of
-endpoints, which would take seconds with pyroute2 (see docs/contributing/decisions/005). The message
+endpoints, which would take seconds with pyroute2. The message
 format is defined in ``linux/rtnetlink.h``.
 """
 

@@ -1,7 +1,7 @@
 """Measure the worst-case sync cost of the load-balancing algorithms.
 
 Any tenant can select an algorithm, so this uses Services up to the largest that the agent's size
-limits allow (see docs/concepts/security.md).
+limits allow (see docs/limits.md).
 """
 
 from __future__ import annotations

@@ -35,14 +35,14 @@ apiServer: ""
 # that has externalTrafficPolicy: Local.
 clusterCIDR: ""
 # Load-balancing algorithm: random (the default), round-robin or source-hash
-# (docs/concepts/modes-and-algorithms.md).
+# (docs/how-it-works.md).
 # source-hash requires nftables mode (settings.ONENTH_PROXY_MODE: nftables).
 algorithm: ""
 # Failover level, which controls how connections avoid dead pods and nodes before Kubernetes removes
-# their endpoints: none, retry, eject (the default) or full. See docs/concepts/failover.md.
+# their endpoints: none, retry, eject (the default) or full. See docs/failover.md.
 failover: ""
 # Run only an idle pod alongside kube-proxy, for the kubectl plugin to use
-# (docs/operate/debug-a-service.md).
+# (docs/debug.md).
 observe: false
 # Replace the agents with pods that remove onenth's rules, before you uninstall the chart. This takes
 # all Services down (docs/install/upgrade-and-uninstall.md).
@@ -68,7 +68,7 @@ sysctls:
 
 monitoring:
   # Expose /metrics on the node's IPs, and create the PodMonitor, alerts and dashboard configured
-  # below (docs/operate/prometheus.md).
+  # below (docs/monitor.md).
   enabled: false
   # Labels for the PodMonitor and the PrometheusRule. By default, kube-prometheus-stack only selects
   # objects whose "release" label matches the stack's own release name.
@@ -149,7 +149,7 @@ nodeSelector: {}
 tolerations:
   - operator: Exists
 # The chart extends the required node affinity to skip Fargate and other unsupported nodes
-# (docs/reference/compatibility.md).
+# (docs/compatibility.md).
 affinity: {}
 priorityClassName: system-node-critical
 podSecurityContext:
@@ -157,7 +157,7 @@ podSecurityContext:
     type: RuntimeDefault
 
 # Resources for both the agent and the init container. The defaults suit up to about 1,000
-# Services. For larger clusters, see docs/install/sizing.md.
+# Services. For larger clusters, see docs/install.md.
 resources:
   requests:
     cpu: 100m

@@ -1,6 +1,6 @@
 """Run the README's "Try it on kind" walkthrough, from ``make kind`` to deleting the cluster.
 
-The "Kill a server" section of docs/get-started/kind.md runs along the way. The tests share a
+The "Kill a server" section of docs/get-started.md runs along the way. The tests share a
 dedicated cluster and run in order, each continuing where the previous one left off.
 
 The walkthrough demonstrates failover, which retries failed connection attempts on another pod and

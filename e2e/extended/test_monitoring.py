@@ -26,7 +26,7 @@ PROBES = ("/healthz", "/livez", "/readyz")
 #: Dashboard panels that may have no data, because their metric needs nfacct support in the kernel.
 MAY_BE_EMPTY = {"INVALID packets dropped"}
 INVALID_DROPS = "kubeproxy_iptables_ct_state_invalid_dropped_packets_total"
-#: Maps the heading of each query in docs/operate/prometheus.md to a check for its value on a
+#: Maps the heading of each query in docs/monitor.md to a check for its value on a
 #: healthy node. Every check fails on NaN, which Prometheus returns as the quantile of an empty
 #: histogram, so a latency metric that is never recorded fails the test.
 HEALTHY_VALUES: dict[str, Callable[[float], bool]] = {
@@ -35,7 +35,6 @@ HEALTHY_VALUES: dict[str, Callable[[float], bool]] = {
     "INVALID packets dropped": lambda per_second: 0 <= per_second <= 10,
     "Network programming latency": lambda seconds: seconds > 0,
     "Connections saved by a retry": lambda connections: connections >= 0,
-    "Ejected nodes": lambda nodes: nodes == 0,
 }
 
 
@@ -101,7 +100,7 @@ def test_every_dashboard_query_returns_series(server: Prometheus) -> None:
 
 def documented_queries() -> list[tuple[str, str]]:
     """Return each PromQL block in the Prometheus guide, as ``(heading, query)``."""
-    text = (ROOT / "docs/operate/prometheus.md").read_text("utf-8")
+    text = (ROOT / "docs/monitor.md").read_text("utf-8")
     return [
         (section.partition("\n")[0], query)
         for section in re.split(r"\n##+ ", text)

@@ -138,11 +138,11 @@ class DocsRunner:
         return self.host(f'{command} || [ "${{PIPESTATUS[*]}}" = "0 1" ]')
 
     def create(self, command: str) -> None:
-        """Run ``kind create cluster`` with the configuration from get-started/kind.md.
+        """Run ``kind create cluster`` with the configuration from get-started.md.
 
-        The cluster is made IPv4-only, to match the examples in install/new-cluster.md.
+        The cluster is made IPv4-only, to match the examples in install.md.
         """
-        config = self._read_snippet("get-started/kind.md", r"<<EOF\n(.*?) *EOF")
+        config = self._read_snippet("get-started.md", r"<<EOF\n(.*?) *EOF")
         self.shell(f"{command}\n{config.replace('dual', 'ipv4')}EOF")
 
     def forward(self, command: str) -> str:
@@ -156,7 +156,7 @@ class DocsRunner:
                 process.terminate()
 
     def see_it_work(self) -> str:
-        """Run the commands under "See it work" in get-started/kind.md, in a single shell."""
+        """Run the commands under "See it work" in get-started.md, in a single shell."""
         return self.shell("\n".join(SEE_IT_WORK))
 
     def _pod_fields(self, field: str) -> list[str]:
@@ -189,7 +189,7 @@ class DocsRunner:
 
         The images are loaded with kind because the nodes can't reach the local registry.
         """
-        overlay = self._read_snippet("install/new-cluster.md", r"```yaml\n(.*?)```")
+        overlay = self._read_snippet("install.md", r"```yaml\n(.*?)```")
         setting = '{name: ONENTH_CONNTRACK_MAX_PER_CORE, value: "0"}'
         overlay = re.sub(r"( +)env: &settings\n", rf"\g<0>\1  - {setting}\n", overlay)
         self.shell("mkdir my-cluster; cat > my-cluster/kustomization.yaml", overlay)
@@ -201,12 +201,12 @@ class DocsRunner:
         self.shell(f"sed -i 's/^appVersion: .*/appVersion: {version}/' deploy/chart/Chart.yaml")
 
     def prepare_monitoring(self) -> None:
-        """Save the Helm values from docs/operate/prometheus.md as monitoring.yaml.
+        """Save the Helm values from docs/monitor.md as monitoring.yaml.
 
         The cluster has no Prometheus Operator, so this also creates stub CRDs that let the chart
         install its PodMonitor and PrometheusRule.
         """
-        values = yaml_example("docs/operate/prometheus.md", "monitoring:")
+        values = yaml_example("docs/monitor.md", "monitoring:")
         (self.directory / "monitoring.yaml").write_text(values, "utf-8")
         for kind in ("PodMonitor", "PrometheusRule"):
             self.shell("kubectl create -f -", helm.monitoring_crd(kind))

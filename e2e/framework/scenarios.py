@@ -30,9 +30,6 @@ KIND_SCENARIOS = {
         host docker save *
         host kind load image-archive *
         host * apply -k deploy/overlays/kind
-        host * status daemonset/onenth --timeout=120s
-        host * status deployment/coredns *
-        host * set env * ONENTH_API_SERVER=*
         host * restart daemonset/onenth
         {_FIRST_SERVICE}
     """,
@@ -149,10 +146,9 @@ KIND_SCENARIOS = {
     "kubeadm without kube-proxy": """
         node kubeadm init --skip-phases* => ^(?!.*addon: kube-proxy).*addon: CoreDNS
     """,
-    "delete the cluster": "host kind delete cluster",
+    "delete the cluster": "shell kind delete cluster",
     "demo": """
         host make demo
-        host make demo BACKEND=legacy
     """,
 }
 
@@ -174,7 +170,7 @@ MINIKUBE_SCENARIOS = {
         check_service
     """,
     "delete the cluster": """
-        host minikube delete
+        shell minikube delete
         shell docker ps --all --quiet --filter name=$MINIKUBE_PROFILE => ^$
     """,
 }

@@ -8,8 +8,8 @@ we relax three checks to match Go:
 - An intermediate CA in the CA bundle is trusted even if its own issuer is unknown.
 - An invalid certificate in the CA bundle is skipped, rather than invalidating the whole bundle.
 
-OpenSSL still rejects a few unusual certificates that Go accepts. docs/operate/troubleshooting.md
-lists them, and ``describe_failure`` explains the cause and the fix.
+OpenSSL still rejects a few unusual certificates that Go accepts, and ``describe_failure`` explains
+the cause and the fix. Overriding its checks with ``ctypes`` would be too risky in a root daemon.
 
 This module imports only the standard library, so that tests can run it on every installed Python.
 """

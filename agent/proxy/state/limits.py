@@ -4,7 +4,7 @@ The API doesn't limit the size of a Service, and the number of rules grows with 
 and with ports * addresses. The limits therefore apply to these products, and are enforced before
 any rules are built. For a dual-stack Service, each IP family gets half of the limit.
 
-Keep the numbers in sync with docs/concepts/security.md.
+Keep the numbers in sync with docs/limits.md.
 """
 
 #: Limit on a Service's ports. Each port of a dual-stack Service counts twice.

@@ -1,4 +1,4 @@
-# Overlay for kind (docs/get-started/kind.md), assuming the default cluster name and pod CIDRs. If
+# Overlay for kind (docs/get-started.md), assuming the default cluster name and pod CIDRs. If
 # your cluster has another name, change the host in ONENTH_API_SERVER to <name>-control-plane.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
@@ -19,7 +19,7 @@ patches:
                   - {name: ONENTH_CLUSTER_CIDR, value: "10.244.0.0/16,fd00:10:244::/56"}
                   # Leave nf_conntrack_max alone, because kind nodes share it with the host.
                   - {name: ONENTH_CONNTRACK_MAX_PER_CORE, value: "0"}
-                  # Uncomment to use nftables mode (docs/concepts/modes-and-algorithms.md):
+                  # Uncomment to use nftables mode (docs/how-it-works.md):
                   # - {name: ONENTH_PROXY_MODE, value: nftables}
             initContainers:
               - {name: init, env: *settings}

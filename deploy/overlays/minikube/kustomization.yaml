@@ -1,4 +1,4 @@
-# Overlay for minikube (docs/get-started/minikube.md), assuming the default pod CIDR.
+# Overlay for minikube (docs/get-started.md), assuming the default pod CIDR.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

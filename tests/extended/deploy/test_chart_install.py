@@ -23,6 +23,7 @@ from tests.support.deploy.doc_commands import read_examples, yaml_example
 from tests.support.netns.running import RunningAgent
 from tests.support.objects import node
 from tests.support.real_api_server import RealApiServer
+from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.root
 
-GITOPS_PAGE = "docs/install/gitops.md"
+GITOPS = ROOT / "deploy/gitops"
 #: Values that collide with keys the chart sets itself, to expose any duplicate YAML keys.
 VALUES = """
 clusterCIDR: 10.244.0.0/16
@@ -82,7 +83,7 @@ def test_flux_adopts_a_helm_release_without_restarting_its_pods(
     api: RealApiServer, tmp_path: Path
 ) -> None:
     """Flux appends the OCI digest to the chart version, which must not alter the DaemonSet spec."""
-    _, release = yaml.safe_load_all(yaml_example(GITOPS_PAGE, "kind: HelmRelease"))
+    _, release = yaml.safe_load_all((GITOPS / "flux.yaml").read_text("utf-8"))
     values = VALUES + yaml.safe_dump(release["spec"]["values"])
     name, namespace = release["metadata"]["name"], release["metadata"]["namespace"]
     chart = helm.package(tmp_path, f"{__version__}+0a1b2c3d4e5f")
@@ -111,7 +112,7 @@ def test_the_objects_pass_kustomize_and_strict_validation(
 @pytest.mark.parametrize("flag", ["--server-side=false", "--server-side"])
 def test_argo_cd_finds_no_difference_after_a_sync(api: RealApiServer, flag: str) -> None:
     """Argo CD renders the chart offline for each comparison, so the output must be stable."""
-    application = yaml.safe_load(yaml_example(GITOPS_PAGE, "kind: Application"))
+    application = yaml.safe_load((GITOPS / "argo-cd.yaml").read_text("utf-8"))
     values = VALUES + yaml.safe_dump(application["spec"]["source"]["helm"]["valuesObject"])
 
     run(api, f"kubectl apply {flag} -f -", helm.manifests(values))
@@ -126,11 +127,11 @@ def test_a_parent_chart_installs_the_agent_and_its_rbac_in_another_namespace(
 
     These are ``global``, and the ``enabled`` flag with which the parent turns the subchart on.
     """
-    parent = "apiVersion: v2\nname: platform\nversion: 3.0.0\n"
-    parent += yaml_example(GITOPS_PAGE, "dependencies:")
+    dependencies, example_values = (GITOPS / "parent-chart.yaml").read_text("utf-8").split("---")
+    parent = "apiVersion: v2\nname: platform\nversion: 3.0.0\n" + dependencies
     (tmp_path / "Chart.yaml").write_text(parent, "utf-8")
     helm.package(tmp_path / "charts", __version__)
-    values = "global: {region: north}\n" + yaml_example(GITOPS_PAGE, "namespaceOverride:")
+    values = "global: {region: north}\n" + example_values
     values += "  image: {repository: onenth}\n"
 
     run(api, f"helm install platform {tmp_path} -n platform --create-namespace -f -", values)

@@ -230,7 +230,7 @@ def test_roles_and_the_service_account_can_be_left_out() -> None:
 
 
 def test_the_documented_values_add_the_label_that_kube_prometheus_stack_selects() -> None:
-    objects = helm.objects(yaml_example("docs/operate/prometheus.md", "monitoring:"))
+    objects = helm.objects(yaml_example("docs/monitor.md", "monitoring:"))
 
     for name in ("PodMonitor/onenth", "PrometheusRule/onenth"):
         assert objects[name]["metadata"]["labels"]["release"] == "kube-prometheus-stack"

@@ -171,16 +171,13 @@ MIXIN_SERIES = (
 
 
 def test_the_documented_pod_monitor_keeps_metrics_for_kube_proxy_dashboards() -> None:
-    """The PodMonitor in docs/operate/prometheus.md supports kubernetes-mixin's proxy dashboard.
+    """The PodMonitor in deploy/monitoring supports kubernetes-mixin's proxy dashboard.
 
     It must keep ``MIXIN_SERIES``, set the ``job="kube-proxy"`` label that the dashboard selects on,
     and drop the ``onenth_*`` metrics.
     """
-    text = (ROOT / "docs/operate/prometheus.md").read_text("utf-8")
-    (block,) = [
-        part for part in re.findall(r"```yaml\n(.*?)```", text, re.DOTALL) if "as-kube" in part
-    ]
-    (endpoint,) = yaml.safe_load(block)["spec"]["podMetricsEndpoints"]
+    text = (ROOT / "deploy/monitoring/as-kube-proxy.yaml").read_text("utf-8")
+    (endpoint,) = yaml.safe_load(text)["spec"]["podMetricsEndpoints"]
     (keep,) = endpoint["metricRelabelings"]
     kept = [name for name in known_series() if re.fullmatch(keep["regex"], name)]
 

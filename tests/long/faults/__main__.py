@@ -2,6 +2,10 @@
 
 Each run follows a schedule: an agent configuration and a sequence of faults, both generated from a
 seed so that the run can be replayed. Run as root with ``python -m tests.long.faults``.
+
+Services change and traffic flows throughout. After each step, the rules must match what a freshly
+started agent would write. Connections may fail only while another program has damaged the Service
+rules or filled the conntrack table, and if the rules can't be restored, ``/healthz`` must fail.
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ _FAILOVER_PROBLEMS = ("failoverError", "checkError", "ejected")
 
 
 class GuaranteeError(Exception):
-    """The agent violated one of the guarantees in docs/contributing/reliability.md."""
+    """The agent violated one of the guarantees in ARCHITECTURE.md."""
 
 
 class RestartableAgent(RunningAgent):

@@ -24,9 +24,9 @@ from tests.support.paths import ROOT
 PAGES = [
     ROOT / "README.md",
     ROOT / "SECURITY.md",
-    *sorted({*ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/contributing/**/*.md")}),
+    *sorted(ROOT.glob("docs/**/*.md")),
 ]
-FIREWALLS_PAGE = "docs/install/host-firewalls.md"
+FIREWALLS_PAGE = "docs/install.md"
 #: tests/extended/kernel/diagnostics/test_doc_commands.py runs the commands that start with these
 #: programs.
 RUN = ("onenth", "python", "iptables", "iptables-save", "nft", "ss")
@@ -125,14 +125,14 @@ def is_run(command: str) -> bool:
 #: The commands of the README's kind walkthrough, as one list per console block.
 TRIAL_STEPS = _read_blocks("README.md", "Try it on kind")
 #: Follow-up commands that run on the kind cluster created by ``TRIAL_STEPS``.
-KILL_SERVER_STEPS = _read_blocks("docs/get-started/kind.md", "Kill a server")
+KILL_SERVER_STEPS = _read_blocks("docs/get-started.md", "Kill a server")
 #: Every documented command that e2e/extended/test_make_kind.py runs.
 TRY_ON_KIND = [
     _normalize(command.replace("\\\n", " "))
     for step in (*TRIAL_STEPS, *KILL_SERVER_STEPS)
     for command in step
 ]
-(SEE_IT_WORK,) = _read_blocks("docs/get-started/kind.md", "See it work")
+(SEE_IT_WORK,) = _read_blocks("docs/get-started.md", "See it work")
 #: The commands that tests/extended/kernel/proxy/neighbors runs, with its own values for the
 #: variables.
 FIREWALL_COMMANDS = [

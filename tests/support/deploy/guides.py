@@ -16,7 +16,7 @@ from tests.support.user_env import user_environment
 if TYPE_CHECKING:
     from pathlib import Path
 
-NEW_CLUSTER = "docs/install/new-cluster.md"
+NEW_CLUSTER = "docs/install.md"
 _REPLACE = "docs/install/replace-kube-proxy.md"
 _ROLL_BACK = "docs/install/roll-back.md"
 _FROM_IPVS = "docs/install/from-ipvs.md"
@@ -60,8 +60,8 @@ class Section(enum.Enum):
     UNDO = _UPGRADE, "Undo a change"
     CLEAN_UP_WITH_HELM = _UPGRADE, "With Helm"
     CLEAN_UP_WITH_KUSTOMIZE = _UPGRADE, "With kustomize"
-    DROP_PRIVILEGES = "docs/concepts/security.md", "Privileges"
-    ALLOW_EXTERNAL_IPS = "docs/concepts/security.md", "Restrict external IPs"
+    DROP_PRIVILEGES = "docs/security.md", "Privileges"
+    ALLOW_EXTERNAL_IPS = "docs/security.md", "Restrict external IPs"
     FIND_EXTERNAL_IPS = _CHANGELOG, "Unreleased"
     UPGRADE_WITH_VALUES = _CHANGELOG, "Upgrade with all the values that you need"
     GRANT_EVENTS = _CHANGELOG, "If you manage the agent's RBAC"

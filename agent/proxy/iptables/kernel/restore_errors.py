@@ -34,7 +34,7 @@ _NO_MODULE = ("Couldn't load match", "missing kernel module", "unknown option", 
 _NOT_FOUND = re.compile(r"RULE_(APPEND|INSERT) failed \(No such file or directory\)")
 _NO_COMPAT = (
     "unless another program deleted the chain, the kernel is missing nft_compat or a match or"
-    " target module: load it on the node (docs/reference/compatibility.md), or set"
+    " target module: load it on the node (docs/compatibility.md), or set"
     " iptables.backend to legacy"
 )
 _UNPARSABLE = "Parsing nftables rule failed"

@@ -1,4 +1,4 @@
-"""Tests ``hack/try.sh``, which lets users try onenth without a cluster (docs/get-started/kind.md).
+"""Tests ``hack/try.sh``, which lets users try onenth without a cluster (docs/get-started.md).
 
 The script creates a network namespace with a fake API server and two web servers.
 """
@@ -128,11 +128,11 @@ def test_script_serves_and_cleans_up_after_sigint(script: TryScript) -> None:
 
 
 def test_getting_started_commands_work_without_a_cluster(script: TryScript) -> None:
-    """Run the commands from the "Without a cluster" section of docs/get-started/kind.md.
+    """Run the commands from the "Without a cluster" section of docs/get-started.md.
 
     curl must reach the Service, and ``onenth explain`` must show both of its endpoints.
     """
-    page = (ROOT / "docs/get-started/kind.md").read_text("utf-8")
+    page = (ROOT / "docs/get-started.md").read_text("utf-8")
     section = page.partition("\n## Without a cluster")[2].partition("\n## ")[0]
     start, run, *checks = [
         shlex.split(

@@ -138,6 +138,6 @@ def test_the_docs_list_the_kernel_option_for_each_expression(namespace: Namespac
     table = rules.replace_table(read_template(), Family.V4, FailoverLevel.FULL, {})
     code = namespace.run(["nft", "--debug", "netlink", "--file", "-"], stdin=table).stdout
     expressions = set(re.findall(r"\[ (\w+)", code)) - EXPRESSIONS_WITHOUT_OWN_OPTION
-    page = (ROOT / "docs/reference/compatibility.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/compatibility.md").read_text(encoding="utf-8")
     assert "numgen" in expressions
     assert {name for name in expressions if f"`NFT_{name.upper()}`" not in page} == set()

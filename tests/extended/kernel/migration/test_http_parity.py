@@ -1,6 +1,6 @@
 """Compare the HTTP responses of onenth's health and metrics servers with a real kube-proxy's.
 
-The differences are listed in docs/contributing/decisions/004-differences-from-kube-proxy.md.
+docs/differences.md summarizes the differences.
 """
 
 from __future__ import annotations

@@ -127,7 +127,7 @@ def is_comparable(case: Case) -> bool:
 
     The proxies are known to differ if a state has more than ``MAX_ENDPOINTS`` endpoints, duplicate
     endpoints, or a Service labeled ``service.kubernetes.io/headless``. See
-    docs/contributing/decisions/004-differences-from-kube-proxy.md.
+    docs/differences.md.
     """
     addresses = [
         (labels(endpoint_slice).get(LABEL_SERVICE_NAME), endpoint["addresses"][0])
@@ -168,7 +168,7 @@ def states(part: int, count: int) -> list[State]:
 def without_unused_firewall(tables: Tables) -> Tables:
     """Remove KUBE-FIREWALL and its jumps if it is empty, since onenth omits the empty chain.
 
-    See docs/contributing/decisions/004-differences-from-kube-proxy.md.
+    See docs/differences.md.
     """
     if tables["filter"]["KUBE-FIREWALL"]:
         return tables

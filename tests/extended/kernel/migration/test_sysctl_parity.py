@@ -4,7 +4,7 @@ Each proxy runs with ``--init-only`` in its own network namespace. The conntrack
 aren't namespaced, so to protect the host, each proxy sees plain files mounted over those settings.
 
 The intentional differences between the two proxies are listed in
-docs/contributing/decisions/004-differences-from-kube-proxy.md.
+docs/differences.md.
 """
 
 from __future__ import annotations
