@@ -19,11 +19,11 @@ from agent.diagnostics.testbed.namespaces import Namespace, NamespaceError, owne
 from tests.extended.deploy import kubeadm
 from tests.support import programs
 from tests.support.deploy import helm
-from tests.support.deploy.doc_commands import read_examples, yaml_example
+from tests.support.deploy.doc_commands import read_examples
 from tests.support.netns.running import RunningAgent
 from tests.support.objects import node
-from tests.support.real_api_server import RealApiServer
 from tests.support.paths import ROOT
+from tests.support.real_api_server import RealApiServer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
