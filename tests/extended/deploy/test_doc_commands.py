@@ -24,6 +24,9 @@ from tests.support.deploy.doc_commands import (
 from tests.support.deploy.guides import Section
 from tests.support.paths import ROOT
 
+#: These are test runs in their own right, and take too long to repeat.
+LONG_RUNS = ("make bench", "make conformance")
+
 
 def test_each_documented_command_is_run_by_a_test() -> None:
     """If this fails for a newly documented command, add the command to e2e/framework/scenarios.py.
@@ -39,7 +42,7 @@ def test_each_documented_command_is_run_by_a_test() -> None:
     on_cluster |= {example.normalized for section in Section for example in section.examples}
     remaining = {command for command in COMMANDS if not is_run(command)}
     remaining -= {*on_cluster, *TRY_ON_KIND, *SEE_IT_WORK, *PLUGIN_COMMANDS, INSTALL_RELEASE}
-    remaining -= {*FIREWALL_COMMANDS, INSTALL_PLUGIN}
+    remaining -= {*FIREWALL_COMMANDS, INSTALL_PLUGIN, *LONG_RUNS}
     assert remaining == set(map(find_command, HOST_COMMANDS))
 
 
